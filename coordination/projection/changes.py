@@ -5,6 +5,7 @@ PostgreSQL would refuse is made storable here, so that no event can stop the pro
 """
 
 import json
+import re
 import uuid
 from collections.abc import Iterable
 from enum import Enum
@@ -22,6 +23,8 @@ from coordination.projection.tables import Patch
 _ATTEMPT_IDS = uuid.UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a01")
 _ROW_IDS = uuid.UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a02")
 _INT_MAX = 2**31 - 1
+_UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, default=str).encode
 NO_CLAIM: Patch = {
     "claimed_by_id": None,
     "claimed_at": None,
@@ -80,10 +83,7 @@ class Changes:
 
 def is_uuid(value: str) -> bool:
     """Whether a row can have this id: in its one canonical form, so that two spellings are not one row."""
-    try:
-        return str(uuid.UUID(value)) == value
-    except ValueError:
-        return False
+    return _UUID.fullmatch(value) is not None
 
 
 def uuid_or_none(value: str) -> str | None:
@@ -99,8 +99,8 @@ def text(value: str, most: int = 0) -> str:
 
 def json_text(value: object) -> str:
     """JSON that a jsonb column can hold."""
-    encoded = json.dumps(value, ensure_ascii=False, allow_nan=False, default=str)
-    return text(encoded).replace("\\u0000", "\\ufffd")
+    # Backslashes of the text itself are spelled another way first: what follows one is no escape.
+    return text(_encode(value)).replace("\\\\", "\\u005c").replace("\\u0000", "\\ufffd")
 
 
 def json_of(opaque: str) -> str:
@@ -141,6 +141,8 @@ def _count(value: int) -> int:
 
 def plain(value: Any) -> Any:
     """A value of an event as plain JSON types; structs become objects with their fields' names."""
+    if type(value) in (str, int):
+        return value
     if isinstance(value, msgspec.Struct):
         return {name: plain(getattr(value, name)) for name in value.__struct_fields__}
     if isinstance(value, bytes):

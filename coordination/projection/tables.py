@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
 from django.conf import settings
 from django.db.backends.utils import CursorWrapper
 
@@ -248,7 +249,21 @@ def _grouped(patches: Iterable[Patch]) -> Iterable[tuple[tuple[str, ...], list[P
             yield names, group[begin : begin + CHUNK]
 
 
-def _source(table: Table, names: Sequence[str], group: Sequence[Patch]) -> tuple[str, list[list[Any]]]:
+def _source(table: Table, names: Sequence[str], group: Sequence[Patch]) -> tuple[str, list[str]]:
     arrays = ", ".join(f"%s::{table.columns[name].kind}[]" for name in names)
-    columns = [[patch[name] for patch in group] for name in names]
+    columns = [array_of(table.columns[name].kind, [patch[name] for patch in group]) for name in names]
     return f"unnest({arrays}) AS v ({', '.join(names)})", columns
+
+
+def array_of(kind: str, values: Sequence[Any]) -> str:
+    """The values as PostgreSQL reads an array of that element type (its manual, "Array Input and Output Syntax").
+
+    psycopg looks at each element in Python, which was half of the projection's work. JSON spells ids, finite numbers,
+    truth values and None as an array does.
+    """
+    if kind != "text":
+        return "{" + msgspec.json.encode(values)[1:-1].decode() + "}"
+    quoted = [
+        "NULL" if one is None else '"' + one.replace("\\", "\\\\").replace('"', '\\"') + '"' for one in values
+    ]
+    return "{" + ",".join(quoted) + "}"

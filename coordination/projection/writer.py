@@ -198,7 +198,7 @@ def _take_results(cursor: CursorWrapper, task_ids: Iterable[str]) -> None:
             " WHERE r.task_id = v.id RETURNING r.task_id, r.claim_token, r.result)"
             " UPDATE coordination_distributedtask AS t SET result = handed_in.result FROM handed_in"
             " WHERE t.id = handed_in.task_id AND t.claim_token = handed_in.claim_token",
-            [wanted],
+            [tables.array_of("uuid", wanted)],
         )
 
 
