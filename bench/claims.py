@@ -3,11 +3,13 @@
 Goals: 1,000/s each from 8 and p99 under 50 ms at 500/s; 2,000/s from 8 to 64. The client shares the machine with what it
 measures; load1 is the load average of its last minute, so that a busy machine shows. `cpu_ms` is the processor time
 of each kind of process for one call (the client's too), the median over the runs.
-Run: python -m bench.claims
+With --keyed each call has an Idempotency-Key, as those of the agent client have.
+Run: python -m bench.claims [--keyed]
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 import os
@@ -129,8 +131,8 @@ class Processors:
         return {role: (cpu_s(pids) - self._before[role]) * 1000 / calls for role, pids in self._pids.items()}
 
 
-async def measure(system: Up, url: str, key: str) -> None:
-    connections = [await Connection(url, key).open() for _ in range(max(CONNECTIONS) + 1)]
+async def measure(system: Up, url: str, key: str, *, is_keyed: bool) -> None:
+    connections = [await Connection(url, key, is_keyed=is_keyed).open() for _ in range(max(CONNECTIONS) + 1)]
     agents = [Agent(http, f"bench-{number}") for number, http in enumerate(connections[:-1])]
     await asyncio.gather(*(agent.register() for agent in agents))
     alive = asyncio.create_task(keep_alive(connections[-1], agents))
@@ -157,14 +159,19 @@ async def measure(system: Up, url: str, key: str) -> None:
             role: round(statistics.median(one[role] for one in spent[verb, many]), 2)
             for role in spent[verb, many][0]
         }
-        report("claims", f"{verb} through HTTP", values, "1/s", connections=many, cpu_ms=cpu_ms)
+        report(
+            "claims", f"{verb} through HTTP", values, "1/s", connections=many, keyed=is_keyed, cpu_ms=cpu_ms
+        )
     for verb, values in late.items():
         report("claims", f"{verb} p99 at {PACED_RATE}/s", values, "ms", load1=round(os.getloadavg()[0], 1))
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--keyed", action="store_true")
+    options = parser.parse_args()
     with running_system() as (system, demo):
-        asyncio.run(measure(system, demo["url"], demo["keys"]["agent"]))
+        asyncio.run(measure(system, demo["url"], demo["keys"]["agent"], is_keyed=options.keyed))
 
 
 if __name__ == "__main__":

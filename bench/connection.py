@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from urllib.parse import urlsplit
 
 TIMEOUT_S = 30.0
 
 
 class Connection:
-    """Posts JSON under one API key, one request at a time."""
+    """Posts JSON under one API key, one request at a time; `is_keyed`: each with an Idempotency-Key."""
 
-    def __init__(self, url: str, key: str) -> None:
+    def __init__(self, url: str, key: str, *, is_keyed: bool = False) -> None:
+        self._is_keyed = is_keyed
         parts = urlsplit(url)
         self._host, self._port = parts.hostname, parts.port
         self._head = (
             f" HTTP/1.1\r\nHost: {parts.netloc}\r\nAuthorization: Bearer {key}\r\n"
             "Content-Type: application/json\r\nContent-Length: "
-        ).encode()
+        )
 
     async def open(self) -> Connection:
         self._reader, self._writer = await asyncio.open_connection(self._host, self._port)
@@ -31,9 +33,8 @@ class Connection:
         async with asyncio.timeout(TIMEOUT_S):
             if self._reader.at_eof():  # the server keeps an idle connection for a minute
                 await self.open()
-            self._writer.write(
-                b"POST " + path.encode() + self._head + str(len(body)).encode() + b"\r\n\r\n" + body
-            )
+            key = f"\r\nIdempotency-Key: {os.urandom(16).hex()}" if self._is_keyed else ""
+            self._writer.write(f"POST {path}{self._head}{len(body)}{key}\r\n\r\n".encode() + body)
             head = await self._reader.readuntil(b"\r\n\r\n")
             length = next(line for line in head.lower().split(b"\r\n") if line.startswith(b"content-length:"))
             return int(head[9:12]), await self._reader.readexactly(int(length.partition(b":")[2]))

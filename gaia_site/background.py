@@ -21,7 +21,9 @@ from weakref import WeakKeyDictionary
 from django.db import connection, connections
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
+from django.utils.decorators import sync_only_middleware
 from django.utils.deprecation import MiddlewareMixin
+from psycopg_pool import PoolTimeout
 
 THREADS = 4
 HOLD_S = 0.5
@@ -52,6 +54,15 @@ class ConnectionBeforeAnswer(MiddlewareMixin):
         """The answer as it is."""
         hand_back_connection()
         return response
+
+
+@sync_only_middleware
+def in_one_thread(get_response: Callable[P, R]) -> Callable[P, R]:
+    """A middleware that does nothing, and cannot be awaited: so all before it stay in the request's thread.
+
+    Else Django runs them in the event loop, and each goes to that thread and back, before the view and after it.
+    """
+    return get_response
 
 
 async def _in_thread_of(pool: ThreadPoolExecutor, work: Callable[[], R]) -> R:
@@ -210,11 +221,13 @@ class Folded(Generic[Item, Result]):
             items = [item for item, _ in group]
             results = await self._thread.result_of(lambda: self._function(items)) if items else []
         except Exception as error:  # noqa: BLE001  the edge: whoever waits gets the error
-            if len(group) > 1:
-                for one in group:
-                    await self._settle([one])
-            elif not group[0][1].done():
-                group[0][1].set_exception(error)
+            # Where the database is away each would wait for a connection, one after the other.
+            is_final = len(group) == 1 or isinstance(error.__cause__, PoolTimeout)
+            for item, promise in group:
+                if is_final:
+                    _settle_open(promise, promise.set_exception, error)
+                else:
+                    await self._settle([(item, promise)])
             return
         for (_, promise), result in zip(group, results, strict=True):
             if not promise.done():

@@ -24,7 +24,6 @@ from django.http import HttpResponse
 from django.http.request import split_domain_port, validate_host
 
 from gaia_site import cors, idempotency, throttling
-from gaia_site.background import in_database
 from gaia_site.bodies import (
     LIMIT_BYTES,
     check_declared_size,
@@ -242,7 +241,7 @@ async def _once(route: Route, request: HotRequest) -> HotResponse:
         answer = await route.handler(request)
     except asyncio.CancelledError:
         # Nobody hears the answer: the key is free, and its commands keep their ids in the log.
-        await asyncio.shield(in_database(idempotency.abandon, begun))
+        await idempotency.finish_async(begun, None)
         raise
     except Exception as error:  # noqa: BLE001  the answer may be a refusal, which is kept as well
         rendered = render(from_exception(error), request.path)
@@ -250,7 +249,7 @@ async def _once(route: Route, request: HotRequest) -> HotResponse:
     answer = HotResponse(answer.status, _encoded(answer.body), answer.headers)
     headers = {"Content-Type": "application/json"} | answer.headers
     kept = HttpResponse(answer.body, status=answer.status, headers=headers)
-    await in_database(idempotency.finish, begun, kept)
+    await idempotency.finish_async(begun, kept)
     return answer
 
 

@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import logging
 import re
-import secrets
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -30,8 +30,9 @@ from django.db import Error as DatabaseError
 from django.db import connection, transaction
 from django.http import HttpResponse
 from django.utils import timezone
+from uuid_utils import uuid4
 
-from gaia_site.background import hand_back_connection, in_database
+from gaia_site.background import Folded, hand_back_connection, in_database
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, invalid
 
@@ -51,6 +52,8 @@ WAIT_S = 10.0
 POLL_S = 0.05
 POLL_MOST_S = 0.5
 UNWRITTEN_MOST = 1_000
+ANSWERS_A_COMMIT = 32
+"""One may have a hundred payloads, and PostgreSQL takes a gigabyte in a statement."""
 TIDY_EVERY_S = 600.0
 TIDY_MOST = 10_000
 KEPT_HEADERS = ("Content-Type", "Location", "X-Raft-Index", "ETag")
@@ -90,7 +93,7 @@ class Started:
 
 def new_request_id() -> bytes:
     """The id of a command whose caller gave no key: never equal to another."""
-    return secrets.token_bytes(16)
+    return uuid4().bytes  # as secret as `secrets`, and keeps the interpreter
 
 
 def read_key(headers: Mapping[str, str]) -> str | None:
@@ -113,17 +116,17 @@ def begin(attempt: Attempt) -> Started | HttpResponse:
     overloaded where the other does not finish in time.
     """
     waiting = _Patience()
-    while (begun := _look(attempt, waiting)) is None:
+    while (begun := _start_all([attempt])[0] or _look(attempt, waiting)) is None:
         hand_back_connection()
         time.sleep(waiting.next_pause_s())
     return _running.with_pulse(begun)
 
 
 async def begin_async(attempt: Attempt) -> Started | HttpResponse:
-    """As `begin`, from an event loop."""
+    """As `begin`, from an event loop: requests that come together share a commit."""
     waiting = _Patience()
     while True:
-        begun = await in_database(_look, attempt, waiting)
+        begun = await _start_together(attempt) or await in_database(_look, attempt, waiting)
         if begun is not None:
             return _running.with_pulse(begun)
         await asyncio.sleep(waiting.next_pause_s())
@@ -154,12 +157,8 @@ class _Patience:
 
 
 def _look(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None:
-    """Our start, the first answer, or None while another request with this key runs."""
+    """Of a key that has a record: the first answer, our start in its place, or None while another request runs."""
     now = timezone.now()
-    _tidy_when_due(now)
-    started = _insert(attempt, now)
-    if started is not None:
-        return started
     record = _record(attempt)
     if record is None:
         return None
@@ -180,7 +179,7 @@ def answer_with_rows(started: Started, work: Callable[[], HttpResponse]) -> Http
     """
     with transaction.atomic():
         response = work()
-        if not _write(_answered(started, response)):
+        if not _write([_answered(started, response)]):
             raise Problem("overloaded", f"Another request with this {HEADER} has taken over.")
     _running.forget(started)
     return response
@@ -191,15 +190,17 @@ def finish(started: Started, response: HttpResponse) -> None:
 
     Never fails: the work is done, and its answer must reach the client.
     """
-    if response.status_code >= 500 or response.status_code in UNKEPT_STATUSES:
-        abandon(started)
-    else:
-        _running.settle(_answered(started, response))
+    _running.settle([_ended(started, response)])
 
 
 def abandon(started: Started) -> None:
     """Forgets that the work was started. Never fails, as `finish`."""
-    _running.settle(_Outcome(started, None, {}, b""))
+    _running.settle([_ended(started, None)])
+
+
+async def finish_async(started: Started, response: HttpResponse | None) -> None:
+    """`finish` from an event loop, or `abandon` without a response. It is done also where the caller is cancelled."""
+    await asyncio.shield(_settle_together(_ended(started, response)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +211,12 @@ class _Outcome:
     status: int | None
     headers: dict[str, str]
     body: bytes
+
+
+def _ended(started: Started, response: HttpResponse | None) -> _Outcome:
+    if response is None or response.status_code >= 500 or response.status_code in UNKEPT_STATUSES:
+        return _Outcome(started, None, {}, b"")
+    return _answered(started, response)
 
 
 def _answered(started: Started, response: HttpResponse) -> _Outcome:
@@ -235,20 +242,21 @@ class _Running:
             self._wake()
         return begun
 
-    def settle(self, outcome: _Outcome) -> None:
-        """Writes an outcome, now or as soon as PostgreSQL is back; beyond UNWRITTEN_MOST the oldest are forgotten."""
+    def settle(self, outcomes: Sequence[_Outcome]) -> None:
+        """Writes outcomes, now or as soon as PostgreSQL is back; beyond UNWRITTEN_MOST the oldest are forgotten."""
         try:
-            _write(outcome)
+            _write(outcomes)
         except DatabaseError as error:
             log.warning("idempotency_record_waits", extra={"reason": type(error).__name__})
             with self._guard:
-                self._unwritten[outcome.started] = outcome
+                self._unwritten.update((outcome.started, outcome) for outcome in outcomes)
                 while len(self._unwritten) > UNWRITTEN_MOST:
                     forgotten, _ = self._unwritten.popitem(last=False)
                     self._since_s.pop(forgotten, None)
             self._wake()
         else:
-            self.forget(outcome.started)
+            for outcome in outcomes:
+                self.forget(outcome.started)
 
     def show(self, now_s: float) -> None:
         """Writes what waits, then counts up the pulse of whatever has run for a while."""
@@ -260,7 +268,7 @@ class _Running:
                 if started not in self._unwritten:
                     del self._since_s[started]
         for outcome in waiting:
-            _write(outcome)
+            _write([outcome])
             self.forget(outcome.started)
         with self._guard:
             running = [one for one, since_s in self._since_s.items() if since_s <= now_s - PULSE_EVERY_S]
@@ -298,27 +306,49 @@ class _Running:
 _running = _Running()
 
 
+def _settle_all(outcomes: list[_Outcome]) -> list[None]:
+    _running.settle(outcomes)
+    return [None] * len(outcomes)
+
+
+_settle_together = Folded(_settle_all, limit=ANSWERS_A_COMMIT)
+
+
 def _count_up(running: list[Started]) -> None:
+    """Not of those whose answers are being written: the two statements could wait for each other."""
     with connection.cursor() as cursor:
         cursor.execute(
-            "UPDATE gaia_site_idempotencyrecord AS record SET pulse = record.pulse + 1"
-            " FROM unnest(%s::bigint[], %s::timestamptz[]) AS mine (id, started_at)"
-            " WHERE record.id = mine.id AND record.started_at = mine.started_at AND record.answered_at IS NULL",
+            "UPDATE gaia_site_idempotencyrecord SET pulse = pulse + 1 WHERE id IN ("
+            " SELECT id FROM gaia_site_idempotencyrecord AS record"
+            " JOIN unnest(%s::bigint[], %s::timestamptz[]) AS mine (id, started_at) USING (id, started_at)"
+            " WHERE answered_at IS NULL FOR UPDATE OF record SKIP LOCKED)",
             [[one.record_id for one in running], [one.started_at for one in running]],
         )
 
 
-def _write(outcome: _Outcome) -> bool:
-    """Whether the record was still that of this request."""
-    mine = IdempotencyRecord.objects.filter(
-        pk=outcome.started.record_id, started_at=outcome.started.started_at, answered_at=None
-    )
-    if outcome.status is None:
-        return mine.delete()[0] > 0
-    changed = mine.update(
-        answered_at=timezone.now(), status=outcome.status, headers=outcome.headers, body=outcome.body
-    )
-    return changed > 0
+def _write(outcomes: Sequence[_Outcome]) -> int:
+    """Into the records that are still those of these requests; how many answers were kept."""
+    for gone in (one.started for one in outcomes if one.status is None):
+        IdempotencyRecord.objects.filter(
+            pk=gone.record_id, started_at=gone.started_at, answered_at=None
+        ).delete()
+    rows = [
+        (one.started.record_id, one.started.started_at, one.status, json.dumps(one.headers), one.body)
+        for one in outcomes
+        if one.status is not None
+    ]
+    if not rows:
+        return 0
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "UPDATE gaia_site_idempotencyrecord AS record"
+            " SET answered_at = %s, status = mine.status, headers = mine.headers::jsonb, body = mine.body"
+            " FROM unnest(%b::bigint[], %b::timestamptz[], %b::int[], %b::text[], %b::bytea[])"
+            " AS mine (id, started_at, status, headers, body)"
+            " WHERE record.id = mine.id AND record.started_at = mine.started_at AND record.answered_at IS NULL",
+            [timezone.now(), *map(list, zip(*rows, strict=True))],
+        )
+        return cursor.rowcount
 
 
 def delete_old(now: datetime) -> int:
@@ -341,17 +371,29 @@ def _tidy_when_due(now: datetime) -> None:
             _tidy_at_s = time.monotonic()  # there may be more, and more come than go in TIDY_EVERY_S
 
 
-def _insert(attempt: Attempt, now: datetime) -> Started | None:
-    """Our record; None where there is one. Not an error, so that repetitions fill no log of PostgreSQL."""
+def _start_all(attempts: list[Attempt]) -> list[Started | None]:
+    """Our record of each; None where there is one. Not an error, so that repetitions fill no log of PostgreSQL."""
+    now = timezone.now()
+    _tidy_when_due(now)
+    names = [(one.caller, one.method, one.path, one.kept_key) for one in attempts]
+    digests: dict[tuple[str, ...], bytes] = {}
+    for name, attempt in zip(names, attempts, strict=True):
+        digests.setdefault(name, attempt.body_digest)
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO gaia_site_idempotencyrecord"
             " (caller, method, path, key, body_digest, started_at, headers, body)"
-            " VALUES (%s, %s, %s, %s, %s, %s, '{}', '') ON CONFLICT DO NOTHING RETURNING id",
-            [attempt.caller, attempt.method, attempt.path, attempt.kept_key, attempt.body_digest, now],
+            " SELECT one->>0, one->>1, one->>2, one->>3, decode(one->>4, 'hex'), %s, '{}', ''"
+            " FROM jsonb_array_elements(%s::jsonb) AS one"
+            " ON CONFLICT DO NOTHING RETURNING id, caller, method, path, key",
+            # In one order everywhere, or two processes could wait for each other.
+            [now, json.dumps([(*name, digests[name].hex()) for name in sorted(digests)])],
         )
-        found = cursor.fetchone()
-    return Started(found[0], now) if found else None
+        new = {row[1:]: Started(row[0], now) for row in cursor.fetchall()}
+    return [new.pop(name, None) for name in names]
+
+
+_start_together = Folded(_start_all)
 
 
 def _record(attempt: Attempt) -> IdempotencyRecord | None:

@@ -51,7 +51,8 @@ MIDDLEWARE = [
     "django.contrib.messages.middleware.MessageMiddleware",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
     "django_htmx.middleware.HtmxMiddleware",
-    "axes.middleware.AxesMiddleware",  # must be the last: it sees the sign-in's outcome
+    "axes.middleware.AxesMiddleware",  # after all that act: it sees the sign-in's outcome
+    "gaia_site.background.in_one_thread",  # must be the last
 ]
 
 ROOT_URLCONF = "gaia_site.urls"

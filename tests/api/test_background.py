@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from django.db import OperationalError
+from psycopg_pool import PoolTimeout
 
 from gaia_site.background import Folded, Readings
 
@@ -122,3 +124,16 @@ async def test_a_failed_reading_is_told_to_who_waits_and_tried_again():
         await readings.fresher("it", 3.0, 2.0, fail)
 
     assert await readings.fresher("it", 3.0, 2.0, read) == "new"
+
+
+async def test_without_a_connection_all_are_refused_after_one_wait():
+    calls = []
+
+    def away(items):
+        calls.append(items)
+        raise OperationalError from PoolTimeout()
+
+    results = await asyncio.gather(*map(Folded(away), range(3)), return_exceptions=True)
+
+    assert [type(one) for one in results] == [OperationalError] * 3
+    assert calls == [[0, 1, 2]]

@@ -5,6 +5,8 @@ import re
 from unittest.mock import Mock
 
 import pytest
+from django.core.handlers.asgi import ASGIHandler
+from django.utils.deprecation import MiddlewareMixin
 
 from coordination import selectors, services
 from coordination.errors import NotAvailable, OutcomeUnknown
@@ -260,3 +262,13 @@ def test_a_task_that_has_just_ended_is_not_explained_by_its_old_row(api, monkeyp
     told = api("agent")("GET", f"tasks/{task.pk}/explain").json()
 
     assert (told["status"], told["obstacles"]) == ("cancelled", [])
+
+
+def test_no_middleware_goes_back_to_the_event_loop(monkeypatch):
+    """Each that does waits twice for it, and it is busiest when a lesson begins."""
+    made, make = [], MiddlewareMixin.__init__
+    monkeypatch.setattr(MiddlewareMixin, "__init__", lambda one, inner: made.append(one) or make(one, inner))
+
+    ASGIHandler()
+
+    assert {one.async_mode for one in made} == {False}

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -17,6 +19,7 @@ from django.utils import timezone
 
 from coordination.models import Lesson
 from gaia_site import idempotency
+from gaia_site.background import in_database
 from gaia_site.idempotency import Attempt, Started, answer_with_rows, begin, finish
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, response
@@ -205,7 +208,7 @@ def keeping_an_answer(cursor):
     """The server process that waits to write one down; what its client had sent is executed even after a kill."""
     cursor.execute(
         "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-        """ AND query LIKE 'UPDATE "gaia_site_idempotencyrecord" SET "answered_at"%'"""
+        " AND query LIKE 'UPDATE gaia_site_idempotencyrecord % SET answered_at%'"
     )
     return cursor.fetchone()
 
@@ -349,7 +352,7 @@ def silence(monkeypatch):
 
 def leave_at_work(attempt):
     """Its record as a killed process leaves it."""
-    assert idempotency._look(attempt, idempotency._Patience())
+    assert all(idempotency._start_all([attempt]))
 
 
 @pytest.mark.django_db
@@ -449,3 +452,25 @@ def test_a_failure_while_postgresql_was_away_leaves_the_key_free(monkeypatch):
     idempotency._running.show(time.monotonic())
 
     assert isinstance(begin(attempt()), Started)
+
+
+@pytest.mark.django_db(transaction=True)
+async def test_keys_that_come_together_share_a_commit_and_each_keeps_its_own_answer(name):
+    attempts = [Attempt("key:1", "POST", '/a "b" \\ é', name("key"), bytes([n])) for n in range(20)]
+
+    async def answered(one: Attempt) -> tuple[bytes, bool]:
+        begun = await idempotency.begin_async(one)
+        if isinstance(begun, HttpResponse):
+            return begun.content, replayed(begun)
+        await idempotency.finish_async(begun, HttpResponse(one.body_digest))
+        return one.body_digest, False
+
+    other_body = replace(attempts[0], body_digest=b"other")
+    *told, refused = await asyncio.gather(
+        *map(answered, [*attempts, *attempts, other_body]), return_exceptions=True
+    )
+
+    assert told == [(one.body_digest, again) for again in (False, True) for one in attempts]
+    assert refused.slug == "idempotency-mismatch"
+    records = IdempotencyRecord.objects.filter(path=attempts[0].path)
+    assert await in_database(records.values("started_at", "answered_at").distinct().count) == 1
