@@ -898,6 +898,9 @@ class DetectionWorker(models.Model):
     name = models.CharField(max_length=100, primary_key=True)
     started_at = models.DateTimeField(default=timezone.now)
     until = models.DateTimeField(help_text="taken for dead after this")
+    backend_pid = models.IntegerField(
+        null=True, blank=True, help_text="of its connection to PostgreSQL; taken for dead when that has ended"
+    )
     backlog_s = models.FloatField(default=0, help_text="age of the oldest row not judged yet")
 
     class Meta:

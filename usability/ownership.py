@@ -20,7 +20,7 @@ from usability.stream_partition import PARTITIONS
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-# Renewed every second; a worker that has died is replaced four seconds after its last renewal.
+# Renewed every second; a worker that hangs, or whose host has vanished, is replaced four seconds after its last renewal.
 RENEW_EVERY_S = 1.0
 # Who holds nothing waits for somebody's time to pass, and may not be late.
 ASK_EVERY_S = 0.25
@@ -48,7 +48,9 @@ def renew(name: str, held: Collection[int], *, now: dt.datetime) -> dict[int, Ho
     """
     with transaction.atomic():
         _make_rows()
-        share = _share(name, now)
+        _live_on(name, now)
+        _release_disconnected()
+        share = _share()
         kept = _keep(name, sorted(held)[:share])
         _let_go(name, sorted(held)[share:])
         taken = _take(name, share - len(kept))
@@ -87,15 +89,33 @@ def _make_rows() -> None:
         )
 
 
-def _share(name: str, now: dt.datetime) -> int:
-    """How many partitions fall to each worker that lives, rounded up; this one's row is renewed."""
+def _release_disconnected() -> None:
+    """Let go what other workers hold whose connection has ended, as it does with their process: nobody waits for the lease.
+
+    One that is taken for dead by mistake is fenced like any other, and takes its share again.
+    """
     with connection.cursor() as cursor:
         cursor.execute(
-            "INSERT INTO usability_detectionworker (name, started_at, until, backlog_s)"
-            " VALUES (%s, %s, clock_timestamp() + %s, 0)"
-            " ON CONFLICT (name) DO UPDATE SET until = excluded.until",
+            "SELECT name FROM usability_detectionworker WHERE until > clock_timestamp()"
+            " AND backend_pid NOT IN (SELECT pid FROM pg_stat_activity) FOR UPDATE SKIP LOCKED"
+        )
+        for (other,) in cursor.fetchall():
+            release(other)
+
+
+def _live_on(name: str, now: dt.datetime) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO usability_detectionworker (name, started_at, until, backlog_s, backend_pid)"
+            " VALUES (%s, %s, clock_timestamp() + %s, 0, pg_backend_pid())"
+            " ON CONFLICT (name) DO UPDATE SET until = excluded.until, backend_pid = excluded.backend_pid",
             [name, now, LEASE],
         )
+
+
+def _share() -> int:
+    """How many partitions fall to each worker that lives, rounded up."""
+    with connection.cursor() as cursor:
         cursor.execute(
             "DELETE FROM usability_detectionworker WHERE until < clock_timestamp() - interval '1 hour'"
         )

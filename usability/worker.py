@@ -65,9 +65,9 @@ PAGE_ROWS = 20_000
 LAST_PAGE_ROWS = 100_000
 # The clock that stamped a receipt may be so much ahead of the worker's.
 CLOCK_AHEAD = dt.timedelta(minutes=5)
-# The most observations one step folds, all rooms together, and of one room at least. A step then takes a
-# fraction of the time a lease lasts.
-STEP_ROWS = 8_000
+# The most observations one step folds, all rooms together, and of one room at least. What comes for another room
+# waits for one step.
+STEP_ROWS = 3_000
 SLICE_AT_LEAST = 100
 # While so many wait, a room that is far behind, by so many, leaves the stream; and no more are read by page.
 BUSY_ROWS = 50_000
@@ -190,13 +190,14 @@ class Worker:
         rows = self._read(now)
         if self._is_due("_policies_s", POLICIES_EVERY_S):
             self._refresh_policies(self._clock())
-        if not self._is_due("_stepped_s", STEP_EVERY_S):
+        is_behind = self._waiting() >= STEP_ROWS
+        if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
         began_s = self._monotonic_s()
         written = self._fold(self._clock())
         if rows or written:
             STEP_SECONDS.observe(self._monotonic_s() - began_s)
-        return bool(rows) or written > 0
+        return bool(rows) or written > 0 or is_behind
 
     def _is_due(self, what: str, every_s: float) -> bool:
         at_s = self._monotonic_s()

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import datetime as dt
 import itertools
-import os
-import subprocess
-import sys
 import threading
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
@@ -19,10 +17,11 @@ from django.contrib.auth import get_user_model
 from django.contrib.contenttypes.models import ContentType
 from django.contrib.sessions.models import Session
 from django.core.management import call_command
-from django.db import connection
+from django.db import connection, transaction
 from django.utils import timezone
 from usability_lessons import APP, Lesson
 
+from tests.cluster import eventually
 from usability import ownership, partitions, services
 from usability.duties import BATCH_IDS_KEPT, CLASSES_A_STEP, Duties, forget_old_rows, upkeep
 from usability.ingest.endpoint import _conninfo
@@ -38,7 +37,6 @@ from usability.models import (
     IngestBatch,
     Intervention,
     SatisfactionRating,
-    StreamPartition,
     Student,
     StudentAccess,
 )
@@ -268,15 +266,25 @@ def test_the_pupils_of_an_archived_class_have_left_it(room):
     assert not Student.objects.exists()
 
 
-def test_what_a_dead_worker_of_this_machine_held_is_free_at_once(db):
-    ended = subprocess.Popen([sys.executable, "-c", ""])
-    ended.wait()
+@pytest.mark.django_db(transaction=True)
+def test_what_a_worker_held_is_free_as_soon_as_its_connection_has_ended(monkeypatch):
+    monkeypatch.setattr(ownership, "LEASE", dt.timedelta(hours=1))
     now = timezone.now()
-    names = [f"here-{ended.pid}", f"here-{os.getpid()}", "here-by-name", f"elsewhere-{ended.pid}"]
-    for name in names:
-        ownership.renew(name, (), now=now)
+    with ThreadPoolExecutor(1) as other:
+        held = other.submit(ownership.renew, "first", (), now=now).result()
+        assert ownership.renew("second", (), now=now) == {}
+        other.submit(lambda: (connection.connection.close(), connection.close())).result()
 
-    usability_worker._release_dead("here")
+    taken = eventually(lambda: ownership.renew("second", (), now=now), what="the take-over")
 
-    assert set(DetectionWorker.objects.values_list("name", flat=True)) == set(names[1:])
-    assert not StreamPartition.objects.filter(owner=names[0]).exists()
+    assert taken.keys() == held.keys()
+    with pytest.raises(ownership.Fenced), transaction.atomic():
+        ownership.check("first", held[0], judged_until=now)
+
+
+def test_a_worker_of_a_version_that_names_no_connection_keeps_its_lease(db, monkeypatch):
+    monkeypatch.setattr(ownership, "LEASE", dt.timedelta(hours=1))
+    ownership.renew("earlier", (), now=timezone.now())
+    DetectionWorker.objects.update(backend_pid=None)
+
+    assert ownership.renew("later", (), now=timezone.now()) == {}

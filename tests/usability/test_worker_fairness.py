@@ -10,7 +10,7 @@ from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
 from usability import worker as worker_module
 from usability.ingest import rows as stored_rows
-from usability.models import FrustrationEvent, RoomCheckpoint, StreamPartition
+from usability.models import FrustrationEvent, HelpRequest, RoomCheckpoint, StreamPartition
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -104,17 +104,23 @@ def keys(lesson: Lesson, student_id: str, count: int, *, begin_s: float, within_
         lesson.does(begin_s + within_s * number / count, student_id, "keypress", 3)
 
 
-def test_classmates_wait_for_no_stored_flood(room, monkeypatch):
+def test_classmates_wait_for_no_stored_flood_and_it_buries_no_request_for_help(room, monkeypatch):
     in_miniature(monkeypatch)
     lesson = Lesson(room, begin_of_lesson())
     lesson.does(20, "p1", "help_request")
+    lesson.does(25, "p0", "help_request")
+    asked = lesson.rows[-1]
+    HelpRequest.objects.create(
+        id=asked.id, student_id="p0", app_name=asked.app_name, classroom=room, requested_at=asked.timestamp
+    )
     keys(lesson, "p0", 2_000, begin_s=30)
     lesson.does(40, "p2", "help_request")
     lesson.store()
     clock = Clock(lesson.at(70))
 
-    run_until(worker_at(clock), clock, lesson.at(76), step_s=1)
+    run_until(worker_at(clock), clock, lesson.at(76), step_s=0.4)
 
+    assert told(student_id="p0", event_type="help")
     assert told(student_id="p1")
     assert told(student_id="p2")
 
@@ -139,7 +145,7 @@ def test_a_class_that_is_far_behind_keeps_no_other_waiting_and_loses_nothing(
         assert told(student_id="q0")
         assert worker.rooms[room.pk].unread_after
 
-        run_until(worker, clock, lesson.at(180), step_s=2, before_step=store)
+        run_until(worker, clock, lesson.at(180), step_s=0.5, before_step=store)
     found = told(classroom=room)
     begin_again(worker)
     clock = Clock(lesson.at(179))

@@ -68,6 +68,30 @@ def rows_of_class(
         return [_stream_row(row) for row in reversed(cursor.fetchall())]
 
 
+# A request for help has a row of its own, by which its metric is found however much came after it.
+_NEXT_ROWS = f"""
+SELECT DISTINCT ON (id) {_COLUMNS} FROM ((
+  SELECT latest.* FROM unnest(%(students)s::text[]) pupil, LATERAL (
+    SELECT * FROM usability_metrics
+    WHERE student_id = pupil AND "timestamp" >= %(since)s AND "timestamp" < %(until)s
+      AND classroom_id = %(classroom)s AND id > %(after)s AND id < %(before)s
+    ORDER BY "timestamp" DESC, id DESC LIMIT %(of_pupil)s
+  ) latest ORDER BY id LIMIT %(limit)s
+) UNION ALL (
+  SELECT asking.* FROM (
+    SELECT DISTINCT ON (student_id) id, student_id, requested_at FROM usability_helprequest
+    WHERE classroom_id = %(classroom)s AND student_id = ANY(%(students)s::text[])
+      AND id > %(after)s AND id < %(before)s
+    ORDER BY student_id, id DESC
+  ) request, LATERAL (
+    SELECT * FROM usability_metrics
+    WHERE student_id = request.student_id AND "timestamp" = request.requested_at AND id = request.id
+      AND "timestamp" >= %(since)s AND "timestamp" < %(until)s LIMIT 1
+  ) asking
+)) page ORDER BY id LIMIT %(limit)s
+"""  # noqa: S608 - constants alone
+
+
 def next_rows_of_class(
     classroom_id: uuid.UUID,
     student_ids: Collection[str],
@@ -77,24 +101,22 @@ def next_rows_of_class(
     late: dt.timedelta,
     limit: int,
 ) -> list[StreamRow]:
-    """As `rows_of_class`, but the first `limit` with an id above `after`; of one pupil the latest `PUPIL_ROWS_MOST` count."""
+    """As `rows_of_class`, but the first `limit` with an id above `after`.
+
+    Of one pupil the latest `PUPIL_ROWS_MOST` count, and the latest request for help.
+    """
+    asked = {
+        "classroom": classroom_id,
+        "students": list(student_ids),
+        "since": moment_of(after) - late,
+        "until": until + TIMESTAMP_AFTER_RECEIPT,
+        "after": after,
+        "before": least_id(until),
+        "of_pupil": PUPIL_ROWS_MOST,
+        "limit": limit,
+    }
     with connection.cursor() as cursor:
-        cursor.execute(
-            f"SELECT {_COLUMNS} FROM (SELECT latest.* FROM unnest(%s::text[]) pupil, LATERAL ("  # noqa: S608 - constants alone
-            ' SELECT * FROM usability_metrics WHERE student_id = pupil AND "timestamp" >= %s AND "timestamp" < %s'
-            ' AND classroom_id = %s AND id > %s AND id < %s ORDER BY "timestamp" DESC, id DESC LIMIT %s'
-            ") latest ORDER BY id LIMIT %s) page ORDER BY id",
-            [
-                list(student_ids),
-                moment_of(after) - late,
-                until + TIMESTAMP_AFTER_RECEIPT,
-                classroom_id,
-                after,
-                least_id(until),
-                PUPIL_ROWS_MOST,
-                limit,
-            ],
-        )
+        cursor.execute(_NEXT_ROWS, asked)
         return [_stream_row(row) for row in cursor.fetchall()]
 
 

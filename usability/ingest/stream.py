@@ -124,8 +124,9 @@ def decode_entry(payload: bytes) -> Entry:
 
 def observation_of(row: StreamRow) -> Observation:
     """The row as the detectors see it."""
+    digits = row.id.hex()  # by way of a UUID it takes as long as all the rest
     return from_metric(
-        id=str(uuid.UUID(bytes=row.id)),
+        id=f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}",
         student_id=row.student_id,
         app_name=row.app_name,
         metric_type=row.metric_type,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import signal
@@ -16,9 +17,7 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.utils import timezone
 
-from usability import ownership
 from usability.duties import UPKEEP_EVERY, Duties, forget_batch_ids, forget_old_rows, upkeep
-from usability.models import DetectionWorker
 from usability.worker import Worker
 
 log = logging.getLogger("gaia.detection")
@@ -44,11 +43,12 @@ class Command(BaseCommand):
             )
             _keep_up_days(stopping)
             return
-        host = socket.gethostname()
-        name = options["name"] or f"{host}-{os.getpid()}"
-        _release_dead(host)
+        name = options["name"] or f"{socket.gethostname()}-{os.getpid()}"
         worker = Worker(name, redis_url=settings.GAIA.redis_url, clock=timezone.now)
         duties = Duties(timezone.now())
+        # As in web: what is loaded stays, and what a step makes is gone without a cycle.
+        gc.freeze()
+        gc.set_threshold(20_000, 20, 20)
         log.info("worker_started", extra={"worker": name})
         while not stopping.is_set():
             if not _turn(worker, duties, stopping):
@@ -68,32 +68,6 @@ def _set_by_signals(stopping: threading.Event) -> None:
         stopping.set()
 
     threading.Thread(target=heed, name="signals", daemon=True).start()
-
-
-def _release_dead(host: str) -> None:
-    """Let go what workers of this machine hold whose process has gone: nobody need wait for their time to pass.
-
-    A process that was taken for gone by mistake is fenced like any other, and takes its share again.
-    """
-    try:
-        for name in DetectionWorker.objects.filter(name__startswith=f"{host}-").values_list(
-            "name", flat=True
-        ):
-            number = name.removeprefix(f"{host}-")
-            if number.isdecimal() and not _runs(int(number)):
-                ownership.release(name)
-    except DatabaseError as error:
-        log.warning("dead_workers_not_released", extra={"error": type(error).__name__})
-
-
-def _runs(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except (ProcessLookupError, OverflowError):
-        return False
-    except PermissionError:
-        pass
-    return True
 
 
 def _keep_up_days(stopping: threading.Event) -> None:

@@ -1,0 +1,19 @@
+"""A worker's row names its connection, so that the others see it end."""
+
+from django.db import migrations, models
+
+
+class Migration(migrations.Migration):
+    dependencies = [("usability", "0014_orders_of_long_lists")]
+
+    operations = [
+        migrations.AddField(
+            model_name="detectionworker",
+            name="backend_pid",
+            field=models.IntegerField(
+                null=True,
+                blank=True,
+                help_text="of its connection to PostgreSQL; taken for dead when that has ended",
+            ),
+        ),
+    ]
