@@ -332,7 +332,8 @@ def _student(token: str, issuer: Principal, now: datetime) -> Principal:
 
 def _signature(prefix: str, claims: str) -> str:
     secret = hashlib.sha256(b"gaia session token\0" + settings.SECRET_KEY.encode()).digest()
-    return _base64(hmac.digest(secret, f"{prefix}.{claims}".encode(), "sha256"))
+    # `hmac.digest` lets go of the interpreter, and the event loop would have to wait for it at every request.
+    return _base64(hmac.new(secret, f"{prefix}.{claims}".encode(), "sha256").digest())
 
 
 def _base64(raw: bytes) -> str:

@@ -33,11 +33,15 @@ that it is not what their slowest hundredth waits for.
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """`quota` requests in each window of `window_s` seconds; `name` stands in the headers."""
+    """`quota` requests in each window of `window_s` seconds; `name` stands in the headers.
+
+    Each process lets the first `unasked` pass without Redis, so each further process loosens the limit by as many.
+    """
 
     name: str
     quota: int
     window_s: int
+    unasked: int = 0
 
 
 DEFAULTS = {
@@ -45,7 +49,8 @@ DEFAULTS = {
     "hot": Policy("hot", 1_200_000, 60),
     "anonymous": Policy("anonymous", 6_000, 60),
     # A page that was long without a network sends all it has kept, and a request for help may wait as long as a window.
-    "pupil": Policy("pupil", 100, 10),
+    # One at work sends five, and to ask Redis about each would cost more than to store it.
+    "pupil": Policy("pupil", 100, 10, unasked=10),
 }
 
 
@@ -122,7 +127,7 @@ def take(name: str, subject: str) -> Allowance:
     """Counts one request of `subject` under the policy `name`."""
     rule, now_s = policy(name), time.time()
     counter = _counter(rule, subject, now_s)
-    known = _from_block(counter)
+    known = _from_block(counter, rule)
     if known is not None:
         return allowance(rule, known, now_s)
     if _has_redis():
@@ -133,14 +138,14 @@ def take(name: str, subject: str) -> Allowance:
             return allowance(rule, _open_block(counter, rule, pipeline.execute()[0]), now_s)
         except (redis.RedisError, OSError) as error:
             _rest(error)
-    return allowance(rule, _local.add(counter), now_s)
+    return allowance(rule, rule.unasked + _local.add(counter), now_s)
 
 
 async def take_async(name: str, subject: str) -> Allowance:
     """:func:`take` for the event loop."""
     rule, now_s = policy(name), time.time()
     counter = _counter(rule, subject, now_s)
-    known = _from_block(counter)
+    known = _from_block(counter, rule)
     if known is not None:
         return allowance(rule, known, now_s)
     if _has_redis():
@@ -151,30 +156,31 @@ async def take_async(name: str, subject: str) -> Allowance:
             return allowance(rule, _open_block(counter, rule, (await pipeline.execute())[0]), now_s)
         except (redis.RedisError, OSError) as error:
             _rest(error)
-    return allowance(rule, _local.add(counter), now_s)
+    return allowance(rule, rule.unasked + _local.add(counter), now_s)
 
 
 def _block_size(rule: Policy) -> int:
     return max(1, rule.quota // BLOCKS_A_WINDOW)
 
 
-def _from_block(counter: str) -> int | None:
+def _from_block(counter: str, rule: Policy) -> int | None:
     """The number of this request where the block at hand covers it."""
-    block = _blocks.get(counter)
-    if block is None or not block.left:
-        return None
-    _blocks[counter] = Block(block.left - 1, block.count)
-    return block.count - block.left + 1
+    block = _blocks.get(counter) or Block(rule.unasked, rule.unasked)
+    return _take_one(counter, block) if block.left else None
 
 
 def _open_block(counter: str, rule: Policy, count: int) -> int:
-    """Keeps the rest of the block that ends at `count`; the number of the first request in it."""
-    left = _block_size(rule) - 1
-    _blocks[counter] = Block(left, count)
+    """The number of the first request in the block that ends where Redis has counted to."""
+    return _take_one(counter, Block(_block_size(rule), rule.unasked + count))
+
+
+def _take_one(counter: str, block: Block) -> int:
+    """The number of the block's next request; the rest is kept."""
+    _blocks[counter] = Block(block.left - 1, block.count)
     _blocks.move_to_end(counter)
-    while len(_blocks) > LOCAL_SIZE:
+    if len(_blocks) > LOCAL_SIZE:
         _blocks.popitem(last=False)
-    return count - left
+    return block.count - block.left + 1
 
 
 def _counter(rule: Policy, subject: str, now_s: float) -> str:

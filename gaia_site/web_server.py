@@ -41,6 +41,10 @@ LINGER_S = 5.0
 
 BACKLOG = 1024
 
+ACCEPTS_A_TURN = 16
+"""libuv accepts one connection of a listener in a turn of the event loop (since 1.45), and a busy loop has fewer turns
+than pupils come when a lesson begins. So it is given the listener so many times."""
+
 
 class Http(HttpToolsProtocol):
     """uvicorn's protocol with a bound on the size of a head, on the time a request takes to arrive, and on how long an
@@ -100,9 +104,10 @@ class Http(HttpToolsProtocol):
     def on_headers_complete(self) -> None:
         """The application begins."""
         self._has_head = True
+        earlier = self.cycle
         super().on_headers_complete()
-        if self.cycle is not None and not self.cycle.keep_alive:
-            self.cycle.transport = _LastAnswer(self)  # type: ignore[assignment]
+        if self.cycle is not earlier:
+            self.cycle.transport = _Answer(self)  # type: ignore[assignment]
 
     def on_message_complete(self) -> None:
         """Nothing is missing any more."""
@@ -193,13 +198,33 @@ class Http(HttpToolsProtocol):
             self._deadline = None
 
 
-class _LastAnswer:
-    """The transport as uvicorn sees it while it answers a client that asked for no more than this."""
+class _Answer:
+    """The transport as uvicorn sees it during one answer.
+
+    The head leaves with the body, where that follows in the same turn of the loop: one packet, and the client wakes once.
+    """
 
     def __init__(self, protocol: Http) -> None:
-        self.write = protocol.transport.write
+        self._transport, self._loop = protocol.transport, protocol.loop
+        self._end = protocol.transport.close if protocol.cycle.keep_alive else protocol.end
+        self._head: bytes | None = b"" if protocol.scope["method"] == "HEAD" else None  # empty: hold nothing
         self.is_closing = protocol.transport.is_closing
-        self.close = protocol.end
+
+    def write(self, data: bytes) -> None:
+        if self._head is None:
+            self._head = data
+            self._loop.call_soon(self._send_head)
+        else:
+            data, self._head = self._head + data, b""
+            self._transport.write(data)
+
+    def close(self) -> None:
+        self._send_head()
+        self._end()
+
+    def _send_head(self) -> None:
+        if self._head and not self.is_closing():
+            self.write(b"")
 
 
 @implementer(ITransport)
@@ -285,7 +310,7 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
         self.endpoints = []  # it refuses to be made without one
         self._listener = listener
         self._state = ServerState()
-        self._accepting: asyncio.Server | None = None
+        self._accepting: list[asyncio.Server] = []
 
     def _arrange(self) -> None:
         # A client that breaks the protocol is told by a close code (RFC 6455, 7.1.7) before its connection ends.
@@ -307,9 +332,13 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
         config.load()
         self._tell_date()
         loop = asyncio.get_running_loop()
-        self._accepting = await loop.create_server(
-            lambda: Http(config, self._state, {}, loop), sock=self._listener, backlog=BACKLOG
-        )
+        with self._listener:
+            self._accepting = [
+                await loop.create_server(
+                    lambda: Http(config, self._state, {}, loop), sock=self._listener.dup(), backlog=BACKLOG
+                )
+                for _ in range(ACCEPTS_A_TURN)
+            ]
 
     def _tell_date(self) -> None:
         """Each answer says the time (RFC 9110, 6.6.1); it is written down once a second."""
@@ -317,8 +346,8 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
         reactor.callLater(1, self._tell_date)
 
     def _close(self) -> None:
-        if self._accepting is not None:
-            self._accepting.close()
+        for accepting in self._accepting:
+            accepting.close()
         for connection in tuple(self._state.connections):
             connection.transport.close()
 

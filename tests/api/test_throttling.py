@@ -79,3 +79,16 @@ def test_a_redis_that_does_not_answer_is_left_alone_for_a_while(name, monkeypatc
 
     assert not take("default", name("key")).is_over
     assert throttling._redis_rests_until_s > time.monotonic()
+
+
+def test_a_pupil_at_work_costs_redis_nothing_and_one_in_a_loop_is_stopped(name, other_process):
+    subject = name("pupil")
+
+    at_work = [take("pupil", subject).remaining for _ in range(10)]
+    assert not throttling._redis().keys(f"*{subject}*")
+    in_a_loop = [take("pupil", subject).remaining for _ in range(90)]
+
+    assert at_work + in_a_loop == list(reversed(range(100)))
+    assert take("pupil", subject).is_over
+    other_process()
+    assert sum(not take("pupil", subject).is_over for _ in range(50)) == 10

@@ -11,6 +11,7 @@ import sys
 import textwrap
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import aiohttp
@@ -22,8 +23,10 @@ from tests.running import free_port, status_of, wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVER = """
+    import asyncio
     import socket
     import sys
+    import time
     import uvloop
     from twisted.internet import asyncioreactor
 
@@ -34,13 +37,13 @@ SERVER = """
     web_server.REQUEST_TIMEOUT_S = 1.0
     web_server.IDLE_TIMEOUT_S = 2.0
     web_server.LINGER_S = 0.5
-    left = 0
+    left = turns = 0
 
     async def application(scope, receive, send):
         await {"http": http, "websocket": echo}[scope["type"]](scope, receive, send)
 
     async def http(scope, receive, send):
-        global left
+        global left, turns
         body = b""
         if scope["path"] == "/refused":
             status = 413
@@ -63,6 +66,16 @@ SERVER = """
             await receive()
             left += 1
             return
+        if scope["path"] == "/busy":
+            await send({"type": "http.response.start", "status": status, "headers": []})
+            gone = asyncio.ensure_future(receive())
+            while not gone.done():
+                time.sleep(0.02)
+                turns += 1
+                await asyncio.sleep(0)
+            return
+        if scope["path"] == "/turns":
+            body = str(turns).encode()
         if scope["path"] == "/large":
             await send({"type": "http.response.start", "status": status, "headers": []})
             for more in (True, False):
@@ -347,3 +360,18 @@ def test_the_web_process_takes_all_the_files_it_may_have() -> None:
     allow_all_files()
 
     assert resource.getrlimit(resource.RLIMIT_NOFILE) == (hard, hard)
+
+
+def test_a_busy_server_takes_many_connections_in_one_turn(port: int) -> None:
+    with ExitStack() as stack:
+
+        def asking(path: str) -> socket.socket:
+            client = stack.enter_context(socket.create_connection(("127.0.0.1", port), 10))
+            client.sendall(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+            return client
+
+        assert asking("/busy").recv(1024).startswith(b"HTTP/1.1 200")  # a head does not wait for a late body
+        crowd = [asking("/turns") for _ in range(96)]
+        turns = {int(client.recv(1024).partition(b"\r\n\r\n")[2]) for client in crowd}
+
+    assert len(turns) < len(crowd) / 3

@@ -8,7 +8,6 @@ processor's cache, and give the collector of garbage much to walk through.
 
 from __future__ import annotations
 
-import os
 import struct
 import uuid
 from collections import defaultdict
@@ -16,6 +15,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import msgspec
+from uuid_utils import uuid4
 
 from usability.ingest.decode import Decoded, Sitting
 from usability.ingest.stream import Packed, packed
@@ -108,9 +108,10 @@ def ids_from(received_us: int, count: int) -> range:
     A batch keeps its order when it is sorted by id. The first half of all is the same.
     """
     milliseconds = received_us // 1000 & 0xFFFF_FFFF_FFFF
+    # Not of `os.urandom`, after which the event loop would have to wait for the interpreter.
+    chance = uuid4().int
     # 61 of the 62 random bits below the variant, so that counting up cannot run into it.
-    start = milliseconds << 80 | 7 << 76 | (int.from_bytes(os.urandom(2)) & 0xFFF) << 64 | 1 << 63
-    start |= int.from_bytes(os.urandom(8)) >> 3
+    start = milliseconds << 80 | 7 << 76 | chance & 0xFFF << 64 | 1 << 63 | chance & (1 << 61) - 1
     return range(start, start + count)
 
 

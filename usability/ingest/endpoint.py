@@ -38,6 +38,9 @@ JSON_TYPES = frozenset({"", "application/json", "text/plain"})
 LINES_TYPES = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
 # Longer than a batch may wait for its commit: before that, the roster may have to be asked.
 TAKE_TIMEOUT_S = 15.0
+# What one pupil sends is decoded at once. Beside threads that draw pages the event loop has fewer turns a second than
+# a school has requests.
+SHORT_BYTES = 16 * 1024
 # How old what is remembered of the database may be.
 OWN_TYPES_MOST_S = 5.0
 ROSTER_MOST_S = 20.0
@@ -176,7 +179,8 @@ class Ingest:
     async def _decoded(self, request: HotRequest, received_at: dt.datetime) -> Decoded:
         age_s = time.monotonic() - self._own_types_read_s
         await self._readings.fresher("types", age_s, OWN_TYPES_MOST_S, self._read_own_types)
-        await self._turns.next()
+        if len(request.body) > SHORT_BYTES:
+            await self._turns.next()
         principal = request.principal
         own_types = self._own_types
         rules = Rules(
@@ -188,7 +192,7 @@ class Ingest:
         """Ask the roster about learners that are not remembered."""
         apps = {student_id: app_name for student_id, app_name, _ in decoded.sittings}
         if len(self._sent) < RENEWED_MOST:
-            self._sent |= apps.keys()
+            self._sent.update(apps)
         age_s = time.monotonic() - self._roster_read_s
         await self._readings.fresher("roster", age_s, ROSTER_MOST_S, self._read_roster)
         # Again after each answer: meanwhile another reading may have begun the memory anew.
