@@ -2,9 +2,12 @@
 
 1,200 pupils of the simulated class live three seconds in one, so that each sends three times what was measured in
 classrooms; each app sends its batch every five seconds, one detection worker reads all of it, and every class has a
-teacher's page open. Once a second a pupil who has not asked before asks for help; the clock runs from before the request
+teacher's socket open. Once a second a pupil who has not asked before asks for help; the clock runs from before the request
 is sent until the message about that pupil has arrived. Goal: p99 under 2 s for ten minutes.
-Run: python -m bench.city [--seconds 600]
+
+With --pages all are in browsers. Each pupil has a session token and a connection. The teachers are signed in, and ask for
+their picture as static/portal/live.js does: a second clock runs until one has arrived that is as new as that message.
+Run: python -m bench.city [--seconds 600] [--pages]
 """
 
 from __future__ import annotations
@@ -14,18 +17,25 @@ import asyncio
 import json
 import os
 import random
+import re
 import time
+import uuid
 from collections.abc import AsyncIterator, Awaitable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from itertools import chain
 from typing import Any
 
 import aiohttp
+import msgspec
 import psycopg
 
+from bench.connection import Connection
 from bench.figures import percentile, report
 from bench.idle import cpu_s, family
+from bench.ingest import METRICS
 from bench.storage import PUPILS
 from bench.system import running_system
+from gaia_site.management.commands.web import allow_all_files
 from tests.running import Up
 from usability.simulator import ClassSimulator
 
@@ -37,6 +47,13 @@ ALREADY_AT_WORK_S = 300
 APP = "simulated-maths"
 TIMEOUT = aiohttp.ClientTimeout(total=30)
 LATEST_S = 30.0
+# As in static/portal/live.js.
+GATHER_S = 0.02
+HINT_S = 1.0
+POLL_S = 5.0
+QUIET_S = 15.0
+PATIENT_S = 30.0
+CURSOR = re.compile(r'data-cursor="(\d+)"')
 
 CITY = """
 INSERT INTO usability_classroom (id, school_id, name, subject, app_names, alert_seq, is_archived, created_at, updated_at)
@@ -61,6 +78,59 @@ def classes_of(database_url: str) -> dict[str, list[str]]:
         return dict(cursor.fetchall())
 
 
+class Stopwatch:
+    """From each pupil's request for help until it is told of."""
+
+    def __init__(self) -> None:
+        self._running: dict[str, tuple[float, asyncio.Future[None]]] = {}
+        self.took: list[float] = []
+
+    def start(self, student_id: str) -> asyncio.Future[None]:
+        """Done when it is stopped."""
+        stopped = asyncio.get_running_loop().create_future()
+        self._running[student_id] = time.perf_counter(), stopped
+        return stopped
+
+    def stop(self, student_id: str) -> None:
+        if student_id in self._running:
+            started, stopped = self._running.pop(student_id)
+            self.took.append(time.perf_counter() - started)
+            stopped.set_result(None)
+
+
+class Page:
+    """What a teacher's browser has heard since it last asked for the picture."""
+
+    def __init__(self, classroom_id: str) -> None:
+        self.classroom_id = classroom_id
+        self.is_open = asyncio.Event()
+        self.hands: dict[str, int] = {}  # pupils who ask and are not shown yet, with the cursor of that
+        self._has_alert = asyncio.Event()
+        self._due_s = self._asked_s = self.drawn_s = 0.0
+
+    def hear(self, kind: str) -> None:
+        self.is_open.set()
+        if kind == "student":
+            self.ask_soon()
+        elif kind.startswith("alert"):
+            self._has_alert.set()
+
+    def ask_soon(self) -> None:
+        self._due_s = self._asked_s + POLL_S
+
+    async def next_asking(self) -> dict[str, str]:
+        """Wait until it asks; the headers with which it does."""
+        while time.monotonic() < self._due_s and not self._has_alert.is_set():
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_alert.wait(), 1.0)
+        await asyncio.sleep(max(GATHER_S, self._asked_s + HINT_S - time.monotonic()))
+        is_routine = not self._has_alert.is_set() and time.monotonic() - self.drawn_s < PATIENT_S
+        self._has_alert.clear()
+        self._asked_s = time.monotonic()
+        self._due_s = self._asked_s + QUIET_S
+        return {"Prefer": "wait=0"} if is_routine else {}
+
+
 class City:
     """The apps of all classes, and the pages of their teachers."""
 
@@ -69,38 +139,60 @@ class City:
     ) -> None:
         self._http = http
         self._url = demo["url"]
-        self._metrics = {"Authorization": f"Bearer {demo['keys']['metrics']}"}
+        self._metrics_key = demo["keys"]["metrics"]
+        self._tokens: dict[str, str] = {}
+        self._idle: dict[str, list[Connection]] = {}  # by key or token
         self._teacher = {"Authorization": f"Bearer {demo['keys']['teacher']}"}
         self._classes = classes
-        self._asked: dict[str, tuple[float, asyncio.Future[None]]] = {}
-        now = time.time()
-        self._lessons = [
-            ClassSimulator(
-                pupils,
-                seed=number,
-                start_ms=round((now - ALREADY_AT_WORK_S) * 1000),
-                app_name=APP,
-                speed=SPEED,
-            )
-            for number, pupils in enumerate(classes.values())
+        self._has_pages = False
+        self.on_socket, self.on_page = Stopwatch(), Stopwatch()
+        self.stored = self.pictures = 0
+
+    async def sign_in(self, login: dict[str, str]) -> None:
+        """From now on teachers and pupils have browsers instead of keys."""
+        url = f"{self._url}/sign-in/"
+        async with self._http.get(url) as form:
+            token = form.cookies["csrftoken"].value
+        async with self._http.post(
+            url,
+            data=login | {"csrfmiddlewaretoken": token},
+            cookies={"csrftoken": token},
+            allow_redirects=False,
+        ) as answer:
+            self._teacher = {"Cookie": f"csrftoken={token}; sessionid={answer.cookies['sessionid'].value}"}
+        app = await Connection(self._url, self._metrics_key).open()
+        for student_id in chain(*self._classes.values()):
+            wish = msgspec.json.encode({"student_id": student_id, "app_name": APP})
+            _, issued = await app.post("/api/v1/usability/sessions", wish)
+            self._tokens[student_id] = json.loads(issued)["token"]
+        app.close()
+        self._has_pages = True
+
+    def lessons(self) -> list[ClassSimulator]:
+        """Of each class, well under way."""
+        start_ms = round((time.time() - ALREADY_AT_WORK_S) * 1000)
+        lessons = [
+            ClassSimulator(pupils, seed=number, start_ms=start_ms, app_name=APP, speed=SPEED)
+            for number, pupils in enumerate(self._classes.values())
         ]
-        for lesson in self._lessons:
-            lesson.until(round(now * 1000))  # what was sent before we came
-        for lesson in self._lessons:
-            lesson.until(round(time.time() * 1000))  # and while we made that up
-        self.took: list[float] = []
-        self.stored = 0
+        for lesson in lessons * 2:  # what was sent before we came, and while we made that up
+            lesson.until(round(time.time() * 1000))
+        return lessons
 
     async def send(self, metrics: list[dict[str, Any]]) -> None:
-        async with self._http.post(
-            f"{self._url}/api/v1/usability/metrics", json=metrics, headers=self._metrics
-        ) as answer:
-            assert answer.status == 202, await answer.text()
-            self.stored += len(metrics)
+        """One batch, with an id as those of the SDK have."""
+        secret = self._tokens.get(metrics[0]["student_id"], self._metrics_key)
+        idle = self._idle.setdefault(secret, [])
+        connection = idle.pop() if idle else await Connection(self._url, secret).open()
+        body = msgspec.json.encode({"batch_id": uuid.uuid4().hex, "metrics": metrics})
+        status, answer = await connection.post(METRICS, body)
+        assert status == 202, answer
+        idle.append(connection)
+        self.stored += len(metrics)
 
-    async def class_at_work(self, lesson: ClassSimulator, ends: float) -> None:
+    async def class_at_work(self, number: int, lesson: ClassSimulator, ends: float) -> None:
         """Each pupil's app sends for itself, spread over the five seconds; no two classes begin theirs together."""
-        await asyncio.sleep(self._lessons.index(lesson) * BATCH_EVERY_S / CLASSES)
+        await asyncio.sleep(number * BATCH_EVERY_S / CLASSES)
         while (began := time.monotonic()) < ends:
             batches: dict[str, list[dict[str, Any]]] = {}
             for metric in lesson.until(round(time.time() * 1000)):
@@ -113,23 +205,34 @@ class City:
             )
             await asyncio.sleep(began + BATCH_EVERY_S - time.monotonic())
 
-    async def watch(self, classroom_id: str, is_open: asyncio.Event) -> None:
-        """A teacher's page, until it is cancelled."""
-        url = f"{self._url.replace('http', 'ws', 1)}/ws/classrooms/{classroom_id}/"
+    async def watch(self, page: Page) -> None:
+        """A teacher's socket, until it is cancelled."""
+        url = f"{self._url.replace('http', 'ws', 1)}/ws/classrooms/{page.classroom_id}/"
         async with self._http.ws_connect(url, headers=self._teacher) as socket:
             async for message in socket:
                 heard = json.loads(message.data)
-                if heard["type"] == "hello":  # what was raised until now is in it
-                    is_open.set()
-                elif heard["type"].startswith("alert"):
-                    self._note(message.data)
+                page.hear(heard["type"])
+                alert = heard.get("alert")
+                if alert and alert["kind"] == "help":
+                    self.on_socket.stop(alert["student_id"])
+                    page.hands.setdefault(alert["student_id"], heard["cursor"])
+        raise AssertionError(f"a socket was closed with {socket.close_code}")
 
-    def _note(self, text: str) -> None:
-        now = time.perf_counter()
-        for student_id in [one for one in self._asked if f'"{one}"' in text]:
-            asked, is_heard = self._asked.pop(student_id)
-            self.took.append(now - asked)
-            is_heard.set_result(None)
+    async def look(self, page: Page) -> None:
+        """A teacher's page, until it is cancelled."""
+        while True:
+            url = f"{self._url}/classes/{page.classroom_id}/fragment/"
+            headers = self._teacher | await page.next_asking()
+            async with self._http.get(url, headers=headers, allow_redirects=False) as answer:
+                if answer.status in (204, 503):
+                    page.ask_soon()
+                    continue
+                (shown,) = CURSOR.findall(await answer.text())
+            self.pictures += 1
+            page.drawn_s = time.monotonic()
+            for student_id in [one for one, cursor in page.hands.items() if cursor <= int(shown)]:
+                del page.hands[student_id]
+                self.on_page.stop(student_id)
 
     async def ask_for_help(self, pupils: Iterable[str], ends: float) -> list[asyncio.Future[None]]:
         """One pupil a second; what is done when their teachers have heard."""
@@ -137,8 +240,9 @@ class City:
         for student_id in pupils:
             if time.monotonic() >= ends:
                 break
-            heard.append(asyncio.get_running_loop().create_future())
-            self._asked[student_id] = time.perf_counter(), heard[-1]
+            heard.append(self.on_socket.start(student_id))
+            if self._has_pages:
+                heard.append(self.on_page.start(student_id))
             wish = {
                 "student_id": student_id,
                 "app_name": APP,
@@ -152,26 +256,26 @@ class City:
     @asynccontextmanager
     async def watched(self) -> AsyncIterator[None]:
         """Every teacher's page is open within the block."""
-        opened = {classroom_id: asyncio.Event() for classroom_id in self._classes}
-        pages = [asyncio.create_task(self.watch(*page)) for page in opened.items()]
-        try:
-            await asyncio.wait_for(asyncio.gather(*(event.wait() for event in opened.values())), LATEST_S)
+        async with asyncio.TaskGroup() as group:
+            tasks = []
+            for page in map(Page, self._classes):
+                tasks.append(group.create_task(self.watch(page)))
+                await asyncio.wait_for(page.is_open.wait(), LATEST_S)
+                if self._has_pages:
+                    tasks.append(group.create_task(self.look(page)))
             yield
-        finally:
-            for page in pages:
-                page.cancel()
-            await asyncio.gather(*pages, return_exceptions=True)
+            for task in tasks:
+                task.cancel()
 
-    async def run(self, seconds: float) -> int:
-        """All of it for so long; how many asked for help."""
+    async def run(self, lessons: list[ClassSimulator], seconds: float) -> None:
+        """All of it for so long. Every request for help must arrive."""
         everyone = [student_id for pupils in self._classes.values() for student_id in pupils]
         random.Random(1).shuffle(everyone)
-        async with self.watched():
-            ends = time.monotonic() + seconds
-            lessons = (self.class_at_work(lesson, ends) for lesson in self._lessons)
-            heard, *_ = await asyncio.gather(self.ask_for_help(everyone, ends), *lessons)
-            await asyncio.wait(heard, timeout=LATEST_S)
-        return len(heard)
+        ends = time.monotonic() + seconds
+        at_work = (self.class_at_work(number, lesson, ends) for number, lesson in enumerate(lessons))
+        heard, *_ = await asyncio.gather(self.ask_for_help(everyone, ends), *at_work)
+        _, missing = await asyncio.wait(heard, timeout=LATEST_S)
+        assert not missing, f"{len(missing)} requests for help were not told of"
 
 
 async def after(delay_s: float, sending: Awaitable[None]) -> None:
@@ -179,28 +283,41 @@ async def after(delay_s: float, sending: Awaitable[None]) -> None:
     await sending
 
 
-async def measure(system: Up, demo: dict[str, Any], seconds: float) -> None:
-    parts = {role: family(system.pids(role)) for role in ("web", "worker", "node", "postgres", "redis")}
-    before = {role: cpu_s(pids) for role, pids in parts.items()}
+async def measure(system: Up, demo: dict[str, Any], seconds: float, *, has_pages: bool) -> None:
     connector = aiohttp.TCPConnector(limit=0)
-    async with aiohttp.ClientSession(timeout=TIMEOUT, connector=connector) as http:
+    jar = aiohttp.DummyCookieJar()
+    async with aiohttp.ClientSession(timeout=TIMEOUT, connector=connector, cookie_jar=jar) as http:
         city = City(http, demo, classes_of(system.run_file()["database_url"]))
-        asked = await city.run(seconds)
-    took = city.took
-    load = {"load1": round(os.getloadavg()[0], 1)}
-    report("city", "receipt to socket p50", [percentile(took, 0.5)], "s", asked=asked, arrived=len(took))
-    report("city", "receipt to socket p99", [percentile(took, 0.99)], "s", worst=round(max(took), 2), **load)
+        if has_pages:
+            await city.sign_in(demo["logins"]["teacher"])
+        async with city.watched():
+            lessons = await asyncio.to_thread(city.lessons)
+            roles = ("web", "worker", "node", "postgres", "redis")
+            before = {role: cpu_s(family(system.pids(role))) for role in roles}
+            began, city.pictures = time.monotonic(), 0
+            await city.run(lessons, seconds)
+            lasted_s = time.monotonic() - began
+    for where, took in (("socket", city.on_socket.took), ("page", city.on_page.took)):
+        if took:
+            about = {"asked": len(took), "worst": round(max(took), 2), "load1": round(os.getloadavg()[0], 1)}
+            report("city", f"receipt to {where} p50", [percentile(took, 0.5)], "s")
+            report("city", f"receipt to {where} p99", [percentile(took, 0.99)], "s", **about)
     report("city", "metrics stored", [city.stored / seconds], "1/s", pupils=CLASSES * PUPILS_A_CLASS)
-    for role, pids in parts.items():
-        report("city", f"processor, {role}", [(cpu_s(pids) - before[role]) * 100 / seconds], "% of a core")
+    if has_pages:
+        report("city", "pictures", [city.pictures / lasted_s], "1/s")
+    for role, used_s in before.items():
+        share = (cpu_s(family(system.pids(role))) - used_s) / lasted_s
+        report("city", f"processor, {role}", [100 * share], "% of a core")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=600.0)
+    parser.add_argument("--pages", action="store_true")
     options = parser.parse_args()
+    allow_all_files()
     with running_system() as (system, demo):
-        asyncio.run(measure(system, demo, options.seconds))
+        asyncio.run(measure(system, demo, options.seconds, has_pages=options.pages))
 
 
 if __name__ == "__main__":

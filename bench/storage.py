@@ -50,7 +50,7 @@ INSERT INTO usability_student (id, student_id, display_name, first_seen_app, cre
 SELECT gen_random_uuid(), 'stu-' || n, 'Pupil ' || n, '', now(), now()
 FROM generate_series(1, %(classes)s * %(size)s) n;
 INSERT INTO usability_enrollment (id, student_id, classroom_id, seat, created_at, updated_at)
-SELECT gen_random_uuid(), 'stu-' || n, c.id, '', now(), now()
+SELECT gen_random_uuid(), 'stu-' || n, c.id, chr(65 + mod(n - 1, 6)) || 1 + mod(n - 1, %(size)s) / 6, now(), now()
 FROM generate_series(1, %(classes)s * %(size)s) n
 JOIN usability_classroom c ON c.name = 'class-' || (1 + (n - 1) / %(size)s);
 """

@@ -75,14 +75,12 @@ async def at_once(city: City, pupils: Iterator[str]) -> Heard:
 
 async def waits(city: City, when: str, asking: Awaitable[Heard]) -> None:
     """Print how long the teachers waited."""
-    city.took = []
+    took = city.on_socket.took = []
     heard = await asking
     await asyncio.wait(heard, timeout=4 * LATEST_S)
-    assert len(city.took) == len(heard), f"{len(city.took)} of {len(heard)} requests for help arrived {when}"
-    p50 = round(percentile(city.took, 0.5), 2)
-    report(
-        "workers", f"longest wait of another class, {when}", [max(city.took)], "s", p50=p50, asked=len(heard)
-    )
+    assert len(took) == len(heard), f"{len(took)} of {len(heard)} requests for help arrived {when}"
+    p50 = round(percentile(took, 0.5), 2)
+    report("workers", f"longest wait of another class, {when}", [max(took)], "s", p50=p50, asked=len(heard))
 
 
 def another_worker(*, like: int) -> subprocess.Popen[bytes]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 from django.templatetags.static import static
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 
+@cache
 def icon(name: str) -> SafeString:
     """One of them; always decorative, the word stands beside it."""
     return format_html(

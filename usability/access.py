@@ -196,10 +196,10 @@ def get_help_request(who: Any, request_id: Any) -> HelpRequest:
 
 
 def _one(rows: QuerySet, **where: Any) -> Any:
-    found = rows.filter(**where).first()
-    if found is None:
-        raise NotFound
-    return found
+    try:
+        return rows.get(**where)
+    except rows.model.DoesNotExist:
+        raise NotFound from None
 
 
 def _uuid(value: Any) -> uuid.UUID:

@@ -39,7 +39,9 @@ if TYPE_CHECKING:
 
 # Browsers cannot set headers on a socket; a key may come as the second of two subprotocols.
 SUBPROTOCOL = "gaia.bearer"
+# How long ago the right to look may have been checked when something is told, and when nothing is.
 CHECK_EVERY_S = 1.0
+CHECK_QUIET_EVERY_S = 10.0
 HELD_LIMIT = 50
 
 
@@ -117,7 +119,7 @@ class ClassroomConsumer(Socket):
 
     async def deliver(self, news: News) -> None:
         """Pass on what is new to this socket, in order; closes where the caller may no longer look."""
-        if not await self._may_stay():
+        if not await self._may_stay(CHECK_QUIET_EVERY_S if news.is_empty else CHECK_EVERY_S):
             await self.close(NOT_ALLOWED)
             return
         async with self._telling:
@@ -134,7 +136,7 @@ class ClassroomConsumer(Socket):
 
     async def _tell(self, news: News) -> None:
         await self._send_changes(news.changes, self._cursor)
-        self._cursor = max(self._cursor, news.cursor)
+        self._cursor = max(self._cursor, news.known.cursor)
         for seat in news.seats:
             await self.say({"type": "student", "cursor": self._cursor, "student": seat_json(seat)})
         if news.snapshot is not None:
@@ -170,9 +172,9 @@ class ClassroomConsumer(Socket):
             return offered[1]
         return super().secret()
 
-    async def _may_stay(self) -> bool:
-        """Whether the key or login still holds and the classroom is still this person's; asked once a second."""
-        if time.monotonic() - self._checked_s < CHECK_EVERY_S:
+    async def _may_stay(self, every_s: float) -> bool:
+        """Whether the key or login still holds and the classroom is still this person's."""
+        if time.monotonic() - self._checked_s < every_s:
             return True
         self._checked_s = time.monotonic()
         try:

@@ -1,6 +1,6 @@
 """One watch a classroom and process: reads what is new in the rows and hands it to the sockets that look on.
 
-However many sockets there are, a classroom costs one short query a poll. A hint makes the next poll come at
+Classrooms that poll at the same time are read together, however many sockets they have. A hint makes the next poll come at
 once; without hints, because the broker is away, the poll comes every few seconds and nothing is missed.
 Belongs to one event loop.
 """
@@ -16,19 +16,20 @@ from typing import TYPE_CHECKING, Protocol
 from django.db import Error as DatabaseError
 from prometheus_client import Gauge
 
-from gaia_site.background import in_database
+from gaia_site.background import Folded, in_database
 from usability import selectors
-from usability.selectors.watch import News, news_after
+from usability.selectors.watch import Known, News, news_after
 
 if TYPE_CHECKING:
     import uuid
     from collections.abc import Awaitable, Callable
 
-    from usability.selectors.shapes import Seat
-
 log = logging.getLogger("gaia.push")
 
 POLL_EVERY_S = 3.0
+# Classrooms poll in so many shifts: together they cost a fraction, and a hint waits for one shift at most.
+SHIFTS = 3
+READ_TIMEOUT_S = 10.0
 # Hints that come together are one poll.
 GATHER_S = 0.03
 REST_S = 0.1
@@ -36,6 +37,8 @@ SOCKETS_LIMIT = 500
 FAILURES_LIMIT = 5
 
 SOCKETS = Gauge("gaia_usability_sockets", "Open classroom sockets of this process")
+
+_read = Folded(news_after)
 
 
 class Looker(Protocol):
@@ -56,13 +59,10 @@ class TooMany(Exception):
 
 @dataclass(eq=False)
 class Watch:
-    """The sockets of one classroom. `cursor` is the number up to which all of them have been told."""
+    """The sockets of one classroom. `known` is what all of them have been told."""
 
-    classroom_id: uuid.UUID
-    cursor: int
+    known: Known
     lookers: set[Looker] = field(default_factory=set)
-    seats: dict[str, Seat] = field(default_factory=dict)
-    newest_snapshot: uuid.UUID | None = None
     _nudged: asyncio.Event = field(default_factory=asyncio.Event)
     _task: asyncio.Task[None] | None = None
 
@@ -72,7 +72,7 @@ class Watch:
 
     def start(self) -> None:
         """Begin to poll."""
-        self._task = asyncio.create_task(self._poll_for_ever(), name=f"watch-{self.classroom_id}")
+        self._task = asyncio.create_task(self._poll_for_ever(), name=f"watch-{self.known.classroom_id}")
 
     async def stop(self) -> None:
         """End the polling."""
@@ -85,7 +85,7 @@ class Watch:
         failures = 0
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_EVERY_S):
+                async with asyncio.timeout(self._until_shift_s()):
                     await self._nudged.wait()
             await asyncio.sleep(GATHER_S)
             self._nudged.clear()
@@ -95,7 +95,7 @@ class Watch:
             except Exception as error:
                 # Whatever it is: a watch that ended would leave its sockets open and deaf.
                 failures += 1
-                is_expected = isinstance(error, DatabaseError)
+                is_expected = isinstance(error, DatabaseError | TimeoutError)
                 log.warning(
                     "watch_without_database" if is_expected else "watch_failed",
                     extra={"error": type(error).__name__, "failures": failures},
@@ -105,9 +105,14 @@ class Watch:
                     await self._tell_all(lambda looker: looker.give_up())
             await asyncio.sleep(REST_S)
 
+    def _until_shift_s(self) -> float:
+        begins_s = self.known.classroom_id.int % SHIFTS * POLL_EVERY_S / SHIFTS
+        return (begins_s - asyncio.get_running_loop().time()) % POLL_EVERY_S
+
     async def _poll(self) -> None:
-        news = await in_database(news_after, self.classroom_id, self.cursor, self.seats, self.newest_snapshot)
-        self.cursor, self.seats, self.newest_snapshot = news.cursor, news.all_seats, news.newest_snapshot
+        async with asyncio.timeout(READ_TIMEOUT_S):
+            news = await _read(self.known)
+        self.known = news.known
         # Also when nothing is new: each socket looks whether it may still be there.
         await self._tell_all(lambda looker: _deliver(looker, news))
         if news.has_more:
@@ -146,7 +151,7 @@ async def look_on(classroom_id: uuid.UUID, looker: Looker) -> Watch:
         cursor = await in_database(selectors.cursor_of, classroom_id)
         watch = _watches.get(key)
         if watch is None:
-            watch = _watches[key] = Watch(classroom_id, cursor)
+            watch = _watches[key] = Watch(Known(classroom_id, cursor))
             watch.start()
     if len(watch.lookers) >= SOCKETS_LIMIT:
         raise TooMany
@@ -162,7 +167,7 @@ async def look_away(watch: Watch, looker: Looker) -> None:
     watch.lookers.discard(looker)
     SOCKETS.dec()
     if not watch.lookers:
-        key = (id(asyncio.get_running_loop()), watch.classroom_id)
+        key = (id(asyncio.get_running_loop()), watch.known.classroom_id)
         if _watches.get(key) is watch:
             del _watches[key]
         await watch.stop()

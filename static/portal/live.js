@@ -1,11 +1,13 @@
 // The live class page. The server renders everything; this script keeps the picture fresh and never moves a
 // card under a finger. A socket message is only a hint: it makes the page ask for the current fragment, at most
-// once a second. Without a socket it asks every five seconds and says so.
+// once a second for alerts and every five for seats. Without a socket it asks every five seconds and says so.
 "use strict";
 
 const HINT_MS = 1000;
+const GATHER_MS = 20; // an alert and its seat are two messages, and one picture
 const POLL_MS = 5000;
 const QUIET_MS = 15000;
+const PATIENT_MS = 30000; // so long a busy server may put off a picture that no alert has asked for
 const LIVE_AGE_S = 3;
 const ASIDE_MS = 15000; // who has not moved for so long has put the tablet down: the list goes on
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
@@ -26,6 +28,8 @@ let asked = 0;
 let timer = null;
 let loading = false;
 let again = false;
+let isBehind = false; // seats have changed, or the server has put a picture off
+let drawnAt = Date.now();
 let held = null;
 let lastAnnounced = 0;
 let touching = false;
@@ -73,25 +77,28 @@ function showMinutes() {
 
 function refreshSoon() {
   if (timer !== null) return;
-  timer = setTimeout(refresh, Math.max(0, HINT_MS - (Date.now() - asked)));
+  timer = setTimeout(refresh, Math.max(GATHER_MS, HINT_MS - (Date.now() - asked)));
 }
 
-async function refresh() {
+async function refresh(isRoutine = false) {
   timer = null;
   if (loading) { again = true; return; }
   loading = true;
   asked = Date.now();
+  isBehind = false;
   const card = tapped; // a picture asked for before the tap does not know of it
   tapped = null;
   try {
     const answer = await fetch(root.dataset.fragment, {
-      headers: { "X-Requested-With": "fetch" }, signal: AbortSignal.timeout(8000), redirect: "manual",
+      headers: { "X-Requested-With": "fetch", ...(isRoutine && { Prefer: "wait=0" }) },
+      signal: AbortSignal.timeout(8000), redirect: "manual",
     });
     // Signed out, or no longer this teacher's class: the page itself says which.
     if (answer.type === "opaqueredirect" || answer.status === 403 || answer.status === 404) { location.reload(); return; }
     if (!answer.ok) throw new Error(String(answer.status));
+    if (answer.status === 204) { isBehind = true; tapped ??= card; return; }
     apply(await answer.text(), card);
-    pictureAt = Date.now();
+    pictureAt = drawnAt = Date.now();
     offlineSince = null;
   } catch {
     offlineSince ??= Date.now();
@@ -208,7 +215,9 @@ function connect() {
   socket.addEventListener("message", (event) => {
     const message = JSON.parse(event.data);
     pictureAt = Date.now();
-    if (message.type !== "hello") refreshSoon();
+    // When a lesson begins all seats of a school change: alerts shall not wait behind their pictures.
+    if (message.type === "student") isBehind = true;
+    else if (message.type.startsWith("alert")) refreshSoon();
   });
   socket.addEventListener("close", (event) => {
     socket = null;
@@ -323,7 +332,7 @@ function project(on) {
 setInterval(() => { showMinutes(); showFreshness(); letGo(); }, 1000);
 setInterval(() => {
   const isLive = badge.dataset.state === "live";
-  if (Date.now() - asked >= (isLive ? QUIET_MS : POLL_MS)) refresh();
+  if (Date.now() - asked >= (isLive && !isBehind ? QUIET_MS : POLL_MS)) refresh(isLive && Date.now() - drawnAt < PATIENT_MS);
 }, 1000);
 showMinutes();
 showFreshness();

@@ -560,3 +560,19 @@ def test_another_teacher_sees_nothing_of_it(tablet, demo: Demo) -> None:
 
     assert answer is not None
     assert answer.status == 404
+
+
+def test_a_busy_server_may_put_off_a_picture_but_none_with_an_alert(teacher: Page, demo: Demo) -> None:
+    teacher.add_init_script("const real = Date.now; Date.now = () => real() + (window.passed ?? 0);")
+    teacher.route(
+        "**/fragment/",
+        lambda one: one.fulfill(status=204) if "prefer" in one.request.headers else one.continue_(),
+    )
+    page = opened(teacher, demo)
+    asking(page, demo, demo.student_ids[0])
+
+    with page.expect_response(lambda answer: answer.status == 204):
+        page.evaluate("window.passed = 15000")
+    expect(page.locator("#note-offline")).to_be_hidden()
+    with page.expect_response(lambda answer: answer.status == 200 and answer.url.endswith("/fragment/")):
+        page.evaluate("window.passed = 30000")

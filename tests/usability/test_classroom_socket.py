@@ -12,6 +12,7 @@ from channels.testing import WebsocketCommunicator
 from django.db import Error as DatabaseError
 from django.test import Client
 
+from gaia_site.background import Folded
 from usability import services, watching
 from usability.models import ClassroomTeacher
 from usability.selectors.signals import alerts_after
@@ -169,7 +170,7 @@ async def test_a_poll_that_fails_for_whatever_reason_does_not_end_the_watch(
         return news_after(*args)
 
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.2)
-    monkeypatch.setattr(watching, "news_after", sometimes)
+    monkeypatch.setattr(watching, "_read", Folded(sometimes))
     async with Socket(room.pk, alices_key) as socket:
         await socket.next("hello")
         alert = await in_thread(raised)
@@ -284,6 +285,15 @@ async def test_a_teacher_who_leaves_the_class_is_shown_out(room, alice, raised, 
         await socket.next("hello")
         await in_thread(ClassroomTeacher.objects.filter(classroom=room, user=alice).delete)
         await in_thread(raised)
+        assert await socket.closed_with() == 4403
+
+
+async def test_who_may_look_no_longer_is_shown_out_of_a_quiet_class_too(room, alice, alices_key, monkeypatch):
+    monkeypatch.setattr(watching, "POLL_EVERY_S", 0.2)
+    monkeypatch.setattr("usability.consumers.CHECK_QUIET_EVERY_S", 0.5)
+    async with Socket(room.pk, alices_key) as socket:
+        await socket.next("hello")
+        await in_thread(ClassroomTeacher.objects.filter(classroom=room, user=alice).delete)
         assert await socket.closed_with() == 4403
 
 

@@ -23,7 +23,7 @@ from usability.models import (
     TeacherDashboardAlert,
 )
 from usability.proportions import Share, gap
-from usability.selectors.watch import news_after
+from usability.selectors.watch import Known, news_after
 
 MINUTE = dt.timedelta(minutes=1)
 
@@ -94,13 +94,28 @@ def test_the_room_keeps_its_shape_and_says_the_condition_of_each_seat(room, alic
     assert seats[1].words == "5 wrong answers in a row"
 
 
+def test_classes_read_together_cost_the_queries_of_one_and_each_gets_its_own(
+    room, other_room, raised, now, django_assert_num_queries
+):
+    classes = [news.known for news in news_after([Known(room.pk, 0), Known(other_room.pk, 0)], now=now)]
+    raised("p1")
+
+    ours, theirs = news_after(classes, now=now)
+
+    assert [ours, theirs] == [news_after([known], now=now)[0] for known in classes]
+    assert (len(ours.changes), [seat.pupil.student_id for seat in ours.seats]) == (1, ["p1"])
+    assert theirs.is_empty
+    with django_assert_num_queries(5):
+        assert all(news.is_empty for news in news_after([ours.known, theirs.known], now=now))
+
+
 def test_a_seat_says_the_gravest_that_is_not_snoozed_on_the_page_and_on_the_socket(room, alice, raised, now):
     raised("p1", details={"severity": "medium", "reason": "3 hints in a row"})
     gravest = raised("p1", alert_type="pace", details={"severity": "high", "reason": "slower than usual"})
 
     def words() -> list[str]:
         live = selectors.live_class(room.pk, who=alice, now=now)
-        return [live.seats[1].words, news_after(room.pk, 0, {}, None, now=now).all_seats["p1"].words]
+        return [live.seats[1].words, news_after([Known(room.pk, 0)], now=now)[0].known.seats["p1"].words]
 
     before = words()
     services.snooze_alert(gravest.pk, who=alice, now=now)
@@ -383,12 +398,12 @@ def test_a_snapshot_is_news_when_it_is_taken_and_not_looked_for_when_a_class_has
         return snapshots.take_snapshot(room, APP, end - snapshots.WINDOW, end)
 
     taken(dt.timedelta(weeks=20))
-    before = news_after(room.pk, 0, {}, None, now=now)
+    (before,) = news_after([Known(room.pk, 0)], now=now)
     fresh = taken(MINUTE)
-    after = news_after(room.pk, 0, before.all_seats, before.newest_snapshot, now=now)
-    again = news_after(room.pk, 0, after.all_seats, after.newest_snapshot, now=now)
+    (after,) = news_after([before.known], now=now)
+    (again,) = news_after([after.known], now=now)
 
-    assert before.newest_snapshot is None
+    assert before.known.snapshot_id is None
     assert (after.snapshot, again.snapshot) == (fresh, None)
 
 

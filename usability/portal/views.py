@@ -31,6 +31,7 @@ from usability.portal import timeline, why
 from usability.portal.cards import Card, cards_of
 from usability.portal.context import THEME_COOKIE, THEMES
 from usability.portal.doors import teacher_page
+from usability.portal.pacing import paced
 from usability.portal.words import HELP_KINDS
 from usability.selectors.live import room_of
 from usability.selectors.shapes import LiveClass, Signal, StudentNow
@@ -117,6 +118,7 @@ def live(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
 
 
 @require_GET
+@paced
 @teacher_page
 def live_fragment(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     """The part of the live page that changes; the page's script asks for it after a hint."""

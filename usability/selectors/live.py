@@ -98,12 +98,7 @@ def condition_of(
 ) -> tuple[str, dt.datetime | None, str]:
     """The gravest condition of one pupil (one of the states of a `Seat` but empty), since when, and in words."""
     waking = [one for one in signals if not _is_snoozed(one, now)]
-    for state, holds in (
-        ("help", lambda one: one.kind == "help" and one.state != AlertState.HELPING),
-        ("helping", lambda one: one.state == AlertState.HELPING),
-        ("needs", lambda one: one.severity in GRAVE),
-        ("warn", lambda one: one.family != "recovery"),
-    ):
+    for state, holds in _CONDITIONS if waking else ():
         found = in_order(one for one in waking if holds(one))
         if found:
             return state, min(one.since for one in found), _STATE_WORDS.get(state, found[0].reason)
@@ -139,6 +134,13 @@ def _tally(
     )
 
 
+# What signals make of a pupil, the gravest first.
+_CONDITIONS = (
+    ("help", lambda one: one.kind == "help" and one.state != AlertState.HELPING),
+    ("helping", lambda one: one.state == AlertState.HELPING),
+    ("needs", lambda one: one.severity in GRAVE),
+    ("warn", lambda one: one.family != "recovery"),
+)
 _STATE_WORDS = {
     "help": "asked for help",
     "helping": "being helped",

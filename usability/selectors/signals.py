@@ -33,11 +33,10 @@ def with_people(alerts: QuerySet[TeacherDashboardAlert]) -> QuerySet[TeacherDash
     return alerts.select_related("student", "helping_by")
 
 
-def pupil_of(enrollment: Enrollment) -> Pupil:
+def pupil_of(student_id: str, display_name: str, seat: str = "") -> Pupil:
     """The pupil as the class knows it; without a name, the pseudonym."""
-    student = enrollment.student
-    name = student.display_name or student.student_id
-    return Pupil(student.student_id, name, short_name(name), enrollment.seat)
+    name = display_name or student_id
+    return Pupil(student_id, name, short_name(name), seat)
 
 
 def short_name(name: str) -> str:
@@ -48,6 +47,8 @@ def short_name(name: str) -> str:
 
 def register_key(name: str) -> tuple[str, str]:
     """Where a name stands in a register: accents and capitals tell equals apart, and no more."""
+    if name.isascii():
+        return name.casefold(), name
     letters = (one for one in unicodedata.normalize("NFKD", name) if not unicodedata.combining(one))
     return "".join(letters).casefold(), name
 
@@ -57,8 +58,22 @@ def roster_of(classroom_id: uuid.UUID) -> dict[str, Pupil]:
 
     Where two would have the same short name, it is the whole name: a card must not leave open who is meant.
     """
-    enrollments = Enrollment.objects.current().filter(classroom_id=classroom_id).select_related("student")
-    pupils = sorted(map(pupil_of, enrollments), key=lambda one: (register_key(one.name), one.student_id))
+    return rosters_of([classroom_id])[classroom_id]
+
+
+def rosters_of(classroom_ids: Iterable[uuid.UUID]) -> dict[uuid.UUID, dict[str, Pupil]]:
+    """`roster_of` each of these classes, in one query."""
+    enrolled: dict[uuid.UUID, list[Pupil]] = {one: [] for one in classroom_ids}
+    rows = Enrollment.objects.current().filter(classroom_id__in=enrolled).order_by()
+    for classroom_id, *pupil in rows.values_list(
+        "classroom_id", "student_id", "student__display_name", "seat"
+    ):
+        enrolled[classroom_id].append(pupil_of(*pupil))
+    return {classroom_id: _register(pupils) for classroom_id, pupils in enrolled.items()}
+
+
+def _register(pupils: list[Pupil]) -> dict[str, Pupil]:
+    pupils = sorted(pupils, key=lambda one: (register_key(one.name), one.student_id))
     times = Counter(pupil.short_name for pupil in pupils)
     return {
         pupil.student_id: replace(pupil, short_name=pupil.name) if times[pupil.short_name] > 1 else pupil
@@ -103,11 +118,7 @@ def _pupil(alert: TeacherDashboardAlert, pupils: Mapping[str, Pupil]) -> Pupil |
     """The pupil of the alert, also one who has left the class since."""
     if alert.student_id is None:
         return None
-    known = pupils.get(alert.student_id)
-    if known is not None:
-        return known
-    name = alert.student.display_name or alert.student_id
-    return Pupil(alert.student_id, name, short_name(name), "")
+    return pupils.get(alert.student_id) or pupil_of(alert.student_id, alert.student.display_name)
 
 
 def kind_of(alert: TeacherDashboardAlert) -> str:

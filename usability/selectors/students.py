@@ -14,8 +14,8 @@ from usability.effects import INSUFFICIENT
 from usability.errors import Invalid
 from usability.models import Enrollment, FrustrationEvent, Intervention, SatisfactionRating
 from usability.selectors.activity import buckets_of, last_received_of, strips_of
-from usability.selectors.shapes import Bucket, Effect, Episode, Help, Pupil, Rating, StudentNow, StudentPage
-from usability.selectors.signals import in_order, name_of, pupil_of, short_name, signal_of, with_people
+from usability.selectors.shapes import Bucket, Effect, Episode, Help, Rating, StudentNow, StudentPage
+from usability.selectors.signals import in_order, name_of, pupil_of, signal_of, with_people
 
 if TYPE_CHECKING:
     import uuid
@@ -46,13 +46,12 @@ def student_now(
     classrooms = access.visible_classrooms(who).values("pk")
     asked_for = Q(ended_on=None) | Q(classroom=classroom_id)
     enrollments = list(
-        Enrollment.objects.filter(asked_for, student=student, classroom__in=classrooms)
-        .select_related("student")
-        .order_by(F("ended_on").desc(nulls_first=True), "created_at", "id")
+        Enrollment.objects.filter(asked_for, student=student, classroom__in=classrooms).order_by(
+            F("ended_on").desc(nulls_first=True), "created_at", "id"
+        )
     )
     enrollments.sort(key=lambda one: one.classroom_id != classroom_id)
-    name = student.display_name or student.student_id
-    pupil = pupil_of(enrollments[0]) if enrollments else Pupil(student_id, name, short_name(name), "")
+    pupil = pupil_of(student_id, student.display_name, enrollments[0].seat if enrollments else "")
     of_app = {} if app_name is None else {"app_name": app_name}
     alerts = with_people(access.visible_alerts(who).filter(student=student, **of_app).open())
     strips = strips_of([student_id], until=now or timezone.now())

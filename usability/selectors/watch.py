@@ -1,30 +1,24 @@
-"""What is new in a classroom since a cursor: the one short read that all its sockets share."""
+"""What is new in classrooms since their cursors: the one short read that all their sockets share."""
 
 from __future__ import annotations
 
 import datetime as dt
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from django.utils import timezone
 
-from usability.models import ClassroomMetricsSnapshot, TeacherDashboardAlert
+from usability.errors import NotFound
+from usability.models import Classroom, ClassroomMetricsSnapshot, TeacherDashboardAlert
 from usability.selectors.activity import presence_of
 from usability.selectors.live import LOOK_BACK, seats_of
-from usability.selectors.signals import (
-    CHANGES_LIMIT,
-    alerts_after,
-    cursor_of,
-    roster_of,
-    signal_of,
-    with_people,
-)
+from usability.selectors.signals import CHANGES_LIMIT, alerts_after, rosters_of, signal_of, with_people
 
 if TYPE_CHECKING:
     import uuid
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping, Sequence
 
-    from usability.selectors.shapes import AlertChange, Seat
+    from usability.selectors.shapes import AlertChange, Seat, Signal
 
 
 # One is taken within a minute of its window. Without a bound the last one of a class that has rested for long is looked
@@ -33,57 +27,79 @@ SNAPSHOT_IS_NEWS = dt.timedelta(minutes=15)
 
 
 @dataclass(frozen=True, slots=True)
-class News:
-    """What has changed. `cursor` is the number up to which `changes` are complete; `seats` the changed ones.
+class Known:
+    """What has been read of a classroom: its alerts up to `cursor`, its seats by pseudonym, its newest snapshot."""
 
-    `all_seats` and `newest_snapshot` are what the next reading is compared with.
-    """
-
+    classroom_id: uuid.UUID
     cursor: int
+    seats: Mapping[str, Seat] = field(default_factory=dict)
+    snapshot_id: uuid.UUID | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class News:
+    """What has changed; `known` is what the next reading is compared with."""
+
+    known: Known
     changes: tuple[AlertChange, ...]
     has_more: bool
     seats: tuple[Seat, ...]
-    all_seats: dict[str, Seat]
     snapshot: ClassroomMetricsSnapshot | None
-    newest_snapshot: uuid.UUID | None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is nothing to tell."""
+        return not (self.changes or self.seats or self.snapshot)
 
 
-def news_after(
-    classroom_id: uuid.UUID,
-    cursor: int,
-    known_seats: Mapping[str, Seat],
-    known_snapshot: uuid.UUID | None,
-    *,
-    now: dt.datetime | None = None,
-) -> News:
-    """What has changed since. The first reading of seats and snapshots reports none of them as changed."""
+def news_after(classes: Sequence[Known], *, now: dt.datetime | None = None) -> list[News]:
+    """What has changed in each. The first reading of seats and snapshots reports none of them as changed.
+
+    Five queries however many classes there are, and two for each whose alerts have changed. Raises `NotFound` where
+    one is gone.
+    """
     now = now or timezone.now()
+    keys = {known.classroom_id for known in classes}
     # Read before the rows: a number that is visible has all below it visible, so the cursor never runs ahead.
-    newest = cursor_of(classroom_id)
-    changes = tuple(alerts_after(classroom_id, cursor))
-    has_more = len(changes) >= CHANGES_LIMIT
-    all_seats = _seats(classroom_id, now)
-    changed = [seat for key, seat in all_seats.items() if known_seats.get(key) != seat] if known_seats else []
+    newest = dict(Classroom.objects.filter(pk__in=keys).order_by().values_list("pk", "alert_seq"))
+    if len(newest) < len(keys):
+        raise NotFound
+    seats = _seats(keys, now)
     recent = ClassroomMetricsSnapshot.objects.filter(
-        classroom_id=classroom_id, window_end__gt=now - SNAPSHOT_IS_NEWS
+        classroom_id__in=keys, window_end__gt=now - SNAPSHOT_IS_NEWS
     )
-    snapshot = recent.order_by("-id").first()
-    latest = snapshot.pk if snapshot else None
+    snapshots = {
+        row.classroom_id: row for row in recent.order_by("classroom_id", "-id").distinct("classroom_id")
+    }
+    return [
+        _news(one, newest[one.classroom_id], seats[one.classroom_id], snapshots.get(one.classroom_id))
+        for one in classes
+    ]
+
+
+def _news(
+    known: Known, newest: int, seats: dict[str, Seat], snapshot: ClassroomMetricsSnapshot | None
+) -> News:
+    changes = tuple(alerts_after(known.classroom_id, known.cursor)) if newest > known.cursor else ()
+    has_more = len(changes) >= CHANGES_LIMIT
+    told = changes[-1].cursor if changes else known.cursor
+    snapshot_id = snapshot.pk if snapshot else None
     return News(
-        cursor=changes[-1].cursor if has_more else max(newest, changes[-1].cursor if changes else cursor),
+        known=Known(known.classroom_id, told if has_more else max(newest, told), seats, snapshot_id),
         changes=changes,
         has_more=has_more,
-        seats=tuple(changed),
-        all_seats=all_seats,
-        snapshot=snapshot if latest != known_snapshot and known_seats else None,
-        newest_snapshot=latest,
+        seats=tuple(seat for key, seat in seats.items() if known.seats and known.seats.get(key) != seat),
+        snapshot=snapshot if snapshot_id != known.snapshot_id and known.seats else None,
     )
 
 
-def _seats(classroom_id: uuid.UUID, now: dt.datetime) -> dict[str, Seat]:
-    """The condition of each pupil, seated or not, by pseudonym."""
-    pupils = roster_of(classroom_id)
-    alerts = with_people(TeacherDashboardAlert.objects.filter(classroom_id=classroom_id, teacher=None).open())
-    signals = [signal_of(alert, pupils) for alert in alerts]
-    presence = presence_of(pupils, since=now - LOOK_BACK, until=now)
-    return seats_of(pupils, signals, presence, now)
+def _seats(keys: Collection[uuid.UUID], now: dt.datetime) -> dict[uuid.UUID, dict[str, Seat]]:
+    """The condition of each pupil, seated or not, by classroom and pseudonym."""
+    rosters = rosters_of(keys)
+    signals: dict[uuid.UUID, list[Signal]] = {key: [] for key in keys}
+    for alert in with_people(
+        TeacherDashboardAlert.objects.filter(classroom_id__in=keys, teacher=None).open()
+    ):
+        signals[alert.classroom_id].append(signal_of(alert, rosters[alert.classroom_id]))
+    presence = presence_of(set().union(*rosters.values()), since=now - LOOK_BACK, until=now)
+    return {key: seats_of(rosters[key], signals[key], presence, now) for key in keys}

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from datetime import datetime, timedelta
+from functools import lru_cache
 
 from django import template
-from django.utils import timezone
+from django.template.loader import render_to_string
+from django.utils import timezone, translation
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -19,6 +22,24 @@ register = template.Library()
 register.simple_tag(icon)
 
 SEVERITY_WORDS = {"low": "Low", "medium": "Medium", "high": "High", "critical": "Critical"}
+# Two a pupil, and about a kilobyte each.
+PARTS_KEPT = 16_384
+
+
+@register.simple_tag(takes_context=True)
+def part(context: template.Context, name: str, **given: Hashable) -> SafeString:
+    """As `include … only`, but drawn once for equal values: from one picture to the next few pupils change.
+
+    The template may depend on nothing but these values, the language and the time zone.
+    """
+    if part not in context.render_context:
+        context.render_context[part] = translation.get_language(), timezone.get_current_timezone()
+    return _drawn(name, context.render_context[part], **given)
+
+
+@lru_cache(PARTS_KEPT)
+def _drawn(name: str, _locale: Hashable, **given: Hashable) -> SafeString:
+    return render_to_string(name, given)
 
 
 @register.simple_tag

@@ -1,0 +1,102 @@
+"""Many open pages: their pictures are drawn in turn, and what has not changed is not drawn again."""
+
+import datetime as dt
+import uuid
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from threading import Event
+
+import pytest
+from django.http import HttpResponse
+from django.template import Context, Template
+from django.urls import reverse
+from django.utils import timezone
+
+from usability.models import Student
+from usability.portal import pacing
+from usability.selectors.signals import pupil_of
+
+SOON_S = 10
+ROUTINE = {"Prefer": "wait=0"}
+
+
+class Pages:
+    """Ask one paced view, in which the picture of `/slow` is being drawn until `may_end`."""
+
+    def __init__(self, rf, threads):
+        self._rf, self._threads = rf, threads
+        self._view = pacing.paced(self._draw)
+        self._has_begun, self.may_end = Event(), Event()
+
+    def _draw(self, request):
+        if request.path == "/slow":
+            self._has_begun.set()
+            self.may_end.wait(3 * SOON_S)
+            raise LookupError
+        return HttpResponse("after" if self.may_end.is_set() else "beside")
+
+    def ask(self, path="/", headers=None):
+        return self._threads.submit(self._view, self._rf.get(path, headers=headers))
+
+    def keep_busy(self):
+        self.ask("/slow")
+        assert self._has_begun.wait(SOON_S)
+
+
+@pytest.fixture
+def pages(rf, monkeypatch):
+    monkeypatch.setattr(pacing, "TURN_S", 2 * SOON_S)
+    with ThreadPoolExecutor(4) as threads:
+        made = Pages(rf, threads)
+        yield made
+        made.may_end.set()
+
+
+def test_a_picture_with_an_alert_waits_for_its_turn_and_one_without_is_put_off(pages):
+    pages.keep_busy()
+
+    urgent = pages.ask()
+    assert pages.ask(headers=ROUTINE).result(SOON_S).status_code == 204
+    pages.may_end.set()
+
+    assert urgent.result(SOON_S).content == b"after"
+    assert pages.ask(headers=ROUTINE).result(SOON_S).status_code == 200
+
+
+def test_a_class_that_takes_long_does_not_hold_up_the_others(pages, monkeypatch):
+    monkeypatch.setattr(pacing, "TURN_S", 0.05)
+    pages.keep_busy()
+
+    assert pages.ask().result(SOON_S).content == b"beside"
+
+
+def test_whose_turn_does_not_come_is_told_to_ask_again(pages, monkeypatch):
+    monkeypatch.setattr(pacing, "WAIT_S", 0.05)
+    pages.keep_busy()
+
+    refused = next(as_completed([pages.ask(), pages.ask()], SOON_S)).result()
+
+    assert (refused.status_code, refused["Retry-After"]) == (503, "5")
+
+
+@pytest.mark.django_db
+def test_only_the_pupil_who_has_changed_is_drawn_again(as_alice, classroom):
+    path = reverse("portal:live-fragment", args=[classroom.pk])
+    as_alice.get(path)
+    seated = classroom.enrollments.exclude(seat="").first()
+    Student.objects.filter(student_id=seated.student_id).update(display_name="<Renamed>")
+
+    again = as_alice.get(path)
+
+    assert [one.name for one in again.templates[1:]] == ["portal/_seat.html", "portal/_working.html"]
+    assert again.text.count("&lt;Renamed&gt;") == 2
+
+
+def test_a_part_is_drawn_anew_for_another_time_zone():
+    page = Template(
+        '{% load gaia %}{% part "portal/_working.html" classroom_id=id pupil=pupil last_helped=at %}'
+    )
+    given = {"id": uuid.uuid4(), "pupil": pupil_of("p1", ""), "at": dt.datetime(2026, 1, 5, 9, tzinfo=dt.UTC)}
+
+    for zone, shown in (("UTC", "09:00"), ("Asia/Tokyo", "18:00")):
+        with timezone.override(zone):
+            assert shown in page.render(Context(given))

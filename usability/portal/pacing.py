@@ -1,0 +1,74 @@
+"""What open pages ask for by themselves is drawn one after the other.
+
+Forty pictures at once would have all connections to the database, and would share the interpreter with the one thread that
+takes in metrics and tells of alerts. Who waits here has neither.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from functools import wraps
+
+from django.http import HttpRequest, HttpResponse
+from prometheus_client import Counter
+
+from usability.portal.doors import View
+
+# Then the next begins beside it: a class whose rows take long to read does not hold up the others.
+TURN_S = 0.3
+# A page gives up after eight seconds.
+WAIT_S = 6.0
+
+PICTURES = Counter("gaia_portal_pictures_total", "Pictures of a class that open pages asked for", ["outcome"])
+
+
+class _Line:
+    """Threads that wait for the latest turn to end."""
+
+    def __init__(self) -> None:
+        self._next = threading.Lock()
+        self._done = threading.Event()
+        self._ends_s = -math.inf
+
+    @property
+    def is_busy(self) -> bool:
+        return self._next.locked() or (not self._done.is_set() and time.monotonic() < self._ends_s)
+
+    def turn(self) -> threading.Event | None:
+        """Wait for it; what to set when done, or None where it did not come in time."""
+        if not self._next.acquire(timeout=WAIT_S):
+            return None
+        try:
+            self._done.wait(max(0.0, self._ends_s - time.monotonic()))
+            self._done, self._ends_s = threading.Event(), time.monotonic() + TURN_S
+            return self._done
+        finally:
+            self._next.release()
+
+
+def paced(view: View) -> View:
+    """The view in its turn; put it before `teacher_page`, which asks the database.
+
+    503 where the turn does not come. A page that has heard of no alert says `Prefer: wait=0` (RFC 7240): it gets 204
+    instead of a place in the line.
+    """
+    line = _Line()
+
+    @wraps(view)
+    def in_turn(request: HttpRequest, *args: object, **kwargs: object) -> HttpResponse:
+        if request.headers.get("Prefer") == "wait=0" and line.is_busy:
+            PICTURES.labels("put_off").inc()
+            return HttpResponse(status=204, headers={"Cache-Control": "no-store"})
+        done = line.turn()
+        if done is None:
+            PICTURES.labels("refused").inc()
+            return HttpResponse(status=503, headers={"Retry-After": "5"})
+        PICTURES.labels("drawn").inc()
+        try:
+            return view(request, *args, **kwargs)
+        finally:
+            done.set()
+
+    return in_turn
