@@ -16,7 +16,16 @@ from collections.abc import Sequence
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-NOT_BENCHMARKS = {"__init__", "__main__", "figures", "system", "nodes", "connection", "fit_wheel_spin"}
+NOT_BENCHMARKS = {
+    "__init__",
+    "__main__",
+    "figures",
+    "system",
+    "school",
+    "nodes",
+    "connection",
+    "fit_wheel_spin",
+}
 LIMIT_S = 1800
 SHORTER = {
     "backtest": ("--metrics", "300000", "--runs", "1"),

@@ -27,20 +27,18 @@ from typing import Any
 
 import aiohttp
 import msgspec
-import psycopg
 
 from bench.connection import Connection
 from bench.figures import percentile, report
-from bench.idle import cpu_s, family
+from bench.idle import cpu_s, family, stolen_s
 from bench.ingest import METRICS
-from bench.storage import PUPILS
+from bench.school import PUPILS_A_CLASS, new_classes
 from bench.system import running_system
 from gaia_site.management.commands.web import allow_all_files
 from tests.running import Up
 from usability.simulator import ClassSimulator
 
 CLASSES = 40
-PUPILS_A_CLASS = 30
 SPEED = 3.0
 BATCH_EVERY_S = 5.0
 ALREADY_AT_WORK_S = 300
@@ -54,28 +52,6 @@ POLL_S = 5.0
 QUIET_S = 15.0
 PATIENT_S = 30.0
 CURSOR = re.compile(r'data-cursor="(\d+)"')
-
-CITY = """
-INSERT INTO usability_classroom (id, school_id, name, subject, app_names, alert_seq, is_archived, created_at, updated_at)
-SELECT gen_random_uuid(), (SELECT id FROM usability_school LIMIT 1), 'class-' || n, '', '[]', 0, false, now(), now()
-FROM generate_series(1, %(classes)s) n;
-INSERT INTO usability_classroomteacher (id, classroom_id, user_id, role, created_at, updated_at)
-SELECT gen_random_uuid(), id, (SELECT id FROM auth_user WHERE username = 'teacher'), 'lead', now(), now()
-FROM usability_classroom WHERE name LIKE 'class-%%';
-"""
-"""What is not named here is left to the defaults of the database."""
-
-
-def classes_of(database_url: str) -> dict[str, list[str]]:
-    """The pupils of each new class, by its id."""
-    with psycopg.connect(database_url) as connection:
-        cursor = psycopg.ClientCursor(connection)
-        cursor.execute(CITY + PUPILS, {"classes": CLASSES, "size": PUPILS_A_CLASS})
-        cursor.execute(
-            "SELECT c.id::text, array_agg(e.student_id ORDER BY e.student_id) FROM usability_classroom c"
-            " JOIN usability_enrollment e ON e.classroom_id = c.id WHERE c.name LIKE 'class-%' GROUP BY c.id"
-        )
-        return dict(cursor.fetchall())
 
 
 class Stopwatch:
@@ -287,13 +263,12 @@ async def measure(system: Up, demo: dict[str, Any], seconds: float, *, has_pages
     connector = aiohttp.TCPConnector(limit=0)
     jar = aiohttp.DummyCookieJar()
     async with aiohttp.ClientSession(timeout=TIMEOUT, connector=connector, cookie_jar=jar) as http:
-        city = City(http, demo, classes_of(system.run_file()["database_url"]))
+        city = City(http, demo, new_classes(system.run_file()["database_url"], CLASSES))
         if has_pages:
             await city.sign_in(demo["logins"]["teacher"])
         async with city.watched():
             lessons = await asyncio.to_thread(city.lessons)
-            roles = ("web", "worker", "node", "postgres", "redis")
-            before = {role: cpu_s(family(system.pids(role))) for role in roles}
+            before = used_s(system)
             began, city.pictures = time.monotonic(), 0
             await city.run(lessons, seconds)
             lasted_s = time.monotonic() - began
@@ -305,9 +280,13 @@ async def measure(system: Up, demo: dict[str, Any], seconds: float, *, has_pages
     report("city", "metrics stored", [city.stored / seconds], "1/s", pupils=CLASSES * PUPILS_A_CLASS)
     if has_pages:
         report("city", "pictures", [city.pictures / lasted_s], "1/s")
-    for role, used_s in before.items():
-        share = (cpu_s(family(system.pids(role))) - used_s) / lasted_s
-        report("city", f"processor, {role}", [100 * share], "% of a core")
+    for role, after_s in used_s(system).items():
+        report("city", f"processor, {role}", [100 * (after_s - before[role]) / lasted_s], "% of a core")
+
+
+def used_s(system: Up) -> dict[str, float]:
+    ours = {role: cpu_s(family(system.pids(role))) for role in ("web", "worker", "node", "postgres", "redis")}
+    return ours | {"client": time.process_time(), "kept by the host": stolen_s()}
 
 
 def main() -> None:

@@ -46,6 +46,11 @@ def pss_mib(pid: int) -> float:
     return sum(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
 
 
+def stolen_s() -> float:
+    """For how long the host of this virtual machine has kept a core from it (proc(5), steal)."""
+    return int(Path("/proc/stat").read_text().split()[8]) / TICKS
+
+
 def cpu_s(pids: set[int]) -> float:
     total = 0.0
     for pid in pids:

@@ -5,7 +5,7 @@ client, web and PostgreSQL share the machine. In turn, in each run: a system wit
 into the table of the first, with its indexes, rows of the same kind by COPY alone, over one connection and over two,
 5,000 rows a commit, sorted by learner: what the table itself can take. Goals: 0.7 of the one, 0.45 of the other. Beside
 the single metric stands what the disk takes for a sync, below which no answer can be. The hand-over to detection is on,
-its worker is not: another system, with everything on, follows; `bench.detection` measures that.
+its worker is not: another system follows, with everything on and the pupils in classes, whose worker folds what it can.
 
 Run: python -m bench.ingest [--seconds 12] [--runs 3]
 """
@@ -28,6 +28,7 @@ import psycopg
 from bench.connection import Connection
 from bench.figures import percentile, report
 from bench.idle import cpu_s, family
+from bench.school import PUPILS_A_CLASS, new_classes
 from bench.system import running_system
 from tests.running import Up
 from usability.ingest.copy import COPY_STATEMENT, Encoder, copy_data, ids_from
@@ -59,7 +60,7 @@ def metrics(chance: random.Random) -> list[Metric]:
         details = Metadata(item=f"item-{number % 50}", skill="fractions", seq=number) if number % 2 else None
         batch.append(
             Metric(
-                f"stu-{student:05}", APP, chance.choice(TYPES), 1.0, None, f"sitting-{student:05}", details
+                f"stu-{student + 1}", APP, chance.choice(TYPES), 1.0, None, f"sitting-{student:05}", details
             )
         )
     return batch
@@ -246,6 +247,7 @@ def main(seconds: float, runs: int) -> None:
             for connections, rates in raw.items():
                 rates.append(raw_copy(one.database_url, min(seconds, RAW_S), connections))
     with running_system() as (system, demo):
+        new_classes(system.run_file()["database_url"], STUDENTS // PUPILS_A_CLASS)
         with_all = Measured(system, demo["keys"]["metrics"])
         for _ in range(runs):
             with_all.sustain(seconds)

@@ -29,6 +29,7 @@ import django
 import psycopg
 
 from bench.figures import percentile, report
+from bench.school import PUPILS
 from gaia_site.embedded.servers import servers_in
 
 BENCH = "storage"
@@ -45,16 +46,6 @@ RUNS = 3
 WRITERS = 2
 GOAL_MS = 100
 
-PUPILS = """
-INSERT INTO usability_student (id, student_id, display_name, first_seen_app, created_at, updated_at)
-SELECT gen_random_uuid(), 'stu-' || n, 'Pupil ' || n, '', now(), now()
-FROM generate_series(1, %(classes)s * %(size)s) n;
-INSERT INTO usability_enrollment (id, student_id, classroom_id, seat, created_at, updated_at)
-SELECT gen_random_uuid(), 'stu-' || n, c.id, chr(65 + mod(n - 1, 6)) || 1 + mod(n - 1, %(size)s) / 6, now(), now()
-FROM generate_series(1, %(classes)s * %(size)s) n
-JOIN usability_classroom c ON c.name = 'class-' || (1 + (n - 1) / %(size)s);
-"""
-"""The pupils of classes named class-1, class-2 and so on, `size` in each."""
 
 CITY = (
     """

@@ -23,10 +23,11 @@ from typing import Any
 
 import aiohttp
 
-from bench.city import APP, LATEST_S, PUPILS_A_CLASS, TIMEOUT, City, classes_of
+from bench.city import APP, CLASSES, LATEST_S, TIMEOUT, City
 from bench.connection import Connection
 from bench.figures import percentile, report
 from bench.ingest import BATCH, METRICS
+from bench.school import PUPILS_A_CLASS, new_classes
 from bench.system import running_system
 from tests.running import ROOT, Up
 
@@ -91,7 +92,7 @@ def another_worker(*, like: int) -> subprocess.Popen[bytes]:
 
 
 async def measure(system: Up, demo: dict[str, Any], count: int, senders: int) -> None:
-    classes = classes_of(system.run_file()["database_url"])
+    classes = new_classes(system.run_file()["database_url"], CLASSES)
     rosters = list(classes.values())
     flooding_pupils = [student_id for roster in rosters[:FLOODED_CLASSES] for student_id in roster][:senders]
     others = rosters[FLOODED_CLASSES:]
