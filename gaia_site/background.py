@@ -168,6 +168,13 @@ class _HoldingThread:
             else:
                 job()
                 wait_s = HOLD_S
+                if connection.connection is not None and not _may_hold_connection():
+                    connections.close_all()
+
+
+def _may_hold_connection() -> bool:
+    """Not one that may be broken, nor one that another thread waits for: a pool may have fewer than there are of us."""
+    return not connection.errors_occurred and not connection.pool.get_stats()["requests_waiting"]
 
 
 def _settle_open(promise: asyncio.Future[Any], settle: Callable[[Any], None], value: object) -> None:

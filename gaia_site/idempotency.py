@@ -23,6 +23,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -126,10 +127,22 @@ async def begin_async(attempt: Attempt) -> Started | HttpResponse:
     """As `begin`, from an event loop: requests that come together share a commit."""
     waiting = _Patience()
     while True:
-        begun = await _start_together(attempt) or await in_database(_look, attempt, waiting)
+        trying = asyncio.ensure_future(_try(attempt, waiting))
+        try:
+            begun = await asyncio.shield(trying)
+        except asyncio.CancelledError:
+            # A record that nobody works on would hold its key for SILENT_S.
+            with suppress(DatabaseError, Problem):
+                if isinstance(begun := await trying, Started):
+                    await finish_async(begun, None)
+            raise
         if begun is not None:
             return _running.with_pulse(begun)
         await asyncio.sleep(waiting.next_pause_s())
+
+
+async def _try(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None:
+    return await _start_together(attempt) or await in_database(_look, attempt, waiting)
 
 
 class _Patience:
@@ -385,6 +398,9 @@ def _start_all(attempts: list[Attempt]) -> list[Started | None]:
             " (caller, method, path, key, body_digest, started_at, headers, body)"
             " SELECT one->>0, one->>1, one->>2, one->>3, decode(one->>4, 'hex'), %s, '{}', ''"
             " FROM jsonb_array_elements(%s::jsonb) AS one"
+            # ON CONFLICT would wait for who is writing that record's answer, and all of these with it.
+            " WHERE (SELECT id FROM gaia_site_idempotencyrecord"
+            "   WHERE (caller, method, path, key) = (one->>0, one->>1, one->>2, one->>3)) IS NULL"
             " ON CONFLICT DO NOTHING RETURNING id, caller, method, path, key",
             # In one order everywhere, or two processes could wait for each other.
             [now, json.dumps([(*name, digests[name].hex()) for name in sorted(digests)])],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from django.db import OperationalError
+from django.db import OperationalError, connection
 from psycopg_pool import PoolTimeout
 
 from gaia_site.background import Folded, Readings
@@ -137,3 +137,32 @@ async def test_without_a_connection_all_are_refused_after_one_wait():
 
     assert [type(one) for one in results] == [OperationalError] * 3
     assert calls == [[0, 1, 2]]
+
+
+def succeed(statements):
+    try:
+        with connection.cursor() as cursor:
+            cursor.execute(*statements)
+    except OperationalError:
+        return [False]
+    return [True]
+
+
+@pytest.mark.django_db(transaction=True)
+async def test_a_connection_that_broke_is_not_kept_though_nobody_raised():
+    folded = Folded(succeed)
+
+    assert not await folded("SELECT pg_terminate_backend(pg_backend_pid())")
+    assert await folded("SELECT 1")
+
+
+@pytest.mark.django_db(transaction=True)
+async def test_more_busy_threads_than_the_pool_has_connections_all_get_one():
+    waiting = {Folded(succeed) for _ in range(connection.pool.max_size + 1)}
+
+    async def busy(folded):
+        while waiting:
+            assert await folded("SELECT pg_sleep(0.01)")
+            waiting.discard(folded)
+
+    await asyncio.gather(*map(busy, waiting))

@@ -27,6 +27,14 @@ from tests.cluster import eventually
 from tests.locks import beside, until_waited_for
 
 
+@pytest.fixture(autouse=True)
+def _no_pulse_afterwards():
+    """What a test leaves running would ask for a database that is dropped by then."""
+    yield
+    for started in list(idempotency._running._since_s):
+        idempotency._running.forget(started)
+
+
 def register(name):
     return {"session_name": name, "tier": "worker", "provider": "claude"}
 
@@ -474,3 +482,29 @@ async def test_keys_that_come_together_share_a_commit_and_each_keeps_its_own_ans
     assert refused.slug == "idempotency-mismatch"
     records = IdempotencyRecord.objects.filter(path=attempts[0].path)
     assert await in_database(records.values("started_at", "answered_at").distinct().count) == 1
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_record_that_is_being_written_holds_up_no_other_key(name):
+    first, other = attempt(key=name("key")), attempt(key=name("key"))
+    started = begin(first)
+
+    with transaction.atomic():
+        finish(started, HttpResponse())
+        begun = beside(idempotency._start_all, [first, other]).result(10)
+
+    assert [bool(one) for one in begun] == [False, True]
+
+
+@pytest.mark.django_db(transaction=True)
+async def test_who_hangs_up_while_the_record_is_made_leaves_the_key_free(name):
+    asked = attempt(key=name("key"))
+    beginning = asyncio.create_task(idempotency.begin_async(asked))
+    for _ in range(3):  # by then the statement is on its way
+        await asyncio.sleep(0)
+
+    beginning.cancel()
+    await asyncio.wait([beginning])
+
+    assert beginning.cancelled()
+    assert await idempotency._start_together(asked)
