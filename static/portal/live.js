@@ -39,7 +39,7 @@ let tapped = null; // the card whose button was pressed last: it alone changes w
 // ---- freshness: the age counts up by itself, so a frozen page shows
 
 function showFreshness() {
-  const age = Math.max(0, Math.round((Date.now() - pictureAt) / 1000));
+  const age = Math.max(0, Math.round((Date.now() - (isBehind ? drawnAt : pictureAt)) / 1000));
   const open = socket !== null && socket.readyState === WebSocket.OPEN;
   // A socket that nobody has closed may be dead for minutes: what was asked and not answered counts.
   const state = offlineSince !== null ? "offline" : open ? "live" : "polling";
@@ -332,7 +332,8 @@ function project(on) {
 setInterval(() => { showMinutes(); showFreshness(); letGo(); }, 1000);
 setInterval(() => {
   const isLive = badge.dataset.state === "live";
-  if (Date.now() - asked >= (isLive && !isBehind ? QUIET_MS : POLL_MS)) refresh(isLive && Date.now() - drawnAt < PATIENT_MS);
+  const isDue = Date.now() - asked >= (isLive && !isBehind ? QUIET_MS : POLL_MS);
+  if (isDue && !loading) refresh(isLive && Date.now() - drawnAt < PATIENT_MS);
 }, 1000);
 showMinutes();
 showFreshness();

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from threading import Event
 
 import pytest
+from django.contrib.auth.models import AnonymousUser, User
 from django.http import HttpResponse
 from django.template import Context, Template
 from django.urls import reverse
@@ -34,11 +35,13 @@ class Pages:
             raise LookupError
         return HttpResponse("after" if self.may_end.is_set() else "beside")
 
-    def ask(self, path="/", headers=None):
-        return self._threads.submit(self._view, self._rf.get(path, headers=headers))
+    def ask(self, path="/", headers=None, who=User):
+        request = self._rf.get(path, headers=headers)
+        request.user = who()
+        return self._threads.submit(self._view, request)
 
-    def keep_busy(self):
-        self.ask("/slow")
+    def keep_busy(self, who=User):
+        self.ask("/slow", who=who)
         assert self._has_begun.wait(SOON_S)
 
 
@@ -67,6 +70,12 @@ def test_a_class_that_takes_long_does_not_hold_up_the_others(pages, monkeypatch)
     pages.keep_busy()
 
     assert pages.ask().result(SOON_S).content == b"beside"
+
+
+def test_strangers_take_no_turn(pages):
+    pages.keep_busy(AnonymousUser)
+
+    assert pages.ask(headers=ROUTINE).result(SOON_S).status_code == 200
 
 
 def test_whose_turn_does_not_come_is_told_to_ask_again(pages, monkeypatch):

@@ -14,6 +14,7 @@ from functools import wraps
 from django.http import HttpRequest, HttpResponse
 from prometheus_client import Counter
 
+from gaia_site.background import hand_back_connection
 from usability.portal.doors import View
 
 # Then the next begins beside it: a class whose rows take long to read does not hold up the others.
@@ -49,7 +50,7 @@ class _Line:
 
 
 def paced(view: View) -> View:
-    """The view in its turn; put it before `teacher_page`, which asks the database.
+    """The view in its turn; put it before `teacher_page`, which turns strangers away: they take no turn.
 
     503 where the turn does not come. A page that has heard of no alert says `Prefer: wait=0` (RFC 7240): it gets 204
     instead of a place in the line.
@@ -61,6 +62,9 @@ def paced(view: View) -> View:
         if request.headers.get("Prefer") == "wait=0" and line.is_busy:
             PICTURES.labels("put_off").inc()
             return HttpResponse(status=204, headers={"Cache-Control": "no-store"})
+        if not request.user.is_authenticated:
+            return view(request, *args, **kwargs)
+        hand_back_connection()
         done = line.turn()
         if done is None:
             PICTURES.labels("refused").inc()
