@@ -52,7 +52,7 @@ def renew(name: str, held: Collection[int], *, now: dt.datetime) -> dict[int, Ho
         _release_disconnected()
         share = _share()
         kept = _keep(name, sorted(held)[:share])
-        _let_go(name, sorted(held)[share:])
+        _let_go(name, but=[holding.partition for holding in kept])
         taken = _take(name, share - len(kept))
     return {holding.partition: holding for holding in (*kept, *taken)}
 
@@ -104,12 +104,13 @@ def _release_disconnected() -> None:
 
 
 def _live_on(name: str, now: dt.datetime) -> None:
+    """A pooler tells its clients another process id than the server's, which it may end at any time: then none is noted."""
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO usability_detectionworker (name, started_at, until, backlog_s, backend_pid)"
-            " VALUES (%s, %s, clock_timestamp() + %s, 0, pg_backend_pid())"
+            " VALUES (%s, %s, clock_timestamp() + %s, 0, CASE pg_backend_pid() WHEN %s THEN pg_backend_pid() END)"
             " ON CONFLICT (name) DO UPDATE SET until = excluded.until, backend_pid = excluded.backend_pid",
-            [name, now, LEASE],
+            [name, now, LEASE, connection.connection.info.backend_pid],
         )
 
 
@@ -132,8 +133,8 @@ def _keep(name: str, partitions: list[int]) -> list[Holding]:
     )
 
 
-def _let_go(name: str, partitions: list[int]) -> None:
-    StreamPartition.objects.filter(owner=name, partition__in=partitions).update(owner="", until=None)
+def _let_go(name: str, *, but: list[int]) -> None:
+    StreamPartition.objects.filter(owner=name).exclude(partition__in=but).update(owner="", until=None)
 
 
 def _take(name: str, count: int) -> list[Holding]:

@@ -174,15 +174,19 @@ class StoredStream:
         self.settled = moment if self.settled is None else min(self.settled, moment)
         self._swept_at_s = float("-inf")
 
-    def mark_seen(self, rows: Iterable[StreamRow], now: dt.datetime) -> None:
-        """These rows have been handed on in another way. A flood among the latest is known from now on."""
+    def mark_seen(self, rows: Iterable[StreamRow], now: dt.datetime) -> list[StreamRow]:
+        """These rows are handed on in another way; those that were not before.
+
+        A flood among the latest is known from now on.
+        """
         self._floods.pass_time(self._monotonic_s())
         lately_ms = (now.timestamp() - floods.WINDOW_S) * 1000
-        for row in rows:
-            if row.id not in self._seen:
-                self._remember(row.id)
-                if row.received_ms >= lately_ms:
-                    self._floods.admits(row)
+        new = [row for row in rows if row.id not in self._seen]
+        for row in new:
+            self._remember(row.id)
+            if row.received_ms >= lately_ms:
+                self._floods.admits(row)
+        return new
 
     def read(
         self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, *, block_ms: int

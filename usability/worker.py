@@ -104,6 +104,7 @@ class Room:
 
     `repeated_before`: up to there the predecessor had judged, while the room has not caught up with it.
     `unread_after`: the id after which its next page begins; None while it follows the stream.
+    `has_followed`: it did so before, and has had all that the stream has handed on.
     """
 
     classroom_id: uuid.UUID
@@ -114,6 +115,7 @@ class Room:
     checkpoint_due_s: float = 0.0
     repeated_before: dt.datetime | None = None
     unread_after: uuid.UUID | None = None
+    has_followed: bool = False
     paged_s: float = float("-inf")
 
 
@@ -298,8 +300,8 @@ class Worker:
                 late=room.policy.late,
                 limit=most,
             )
-            self._stream.mark_seen(rows, now)
-            room.waiting += rows
+            new = self._stream.mark_seen(rows, now)
+            room.waiting += new if room.has_followed else rows
             room.unread_after = uuid.UUID(bytes=rows[-1].id) if len(rows) == most else None
             if room.unread_after is None or room.unread_after < least_id(now - SETTLE):
                 break
@@ -324,7 +326,7 @@ class Worker:
         if waiting + len(rows) >= BUSY_ROWS:
             for room in following.values():
                 if len(room.waiting) >= FAR_BEHIND_ROWS:
-                    room.unread_after = least_id(self._stream.settled)
+                    room.unread_after, room.has_followed = least_id(self._stream.settled), True
                     log.warning("room_far_behind", extra={"classroom": str(room.classroom_id)})
         return rows
 

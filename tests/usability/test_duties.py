@@ -288,3 +288,9 @@ def test_a_worker_of_a_version_that_names_no_connection_keeps_its_lease(db, monk
     DetectionWorker.objects.update(backend_pid=None)
 
     assert ownership.renew("later", (), now=timezone.now()) == {}
+
+
+def test_a_worker_that_has_forgotten_what_it_held_does_not_wait_for_its_own_lease(db):
+    before, after = (ownership.renew("one", (), now=timezone.now()) for _ in range(2))
+
+    assert [after[number].epoch - held.epoch for number, held in before.items()] == [1] * len(before)

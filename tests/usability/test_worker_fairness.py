@@ -266,3 +266,23 @@ def test_a_room_whose_state_cannot_be_folded_is_built_again_and_the_others_go_on
 
     assert others_meanwhile == 1
     assert FrustrationEvent.objects.filter(student_id="p1", event_type="accuracy").count() == 1
+
+
+def test_a_burst_that_takes_a_class_off_the_stream_is_folded_once(room, monkeypatch):
+    in_miniature(monkeypatch)
+    lesson = Lesson(room, begin_of_lesson())
+    for student_id in ("p0", "p1", "p2", "p3", "p4"):
+        keys(lesson, student_id, 120, begin_s=5)
+    folded, observation_of = [], worker_module.observation_of
+    monkeypatch.setattr(
+        worker_module, "observation_of", lambda row: folded.append(row.id) or observation_of(row)
+    )
+    store, clock = arriving(lesson.rows), Clock(lesson.at(0))
+    worker = worker_at(clock)
+
+    run_until(worker, clock, lesson.at(6), step_s=2, before_step=store)
+    assert worker.rooms[room.pk].unread_after
+    run_until(worker, clock, lesson.at(14), step_s=0.2)
+
+    assert len(folded) == len(set(folded)) == 600
+    assert worker.rooms[room.pk].unread_after is None
