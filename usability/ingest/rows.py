@@ -11,6 +11,7 @@ import datetime as dt
 import struct
 import uuid
 from collections.abc import Collection, Iterator
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -153,7 +154,7 @@ def ids_received(
                 [metric_type for _, metric_type in without],
             ],
         )
-        return [(key for (key,) in struct.iter_unpack("16s", joined)) for (joined,) in cursor.fetchall()]
+        return [map(itemgetter(0), struct.iter_unpack("16s", joined)) for (joined,) in cursor.fetchall()]
 
 
 def rows_with_ids(ids: Collection[uuid.UUID], *, at_oldest: dt.datetime) -> list[StreamRow]:
