@@ -66,8 +66,8 @@ LAST_PAGE_ROWS = 100_000
 # The clock that stamped a receipt may be so much ahead of the worker's.
 CLOCK_AHEAD = dt.timedelta(minutes=5)
 # The most observations one step folds, all rooms together, and of one room at least. What comes for another room
-# waits for one step.
-STEP_ROWS = 3_000
+# waits for one step; but shorter ones leave forty busy classes less than they send meanwhile.
+STEP_ROWS = 8_000
 SLICE_AT_LEAST = 100
 # While so many wait, a room that is far behind, by so many, leaves the stream; and no more are read by page.
 BUSY_ROWS = 50_000
