@@ -167,7 +167,8 @@ def rows_with_ids(ids: Collection[uuid.UUID], *, at_oldest: dt.datetime) -> list
             received = moment_of(page[0]), moment_of(page[-1])
             cursor.execute(
                 f"SELECT {_COLUMNS} FROM usability_metrics WHERE received_at >= %s AND received_at <= %s"  # noqa: S608 - constants alone
-                ' AND "timestamp" >= %s AND id = ANY(%s) ORDER BY received_at, id',
+                # So the ids are hashed. In a plan that is kept, `= ANY` goes through all of them for each row.
+                ' AND "timestamp" >= %s AND (id IN (SELECT unnest(%s::uuid[]))) IS TRUE ORDER BY received_at, id',
                 [received[0] - CLOCKS_APART, received[1] + CLOCKS_APART, at_oldest, page],
             )
             rows += map(_stream_row, cursor.fetchall())
