@@ -70,7 +70,7 @@ SERVER = """
             await send({"type": "http.response.start", "status": status, "headers": []})
             gone = asyncio.ensure_future(receive())
             while not gone.done():
-                time.sleep(0.02)
+                time.sleep(0.02)  # the load itself: each turn of the loop is long
                 turns += 1
                 await asyncio.sleep(0)
             return

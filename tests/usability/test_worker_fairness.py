@@ -118,7 +118,7 @@ def test_classmates_wait_for_no_stored_flood_and_it_buries_no_request_for_help(r
     lesson.store()
     clock = Clock(lesson.at(70))
 
-    run_until(worker_at(clock), clock, lesson.at(76), step_s=0.4)
+    run_until(worker_at(clock), clock, lesson.at(76), step_s=1)
 
     assert told(student_id="p0", event_type="help")
     assert told(student_id="p1")
@@ -145,7 +145,7 @@ def test_a_class_that_is_far_behind_keeps_no_other_waiting_and_loses_nothing(
         assert told(student_id="q0")
         assert worker.rooms[room.pk].unread_after
 
-        run_until(worker, clock, lesson.at(180), step_s=0.5, before_step=store)
+        run_until(worker, clock, lesson.at(180), step_s=2, before_step=store)
     found = told(classroom=room)
     begin_again(worker)
     clock = Clock(lesson.at(179))

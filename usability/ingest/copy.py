@@ -111,7 +111,7 @@ def ids_from(received_us: int, count: int) -> range:
     # Not of `os.urandom`, after which the event loop would have to wait for the interpreter.
     chance = uuid4().int
     # 61 of the 62 random bits below the variant, so that counting up cannot run into it.
-    start = milliseconds << 80 | 7 << 76 | chance & 0xFFF << 64 | 1 << 63 | chance & (1 << 61) - 1
+    start = milliseconds << 80 | 7 << 76 | (chance & (0xFFF << 64)) | 1 << 63 | (chance % 2**61)
     return range(start, start + count)
 
 
