@@ -7,6 +7,7 @@ member that lags too far behind; it verifies them whole before it stores them, a
 """
 
 import logging
+import re
 import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -25,6 +26,7 @@ HEADER = struct.Struct("<8sH16sQQQQ")
 CHECKSUM = struct.Struct("<I")
 COMPRESSION_LEVEL = 3
 MAX_STATE_BYTES = 1 << 32
+FILE_NAME = re.compile(r"snapshot-([0-9]{20})-([0-9]{10,})")
 
 Found = TypeVar("Found")
 
@@ -102,13 +104,12 @@ def file_name(index: int, term: int) -> str:
     return f"snapshot-{index:020d}-{term:010d}"
 
 
-def _position(name: str) -> tuple[int, int]:
-    _, index, term = name.split("-")
-    return int(index), int(term)
-
-
 class Snapshots:
-    """The snapshots in one data directory; the newest `retain` are kept."""
+    """The snapshots in one data directory; the newest `retain` are kept.
+
+    One is stored from a thread aside while the member installs or sends another, and the member must not wait for it:
+    so the directory may hold a file that is not finished, and one that was listed may have given way to a newer one.
+    """
 
     def __init__(self, disk: Disk, cluster_id: bytes, retain: int) -> None:
         assert retain >= 1, "at least one snapshot must be kept"
@@ -117,8 +118,8 @@ class Snapshots:
 
     def positions(self) -> list[tuple[int, int]]:
         """(index, term) of each file, oldest first."""
-        names = [name for name in self._disk.names() if name.startswith("snapshot-")]
-        return sorted(_position(name) for name in names)
+        matches = map(FILE_NAME.fullmatch, self._disk.names())
+        return sorted((int(match[1]), int(match[2])) for match in matches if match)
 
     def newest(self) -> Snapshot | None:
         """The newest that is whole. A damaged one is reported and passed over; it is left for inspection."""
@@ -137,6 +138,8 @@ class Snapshots:
         for position in reversed(self.positions()):
             try:
                 return read(self._disk.read(file_name(*position)))
+            except FileNotFoundError:
+                continue
             except SnapshotDamaged as error:
                 self._damaged.add(position)
                 log.warning(
@@ -153,7 +156,7 @@ class Snapshots:
         self._damaged.discard((index, term))
         positions = self.positions()
         whole = [one for one in positions if one <= (index, term) and one not in self._damaged]
-        oldest_kept = whole[-self._retain :][0]
+        oldest_kept = min(whole[-self._retain :], default=(index, term))
         self._disk.remove(*(file_name(*position) for position in positions if position < oldest_kept))
 
 

@@ -1,7 +1,11 @@
 """A snapshot comes back as it was, or is refused; a damaged newest one falls back to the one before."""
 
+import itertools
 import random
+import sys
+from collections.abc import Callable
 from pathlib import Path
+from types import FrameType
 
 import pytest
 
@@ -158,6 +162,60 @@ def test_a_member_refuses_to_start_when_no_snapshot_reaches_its_journal() -> Non
 
     with pytest.raises(JournalDamaged, match="entries between are missing"):
         lone(disk)
+
+
+def interrupted(work: Callable[[], object], by: Callable[[], object], at: int) -> bool:
+    """Do `work`, and `by` at its step `at`, as another thread might. False if it has not that many steps."""
+    steps = itertools.count()
+
+    def step(frame: FrameType, _event: str, _argument: object) -> None:
+        if frame.f_globals["__name__"].startswith("coordination.log.") and next(steps) == at:
+            by()
+
+    sys.setprofile(step)
+    try:
+        work()
+    finally:
+        sys.setprofile(None)
+    return next(steps) > at
+
+
+@pytest.mark.parametrize("retain", [1, 2])
+@pytest.mark.parametrize(
+    ("work", "by"), [("take", "install"), ("install", "take"), ("take", "send"), ("send", "take")]
+)
+def test_one_is_installed_or_sent_at_any_moment_while_another_is_taken(
+    tmp_path: Path, work: str, by: str, retain: int
+) -> None:
+    def play(at: int) -> bool:
+        folder = Folder(tmp_path / str(at))
+        snapshots = Snapshots(folder, CLUSTER, retain)
+
+        def store(index: int) -> None:
+            snapshots.store(index, 1, encode(Snapshot(index, 1, b"state"), CLUSTER))
+
+        acts: dict[str, Callable[[], object]] = {
+            "take": lambda: store(20),
+            "install": lambda: store(30),
+            "send": snapshots.newest_bytes,
+        }
+        store(10)
+        have_met = interrupted(acts[work], acts[by], at)
+        if have_met:
+            assert snapshots.newest() == Snapshot(30 if "install" in (work, by) else 20, 1, b"state")
+        folder.close()
+        return have_met
+
+    assert len(list(itertools.takewhile(play, range(1000)))) in range(10, 1000)
+
+
+def test_copies_that_an_operator_left_beside_the_snapshots_are_neither_read_nor_removed() -> None:
+    disk, expected = filled()
+    copies = {f"{name}.bak": SimFile(disk, disk.read(name)) for name in disk.names() if "snapshot" in name}
+    disk.files.update(copies)
+
+    assert lone(disk)[1].items == expected
+    assert set(copies) <= set(disk.names())
 
 
 def test_chunks_out_of_order_change_nothing() -> None:
