@@ -49,8 +49,9 @@ check: venv
 
 venv: $(INSTALLED)
 
-$(INSTALLED): requirements.txt requirements-dev.txt
+$(INSTALLED): requirements.txt requirements-dev.txt .ci/servers
 	@sh .ci/venv $(PYTHON)
+	@sh .ci/servers
 
 # Pins every dependency with its hashes, from the direct ones in *.in.
 lock: venv

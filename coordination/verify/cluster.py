@@ -23,7 +23,7 @@ from coordination.log.client import NodeClient
 from coordination.machine import codec
 from coordination.verify.network import Network, Proxies
 from gaia_site.embedded import postgres, processes, redis
-from gaia_site.embedded.account import choose_account, socket_folder, wheel_binaries
+from gaia_site.embedded.account import choose_account, socket_folder
 
 ROOT = Path(__file__).resolve().parents[2]
 START_TIMEOUT_S = 90.0
@@ -188,7 +188,7 @@ class ThrowAway:
         await self.until(self.web_answers, START_TIMEOUT_S, "web")
 
     async def _start_servers(self) -> None:
-        account = choose_account(self.folder, wheel_binaries(18))
+        account = choose_account(self.folder, 18)
         sockets = socket_folder(account)
         self._database = postgres.Postgres(account, sockets, 18, SMALL_POSTGRES)
         self._broker = redis.RedisServer(account, sockets)

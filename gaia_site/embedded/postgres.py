@@ -14,7 +14,8 @@ from urllib.parse import quote
 import psycopg
 
 from gaia_site.embedded import processes
-from gaia_site.embedded.account import Account, EmbeddedServerError, named, owned_folder
+from gaia_site.embedded.account import Account, named, owned_folder
+from gaia_site.embedded.binaries import EmbeddedServerError
 
 DATABASE = "gaia"
 USER = "gaia"
@@ -38,7 +39,7 @@ SETTINGS = {
     "max_wal_size": "4GB",
     "checkpoint_timeout": "15min",
     "checkpoint_completion_target": "0.9",
-    "wal_compression": "pglz",  # the only method this build has
+    "wal_compression": "pglz",  # which every build can replay, whichever wrote the data
     "max_connections": "60",  # every process's pool (10), the COPY connections, and 10 for people
     "jit": "off",
     "max_parallel_workers_per_gather": "1",

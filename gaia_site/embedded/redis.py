@@ -10,7 +10,8 @@ from urllib.parse import quote
 import redis
 
 from gaia_site.embedded import processes
-from gaia_site.embedded.account import Account, EmbeddedServerError, owned_folder
+from gaia_site.embedded.account import Account, owned_folder
+from gaia_site.embedded.binaries import EmbeddedServerError
 
 STOP_SIGNAL = signal.SIGTERM
 _START_TIME_TOLERANCE_S = 5.0  # the pid file is written a little after the process began
@@ -84,7 +85,7 @@ class RedisServer:
         is_ours = (
             began is not None
             and program is not None
-            and Path(program).name == "redis-server"
+            and Path(program).name in ("redis-server", "redis-check-rdb")  # Debian links the one to the other
             and processes.working_folder(pid) == self.data.resolve()
             and abs(began - written) <= _START_TIME_TOLERANCE_S
         )

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from typing import IO, TYPE_CHECKING
 
 from gaia_site.embedded import postgres, processes, redis
-from gaia_site.embedded.account import EmbeddedServerError, choose_account, socket_folder, wheel_binaries
+from gaia_site.embedded.account import choose_account, socket_folder
+from gaia_site.embedded.binaries import EmbeddedServerError
 
 if TYPE_CHECKING:
     import signal
@@ -82,7 +83,7 @@ def servers_in(
     folder: Path, *, postgres_version: int = 18, overrides: dict[str, str] | None = None
 ) -> Servers:
     """Servers whose data lies below `folder`, not started. Raises EmbeddedServerError."""
-    account = choose_account(folder, wheel_binaries(postgres_version))
+    account = choose_account(folder, postgres_version)
     sockets = socket_folder(account)
     return Servers(
         postgres.Postgres(account, sockets, postgres_version, overrides or {}),

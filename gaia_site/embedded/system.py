@@ -14,13 +14,8 @@ from typing import TYPE_CHECKING
 import urllib3
 
 from gaia_site.embedded import given, postgres, redis
-from gaia_site.embedded.account import (
-    Account,
-    EmbeddedServerError,
-    choose_account,
-    socket_folder,
-    wheel_binaries,
-)
+from gaia_site.embedded.account import Account, choose_account, socket_folder
+from gaia_site.embedded.binaries import EmbeddedServerError
 from gaia_site.embedded.data_folder import AlreadyRunning, DataFolder, NodeAddresses
 from gaia_site.embedded.processes import started_at
 from gaia_site.embedded.supervisor import Part, PartFailed, Stopped, Supervisor
@@ -166,7 +161,7 @@ class System:
         database_url, redis_url = self._settings.database_url, self._settings.redis_url
         if database_url and redis_url:
             return _Addresses(database_url, redis_url)
-        account = choose_account(self._data.path, wheel_binaries(self._settings.postgres_version))
+        account = choose_account(self._data.path, self._settings.postgres_version)
         if account.folder != self._data.path:
             self._console.write(
                 "up", f"the servers' data lies in {account.folder}: root cannot hand out this folder"

@@ -18,8 +18,9 @@ import pytest
 import redis as redis_client
 
 from gaia_site.embedded import account as accounts
-from gaia_site.embedded import processes
-from gaia_site.embedded.account import EmbeddedServerError, choose_account, socket_folder, wheel_binaries
+from gaia_site.embedded import binaries, processes
+from gaia_site.embedded.account import choose_account, socket_folder
+from gaia_site.embedded.binaries import EmbeddedServerError
 from gaia_site.embedded.data_folder import DataFolder
 from gaia_site.embedded.servers import Servers, servers_in
 from tests.running import wait_for
@@ -203,7 +204,7 @@ def test_an_initdb_that_was_cut_short_is_begun_anew(folder: Path, started: Calla
 
 @is_root
 def test_root_hands_them_to_a_number_that_has_no_account_where_the_way_is_open(folder: Path) -> None:
-    chosen = choose_account(folder, wheel_binaries(18))
+    chosen = choose_account(folder, 18)
 
     assert chosen.identity.uid == accounts.SERVER_UID
     assert chosen.folder == folder
@@ -257,13 +258,13 @@ def test_root_without_any_way_gets_a_sentence(folder: Path, monkeypatch: pytest.
         monkeypatch.setattr(accounts, way, lambda *_: None)
 
     with pytest.raises(EmbeddedServerError, match=r"refuses to run as root.*DATABASE_URL"):
-        choose_account(folder, wheel_binaries(18))
+        choose_account(folder, 18)
 
 
 @pytest.fixture
 def nameless(folder: Path) -> Iterator[None]:
     """We are a number without an account, as a container's `--user` makes one, and the folder is ours."""
-    if choose_account(folder, wheel_binaries(18)).identity.uid is None:
+    if choose_account(folder, 18).identity.uid is None:
         pytest.skip("nobody but root can reach the programs here")
     os.chown(folder, accounts.SERVER_UID, accounts.SERVER_UID)
     os.setresuid(accounts.SERVER_UID, accounts.SERVER_UID, 0)
@@ -312,7 +313,7 @@ def test_a_path_too_long_for_a_socket_puts_the_sockets_elsewhere(deep: Path) -> 
 
 
 def test_somebody_elses_folder_is_not_used_for_sockets(deep: Path) -> None:
-    chosen = choose_account(deep, wheel_binaries(18))
+    chosen = choose_account(deep, 18)
     sockets = socket_folder(chosen)
     try:
         sockets.chmod(0o755)
@@ -332,6 +333,42 @@ def test_the_other_postgres_runs_too(folder: Path) -> None:
             ).fetchone() == (16,)
     finally:
         servers.stop()
+
+
+def test_a_distributions_programs_come_before_the_wheels(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def install(*names: str) -> binaries.Binaries:
+        for name in names:
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).touch()
+        return binaries.find_binaries(18)
+
+    monkeypatch.setattr(binaries, "CONDA", tmp_path / "conda")
+    monkeypatch.setattr(binaries, "DEBIAN", tmp_path / "usr")
+    debians = binaries.Binaries(tmp_path / "usr/lib/postgresql/18/bin", tmp_path / "usr/bin/redis-server")
+    condas = binaries.Binaries(tmp_path / "conda/bin", tmp_path / "conda/bin/redis-server")
+    cut_short = ("conda/bin/postgres", "conda/bin/redis-server", "conda/conda-meta/postgresql-18.6-0.json")
+
+    assert install("usr/lib/postgresql/15/bin/postgres") == binaries.wheel_binaries(18)
+    assert install("usr/lib/postgresql/18/bin/postgres", "usr/bin/redis-server") == debians
+    assert install(*cut_short) == debians
+    assert install("conda/.installed") == condas
+    assert binaries.find_binaries(16).postgres == binaries.wheel_binaries(16).postgres
+
+
+def test_data_is_kept_from_the_wheels_programs_to_a_distributions_and_back(
+    started: Callable[[], Servers], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    builds = {"1": binaries.wheel_binaries, "2": binaries.find_binaries, "3": binaries.wheel_binaries}
+    for word, build in builds.items():
+        monkeypatch.setattr(accounts, "find_binaries", build)
+        servers = started()
+        remember(servers, word)
+        in_postgres, _ = remembered(servers)
+        servers.stop()
+
+    assert in_postgres == list(builds)
 
 
 def test_a_folder_that_was_there_keeps_what_it_allowed(tmp_path: Path) -> None:

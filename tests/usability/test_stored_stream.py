@@ -17,7 +17,7 @@ import redis
 from django.utils import timezone
 from usability_lessons import Clock, Lesson
 
-from gaia_site.embedded.account import wheel_binaries
+from gaia_site.embedded.binaries import find_binaries
 from tests.running import wait_for
 from usability import floods
 from usability.ingest.stream import FIELD, VERSION, key_of
@@ -41,7 +41,7 @@ class OwnRedis:
 
     def start(self) -> None:
         self._process = subprocess.Popen(
-            [str(wheel_binaries(18).redis), "--port", "0", "--unixsocket", str(self._socket), "--save", ""],
+            [str(find_binaries(18).redis), "--port", "0", "--unixsocket", str(self._socket), "--save", ""],
             cwd=self._socket.parent,
             stdout=subprocess.DEVNULL,
         )

@@ -16,7 +16,7 @@ from coordination.verify.faults import KINDS
 from coordination.verify.history import HistoryDamaged
 from coordination.verify.network import NetworkFailed, enter_namespaces
 from coordination.verify.traffic import Refused
-from gaia_site.embedded.account import EmbeddedServerError
+from gaia_site.embedded.binaries import EmbeddedServerError
 
 NODES_MOST = 9
 MINUTES_MOST = 24 * 60.0
