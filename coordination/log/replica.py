@@ -264,16 +264,16 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
     @property
     def leader_id(self) -> str:
         """Who leads as far as this member knows, or an empty string."""
-        return self._leader.id if self._leader is not None else ""
+        leader = self._leader  # Once: other threads ask while the member's own forgets it.
+        return leader.id if leader is not None else ""
 
     def views(self) -> tuple[MemberView, ...]:
         """All members, this one first; the others' progress is the leader's knowledge."""
-        last, now = self.journal.last_index, core.monotonicTime()
         me = self.identity.node_id
-        mine = MemberView(me, self._settings.address, self.role, last, 0, 0.0)
-        return (mine, *(self._view(seat, last, now) for seat in self.members.seats if seat.id != me))
+        mine = MemberView(me, self._settings.address, self.role, self.journal.last_index, 0, 0.0)
+        return (mine, *(self._view(seat) for seat in self.members.seats if seat.id != me))
 
-    def _view(self, seat: Seated, last: int, now: float) -> MemberView:
+    def _view(self, seat: Seated) -> MemberView:
         node_id, address = seat.id, self._addresses.get(seat.id) or seat.address
         node = self._node(node_id)
         role = contract.FOLLOWER if node != self._leader else contract.LEADER
@@ -285,4 +285,6 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         if self._state != LEADER:
             return MemberView(node_id, address, role)
         match, seen = self._reign.progress.get(node, 0), self._reign.seen.get(node)
+        # Ours after the peer's: the member's thread goes on meanwhile, and the peer would seem to be ahead.
+        last, now = self.journal.last_index, core.monotonicTime()
         return MemberView(node_id, address, role, match, last - match, None if seen is None else now - seen)

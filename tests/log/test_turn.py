@@ -166,3 +166,29 @@ def test_no_entry_leaves_under_a_term_that_is_not_on_the_disk(monkeypatch) -> No
         world.until(lambda: world.members["n1"].replica is None)
 
         assert max(sent, default=0) <= Journal(disk).getCurrentTerm()
+
+
+# What another thread reads while a turn goes on
+
+
+def test_a_leader_may_be_lost_while_another_thread_asks_for_it(leading, monkeypatch) -> None:
+    known = iter([leading.replica.selfNode])
+    monkeypatch.setattr(type(leading.replica), "_leader", property(lambda _: next(known, None)))
+
+    assert leading.replica.leader_id == "n1"
+    assert leading.replica.leader_id == ""
+
+
+def test_a_peer_that_answers_while_another_thread_looks_is_not_ahead(leading, monkeypatch) -> None:
+    view = leading.replica._view
+
+    def after_a_turn(*arguments):
+        leading.now += 0.01
+        propose(leading)
+        leading.have_all()
+        return view(*arguments)
+
+    monkeypatch.setattr(leading.replica, "_view", after_a_turn)
+    _, n2, _ = leading.replica.views()
+
+    assert (n2.lag, n2.last_seen_s) == (0, 0.0)
