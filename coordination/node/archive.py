@@ -113,6 +113,8 @@ def restore(backup: bytes, data_dir: Path, node_id: str, name: str = "") -> Snap
 
 _KINDS = {ENTRY: "entry", CUT: "cut", VOTE: "vote", RESET: "reset", SEGMENT: "segment"}
 TORN, DAMAGED, MISSING = "torn", "damaged", "missing"
+READS_MAX = 5
+"""Of the segment that a running node writes to."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +136,8 @@ class JournalLine:
 
 def inspected(data_dir: Path) -> Iterator[JournalLine]:
     """The records of a journal in order, read without changing anything; the node may be running."""
-    numbers = sorted(int(path.name.removeprefix("journal-")) for path in data_dir.glob("journal-*"))
+    segments = _segments(data_dir)
+    numbers = list(segments)
     batch, is_told = 0, False  # whether what is wrong before the next batch was said already
     for position, number in enumerate(numbers):
         if position and number != numbers[position - 1] + 1:
@@ -144,7 +147,7 @@ def inspected(data_dir: Path) -> Iterator[JournalLine]:
                 name, 0, MISSING, note="the file is not there; restore it or the whole directory"
             )
         name, at = segment_name(number), 0
-        data = (data_dir / name).read_bytes()
+        data = segments[number]
         for records in read_batches(data):
             is_elsewhere = not is_told and not follows(records, batch)
             if is_elsewhere:
@@ -159,6 +162,29 @@ def inspected(data_dir: Path) -> Iterator[JournalLine]:
             wrong = list(_what_is_wrong(name, data, at, batch, is_last=position == len(numbers) - 1))
         yield from wrong
         is_told |= bool(wrong)
+
+
+def _segments(data_dir: Path) -> dict[int, bytes]:
+    """The content of each segment by its number, oldest first: all at once, for printing them takes long."""
+    numbers = sorted(int(path.name.removeprefix("journal-")) for path in data_dir.glob("journal-*"))
+    segments: dict[int, bytes] = {}
+    for number in numbers:
+        path = data_dir / segment_name(number)
+        try:
+            segments[number] = _read_growing(path) if number == numbers[-1] else path.read_bytes()
+        except FileNotFoundError:
+            segments.clear()  # The node has just forgotten it, and all before it.
+    return segments
+
+
+def _read_growing(path: Path) -> bytes:
+    """A read that the writer overtakes finds reserved room with records behind it. Only real damage is found again."""
+    for _ in range(READS_MAX):
+        data = path.read_bytes()
+        whole = max((records[-1].end for records in read_batches(data)), default=0)
+        if not data[whole:].strip(b"\0"):
+            break
+    return data
 
 
 def _line(name: str, record: Record) -> JournalLine:

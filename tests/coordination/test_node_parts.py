@@ -1051,3 +1051,42 @@ def test_nothing_of_a_journal_is_changed_by_looking(tmp_path):
     list(inspected(tmp_path))
 
     assert [path.read_bytes() for path in paths] == before
+
+
+def test_a_look_goes_on_while_the_node_forgets_segments(tmp_path):
+    *forgotten, _ = _journal(tmp_path)
+    lines = inspected(tmp_path)
+    next(lines)
+
+    for path in forgotten:
+        path.unlink()
+
+    assert [line.index for line in lines if line.kind == "entry" or line.note] == list(range(1, 40))
+
+
+def test_segments_that_are_forgotten_before_they_are_read_are_not_missing(tmp_path, monkeypatch):
+    paths = _journal(tmp_path)
+    read = Path.read_bytes
+
+    def after_compaction(path: Path) -> bytes:
+        if path == paths[1]:
+            for forgotten in paths[:3]:
+                forgotten.unlink()
+        return read(path)
+
+    monkeypatch.setattr(Path, "read_bytes", after_compaction)
+    lines = list(inspected(tmp_path))
+
+    assert {line.segment for line in lines} == {path.name for path in paths[3:]}
+    assert not [line for line in lines if line.note]
+
+
+def test_batches_that_are_written_during_a_look_are_no_damage(tmp_path, monkeypatch):
+    """The reader passed reserved room, and the node overtook it; twice."""
+    (path,) = _journal(tmp_path, segment_bytes=1 << 20)
+    data = path.read_bytes()
+    ends = [records[-1].end for records in read_batches(data)]
+    overtaken = (data[:end] + bytes(50) + data[end + 50 :] for end in (ends[10], ends[20]))
+    monkeypatch.setattr(Path, "read_bytes", lambda _: next(overtaken, data))
+
+    assert not [line for line in inspected(tmp_path) if line.note]
