@@ -21,7 +21,7 @@ PIECE_PAUSE_S = 0.0005
 
 
 class Listener(Protocol):
-    """Told of what was applied, in the member's thread: must return at once and must not raise."""
+    """Told of what was applied, in the member's thread: must return at once, and neither raise nor read the replica."""
 
     def on_events(self, events: list[Recorded]) -> None:
         """These events happened, and no others since the last call."""
@@ -48,9 +48,10 @@ class Replica:
         """Apply one entry of the log; the result has one outcome a command."""
         with self._lock:
             applied = self._machine.apply(payload)
-        if applied.events:
-            for listener in self._listeners:
-                listener.on_events(applied.events)
+            # Under the lock: a revision whose events are not in the backlog would be taken for a gap.
+            if applied.events:
+                for listener in self._listeners:
+                    listener.on_events(applied.events)
         return applied
 
     def snapshot(self) -> Iterator[bytes]:

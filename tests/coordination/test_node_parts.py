@@ -66,6 +66,7 @@ from coordination.node.duties import (
     BeginDuty,
     FeedDuty,
     ForgetDuty,
+    ProjectDuty,
     ScheduleDuty,
     TickDuty,
 )
@@ -410,6 +411,25 @@ def test_a_task_runs_at_its_time_though_nobody_led_for_days():
     )
     assert log.replica.read(lambda state: state.tasks["over"].is_claimable)
     assert waits_ms["to come"] == pytest.approx(hour_ms, abs=10_000)
+
+
+@pytest.mark.django_db
+def test_events_on_their_way_to_the_backlog_are_no_gap():
+    """Of an entry with more events than the ring holds, the history would lose the first."""
+    log, backlog = Log(Policy(event_ring=2)), Backlog()
+    projection = ProjectDuty(log.replica, status, backlog)
+    ProjectionState.objects.all().delete()
+
+    def project_unless_it_must_wait(events) -> None:
+        if not log.replica._lock.locked():
+            projection.step()
+
+    log.replica.listen(SimpleNamespace(on_events=project_unless_it_must_wait))
+    log.replica.listen(backlog)
+    log.submit([Tick(elapsed_ms=0, term=term) for term in range(1, 6)])
+    projection.step()
+
+    assert ProjectionState.objects.values_list("revision", "reconciled_count").get() == (5, 0)
 
 
 @pytest.mark.django_db
