@@ -11,7 +11,9 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
+from itertools import takewhile
 
 from django.db import Error as DatabaseError
 from django.db import connection
@@ -28,7 +30,7 @@ from coordination.machine.commands import (
     TaskUpdate,
     Tick,
 )
-from coordination.machine.events import Recorded
+from coordination.machine.events import Recorded, TaskEnqueued, TaskRequeued, TaskUpdated
 from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Accepted, Rejected, TickAnswer
 from coordination.machine.policy import Policy
@@ -93,6 +95,15 @@ def leads(status: Belief) -> bool:
     return status.role == LEADER
 
 
+@dataclass(frozen=True, slots=True)
+class RowsBefore:
+    """The watermark as the leader of a term found it, and what the logical clock would show had it never stood since."""
+
+    term: int
+    revision: int
+    clock_ms: int
+
+
 class BeginDuty:
     """Makes the first revision of a new cluster, above the watermark, keeps the policy as configured, and takes from
     tasks that wait for their time what has passed of it while nobody led.
@@ -114,7 +125,16 @@ class BeginDuty:
         self._barrier = barrier
         self._policy = policy
         self._has_database = has_database
-        self._done_in_term = -1
+        self._done_in_term = self._shortened_in_term = -1
+        self._rows_before = RowsBefore(term=-1, revision=0, clock_ms=0)
+        self._rows_lock = threading.Lock()
+
+    def rows_before(self, term: int) -> RowsBefore:
+        """Read once a term, by whichever thread asks first: the projection's first write wipes out how old they were."""
+        with self._rows_lock:
+            if self._has_database and self._rows_before.term < term:
+                self._rows_before = RowsBefore(term, read_watermark().revision, uncounted_ms(0))
+            return self._rows_before
 
     def step(self) -> bool:
         """Once a term, on its leader: raise the revision where the rows are ahead, set the policy, tick."""
@@ -123,15 +143,11 @@ class BeginDuty:
             return False
         self._barrier()  # from here on the state covers all that was ever acknowledged
         watermark = read_watermark() if self._has_database else None
+        rows = self.rows_before(status.term)
         with self._replica.reading() as state:
             revision, policy, has_begun = state.revision, state.policy, state.has_begun
-            clock_ms = state.clock_ms
-            waits_ms = {
-                task.task_id: task.run_after_ms - clock_ms
-                for task in state.tasks.values()
-                if task.run_after_ms
-            }
-        passed_ms = uncounted_ms(clock_ms) if self._has_database and waits_ms else 0
+            passed_ms = rows.clock_ms - state.clock_ms
+            waits_ms = _waits_ms(state, rows.revision)
         shown = watermark.revision if watermark is not None else 0
         is_restored = revision > 0 and not has_begun  # what was granted after the backup is known to nobody
         commands: list[AnyCommand] = []
@@ -143,7 +159,8 @@ class BeginDuty:
             commands.append(PolicySet(policy=self._policy, actor=ACTOR))
         commands.append(Tick(elapsed_ms=0, term=status.term, actor=ACTOR))
         self._submit(commands)
-        if passed_ms >= UNCOUNTED_MS_MIN:
+        if passed_ms >= UNCOUNTED_MS_MIN and self._shortened_in_term != status.term:
+            self._shortened_in_term = status.term  # Never twice: a task may run late, but not early.
             self._shorten(waits_ms, passed_ms)
         self._done_in_term = status.term
         log.info("term_begun", extra={"term": status.term, "node": status.node_id})
@@ -156,6 +173,21 @@ class BeginDuty:
         ]
         for start in range(0, len(updates), FEED_ROWS_MAX):
             self._submit(updates[start : start + FEED_ROWS_MAX])
+
+
+def _waits_ms(state: State, revision: int) -> dict[str, int]:
+    """What is left of the waits that were set up to this revision. A later one may be of a moment ago."""
+    later = takewhile(lambda recorded: recorded.revision > revision, reversed(state.ring))
+    set_later = {
+        recorded.event.task_id
+        for recorded in later
+        if isinstance(recorded.event, TaskEnqueued | TaskRequeued | TaskUpdated)
+    }
+    return {
+        task.task_id: task.run_after_ms - state.clock_ms
+        for task in state.tasks.values()
+        if task.run_after_ms and task.task_id not in set_later
+    }
 
 
 def _is_above(watermark: Watermark, cluster_id: str, revision: int) -> bool:
@@ -364,10 +396,13 @@ class Pace:
 class ProjectDuty:
     """Writes events into PostgreSQL on the leader; elsewhere keeps those that are not written yet."""
 
-    def __init__(self, replica: Replica, status: Status, backlog: Backlog) -> None:
+    def __init__(
+        self, replica: Replica, status: Status, backlog: Backlog, before_writing: Callable[[int], object]
+    ) -> None:
         self._replica = replica
         self._status = status
         self._backlog = backlog
+        self._before_writing = before_writing
         self._pace = Pace()
         self._trimmed_s = 0.0
         self.revision = 0
@@ -382,6 +417,7 @@ class ProjectDuty:
         meters.PROJECTION_BACKLOG.set(len(self._backlog))
         try:
             if leads(status):
+                self._before_writing(status.term)
                 return self._project(status)
             self._trim()
         except DatabaseError:

@@ -159,7 +159,15 @@ class Node:
         claims = WaitingClaims(self._proposer, replica, self._loop)
         locks = WaitingLocks(self._proposer, replica, self._loop)
         schedule = ScheduleDuty(replica, member.belief, self._submit)
-        projection = ProjectDuty(replica, member.belief, backlog)
+        begin = BeginDuty(
+            replica,
+            member.belief,
+            self._submit,
+            self._barrier,
+            self._settings.policy,
+            has_database=self._settings.has_database,
+        )
+        projection = ProjectDuty(replica, member.belief, backlog, begin.rows_before)
         ear = _Ear(self._loop, claims, locks)
         for listener in (ear, schedule, *([backlog] if self._settings.has_database else [])):
             replica.listen(listener)
@@ -175,7 +183,7 @@ class Node:
         await asyncio.to_thread(member.start)
         offering = self._loop.create_task(self._offer_to(claims))
         server = await serve(interface, self._settings.http_address)
-        self._start_duties(replica, member, schedule, projection, backlog)
+        self._start_duties(replica, member, begin, schedule, projection, backlog)
         log.info("node_started", extra={"node": self._settings.member.node_id})
         await self._ended.wait()
         log.info("node_stopping", extra={"node": self._settings.member.node_id})
@@ -190,24 +198,16 @@ class Node:
         self,
         replica: Replica,
         member: Member,
+        begin: BeginDuty,
         schedule: ScheduleDuty,
         projection: ProjectDuty,
         backlog: Backlog,
     ) -> None:
-        has_database = self._settings.has_database
-        begin = BeginDuty(
-            replica,
-            member.belief,
-            self._submit,
-            self._barrier,
-            self._settings.policy,
-            has_database=has_database,
-        )
         tick = TickDuty(replica, member.belief, self._submit)
         self._start("begin", begin.step, lambda: self._pause(BEGIN_PAUSE_S))
         self._start("tick", tick.step, lambda: self._pause(TICK_MS / 1000))
         self._start("schedule", schedule.step, lambda: schedule.await_change(SCHEDULE_WAIT_S))
-        if has_database:
+        if self._settings.has_database:
             self._start("feed", FeedDuty(member.belief, self._submit).step, lambda: self._pause(FEED_PAUSE_S))
             self._start("project", projection.step, lambda: self._await_events(backlog, projection))
             forget = ForgetDuty(replica, member.belief, self._settings.kept)

@@ -391,6 +391,12 @@ def test_the_first_step_of_a_leader_makes_the_first_revision_once_a_term():
     assert log.replica.read(lambda state: (state.policy, state.term)) == (Policy(), 1)
 
 
+def projected_days_ago(log: Log) -> None:
+    shown = {"revision": log.replica.read(lambda state: state.revision), "clock_ms": log.clock_ms}
+    ProjectionState.objects.update_or_create(id=1, defaults={**shown, "cluster_id": "c1"})
+    ProjectionState.objects.update(updated_at=Now() - timedelta(hours=72))
+
+
 @pytest.mark.django_db
 def test_a_task_runs_at_its_time_though_nobody_led_for_days():
     """`run_after` is a time of day; after the holidays such tasks once waited for as long again."""
@@ -399,8 +405,7 @@ def test_a_task_runs_at_its_time_though_nobody_led_for_days():
     for task_id, hours in (("over", 48), ("to come", 73)):
         spec = TaskSpec(task_type="x")
         log.submit([TaskEnqueue(task_id=task_id, spec=spec, delay_ms=hours * hour_ms)])
-    ProjectionState.objects.update_or_create(id=1, defaults={"clock_ms": log.clock_ms, "cluster_id": "c1"})
-    ProjectionState.objects.update(updated_at=Now() - timedelta(hours=72))
+    projected_days_ago(log)
 
     BeginDuty(
         log.replica, lambda: status(term=2), log.submit, lambda: None, Policy(), has_database=True
@@ -413,11 +418,71 @@ def test_a_task_runs_at_its_time_though_nobody_led_for_days():
     assert waits_ms["to come"] == pytest.approx(hour_ms, abs=10_000)
 
 
+class AfterDays(Log):
+    """A new leader after 72 hours without one; the task "old" was to wait for 73."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        begun(self)
+        self.delay("old", hours=73)
+        projected_days_ago(self)
+        self.begin = BeginDuty(
+            self.replica, lambda: status(term=2), self.submit, lambda: None, Policy(), has_database=True
+        )
+
+    def delay(self, task_id: str, *, hours: int) -> None:
+        self.submit([TaskEnqueue(task_id=task_id, spec=TaskSpec(task_type="x"), delay_ms=hours * 3_600_000)])
+
+    def hours_left(self, task_id: str) -> int:
+        return self.replica.read(
+            lambda state: round((state.tasks[task_id].run_after_ms - state.clock_ms) / 3_600_000)
+        )
+
+
+@pytest.mark.django_db
+def test_days_without_a_leader_count_though_the_projection_is_the_first_duty_to_run():
+    log = AfterDays()
+    log.submit([Tick(elapsed_ms=0, term=2)])
+    ProjectDuty(log.replica, lambda: status(term=2), Backlog(), log.begin.rows_before).step()
+
+    log.begin.step()
+
+    assert log.hours_left("old") == 1
+
+
+@pytest.mark.django_db
+def test_days_without_a_leader_do_not_count_for_a_task_that_came_after_them():
+    log = AfterDays()
+    log.delay("new", hours=5)
+
+    log.begin.step()
+
+    assert (log.hours_left("old"), log.hours_left("new")) == (1, 5)
+
+
+@pytest.mark.django_db
+def test_days_without_a_leader_count_once_where_the_answer_was_lost(monkeypatch):
+    log = AfterDays()
+    shorten = log.begin._shorten
+
+    def unanswered(*arguments) -> None:
+        shorten(*arguments)
+        raise OutcomeUnknown("no answer in time")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(log.begin, "_shorten", unanswered)
+        with pytest.raises(OutcomeUnknown):
+            log.begin.step()
+    log.begin.step()
+
+    assert log.hours_left("old") == 1
+
+
 @pytest.mark.django_db
 def test_events_on_their_way_to_the_backlog_are_no_gap():
     """Of an entry with more events than the ring holds, the history would lose the first."""
     log, backlog = Log(Policy(event_ring=2)), Backlog()
-    projection = ProjectDuty(log.replica, status, backlog)
+    projection = ProjectDuty(log.replica, status, backlog, lambda term: None)
     ProjectionState.objects.all().delete()
 
     def project_unless_it_must_wait(events) -> None:
@@ -976,6 +1041,7 @@ def test_a_restored_cluster_grants_nothing_before_it_is_above_every_token(tmp_pa
     assert not ScheduleDuty(new.replica, status, new.submit).step()
 
     monkeypatch.setattr("coordination.node.duties.read_watermark", lambda: rows)
+    monkeypatch.setattr("coordination.node.duties.uncounted_ms", lambda clock_ms: 0)
     BeginDuty(new.replica, status, new.submit, lambda: None, Policy(), has_database=True).step()
 
     gate.check()
