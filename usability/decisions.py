@@ -1,4 +1,4 @@
-"""Writes what detection decided: events, alerts, their numbers; all of one classroom in one transaction.
+"""Writes what detection decided: events, alerts, their numbers; those of many classrooms in one transaction.
 
 Writing is idempotent, because a worker that takes over repeats the decisions around the moment its
 predecessor stopped. An episode has one event and one alert, both named after it; its `revision` says which
@@ -16,6 +16,7 @@ import msgspec
 from django.db import connection
 from prometheus_client import Counter, Histogram
 
+from usability.decided_rows import DecidedRows
 from usability.detection.classroom import (
     AppHealth,
     ClassStuckClosed,
@@ -29,15 +30,14 @@ from usability.detection.classroom import (
     Recovered,
 )
 from usability.detection.kinds import AlertSeverity, SignalFamily
-from usability.errors import NotFound
 from usability.kinds import AlertState
 from usability.models import FrustrationEvent, HelpRequest, Student, TeacherDashboardAlert
 from usability.policies import from_ms
 from usability.push import hint_after_commit
-from usability.services.numbering import take_seqs
+from usability.services.numbering import take_seqs_of_free
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from usability.detection.episodes import Episode
     from usability.detection.signals import Reason
@@ -55,35 +55,45 @@ DELAY = Histogram(
 Told = EpisodeOpened | EpisodeUpdated | EpisodeEscalated
 
 
-def write(classroom_id: uuid.UUID, decisions: Sequence[Decision], *, now: dt.datetime) -> int:
-    """Write the decisions of one classroom, in order; how many changed something.
+def write(decided: Mapping[uuid.UUID, Sequence[Decision]], *, now: dt.datetime) -> set[uuid.UUID]:
+    """Write the decisions of each classroom, in order; the classrooms for which that is done.
 
-    Must be called within a transaction. Numbers come first, which locks the classroom; one hint leaves after
-    the commit. Decisions about a pupil or a class whose row is gone meanwhile are left out.
+    One whose row somebody else has locked, as an import of the roster does, is not waited for; neither is one that is
+    gone. Must be called within a transaction; one hint a classroom leaves after the commit. Decisions about a pupil
+    whose row is gone meanwhile are left out.
     """
     assert connection.in_atomic_block, "decisions are written within the transaction that checks the owner"
-    if not decisions:
-        return 0
+    first_seqs = take_seqs_of_free({classroom_id: len(some) for classroom_id, some in decided.items()})
+    decisions = [decision for classroom_id in first_seqs for decision in decided[classroom_id]]
     known = _known_students(decisions)
-    try:
-        seq = take_seqs(classroom_id, len(decisions))
-    except NotFound:
-        return 0
-    changed = 0
-    for number, decision in enumerate(decisions, start=seq):
-        if _student_of(decision) in known:
-            was_written = _write_one(classroom_id, decision, number, now)
-            changed += was_written
-            if was_written:
+    rows = DecidedRows(
+        events={one.episode.id for one in decisions if isinstance(one, Told | EpisodeClosed)},
+        alerts={_alert_id(one) for one in decisions if not isinstance(one, AppHealth)},
+        pupils={one.episode.student_id for one in decisions if isinstance(one, Told)},
+    )
+    for classroom_id, first_seq in first_seqs.items():
+        changed_seq = 0
+        for seq, decision in enumerate(decided[classroom_id], start=first_seq):
+            if _student_of(decision) in known and _write_one(rows, classroom_id, decision, seq, now):
                 DECISIONS.labels(type(decision).__name__).inc()
-    if changed:
-        hint_after_commit(classroom_id, seq + len(decisions) - 1)
-    return changed
+                changed_seq = seq
+        if changed_seq:
+            hint_after_commit(classroom_id, changed_seq)
+    rows.store()
+    return set(first_seqs)
 
 
 def alert_id_of(episode_id: str) -> uuid.UUID:
     """The id of an episode's alert."""
     return uuid.uuid5(NAMESPACE, episode_id)
+
+
+def _alert_id(decision: Decision) -> uuid.UUID:
+    if isinstance(decision, Told | EpisodeClosed):
+        return alert_id_of(decision.episode.id)
+    if isinstance(decision, Recovered):
+        return uuid.uuid5(NAMESPACE, f"{decision.student_id}\n{decision.app_name}\n{decision.at_ms}")
+    return uuid.UUID(decision.card.id)
 
 
 def _student_of(decision: Decision) -> str | None:
@@ -98,20 +108,22 @@ def _known_students(decisions: Iterable[Decision]) -> set[str | None]:
     return {None, *Student.objects.filter(student_id__in=wanted).values_list("student_id", flat=True)}
 
 
-def _write_one(classroom_id: uuid.UUID, decision: Decision, seq: int, now: dt.datetime) -> bool:
+def _write_one(
+    rows: DecidedRows, classroom_id: uuid.UUID, decision: Decision, seq: int, now: dt.datetime
+) -> bool:
     match decision:
         case EpisodeOpened() | EpisodeUpdated() | EpisodeEscalated():
-            return _write_episode(classroom_id, decision, seq, now)
+            return _write_episode(rows, classroom_id, decision, seq, now)
         case EpisodeClosed(episode):
-            return _close_episode(episode, seq, now)
+            return _close_episode(rows, episode, seq, now)
         case Recovered():
-            return _write_recovery(classroom_id, decision, seq, now)
+            return _write_recovery(rows, classroom_id, decision, seq, now)
         case ClassStuckOpened(card, interrupts, held_back):
-            return _open_card(card, seq, now, interrupts=interrupts, held_back=held_back)
+            return _open_card(rows, card, seq, now, interrupts=interrupts, held_back=held_back)
         case ClassStuckUpdated(card):
-            return _update_card(card, seq, now)
+            return _update_card(rows, card, seq, now)
         case ClassStuckClosed(card, _):
-            return _close_alert(uuid.UUID(card.id), seq, now, AlertState.RESOLVED, "evidence")
+            return _close_alert(rows, uuid.UUID(card.id), seq, now, AlertState.RESOLVED, "evidence")
         case AppHealth():
             # About the app and not about a pupil: the counts of ingest tell it, by item and hour.
             return False
@@ -120,24 +132,25 @@ def _write_one(classroom_id: uuid.UUID, decision: Decision, seq: int, now: dt.da
 # ---------------------------------------------------------------- episodes
 
 
-def _write_episode(classroom_id: uuid.UUID, told: Told, seq: int, now: dt.datetime) -> bool:
+def _write_episode(
+    rows: DecidedRows, classroom_id: uuid.UUID, told: Told, seq: int, now: dt.datetime
+) -> bool:
     episode = told.episode
-    event = FrustrationEvent.objects.filter(pk=episode.id).first()
+    event = rows.events.get(uuid.UUID(episode.id))
     if event is not None and (event.revision >= episode.revision or event.ended_at is not None):
         return False
     if event is None:
-        _supersede(episode)
         event = _new_event(classroom_id, episode)
-        event.save(force_insert=True)
+        rows.open_event(event)
     else:
         event.severity, event.details, event.revision = (
             str(episode.severity),
             details_of(told),
             episode.revision,
         )
-        event.save(update_fields=["severity", "details", "revision", "updated_at"])
+        rows.put_event(event)
     if episode.family != SignalFamily.REFERENCE:
-        _write_alert(classroom_id, event, told, seq, now)
+        _write_alert(rows, classroom_id, event, told, seq, now)
     return True
 
 
@@ -160,30 +173,21 @@ def _new_event(classroom_id: uuid.UUID, episode: Episode) -> FrustrationEvent:
     )
 
 
-def _supersede(episode: Episode) -> None:
-    """End another open event of the same kind, such as one that was recorded by hand: one is open at a time."""
-    others = FrustrationEvent.objects.open().filter(
-        student_id=episode.student_id, app_name=episode.app_name, event_type=str(episode.family)
-    )
-    for other in others.exclude(pk=episode.id):
-        other.ended_at = max(other.detected_at, from_ms(episode.onset_ms))
-        other.save(update_fields=["ended_at", "updated_at"])
-
-
 def _write_alert(
-    classroom_id: uuid.UUID, event: FrustrationEvent, told: Told, seq: int, now: dt.datetime
+    rows: DecidedRows,
+    classroom_id: uuid.UUID,
+    event: FrustrationEvent,
+    told: Told,
+    seq: int,
+    now: dt.datetime,
 ) -> None:
     episode = told.episode
     details = details_of(told)
-    alert = (
-        TeacherDashboardAlert.objects.select_for_update(no_key=True)
-        .filter(pk=alert_id_of(episode.id))
-        .first()
-    )
+    alert = rows.alerts.get(_alert_id(told))
     if alert is None:
         details["delay_s"] = _delay_s(told, now)
         DELAY.observe(details["delay_s"])
-        alert = TeacherDashboardAlert.objects.create(
+        alert = TeacherDashboardAlert(
             id=alert_id_of(episode.id),
             classroom_id=classroom_id,
             student_id=episode.student_id,
@@ -208,8 +212,9 @@ def _write_alert(
             details["delay_s"] = alert.details["delay_s"]
         alert.details, alert.severity, alert.seq = details, str(told.alert), seq
         alert.is_interrupting = alert.is_interrupting or told.interrupts
-        alert.save()
+    rows.put_alert(alert)
     if episode.family == SignalFamily.HELP:
+        # Its alert may not be stored yet: foreign keys are checked by the commit.
         HelpRequest.objects.filter(pk__in=details["observations"], alert=None).update(alert=alert)
 
 
@@ -223,16 +228,17 @@ def _comes_back(alert: TeacherDashboardAlert, told: Told, now: dt.datetime) -> b
     return grew_worse and now - alert.closed_at >= REOPEN_AFTER
 
 
-def _close_episode(episode: Episode, seq: int, now: dt.datetime) -> bool:
-    event = FrustrationEvent.objects.filter(pk=episode.id).first()
+def _close_episode(rows: DecidedRows, episode: Episode, seq: int, now: dt.datetime) -> bool:
+    event = rows.events.get(uuid.UUID(episode.id))
     if event is None:
         return False
     # One of the pupil's other class may have ended the event; the alert is this one's own.
     is_new = event.ended_at is None
     if is_new:
         _end_event(event, episode)
+        rows.put_event(event)
     state = AlertState.RESOLVED if episode.closed_by == "evidence" else AlertState.EXPIRED
-    return _close_alert(alert_id_of(episode.id), seq, now, state, episode.closed_by or "") or is_new
+    return _close_alert(rows, alert_id_of(episode.id), seq, now, state, episode.closed_by or "") or is_new
 
 
 def _end_event(event: FrustrationEvent, episode: Episode) -> None:
@@ -241,27 +247,30 @@ def _end_event(event: FrustrationEvent, episode: Episode) -> None:
     event.details = {**event.details, "closed_by": episode.closed_by}
     # Evidence resolves an episode as much as a person does; `resolved_by` stays empty then.
     event.resolved_at = event.resolved_at or ended_at
-    event.save(update_fields=["ended_at", "resolved_at", "revision", "details", "updated_at"])
 
 
-def _close_alert(alert_id: uuid.UUID, seq: int, now: dt.datetime, state: AlertState, closed_by: str) -> bool:
-    alert = TeacherDashboardAlert.objects.open().select_for_update(no_key=True).filter(pk=alert_id).first()
-    if alert is None:
+def _close_alert(
+    rows: DecidedRows, alert_id: uuid.UUID, seq: int, now: dt.datetime, state: AlertState, closed_by: str
+) -> bool:
+    alert = rows.alerts.get(alert_id)
+    if alert is None or not alert.is_open:
         return False
     alert.state, alert.closed_at, alert.closed_by, alert.seq = state, now, None, seq
     alert.details = {**alert.details, "closed_by": closed_by}
-    alert.save()
+    rows.put_alert(alert)
     return True
 
 
 # ---------------------------------------------------------------- good news, and the class
 
 
-def _write_recovery(classroom_id: uuid.UUID, good: Recovered, seq: int, now: dt.datetime) -> bool:
-    recovery_id = uuid.uuid5(NAMESPACE, f"{good.student_id}\n{good.app_name}\n{good.at_ms}")
-    if TeacherDashboardAlert.objects.filter(pk=recovery_id).exists():
+def _write_recovery(
+    rows: DecidedRows, classroom_id: uuid.UUID, good: Recovered, seq: int, now: dt.datetime
+) -> bool:
+    recovery_id = _alert_id(good)
+    if recovery_id in rows.alerts:
         return False
-    TeacherDashboardAlert.objects.create(
+    alert = TeacherDashboardAlert(
         id=recovery_id,
         classroom_id=classroom_id,
         student_id=good.student_id,
@@ -282,13 +291,16 @@ def _write_recovery(classroom_id: uuid.UUID, good: Recovered, seq: int, now: dt.
         detected_at=from_ms(good.at_ms),
         created_at=now,
     )
+    rows.put_alert(alert)
     return True
 
 
-def _open_card(card: Any, seq: int, now: dt.datetime, *, interrupts: bool, held_back: str) -> bool:
-    if TeacherDashboardAlert.objects.filter(pk=card.id).exists():
+def _open_card(
+    rows: DecidedRows, card: Any, seq: int, now: dt.datetime, *, interrupts: bool, held_back: str
+) -> bool:
+    if uuid.UUID(card.id) in rows.alerts:
         return False
-    TeacherDashboardAlert.objects.create(
+    alert = TeacherDashboardAlert(
         id=uuid.UUID(card.id),
         classroom_id=uuid.UUID(card.classroom_id),
         student_id=None,
@@ -302,16 +314,17 @@ def _open_card(card: Any, seq: int, now: dt.datetime, *, interrupts: bool, held_
         detected_at=from_ms(card.opened_ms),
         created_at=now,
     )
+    rows.put_alert(alert)
     return True
 
 
-def _update_card(card: Any, seq: int, now: dt.datetime) -> bool:
-    alert = TeacherDashboardAlert.objects.open().select_for_update(no_key=True).filter(pk=card.id).first()
-    if alert is None or alert.details.get("students") == list(card.students):
+def _update_card(rows: DecidedRows, card: Any, seq: int, now: dt.datetime) -> bool:
+    alert = rows.alerts.get(uuid.UUID(card.id))
+    if alert is None or not alert.is_open or alert.details.get("students") == list(card.students):
         return False
     alert.details = _card_details(card, alert.details.get("held_back", ""))
     alert.seq = seq
-    alert.save()
+    rows.put_alert(alert)
     return True
 
 

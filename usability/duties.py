@@ -44,7 +44,7 @@ log = logging.getLogger("gaia.detection")
 # The holder of this partition does what is to be done once in the system.
 FIRST = 0
 SNAPSHOTS_EVERY = dt.timedelta(seconds=20)
-# Detection waits for one step, which takes some 0.1 s; when a lesson of a city ends, 1,500 classes are due at once.
+# One step takes some 0.1 s; when a lesson of a city ends, 1,500 classes are due at once.
 CLASSES_A_STEP = 5
 EFFECTS_EVERY = dt.timedelta(seconds=30)
 EXPIRY_EVERY = dt.timedelta(seconds=30)
@@ -55,7 +55,7 @@ PAGES_EVERY = dt.timedelta(seconds=15)
 BACK_TESTS_EVERY = dt.timedelta(seconds=1)
 SHADOWS_EVERY = dt.timedelta(minutes=1)
 BATCH_IDS_KEPT = dt.timedelta(hours=48)
-# Each page that a pupil has open sends one every two seconds, and detection may not wait for a whole hour of them.
+# Each page that a pupil has open sends one every two seconds, and a whole hour of them would be a long transaction.
 BATCH_IDS_EVERY = dt.timedelta(seconds=5)
 BATCH_IDS_A_CALL = 20_000
 # Of each kind, and so soon again where there may be more: an hour of a city's lessons of a year ago is 100,000 signals.
@@ -70,7 +70,7 @@ LOGINS_KEPT = dt.timedelta(days=90)
 
 
 class Duties:
-    """Runs what is due. One duty a call, so that detection is never kept waiting for all of them."""
+    """Runs what is due. One duty a call, so that none is kept waiting for all of another."""
 
     def __init__(self, started_at: dt.datetime) -> None:
         long_ago = started_at - dt.timedelta(days=1)

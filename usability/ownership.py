@@ -1,7 +1,7 @@
 """Which worker detects in which partition: rows in PostgreSQL, fenced by an epoch.
 
 A partition is taken by one UPDATE that finds the last owner's time over; it raises the epoch. Each
-transaction of detection locks its partition's row and finds owner and epoch unchanged, or writes nothing:
+transaction of detection locks its partitions' rows and finds owner and epoch unchanged, or writes nothing:
 an owner that was stopped for a while and wakes up again can do no harm. Workers tell each other that they
 live by a row of their own, so that each takes its share and gives up what is above it.
 """
@@ -9,6 +9,7 @@ live by a row of their own, so that each takes its share and gives up what is ab
 from __future__ import annotations
 
 import datetime as dt
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -18,13 +19,15 @@ from usability.models import DetectionWorker, StreamPartition
 from usability.stream_partition import PARTITIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator, Mapping
 
 # Renewed every second; a worker that hangs, or whose host has vanished, is replaced four seconds after its last renewal.
 RENEW_EVERY_S = 1.0
 # Who holds nothing waits for somebody's time to pass, and may not be late.
 ASK_EVERY_S = 0.25
 LEASE = dt.timedelta(seconds=3.5)
+# Within a transaction. Longer than the lease, for this is also done to a slow worker that nobody could replace.
+HANGS_AFTER = "10s"
 
 
 class Fenced(Exception):
@@ -46,7 +49,7 @@ def renew(name: str, held: Collection[int], *, now: dt.datetime) -> dict[int, Ho
     What is above its share is let go, the highest first. The clock is the database's wherever two workers'
     clocks could disagree: a lease is over when PostgreSQL says so.
     """
-    with transaction.atomic():
+    with _transaction():
         _make_rows()
         _live_on(name, now)
         _release_disconnected()
@@ -64,22 +67,42 @@ def release(name: str) -> None:
         StreamPartition.objects.filter(owner=name).update(owner="", until=None)
 
 
-def check(name: str, holding: Holding, *, judged_until: dt.datetime) -> None:
-    """Lock the partition's row until commit and note how far it is judged. Raises `Fenced`.
+@contextmanager
+def fenced(name: str, holdings: Collection[Holding]) -> Iterator[None]:
+    """A transaction of detection, during which these partitions stay this worker's. Raises `Fenced`."""
+    with _transaction(), connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT partition, epoch FROM usability_streampartition WHERE partition = ANY(%s) AND owner = %s"
+            " ORDER BY partition FOR UPDATE",
+            [[one.partition for one in holdings], name],
+        )
+        epochs = dict(cursor.fetchall())
+        for one in holdings:
+            if epochs.get(one.partition) != one.epoch:
+                raise Fenced(f"partition {one.partition} has another owner than {name} of epoch {one.epoch}")
+        yield
 
-    The first statement of every transaction of detection.
-    """
-    assert connection.in_atomic_block, "a fence holds for a transaction"
+
+def note_judged(until: Mapping[int, dt.datetime]) -> None:
+    """Note, within `fenced`, how far each of these partitions is judged."""
     with connection.cursor() as cursor:
         cursor.execute(
-            "UPDATE usability_streampartition SET cursor_received_at = greatest(cursor_received_at, %s)"
-            " WHERE partition = %s AND owner = %s AND epoch = %s",
-            [judged_until, holding.partition, name, holding.epoch],
+            "UPDATE usability_streampartition SET cursor_received_at = greatest(cursor_received_at, moment)"
+            " FROM unnest(%s::int[], %s::timestamptz[]) AS judged (number, moment) WHERE partition = number",
+            [list(until), list(until.values())],
         )
-        if cursor.rowcount != 1:
-            raise Fenced(
-                f"partition {holding.partition} has another owner than {name} of epoch {holding.epoch}"
+
+
+@contextmanager
+def _transaction() -> Iterator[None]:
+    """One that PostgreSQL ends if its worker hangs: nobody can take a partition whose row is locked."""
+    is_its_own = not connection.in_atomic_block
+    with transaction.atomic(), connection.cursor() as cursor:
+        if is_its_own:
+            cursor.execute(
+                "SELECT set_config('idle_in_transaction_session_timeout', %s, true)", [HANGS_AFTER]
             )
+        yield
 
 
 def _make_rows() -> None:

@@ -23,14 +23,12 @@ import logging
 import time
 import uuid
 from bisect import bisect_right
-from collections import defaultdict
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import msgspec
 from django.db import Error as DatabaseError
-from django.db import transaction
 from prometheus_client import Counter, Gauge, Histogram
 
 from usability import decisions, ownership
@@ -196,10 +194,10 @@ class Worker:
         if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
         began_s = self._monotonic_s()
-        written = self._fold(self._clock())
-        if rows or written:
+        has_written = self._fold(self._clock())
+        if rows or has_written:
             STEP_SECONDS.observe(self._monotonic_s() - began_s)
-        return bool(rows) or written > 0 or is_behind
+        return bool(rows) or has_written or is_behind
 
     def _is_due(self, what: str, every_s: float) -> bool:
         at_s = self._monotonic_s()
@@ -340,49 +338,37 @@ class Worker:
 
     # ------------------------------------------------------------ folding and writing
 
-    def _fold(self, now: dt.datetime) -> int:
-        by_partition: dict[int, list[Room]] = defaultdict(list)
-        for room in self.rooms.values():
-            by_partition[room.partition].append(room)
+    def _fold(self, now: dt.datetime) -> bool:
+        """Fold a slice of what waits in each room and write what was decided; whether there was any to write.
+
+        A room takes its new state only after the commit. One that could not be written folds the same slice again.
+        """
         busy = sum(1 for room in self.rooms.values() if room.waiting)
         most = max(SLICE_AT_LEAST, STEP_ROWS // max(1, busy))
-        is_cursor_due = self._is_due("_cursor_s", CURSOR_EVERY_S)
-        written = 0
-        for partition, rooms in sorted(by_partition.items()):
-            written += self._fold_rooms(
-                self.held[partition], rooms, now, most=most, write_cursor=is_cursor_due
-            )
-        if is_cursor_due:
-            self._tell_backlog(now)
-        self._checkpoint()
-        return written
-
-    def _fold_rooms(
-        self, holding: Holding, rooms: list[Room], now: dt.datetime, *, most: int, write_cursor: bool
-    ) -> int:
-        """Fold up to `most` of what waits in each of these rooms of one partition, and write what was decided.
-
-        All in one transaction; the rooms take their new states only after the commit.
-        """
         until_ms = to_ms((self._unread_since or now) - LAG)  # no clock passes what has not been read
-        folded = [one for room in rooms if (one := self._fold_room(room, until_ms, most))]
-        decided = {
-            one.room.classroom_id: _not_repeated(one.decisions, one.room.repeated_before)
-            for one in folded
-            if one.decisions
-        }
-        written = 0
-        if any(decided.values()) or write_cursor:
-            after = {one.room.classroom_id: one.state.clock_ms for one in folded}
-            with transaction.atomic():
-                ownership.check(self.name, holding, judged_until=self._judged_until(holding.partition, after))
-                for classroom_id in sorted(decided):
-                    written += decisions.write(classroom_id, decided[classroom_id], now=now)
+        folded = [one for room in list(self.rooms.values()) if (one := self._fold_room(room, until_ms, most))]
+        is_cursor_due = self._is_due("_cursor_s", CURSOR_EVERY_S)
+        partitions = {one.room.partition for one in folded if one.decisions or is_cursor_due}
+        if partitions:
+            folded = self._write(folded, partitions, now)
         for one in folded:
             one.room.state, one.room.waiting = one.state, one.waiting
             if not one.waiting and one.room.unread_after is None:
                 one.room.repeated_before = None
-        return written
+        if is_cursor_due:
+            self._tell_backlog(now)
+        self._checkpoint()
+        return any(one.decisions for one in folded)
+
+    def _write(self, folded: list[Folded], partitions: set[int], now: dt.datetime) -> list[Folded]:
+        """Write the decisions and how far these partitions are judged, in one transaction; the rooms that may go on."""
+        decided = {one.room.classroom_id: one.decisions for one in folded if one.decisions}
+        with ownership.fenced(self.name, [self.held[number] for number in partitions]):
+            written = decisions.write(decided, now=now) if decided else ()
+            done = [one for one in folded if not one.decisions or one.room.classroom_id in written]
+            after = {one.room.classroom_id: one.state.clock_ms for one in done}
+            ownership.note_judged({number: self._judged_until(number, after) for number in partitions})
+        return done
 
     def _judged_until(self, partition: int, after: Mapping[uuid.UUID, int]) -> dt.datetime:
         """How far all rooms of a partition are judged; `after` has the clocks that are about to be written.
@@ -424,16 +410,19 @@ class Worker:
         self._save(due)
 
     def _save(self, room: Room) -> None:
-        with transaction.atomic():
-            judged_until = self._judged_until(room.partition, {})
-            ownership.check(self.name, self.held[room.partition], judged_until=judged_until)
-            RoomCheckpoint.objects.update_or_create(
-                classroom_id=room.classroom_id,
-                defaults={
-                    "clock_ms": room.state.clock_ms,
-                    "state": room_fold.encode(room.state),
-                    "saved_at": self._clock(),
-                },
+        row = RoomCheckpoint(
+            classroom_id=room.classroom_id,
+            clock_ms=room.state.clock_ms,
+            state=room_fold.encode(room.state),
+            saved_at=self._clock(),
+        )
+        with ownership.fenced(self.name, [self.held[room.partition]]):
+            ownership.note_judged({room.partition: self._judged_until(room.partition, {})})
+            RoomCheckpoint.objects.bulk_create(
+                [row],
+                update_conflicts=True,
+                unique_fields=["classroom"],
+                update_fields=["clock_ms", "state", "saved_at"],
             )
 
     def _tell_backlog(self, now: dt.datetime) -> None:
@@ -469,7 +458,7 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
         if isinstance(one, room_fold.LeftOut):
             _tell_left_out(room, one)
     decided = [one for one in found if not isinstance(one, room_fold.LeftOut)]
-    return Folded(room, state, decided, later)
+    return Folded(room, state, _not_repeated(decided, room.repeated_before), later)
 
 
 def _tell_left_out(room: Room, left_out: room_fold.LeftOut) -> None:

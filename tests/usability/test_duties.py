@@ -17,7 +17,7 @@ from django.contrib.auth import get_user_model
 from django.contrib.contenttypes.models import ContentType
 from django.contrib.sessions.models import Session
 from django.core.management import call_command
-from django.db import connection, transaction
+from django.db import DatabaseError, connection, connections
 from django.utils import timezone
 from usability_lessons import APP, Lesson
 
@@ -65,7 +65,7 @@ def test_each_duty_that_is_due_is_done_once(room, alice, raised):
     assert duties.step(held=[0], classroom_ids=[room.pk], now=now) is False
 
 
-def test_snapshots_are_taken_of_some_classes_at_a_time_for_detection_waits_meanwhile(monkeypatch):
+def test_snapshots_are_taken_of_some_classes_at_a_time_for_other_duties_wait_meanwhile(monkeypatch):
     taken = []
     monkeypatch.setattr("usability.snapshots.take_due", lambda some, now: taken.append(some) or len(some))
     classes = [uuid.uuid4() for _ in range(2 * CLASSES_A_STEP + 1)]
@@ -155,7 +155,7 @@ def test_without_detection_the_days_do_not_wait_until_no_batch_id_grows_old(db, 
     assert {batch.batch_id for batch in IngestBatch.objects.all()} == {"1", "2", "3"}
 
 
-def test_old_rows_go_some_at_a_time_for_detection_waits_meanwhile(room, monkeypatch):
+def test_old_rows_go_some_at_a_time_for_other_duties_wait_meanwhile(room, monkeypatch):
     monkeypatch.setattr("usability.duties.OLD_ROWS_A_CALL", 2)
     now = timezone.now()
     for _ in range(5):
@@ -278,8 +278,26 @@ def test_what_a_worker_held_is_free_as_soon_as_its_connection_has_ended(monkeypa
     taken = eventually(lambda: ownership.renew("second", (), now=now), what="the take-over")
 
     assert taken.keys() == held.keys()
-    with pytest.raises(ownership.Fenced), transaction.atomic():
-        ownership.check("first", held[0], judged_until=now)
+    with pytest.raises(ownership.Fenced), ownership.fenced("first", [held[0]]):
+        pass
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_worker_that_hangs_within_a_transaction_is_replaced_too(monkeypatch):
+    now = timezone.now()
+    with ThreadPoolExecutor(1) as other:
+        held = other.submit(ownership.renew, "first", (), now=now).result()
+        hanging = ownership.fenced("first", held.values())
+        with monkeypatch.context() as patch:
+            patch.setattr(ownership, "HANGS_AFTER", "2s")
+            other.submit(hanging.__enter__).result()
+        try:
+            eventually(lambda: ownership.renew("second", (), now=now), what="the take-over")
+        finally:
+            commit = other.submit(hanging.__exit__, None, None, None)
+            other.submit(connections.close_all)
+
+    assert isinstance(commit.exception(), DatabaseError)
 
 
 def test_a_worker_of_a_version_that_names_no_connection_keeps_its_lease(db, monkeypatch):

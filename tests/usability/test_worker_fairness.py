@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import datetime as dt
 
+import psycopg
 import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
 from usability import worker as worker_module
 from usability.ingest import rows as stored_rows
+from usability.ingest.endpoint import _conninfo
 from usability.models import FrustrationEvent, HelpRequest, RoomCheckpoint, StreamPartition
 
 pytestmark = pytest.mark.usefixtures("days")
@@ -61,6 +65,42 @@ def test_how_a_backlog_is_sliced_changes_nothing(room, monkeypatch):
     assert len(stored) > 20
     assert len(expected) >= 2
     assert told() == expected
+
+
+@pytest.mark.usefixtures("committed")
+def test_a_class_that_an_import_has_locked_holds_up_no_other_and_loses_nothing(room, other_room):
+    lesson = two_strugglers(room)
+    lesson.store()
+    Lesson(other_room, lesson.begin).answers("q0", "++------").store()
+    clock = Clock(lesson.at(200))
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(240))
+    expected, of_other = told(), told(student_id="q0")
+    begin_again(worker)
+    clock = Clock(lesson.at(200))
+    worker = worker_at(clock)
+
+    with psycopg.connect(_conninfo()) as importing:
+        importing.execute("SELECT FROM usability_classroom WHERE id = %s FOR NO KEY UPDATE", [room.pk])
+        run_until(worker, clock, lesson.at(235))
+        assert told() == of_other != []
+    worker.forget()
+    run_until(worker, clock, lesson.at(240))
+
+    assert told() == expected != of_other
+
+
+def test_the_signals_of_all_classes_are_read_once_and_written_once_a_step(room, other_room):
+    lesson = two_strugglers(room)
+    lesson.store()
+    Lesson(other_room, lesson.begin).answers("q0", "++------").store()
+
+    with CaptureQueriesContext(connection) as queries:
+        worker_at(Clock(lesson.at(240))).step()
+
+    assert {student_id for _, student_id, *_ in told()} == {"p1", "p2", "q0"}
+    for table in ("frustration_events", "teacher_dashboard_alerts"):
+        assert [one["sql"].split()[0] for one in queries if table in one["sql"]] == ["SELECT", "INSERT"]
 
 
 def test_a_class_with_a_flood_does_not_keep_the_others_waiting(room, other_room, monkeypatch):

@@ -10,6 +10,7 @@ from usability.errors import NotFound
 
 if TYPE_CHECKING:
     import uuid
+    from collections.abc import Mapping
 
 
 def take_seqs(classroom_id: uuid.UUID, count: int = 1) -> int:
@@ -29,3 +30,18 @@ def take_seqs(classroom_id: uuid.UUID, count: int = 1) -> int:
     if row is None:
         raise NotFound
     return row[0] - count + 1
+
+
+def take_seqs_of_free(counts: Mapping[uuid.UUID, int]) -> dict[uuid.UUID, int]:
+    """`take_seqs` of each of these classrooms that is there and that nobody else has locked."""
+    assert connection.in_atomic_block, "a number taken outside a transaction orders nothing"
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "WITH free AS (SELECT id, count FROM usability_classroom"
+            "   JOIN unnest(%s::uuid[], %s::int[]) AS wanted (id, count) USING (id)"
+            "   FOR NO KEY UPDATE OF usability_classroom SKIP LOCKED)"
+            " UPDATE usability_classroom c SET alert_seq = alert_seq + count FROM free WHERE c.id = free.id"
+            " RETURNING c.id, alert_seq - count + 1",
+            [list(counts), list(counts.values())],
+        )
+        return dict(cursor.fetchall())

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import logging
 import os
 import signal
 import socket
 import threading
-from queue import SimpleQueue
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandParser
 from django.db import Error as DatabaseError
@@ -23,6 +26,7 @@ from usability.worker import Worker
 log = logging.getLogger("gaia.detection")
 
 REST_S = 0.05
+DUTIES_REST_S = 0.15
 RETRY_S = 1.0
 
 
@@ -35,39 +39,40 @@ class Command(BaseCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        stopping = threading.Event()
-        _set_by_signals(stopping)
         if not settings.GAIA.frustration_detection_enabled:
             self.stdout.write(
                 "FRUSTRATION_DETECTION_ENABLED is off: nothing is detected, the days are kept up."
             )
-            _keep_up_days(stopping)
+            asyncio.run(_side_by_side(_keep_up_days))
             return
         name = options["name"] or f"{socket.gethostname()}-{os.getpid()}"
         worker = Worker(name, redis_url=settings.GAIA.redis_url, clock=timezone.now)
-        duties = Duties(timezone.now())
         # As in web: what is loaded stays, and what a step makes is gone without a cycle.
         gc.freeze()
         gc.set_threshold(20_000, 20, 20)
-        log.info("worker_started", extra={"worker": name})
-        while not stopping.is_set():
-            if not _turn(worker, duties, stopping):
-                stopping.wait(REST_S)
-        duties.stop()
-        _end(worker)
+        asyncio.run(_side_by_side(partial(_detect, worker), partial(_do_duties, worker)))
 
 
-def _set_by_signals(stopping: threading.Event) -> None:
-    """By a thread of its own: a handler interrupts code that may hold the event's lock, and would wait for it for ever."""
-    signals: SimpleQueue[int] = SimpleQueue()
+async def _side_by_side(*loops: Callable[[threading.Event], None]) -> None:
+    """Run each in a thread, until a signal comes or one of them ends.
+
+    Their hints leave through this event loop, which keeps its connection to Redis from one to the next.
+    """
+    stopping = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda number, _: signals.put(number))
+        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
 
-    def heed() -> None:
-        signals.get()
-        stopping.set()
+    @sync_to_async(thread_sensitive=False)
+    def run(loop: Callable[[threading.Event], None]) -> None:
+        try:
+            loop(stopping)
+        finally:
+            stopping.set()
+            connections.close_all()
 
-    threading.Thread(target=heed, name="signals", daemon=True).start()
+    for failure in await asyncio.gather(*map(run, loops), return_exceptions=True):
+        if failure:
+            raise failure
 
 
 def _keep_up_days(stopping: threading.Event) -> None:
@@ -87,22 +92,37 @@ def _keep_up_days(stopping: threading.Event) -> None:
         stopping.wait(rest_s)
 
 
-def _turn(worker: Worker, duties: Duties, stopping: threading.Event) -> bool:
-    """One step of each loop; whether there was work. A database that is away is waited for."""
-    try:
-        had_work = worker.step()
-        return duties.step(held=worker.held, classroom_ids=worker.rooms, now=timezone.now()) or had_work
-    except DatabaseError as error:
-        log.warning("worker_waits_for_database", extra={"worker": worker.name, "error": type(error).__name__})
-        connections.close_all()
-        stopping.wait(RETRY_S)
-        return False
-
-
-def _end(worker: Worker) -> None:
+def _detect(worker: Worker, stopping: threading.Event) -> None:
+    log.info("worker_started", extra={"worker": worker.name})
+    _repeat(worker.step, worker.name, stopping, rest_s=REST_S)
     try:
         worker.stop()
     except DatabaseError as error:
         # The leases pass by themselves, and the rows are as they were.
         log.warning("worker_ended_without_saving", extra={"error": type(error).__name__})
-    connections.close_all()
+
+
+def _do_duties(worker: Worker, stopping: threading.Event) -> None:
+    """Beside detection, which waits for none of their queries."""
+    duties = Duties(timezone.now())
+
+    def step() -> bool:
+        # Copies, each made at one stroke: the other thread goes on changing both.
+        return duties.step(held=worker.held.copy(), classroom_ids=worker.rooms.copy(), now=timezone.now())
+
+    try:
+        _repeat(step, worker.name, stopping, rest_s=DUTIES_REST_S)
+    finally:
+        duties.stop()
+
+
+def _repeat(step: Callable[[], bool], name: str, stopping: threading.Event, *, rest_s: float) -> None:
+    """With a rest after a step that had no work. A database that is away is waited for."""
+    while not stopping.is_set():
+        try:
+            if not step():
+                stopping.wait(rest_s)
+        except DatabaseError as error:
+            log.warning("worker_waits_for_database", extra={"worker": name, "error": type(error).__name__})
+            connections.close_all()
+            stopping.wait(RETRY_S)
