@@ -5,8 +5,9 @@ classrooms; each app sends its batch every five seconds, one detection worker re
 teacher's socket open. Once a second a pupil who has not asked before asks for help; the clock runs from before the request
 is sent until the message about that pupil has arrived. Goal: p99 under 2 s for ten minutes.
 
-With --pages all are in browsers. Each pupil has a session token and a connection. The teachers are signed in, and ask for
-their picture as static/portal/live.js does: a second clock runs until one has arrived that is as new as that message.
+With --pages all are in browsers. Each pupil has a session token and a connection and does what gaia.js does: sends every two
+seconds, and asks how a request for help stands, here for a minute. The teachers are signed in, and ask for their picture as
+static/portal/live.js does: a second clock runs until one has arrived that is as new as that message.
 Run: python -m bench.city [--seconds 600] [--pages]
 """
 
@@ -45,6 +46,9 @@ ALREADY_AT_WORK_S = 300
 APP = "simulated-maths"
 TIMEOUT = aiohttp.ClientTimeout(total=30)
 LATEST_S = 30.0
+WAITS_FOR_HELP_S = 60.0
+# As in gaia.js.
+SDK_BATCH_EVERY_S = 2.0
 # As in static/portal/live.js.
 GATHER_S = 0.02
 HINT_S = 1.0
@@ -155,8 +159,8 @@ class City:
             lesson.until(round(time.time() * 1000))
         return lessons
 
-    async def send(self, metrics: list[dict[str, Any]]) -> None:
-        """One batch, with an id as those of the SDK have."""
+    async def send(self, metrics: list[dict[str, Any]]) -> bytes:
+        """One batch, with an id as those of the SDK have; the answer."""
         secret = self._tokens.get(metrics[0]["student_id"], self._metrics_key)
         idle = self._idle.setdefault(secret, [])
         connection = idle.pop() if idle else await Connection(self._url, secret).open()
@@ -165,21 +169,20 @@ class City:
         assert status == 202, answer
         idle.append(connection)
         self.stored += len(metrics)
+        return answer
 
     async def class_at_work(self, number: int, lesson: ClassSimulator, ends: float) -> None:
-        """Each pupil's app sends for itself, spread over the five seconds; no two classes begin theirs together."""
+        """Each pupil's app sends for itself, spread over the seconds; no two classes begin theirs together."""
+        every_s = SDK_BATCH_EVERY_S if self._has_pages else BATCH_EVERY_S
         await asyncio.sleep(number * BATCH_EVERY_S / CLASSES)
         while (began := time.monotonic()) < ends:
             batches: dict[str, list[dict[str, Any]]] = {}
             for metric in lesson.until(round(time.time() * 1000)):
                 batches.setdefault(metric["student_id"], []).append(metric)
             await asyncio.gather(
-                *(
-                    after(random.uniform(0, BATCH_EVERY_S - 0.5), self.send(batch))
-                    for batch in batches.values()
-                )
+                *(after(random.uniform(0, 0.9 * every_s), self.send(batch)) for batch in batches.values())
             )
-            await asyncio.sleep(began + BATCH_EVERY_S - time.monotonic())
+            await asyncio.sleep(began + every_s - time.monotonic())
 
     async def watch(self, page: Page) -> None:
         """A teacher's socket, until it is cancelled."""
@@ -213,6 +216,7 @@ class City:
     async def ask_for_help(self, pupils: Iterable[str], ends: float) -> list[asyncio.Future[None]]:
         """One pupil a second; what is done when their teachers have heard."""
         heard = list[asyncio.Future[None]]()
+        waiting = []
         for student_id in pupils:
             if time.monotonic() >= ends:
                 break
@@ -225,9 +229,24 @@ class City:
                 "metric_type": "help_request",
                 "metric_value": 1,
             }
-            await self.send([wish])
+            (request_id,) = json.loads(await self.send([wish]))["help_requests"]
+            if self._has_pages:
+                until = min(ends, time.monotonic() + WAITS_FOR_HELP_S)
+                waiting.append(asyncio.create_task(self.wait_for_help(student_id, request_id, until)))
             await asyncio.sleep(1.0)
+        await asyncio.gather(*waiting)
         return heard
+
+    async def wait_for_help(self, student_id: str, request_id: str, ends: float) -> None:
+        """Ask how it stands, less and less often."""
+        url = f"{self._url}/api/v1/usability/help-requests/{request_id}"
+        headers = {"Authorization": f"Bearer {self._tokens[student_id]}"}
+        pause_s = 1.0
+        while time.monotonic() + pause_s < ends:
+            await asyncio.sleep(pause_s)
+            async with self._http.get(url, headers=headers, raise_for_status=True) as answer:
+                await answer.read()
+            pause_s = min(1.3 * pause_s, 10.0)
 
     @asynccontextmanager
     async def watched(self) -> AsyncIterator[None]:
@@ -254,7 +273,7 @@ class City:
         assert not missing, f"{len(missing)} requests for help were not told of"
 
 
-async def after(delay_s: float, sending: Awaitable[None]) -> None:
+async def after(delay_s: float, sending: Awaitable[object]) -> None:
     await asyncio.sleep(delay_s)
     await sending
 
