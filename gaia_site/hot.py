@@ -139,7 +139,7 @@ class Route:
     @property
     def pattern(self) -> re.Pattern[str]:
         """The address, with or without a slash at its end."""
-        return re.compile(re.sub(r"\\{(\w+)\\}", r"(?P<\1>.+)", re.escape(self.path)) + "/?")
+        return re.compile(re.sub(r"\\{(\w+)\\}", r"(?P<\1>.+?)", re.escape(self.path)) + "/?")
 
 
 class Hot:
@@ -148,7 +148,7 @@ class Hot:
     def __init__(self, django: Application, routes: tuple[Route, ...], ending: asyncio.Event) -> None:
         self._django = django
         self._ending = ending
-        self._routes = [(route, route.pattern) for route in routes]
+        self._routes = [(route, route.pattern) for route in routes if "{" in route.path]
         self._exact = {(route.method, route.path): route for route in routes if "{" not in route.path}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -178,11 +178,9 @@ class Hot:
         exact = self._exact.get((method, path.rstrip("/")))
         if exact is not None:
             return exact, {}
-        if method == "POST":
-            for route, pattern in self._routes:
-                match = pattern.fullmatch(path)
-                if match and match.groupdict():
-                    return route, match.groupdict()
+        for route, pattern in self._routes:
+            if route.method == method and (match := pattern.fullmatch(path)):
+                return route, match.groupdict()
         return None, {}
 
     def _preflighted(self, headers: Mapping[str, str], path: str) -> Route | None:

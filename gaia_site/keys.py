@@ -21,6 +21,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from importlib import import_module
 from typing import Any
 
@@ -44,6 +45,7 @@ KEY_MARK = "gaia"
 TOKEN_MARK = "gaiat"  # noqa: S105  how a token begins
 CACHE_S = 0.8
 CACHE_SIZE = 10_000
+TOKENS_REMEMBERED = 10_000
 STALE_LIMIT_S = 600.0
 READ_TIMEOUT_S = 2.0
 USED_RESOLUTION_S = 60
@@ -300,23 +302,15 @@ def issue_session_token(
     expires_at_s = int((now or timezone.now()).timestamp()) + ttl_s
     prefix = ApiKey.objects.values_list("prefix", flat=True).get(pk=principal.key_id)
     claims = _base64(msgspec.json.encode(_Claims(student_id, app_name, expires_at_s)))
-    token = f"{TOKEN_MARK}_{prefix}_{claims}.{_signature(prefix, claims)}"
+    token = f"{TOKEN_MARK}_{prefix}_{claims}.{_signature(prefix, claims, settings.SECRET_KEY)}"
     return token, datetime.fromtimestamp(expires_at_s, UTC)
 
 
 def _student(token: str, issuer: Principal, now: datetime) -> Principal:
     """The principal of a session token whose issuing key is alive and may write metrics."""
-    refusal = Problem("not-authenticated", "The session token is not valid or is over.")
-    prefix = _prefix(token)
-    claims, _, signature = token.split("_", 2)[2].rpartition(".")
-    if not hmac.compare_digest(signature.encode(), _signature(prefix, claims).encode()):
-        raise refusal
-    try:
-        said = msgspec.json.decode(base64.urlsafe_b64decode(claims + "=="), type=_Claims)
-    except (binascii.Error, msgspec.MsgspecError, ValueError) as error:
-        raise refusal from error
+    said = _signed_claims(token, settings.SECRET_KEY)
     if said.expires_at_s <= now.timestamp() or not issuer.has_any(Scope.METRICS_WRITE):
-        raise refusal
+        raise _token_refused()
     return Principal(
         kind="student",
         subject=f"student:{said.app_name} {said.student_id}",  # ids may hold colons, and no blank
@@ -330,8 +324,25 @@ def _student(token: str, issuer: Principal, now: datetime) -> Principal:
     )
 
 
-def _signature(prefix: str, claims: str) -> str:
-    secret = hashlib.sha256(b"gaia session token\0" + settings.SECRET_KEY.encode()).digest()
+@lru_cache(TOKENS_REMEMBERED)
+def _signed_claims(token: str, secret_key: str) -> _Claims:
+    """What a token of ours says; a page shows the same one every two seconds. Those refused are not remembered."""
+    prefix = _prefix(token)
+    claims, _, signature = token.split("_", 2)[2].rpartition(".")
+    if not hmac.compare_digest(signature.encode(), _signature(prefix, claims, secret_key).encode()):
+        raise _token_refused()
+    try:
+        return msgspec.json.decode(base64.urlsafe_b64decode(claims + "=="), type=_Claims)
+    except (binascii.Error, msgspec.MsgspecError, ValueError) as error:
+        raise _token_refused() from error
+
+
+def _token_refused() -> Problem:
+    return Problem("not-authenticated", "The session token is not valid or is over.")
+
+
+def _signature(prefix: str, claims: str, secret_key: str) -> str:
+    secret = hashlib.sha256(b"gaia session token\0" + secret_key.encode()).digest()
     # `hmac.digest` lets go of the interpreter, and the event loop would have to wait for it at every request.
     return _base64(hmac.new(secret, f"{prefix}.{claims}".encode(), "sha256").digest())
 

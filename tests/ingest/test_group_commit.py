@@ -7,6 +7,7 @@ import contextlib
 import datetime as dt
 import time
 from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
 from typing import Any
 
 import psycopg
@@ -64,6 +65,43 @@ async def until(condition: Any, limit_s: float = 10) -> None:
     while not condition():
         assert time.monotonic() < end, "it did not come about"
         await asyncio.sleep(0.01)
+
+
+async def test_pupils_who_send_one_after_the_other_share_a_commit(
+    stored: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("usability.ingest.endpoint.PUPILS_EVERY_S", 3600)
+    ingest, pupil = (
+        Ingest(_conninfo(), None),
+        replace(app_key("maths", student_id="stu-0001"), kind="student"),
+    )
+    await sent(ingest, metric(), principal=pupil)
+    waiting = []
+    for _ in range(3):
+        waiting.append(asyncio.create_task(sent(ingest, metric(metric_value=7), principal=pupil)))
+        await sent(ingest, metric())  # an app's own server waits for no beat
+
+    ingest._pupils._strike(ingest._pupils._coming)
+    await asyncio.gather(*waiting)
+    await ingest.close()
+
+    with psycopg.connect(_conninfo()) as asking:
+        by_commit = "SELECT count(*) FROM usability_metrics WHERE metric_value = 7 GROUP BY xmin::text"
+        assert asking.execute(by_commit).fetchall() == [(3,)]
+
+
+async def test_its_connections_are_made_with_all_that_the_database_url_says(
+    stored: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    said = {"sslcert": "gaia.crt", "target_session_attrs": "read-write"}
+    with monkeypatch.context() as patch:
+        for name, value in (said | {"options": "-c search_path=gaia"}).items():
+            patch.setitem(connection.settings_dict["OPTIONS"], name, value)
+        commits = buffer.GroupCommit(_conninfo(), lambda batches: None)
+
+    async with await commits._connect() as made:
+        assert said.items() <= made.info.get_parameters().items()
+        assert await (await made.execute("SHOW search_path")).fetchone() == ("gaia",)
 
 
 async def test_nothing_is_acknowledged_before_it_is_committed(ingest: Ingest) -> None:

@@ -166,6 +166,8 @@ def test_a_request_for_help_can_be_followed_by_its_learner(site: Web, app: Calle
         "state": "sent"
     }
     assert Caller(site.url, tokens["ben"])("GET", f"usability/help-requests/{help_id}").status == 404
+    endings = (f"{help_id}/", f"{help_id}/more", "no-id", f"{help_id}?wait=1")
+    assert [app("GET", f"usability/help-requests/{one}").status for one in endings] == [200, 404, 404, 400]
 
 
 def test_what_is_too_large_is_413_whatever_its_form(app: Caller) -> None:

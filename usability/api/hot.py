@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from django.conf import settings
 
-from gaia_site.hot import Route
+from gaia_site.background import in_database
+from gaia_site.hot import HotRequest, HotResponse, Route
 from gaia_site.models import Scope
+from usability import selectors
+from usability.api.apps import HelpRequestState
 from usability.ingest import endpoint
 
 
 def routes() -> tuple[Route, ...]:
-    """Taking metrics in, while that part is switched on.
+    """Taking metrics in and telling how a request for help stands, while that part is switched on.
 
-    It keeps its own record of repetitions, in the transaction that stores the rows.
+    Ingest keeps its own record of repetitions, in the transaction that stores the rows.
     """
     if not settings.GAIA.usability_metrics_enabled:
         return ()
@@ -26,4 +29,20 @@ def routes() -> tuple[Route, ...]:
             yields_to_django=False,
             keeps_answers=False,
         ),
+        Route(
+            method="GET",
+            path="/api/v1/usability/help-requests/{id}",
+            handler=_help_request_state,
+            scopes=HelpRequestState.scopes["GET"],
+            policy="default",
+            is_open_to_pages=True,
+            keeps_answers=False,
+        ),
     )
+
+
+async def _help_request_state(request: HotRequest) -> HotResponse:
+    """Each pupil who waits for help asks every few seconds."""
+    request.only()
+    state = await in_database(selectors.help_request_state, request.path_values["id"], who=request.principal)
+    return HotResponse(200, {"state": state})

@@ -27,6 +27,7 @@ from django.conf import settings
 from django.db import Error as DatabaseError
 from prometheus_client import Counter as Total
 from prometheus_client import Gauge, Histogram
+from psycopg.conninfo import conninfo_to_dict
 
 from gaia_site.background import in_database
 from usability import partitions
@@ -318,11 +319,12 @@ class GroupCommit:
     # ------------------------------------------------------------ one transaction
 
     async def _connect(self) -> psycopg.AsyncConnection:
+        given = conninfo_to_dict(self._conninfo).get("options", "")
         connection = await psycopg.AsyncConnection.connect(
             self._conninfo,
             autocommit=True,
             connect_timeout=CONNECT_TIMEOUT_S,
-            options=f"-c statement_timeout={int(COMMIT_TIMEOUT_S * 1000)} -c timezone=UTC",
+            options=f"{given} -c statement_timeout={int(COMMIT_TIMEOUT_S * 1000)} -c timezone=UTC",
             application_name="gaia-ingest",
             prepare_threshold=settings.DATABASES["default"]["OPTIONS"]["prepare_threshold"],
         )

@@ -20,6 +20,7 @@ from django.conf import settings
 from django.db import OperationalError, connection, transaction
 from psycopg.conninfo import make_conninfo
 from psycopg.errors import LockNotAvailable
+from psycopg.pq import Conninfo
 
 from gaia_site.background import Folded, Readings, in_database_ahead
 from gaia_site.hot import HotRequest, HotResponse
@@ -31,7 +32,7 @@ from usability.ingest.buffer import Batch, GroupCommit, Mismatch, Overloaded, Re
 from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rules, TooManyItems, decode
 from usability.ingest.stream import Streamer
-from usability.ingest.turns import Turns
+from usability.ingest.turns import Beat, Turns
 from usability.models import HelpRequest, IngestBatch
 
 JSON_TYPES = frozenset({"", "application/json", "text/plain"})
@@ -48,6 +49,9 @@ ROSTER_MOST_S = 20.0
 RENEWED_MOST = 20_000
 # How long those who are new may wait for a row that somebody else is writing; less than until a deadlock is looked for.
 ROW_WAIT_MS = 250
+# Each pupil's page sends a few metrics every two seconds and is in no hurry for the answer. Taken as they come, nearly
+# every batch would have a commit of its own.
+PUPILS_EVERY_S = 0.08
 
 
 def _look_up_together(asked: list[dict[str, str]]) -> list[dict[str, tuple[roster.Place, ...]]]:
@@ -72,6 +76,7 @@ class Ingest:
 
     def __init__(self, conninfo: str, redis_url: str | None) -> None:
         self._turns = Turns()
+        self._pupils = Beat(PUPILS_EVERY_S)
         self._streamer = Streamer(redis_url)
         self._buffer = GroupCommit(conninfo, self._streamer.hand_over)
         self._readings = Readings()
@@ -93,6 +98,8 @@ class Ingest:
 
     async def take(self, request: HotRequest) -> HotResponse:
         """202 once the batch is durable; 200 where it was only to be judged; in bounded time, or a 503."""
+        if request.principal.is_pupil:
+            await self._pupils.next()
         try:
             async with asyncio.timeout(TAKE_TIMEOUT_S):
                 return await self._take(request)
@@ -385,7 +392,7 @@ async def hand_over(encoded: Encoded) -> None:
 def _conninfo() -> str:
     """Where Django's database is, as libpq is told: tests give it another name than the environment."""
     parameters = connection.get_connection_params()
-    known = ("dbname", "user", "password", "host", "port", "sslmode", "sslrootcert")
+    known = [option.keyword.decode() for option in Conninfo.get_defaults()]
     return make_conninfo(**{name: parameters[name] for name in known if parameters.get(name)})
 
 
