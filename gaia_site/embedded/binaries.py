@@ -30,7 +30,8 @@ def find_binaries(postgres_version: int) -> Binaries:
     """The first there is of each, PostgreSQL of that major version. Raises EmbeddedServerError."""
     wheels = wheel_binaries(postgres_version)
     postgres, redis = [DEBIAN / f"lib/postgresql/{postgres_version}/bin"], [DEBIAN / "bin/redis-server"]
-    if (CONDA / ".installed").exists():
+    installed_at = CONDA / ".installed"  # they have that path compiled in, and do not run once moved
+    if installed_at.exists() and installed_at.read_text() == str(CONDA.resolve()):
         redis.insert(0, CONDA / "bin/redis-server")
         if any(CONDA.glob(f"conda-meta/postgresql-{postgres_version}.*")):
             postgres.insert(0, CONDA / "bin")

@@ -64,6 +64,7 @@ class RedisServer:
             f"pidfile {_quoted(self._pid_file)}",
             f"dir {_quoted(self.data)}",
             "appendonly yes",
+            "aof-use-rdb-preamble no",  # an older Redis refuses to start on a newer one's
             "appendfsync everysec",
             'save ""',
             "maxmemory 512mb",

@@ -353,7 +353,10 @@ def test_a_distributions_programs_come_before_the_wheels(
     assert install("usr/lib/postgresql/15/bin/postgres") == binaries.wheel_binaries(18)
     assert install("usr/lib/postgresql/18/bin/postgres", "usr/bin/redis-server") == debians
     assert install(*cut_short) == debians
-    assert install("conda/.installed") == condas
+    (tmp_path / "conda/.installed").write_text("/where/it/was/before")
+    assert install() == debians
+    (tmp_path / "conda/.installed").write_text(str(tmp_path / "conda"))
+    assert install() == condas
     assert binaries.find_binaries(16).postgres == binaries.wheel_binaries(16).postgres
 
 
