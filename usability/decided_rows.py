@@ -6,8 +6,7 @@ So a step of the worker asks the database as often for a hundred signals as for 
 import uuid
 from collections.abc import Collection
 
-from django.db.models import Q
-
+from usability.detection.episodes import Episode
 from usability.models import FrustrationEvent, TeacherDashboardAlert
 
 ROWS_A_STATEMENT = 500
@@ -21,20 +20,30 @@ _OF_ALERTS = (
 
 
 class DecidedRows:
-    """`events` and `alerts` by id, locked until the transaction ends: those named, and these pupils' open events."""
+    """`events` and `alerts` by id, locked until the transaction ends.
 
-    def __init__(
-        self, *, events: Collection[str], alerts: Collection[uuid.UUID], pupils: Collection[str]
-    ) -> None:
+    Those named, and the open events whose place a new episode takes. No others: a teacher of the pupil's other class
+    locks them in another order.
+    """
+
+    def __init__(self, *, episodes: Collection[Episode], alerts: Collection[uuid.UUID]) -> None:
         self.alerts = {
             row.pk: row
             for row in TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk__in=alerts)
         }
-        is_wanted = Q(pk__in=events) | Q(student_id__in=pupils, ended_at=None, resolved_at=None)
-        # In one order: a pupil's other class may have another worker.
-        locked = FrustrationEvent.objects.select_for_update(no_key=True).filter(is_wanted).order_by("pk")
-        self.events = {row.pk: row for row in locked}
-        self._open = {_kind_of(row): row for row in locked if row.is_open}
+        locked = FrustrationEvent.objects.select_for_update(no_key=True).order_by("pk")
+        self.events = {row.pk: row for row in locked.filter(pk__in={one.id for one in episodes})}
+        new = {
+            (one.student_id, one.app_name, str(one.family))
+            for one in episodes
+            if uuid.UUID(one.id) not in self.events
+        }
+        of_pupils = FrustrationEvent.objects.open().filter(
+            student_id__in={student_id for student_id, *_ in new}
+        )
+        replaced = [row.pk for row in of_pupils.defer("details") if _kind_of(row) in new]
+        self.events |= {row.pk: row for row in locked.filter(pk__in=replaced)}
+        self._open = {_kind_of(row): row for row in self.events.values() if row.is_open}
         self._changed_events: set[uuid.UUID] = set()
         self._changed_alerts: set[uuid.UUID] = set()
 

@@ -67,9 +67,8 @@ def write(decided: Mapping[uuid.UUID, Sequence[Decision]], *, now: dt.datetime) 
     decisions = [decision for classroom_id in first_seqs for decision in decided[classroom_id]]
     known = _known_students(decisions)
     rows = DecidedRows(
-        events={one.episode.id for one in decisions if isinstance(one, Told | EpisodeClosed)},
+        episodes=[one.episode for one in decisions if isinstance(one, Told | EpisodeClosed)],
         alerts={_alert_id(one) for one in decisions if not isinstance(one, AppHealth)},
-        pupils={one.episode.student_id for one in decisions if isinstance(one, Told)},
     )
     for classroom_id, first_seq in first_seqs.items():
         changed_seq = 0

@@ -90,7 +90,27 @@ def test_a_class_that_an_import_has_locked_holds_up_no_other_and_loses_nothing(r
     assert told() == expected != of_other
 
 
-def test_the_signals_of_all_classes_are_read_once_and_written_once_a_step(room, other_room):
+@pytest.mark.usefixtures("committed")
+def test_a_pupils_signal_that_a_teacher_has_in_hand_does_not_hold_up_another(room, other_room):
+    lesson = two_strugglers(room)
+    lesson.store()
+    FrustrationEvent.objects.create(
+        student_id="p1",
+        classroom=other_room,
+        app_name="lab",
+        event_type="accuracy",
+        severity="low",
+        detected_at=lesson.begin,
+    )
+
+    with psycopg.connect(_conninfo()) as tapping:
+        tapping.execute("SELECT FROM frustration_events FOR NO KEY UPDATE")
+        worker_at(Clock(lesson.at(240))).step()
+
+    assert told(student_id="p1", classroom=room)
+
+
+def test_the_signals_of_all_classes_are_read_and_written_together(room, other_room):
     lesson = two_strugglers(room)
     lesson.store()
     Lesson(other_room, lesson.begin).answers("q0", "++------").store()
@@ -99,8 +119,10 @@ def test_the_signals_of_all_classes_are_read_once_and_written_once_a_step(room, 
         worker_at(Clock(lesson.at(240))).step()
 
     assert {student_id for _, student_id, *_ in told()} == {"p1", "p2", "q0"}
-    for table in ("frustration_events", "teacher_dashboard_alerts"):
-        assert [one["sql"].split()[0] for one in queries if table in one["sql"]] == ["SELECT", "INSERT"]
+    for table, reads in (("frustration_events", 2), ("teacher_dashboard_alerts", 1)):
+        assert [one["sql"].split()[0] for one in queries if table in one["sql"]] == ["SELECT"] * reads + [
+            "INSERT"
+        ]
 
 
 def test_a_class_with_a_flood_does_not_keep_the_others_waiting(room, other_room, monkeypatch):
