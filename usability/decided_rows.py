@@ -1,6 +1,6 @@
 """The rows that decisions are about: read together, changed in memory, stored together.
 
-So a step of the worker asks the database as often for a hundred signals as for one.
+So a step of the worker asks the database as often for a hundred signals as for one, and once more for each request for help.
 """
 
 import uuid

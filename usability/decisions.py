@@ -9,11 +9,12 @@ lasts, and what was resolved comes back only when the episode grows worse later,
 from __future__ import annotations
 
 import datetime as dt
+import logging
 import uuid
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from django.db import connection
+from django.db import DataError, IntegrityError, connection, transaction
 from prometheus_client import Counter, Histogram
 
 from usability.decided_rows import DecidedRows
@@ -42,10 +43,13 @@ if TYPE_CHECKING:
     from usability.detection.episodes import Episode
     from usability.detection.signals import Reason
 
+log = logging.getLogger("gaia.detection")
+
 REOPEN_AFTER = dt.timedelta(minutes=5)
 NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
 
 DECISIONS = Counter("gaia_detection_decisions_total", "Decisions of detection that were written", ["kind"])
+REFUSED = Counter("gaia_detection_refused_total", "Decisions that PostgreSQL refused, left out alone")
 DELAY = Histogram(
     "gaia_detection_delay_seconds",
     "From the moment an alert was due to its row",
@@ -53,6 +57,8 @@ DELAY = Histogram(
 )
 
 Told = EpisodeOpened | EpisodeUpdated | EpisodeEscalated
+Numbered = tuple[uuid.UUID, int, Decision]
+"""A decision, after its classroom and its number there."""
 
 
 def write(decided: Mapping[uuid.UUID, Sequence[Decision]], *, now: dt.datetime) -> set[uuid.UUID]:
@@ -60,26 +66,56 @@ def write(decided: Mapping[uuid.UUID, Sequence[Decision]], *, now: dt.datetime) 
 
     One whose row somebody else has locked, as an import of the roster does, is not waited for; neither is one that is
     gone. Must be called within a transaction; one hint a classroom leaves after the commit. Decisions about a pupil
-    whose row is gone meanwhile are left out.
+    whose row is gone meanwhile are left out, and so is one whose rows PostgreSQL refuses.
     """
     assert connection.in_atomic_block, "decisions are written within the transaction that checks the owner"
     first_seqs = take_seqs_of_free({classroom_id: len(some) for classroom_id, some in decided.items()})
-    decisions = [decision for classroom_id in first_seqs for decision in decided[classroom_id]]
+    numbered = [
+        (classroom_id, seq, decision)
+        for classroom_id, first_seq in first_seqs.items()
+        for seq, decision in enumerate(decided[classroom_id], start=first_seq)
+    ]
+    newest: dict[uuid.UUID, int] = {}
+    for classroom_id, seq, decision in _write_storable(numbered, now):
+        DECISIONS.labels(type(decision).__name__).inc()
+        newest[classroom_id] = seq
+    for classroom_id, seq in newest.items():
+        hint_after_commit(classroom_id, seq)
+    return set(first_seqs)
+
+
+def _write_storable(numbered: list[Numbered], now: dt.datetime) -> list[Numbered]:
+    """Those that changed something. What is refused is halved until one is left.
+
+    That one is tried again: somebody may have opened an event of its kind in the same moment.
+    """
+    for _ in range(2 if len(numbered) == 1 else 1):
+        try:
+            with transaction.atomic():
+                return _write_together(numbered, now)
+        except (IntegrityError, DataError) as error:
+            why = type(error.__cause__).__name__  # its text quotes the row
+    if half := len(numbered) // 2:
+        return _write_storable(numbered[:half], now) + _write_storable(numbered[half:], now)
+    REFUSED.inc()
+    log.error("decision_refused", extra={"classroom": str(numbered[0][0]), "error": why})
+    return []
+
+
+def _write_together(numbered: list[Numbered], now: dt.datetime) -> list[Numbered]:
+    decisions = [decision for *_, decision in numbered]
     known = _known_students(decisions)
     rows = DecidedRows(
         episodes=[one.episode for one in decisions if isinstance(one, Told | EpisodeClosed)],
         alerts={_alert_id(one) for one in decisions if not isinstance(one, AppHealth)},
     )
-    for classroom_id, first_seq in first_seqs.items():
-        changed_seq = 0
-        for seq, decision in enumerate(decided[classroom_id], start=first_seq):
-            if _student_of(decision) in known and _write_one(rows, classroom_id, decision, seq, now):
-                DECISIONS.labels(type(decision).__name__).inc()
-                changed_seq = seq
-        if changed_seq:
-            hint_after_commit(classroom_id, changed_seq)
+    written = [
+        (classroom_id, seq, decision)
+        for classroom_id, seq, decision in numbered
+        if _student_of(decision) in known and _write_one(rows, classroom_id, decision, seq, now)
+    ]
     rows.store()
-    return set(first_seqs)
+    return written
 
 
 def alert_id_of(episode_id: str) -> uuid.UUID:

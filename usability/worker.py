@@ -76,6 +76,8 @@ WAITING_MAX = 250_000
 SET_UP_S = 0.5
 # A room whose state could not be folded at all is built again from its rows, but not at once.
 BROKEN_FOR_S = 30.0
+# A room whose row is locked rests for as long as it has been so: a tap has it for a moment, an import for a minute.
+LOCKED_REST_MOST_S = 1.0
 # Decisions so much older than what the predecessor had judged were written by it.
 REPEATED = dt.timedelta(seconds=60)
 BLOCK_MS = 100
@@ -115,6 +117,8 @@ class Room:
     unread_after: uuid.UUID | None = None
     has_followed: bool = False
     paged_s: float = float("-inf")
+    locked_since_s: float | None = None
+    rests_until_s: float = float("-inf")
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +128,7 @@ class Folded:
     room: Room
     state: ClassroomState
     decisions: list[Decision]
+    left_out: list[room_fold.LeftOut]
     waiting: list[StreamRow]
 
 
@@ -190,7 +195,7 @@ class Worker:
         rows = self._read(now)
         if self._is_due("_policies_s", POLICIES_EVERY_S):
             self._refresh_policies(self._clock())
-        is_behind = self._waiting() >= STEP_ROWS
+        is_behind = sum(len(room.waiting) for room in self._awake()) >= STEP_ROWS
         if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
         began_s = self._monotonic_s()
@@ -276,6 +281,10 @@ class Worker:
     def _waiting(self) -> int:
         return sum(len(room.waiting) for room in self.rooms.values())
 
+    def _awake(self) -> list[Room]:
+        at_s = self._monotonic_s()
+        return [room for room in self.rooms.values() if room.rests_until_s <= at_s]
+
     def _catch_up(self, now: dt.datetime) -> None:
         """Read the next page of one room that is behind: they take turns."""
         behind = [room for room in self.rooms.values() if room.unread_after is not None]
@@ -316,7 +325,8 @@ class Worker:
             return []
         self._unread_since = None
         following = {one: room for one, room in self.rooms.items() if room.unread_after is None}
-        rows = self._stream.read(following, now, block_ms=0 if waiting else self._block_ms)
+        has_work = any(room.waiting for room in self._awake())
+        rows = self._stream.read(following, now, block_ms=0 if has_work else self._block_ms)
         if rows:
             queues = {one.bytes: room.waiting for one, room in following.items()}
             for row in rows:
@@ -343,16 +353,19 @@ class Worker:
 
         A room takes its new state only after the commit. One that could not be written folds the same slice again.
         """
-        busy = sum(1 for room in self.rooms.values() if room.waiting)
+        awake = self._awake()
+        busy = sum(1 for room in awake if room.waiting)
         most = max(SLICE_AT_LEAST, STEP_ROWS // max(1, busy))
         until_ms = to_ms((self._unread_since or now) - LAG)  # no clock passes what has not been read
-        folded = [one for room in list(self.rooms.values()) if (one := self._fold_room(room, until_ms, most))]
+        folded = [one for room in awake if (one := self._fold_room(room, until_ms, most))]
         is_cursor_due = self._is_due("_cursor_s", CURSOR_EVERY_S)
         partitions = {one.room.partition for one in folded if one.decisions or is_cursor_due}
         if partitions:
             folded = self._write(folded, partitions, now)
         for one in folded:
-            one.room.state, one.room.waiting = one.state, one.waiting
+            one.room.state, one.room.waiting, one.room.locked_since_s = one.state, one.waiting, None
+            for left_out in one.left_out:
+                _tell_left_out(one.room, left_out)
             if not one.waiting and one.room.unread_after is None:
                 one.room.repeated_before = None
         if is_cursor_due:
@@ -368,7 +381,15 @@ class Worker:
             done = [one for one in folded if not one.decisions or one.room.classroom_id in written]
             after = {one.room.classroom_id: one.state.clock_ms for one in done}
             ownership.note_judged({number: self._judged_until(number, after) for number in partitions})
+        for classroom_id in decided.keys() - written:
+            self._rest(self.rooms[classroom_id])
         return done
+
+    def _rest(self, locked: Room) -> None:
+        at_s = self._monotonic_s()
+        if locked.locked_since_s is None:
+            locked.locked_since_s = at_s
+        locked.rests_until_s = at_s + min(at_s - locked.locked_since_s, LOCKED_REST_MOST_S)
 
     def _judged_until(self, partition: int, after: Mapping[uuid.UUID, int]) -> dt.datetime:
         """How far all rooms of a partition are judged; `after` has the clocks that are about to be written.
@@ -454,11 +475,9 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
         app_profiles=room.policy.app_profiles,
         controls=room.policy.controls,
     )
-    for one in found:
-        if isinstance(one, room_fold.LeftOut):
-            _tell_left_out(room, one)
+    left_out = [one for one in found if isinstance(one, room_fold.LeftOut)]
     decided = [one for one in found if not isinstance(one, room_fold.LeftOut)]
-    return Folded(room, state, _not_repeated(decided, room.repeated_before), later)
+    return Folded(room, state, _not_repeated(decided, room.repeated_before), left_out, later)
 
 
 def _tell_left_out(room: Room, left_out: room_fold.LeftOut) -> None:

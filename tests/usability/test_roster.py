@@ -21,7 +21,7 @@ from tests.locks import beside, until_waited_for
 from usability.models import Classroom, ClassroomTeacher, Enrollment, School, Student
 from usability.roster import parse
 from usability.roster.apply import import_roster, pseudonym_of
-from usability.services.numbering import take_seqs
+from usability.services.numbering import take_seq
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -171,11 +171,11 @@ def test_an_import_takes_classes_in_the_order_of_detection(run: Any) -> None:
         )  # found by no index now, its row comes after the other one
     renamed = BULK["classes"].replace("7B", "8B").replace("8C", "9C")
     with transaction.atomic():
-        take_seqs(first.pk)
+        take_seq(first.pk)
         importing = beside(run, zipped(BULK | {"classes": renamed}))
         until_waited_for()
 
-        take_seqs(second.pk)
+        take_seq(second.pk)
 
     assert importing.result()["applied"]
 

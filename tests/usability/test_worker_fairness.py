@@ -110,6 +110,36 @@ def test_a_pupils_signal_that_a_teacher_has_in_hand_does_not_hold_up_another(roo
     assert told(student_id="p1", classroom=room)
 
 
+@pytest.mark.usefixtures("committed")
+def test_a_locked_class_with_a_backlog_rests_and_goes_on_when_it_is_free(room, monkeypatch):
+    monkeypatch.setattr(worker_module, "STEP_ROWS", 5)
+    lesson = two_strugglers(room)
+    lesson.store()
+    clock = Clock(lesson.at(200))
+    worker = worker_at(clock)
+
+    with psycopg.connect(_conninfo()) as importing:
+        importing.execute("SELECT FROM usability_classroom WHERE id = %s FOR NO KEY UPDATE", [room.pk])
+        run_until(worker, clock, lesson.at(230))
+        assert not worker.step()
+    run_until(worker, clock, lesson.at(232))
+
+    assert {student_id for _, student_id, *_ in told()} == {"p1", "p2"}
+
+
+def test_a_signal_that_postgresql_refuses_is_left_out_alone(room, other_room, caplog):
+    lesson = two_strugglers(room)
+    lesson.store()
+    Lesson(other_room, lesson.begin).answers("q0", "++------").store()
+    with connection.cursor() as cursor:
+        cursor.execute("ALTER TABLE frustration_events ADD CHECK (student_id <> 'p1')")
+
+    worker_at(Clock(lesson.at(240))).step()
+
+    assert {student_id for _, student_id, *_ in told()} == {"p2", "q0"}
+    assert "decision_refused" in caplog.messages
+
+
 def test_the_signals_of_all_classes_are_read_and_written_together(room, other_room):
     lesson = two_strugglers(room)
     lesson.store()

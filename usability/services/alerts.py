@@ -29,7 +29,7 @@ from usability.models import (
     TeacherDashboardAlert,
 )
 from usability.push import hint_after_commit
-from usability.services.numbering import take_seqs
+from usability.services.numbering import take_seq
 from usability.services.routing import classroom_of
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ def raise_alert(
     if where is None:
         raise Invalid("student_id", "is enrolled in no classroom, so nobody can be told")
     with transaction.atomic():
-        seq = take_seqs(where.pk)
+        seq = take_seq(where.pk)
         alert = TeacherDashboardAlert.objects.create(
             classroom=where,
             student_id=student_id,
@@ -205,7 +205,7 @@ def record_intervention(
     now = now or timezone.now()
     found = get_alert(who, alert_id)
     with transaction.atomic():
-        seq = take_seqs(found.classroom_id)
+        seq = take_seq(found.classroom_id)
         TeacherDashboardAlert.objects.filter(pk=found.pk).update(seq=seq, updated_at=now)
         kept = Intervention.objects.create(
             alert_id=found.pk, teacher=person(who), kind=kind, note=note, at=now
@@ -223,7 +223,7 @@ def undo(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherD
     now = now or timezone.now()
     found = get_alert(who, alert_id)
     with transaction.atomic():
-        seq = take_seqs(found.classroom_id)
+        seq = take_seq(found.classroom_id)
         alert = TeacherDashboardAlert.objects.select_for_update(no_key=True).get(pk=found.pk)
         step = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id").first()
         if step is None or step.actor_id != getattr(person(who), "pk", None):
@@ -282,7 +282,7 @@ def expire_alerts(*, now: dt.datetime | None = None, limit: int = 500) -> int:
 def _expire(classroom_id: uuid.UUID, alert_id: uuid.UUID, now: dt.datetime) -> int:
     """Close one, if nobody has acted on it since it was found; 1 or 0."""
     with transaction.atomic():
-        seq = take_seqs(classroom_id)
+        seq = take_seq(classroom_id)
         changed = (
             TeacherDashboardAlert.objects.open()
             .filter(pk=alert_id, updated_at__lt=now - NEWS_EXPIRES_AFTER)
@@ -321,7 +321,7 @@ def _step(
     now = now or timezone.now()
     found = get_alert(who, alert_id)
     with transaction.atomic():
-        seq = take_seqs(found.classroom_id)
+        seq = take_seq(found.classroom_id)
         alert = TeacherDashboardAlert.objects.select_for_update(no_key=True).get(pk=found.pk)
         if _is_repeat(alert, verb, who, note):
             return alert

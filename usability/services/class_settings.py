@@ -19,7 +19,7 @@ from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollmen
 from usability.policies import PRESETS, holding, parts_of
 from usability.push import hint_after_commit
 from usability.selectors.signals import name_of
-from usability.services.numbering import take_seqs
+from usability.services.numbering import take_seq
 from usability.services.profiles import save_version
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def resume_class(classroom_id: Any, *, who: Any) -> Classroom:
 def _set_pause(classroom_id: Any, who: Any, until: dt.datetime | None) -> Classroom:
     classroom = get_classroom(who, classroom_id)
     with transaction.atomic():
-        seq = take_seqs(classroom.pk)
+        seq = take_seq(classroom.pk)
         Classroom.objects.filter(pk=classroom.pk).update(paused_until=until, updated_at=timezone.now())
         hint_after_commit(classroom.pk, seq, kind="class")
     classroom.refresh_from_db()
@@ -141,7 +141,7 @@ def set_seats(classroom_id: Any, *, who: Any, seats: Mapping[str, str]) -> dict[
         if place and not re.match(SEAT_PATTERN, place):
             raise Invalid(student_id, f"a column letter and a row number such as C2, not {place!r}")
     with transaction.atomic():
-        seq = take_seqs(classroom.pk)
+        seq = take_seq(classroom.pk)
         rows = {row.student_id: row for row in Enrollment.objects.current().filter(classroom=classroom)}
         if unknown := sorted(seats.keys() - rows.keys()):
             raise NotFound(f"{unknown[0]} is not in this class.")

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 
-def take_seqs(classroom_id: uuid.UUID, count: int = 1) -> int:
-    """The first of `count` fresh numbers of the classroom; the classroom's row stays locked until commit.
+def take_seq(classroom_id: uuid.UUID) -> int:
+    """A fresh number of the classroom; the classroom's row stays locked until commit.
 
     Because the row is locked, numbers become visible in their order: a reader that has seen n has seen all
     below n. Must be called within a transaction, and before any alert of the classroom is locked, so that
@@ -23,17 +23,17 @@ def take_seqs(classroom_id: uuid.UUID, count: int = 1) -> int:
     assert connection.in_atomic_block, "a number taken outside a transaction orders nothing"
     with connection.cursor() as cursor:
         cursor.execute(
-            "UPDATE usability_classroom SET alert_seq = alert_seq + %s WHERE id = %s RETURNING alert_seq",
-            [count, classroom_id],
+            "UPDATE usability_classroom SET alert_seq = alert_seq + 1 WHERE id = %s RETURNING alert_seq",
+            [classroom_id],
         )
         row = cursor.fetchone()
     if row is None:
         raise NotFound
-    return row[0] - count + 1
+    return row[0]
 
 
 def take_seqs_of_free(counts: Mapping[uuid.UUID, int]) -> dict[uuid.UUID, int]:
-    """`take_seqs` of each of these classrooms that is there and that nobody else has locked."""
+    """As `take_seq`, the first of so many numbers, of each classroom that is there and that nobody else has locked."""
     assert connection.in_atomic_block, "a number taken outside a transaction orders nothing"
     with connection.cursor() as cursor:
         cursor.execute(

@@ -21,7 +21,7 @@ from usability.kinds import ProfileState
 from usability.models import Classroom, DetectorProfile
 from usability.policies import profile_of
 from usability.push import hint_after_commit
-from usability.services.numbering import take_seqs
+from usability.services.numbering import take_seq
 
 SETTLED = ("parameters", "alerts_per_10_min", "alert_burst", "quiet_hours")
 # "gaia profiles" in ASCII: versions of profiles for every class come one by one.
@@ -108,7 +108,7 @@ def _enter(row: DetectorProfile, state: str, who: Any, now: dt.datetime) -> None
         ).exclude(pk=row.pk)
         others.update(state=ProfileState.RETIRED, state_at=now, state_by=row.state_by, updated_at=now)
     if state != ProfileState.DRAFT and row.classroom is not None:
-        hint_after_commit(row.classroom.pk, take_seqs(row.classroom.pk), kind="class")
+        hint_after_commit(row.classroom.pk, take_seq(row.classroom.pk), kind="class")
 
 
 def _lock(classroom: Classroom | None) -> None:
