@@ -12,6 +12,7 @@ from the leader takes the log's place in one atomic step.
 """
 
 import contextlib
+import re
 import struct
 from collections.abc import Iterable, Iterator
 from itertools import takewhile
@@ -102,6 +103,11 @@ def segment_name(number: int) -> str:
     return f"journal-{number:010d}"
 
 
+def segment_numbers(names: Iterable[str]) -> list[int]:
+    """Of the segments among these files, oldest first. A copy that an operator left beside one is none."""
+    return sorted(int(match[1]) for name in names if (match := re.fullmatch(r"journal-([0-9]{10})", name)))
+
+
 class _Segment(NamedTuple):
     number: int
     highest_index: int
@@ -129,7 +135,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
     # ---- recovery
 
     def _recover(self) -> None:
-        numbers = sorted(int(name[8:]) for name in self._disk.names() if name.startswith("journal-"))
+        numbers = segment_numbers(self._disk.names())
         good = 0
         for position, number in enumerate(numbers):
             if numbers[0] + position != number:

@@ -29,6 +29,7 @@ from coordination.log.journal import (
     later_record,
     read_batches,
     segment_name,
+    segment_numbers,
 )
 from coordination.machine.codec import Undecodable, decode_commands, decode_snapshot, encode_snapshot
 from coordination.machine.state import Snapshot
@@ -166,7 +167,7 @@ def inspected(data_dir: Path) -> Iterator[JournalLine]:
 
 def _segments(data_dir: Path) -> dict[int, bytes]:
     """The content of each segment by its number, oldest first: all at once, for printing them takes long."""
-    numbers = sorted(int(path.name.removeprefix("journal-")) for path in data_dir.glob("journal-*"))
+    numbers = segment_numbers(path.name for path in data_dir.glob("*"))
     segments: dict[int, bytes] = {}
     for number in numbers:
         path = data_dir / segment_name(number)

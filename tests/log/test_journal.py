@@ -329,3 +329,13 @@ def test_a_failed_sync_is_never_retried(tmp_path, monkeypatch) -> None:
         with pytest.raises(DiskFailed, match="restart to see what is durable"):
             journal.sync()
     folder.close()
+
+
+def test_a_copy_of_a_segment_beside_it_is_left_alone() -> None:
+    disk = new_disk()
+    states = some_journal(disk)
+    name, data = segment(disk)
+    disk.files[f"{name}.bak"] = SimFile(disk, data)
+
+    assert state(Journal(disk)) == states[-1]
+    assert disk.read(f"{name}.bak") == data
