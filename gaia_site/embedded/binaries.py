@@ -28,7 +28,6 @@ class Binaries:
 
 def find_binaries(postgres_version: int) -> Binaries:
     """The first there is of each, PostgreSQL of that major version. Raises EmbeddedServerError."""
-    wheels = wheel_binaries(postgres_version)
     postgres, redis = [DEBIAN / f"lib/postgresql/{postgres_version}/bin"], [DEBIAN / "bin/redis-server"]
     installed_at = CONDA / ".installed"  # they have that path compiled in, and do not run once moved
     if installed_at.exists() and installed_at.read_text() == str(CONDA.resolve()):
@@ -36,8 +35,9 @@ def find_binaries(postgres_version: int) -> Binaries:
         if any(CONDA.glob(f"conda-meta/postgresql-{postgres_version}.*")):
             postgres.insert(0, CONDA / "bin")
     return Binaries(
-        postgres=next((one for one in postgres if (one / "postgres").is_file()), wheels.postgres),
-        redis=next(filter(Path.is_file, redis), wheels.redis),
+        postgres=next((one for one in postgres if (one / "postgres").is_file()), None)
+        or wheel_binaries(postgres_version).postgres,
+        redis=next(filter(Path.is_file, redis), None) or wheel_binaries(postgres_version).redis,
     )
 
 
