@@ -10,10 +10,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
+from inspect import iscoroutinefunction
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
@@ -129,7 +131,7 @@ class _HoldingThread:
         self._guard = threading.Lock()
         self._thread: threading.Thread | None = None
 
-    async def result_of(self, function: Callable[[], R]) -> R:
+    async def result_of(self, function: Callable[..., R], *args: object) -> R:
         """What `function` returns or raises in the thread; a failure costs it the connection."""
         loop = asyncio.get_running_loop()
         promise: asyncio.Future[R] = loop.create_future()
@@ -140,7 +142,7 @@ class _HoldingThread:
 
         def job() -> None:
             try:
-                result = function()
+                result = function(*args)
             except BaseException as error:  # noqa: BLE001  the edge of the thread: whoever waits gets it
                 connections.close_all()
                 tell(promise.set_exception, error)
@@ -190,14 +192,19 @@ class Folded(Generic[Item, Result]):
     """One call of `function` for all that waits, as a group commit: while one call runs, the next gathers.
 
     `function` takes a list of items and returns as many results in order. If it raises for several items
-    together, each is tried alone, so that one bad item is refused alone. A thread of its own keeps its database
-    connection while calls follow one another within HOLD_S.
+    together, each is tried alone, so that one bad item is refused alone. Unless it is a coroutine function it has a
+    thread of its own, which keeps its database connection while calls follow one another within HOLD_S.
     """
 
-    def __init__(self, function: Callable[[list[Item]], Sequence[Result]], limit: int = 500) -> None:
-        self._function = function
+    def __init__(
+        self,
+        function: Callable[[list[Item]], Sequence[Result] | Awaitable[Sequence[Result]]],
+        limit: int = 500,
+    ) -> None:
+        self._call: Callable[[list[Item]], Any] = (
+            function if iscoroutinefunction(function) else partial(_HoldingThread().result_of, function)
+        )
         self._limit = limit
-        self._thread = _HoldingThread()
         self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _Gathering[Item, Result]] = (
             WeakKeyDictionary()
         )
@@ -223,22 +230,22 @@ class Folded(Generic[Item, Result]):
             gathering.running = None
 
     async def _settle(self, group: list[tuple[Item, asyncio.Future[Result]]]) -> None:
-        group = [one for one in group if not one[1].done()]  # the others gave up
-        try:
-            items = [item for item, _ in group]
-            results = await self._thread.result_of(lambda: self._function(items)) if items else []
-        except Exception as error:  # noqa: BLE001  the edge: whoever waits gets the error
-            # Where the database is away each would wait for a connection, one after the other.
-            is_final = len(group) == 1 or isinstance(error.__cause__, PoolTimeout)
-            for item, promise in group:
-                if is_final:
-                    _settle_open(promise, promise.set_exception, error)
+        parts = deque([group])
+        while parts:
+            part = [one for one in parts.popleft() if not one[1].done()]  # the others gave up
+            try:
+                results = await self._call([item for item, _ in part]) if part else []
+            except Exception as error:  # noqa: BLE001  the edge: whoever waits gets the error
+                # Where the database is away each would wait for it, one after the other.
+                is_away = isinstance(error.__cause__, PoolTimeout | TimeoutError)
+                if is_away or len(part) == 1:
+                    for _, promise in group if is_away else part:
+                        _settle_open(promise, promise.set_exception, error)
                 else:
-                    await self._settle([(item, promise)])
-            return
-        for (_, promise), result in zip(group, results, strict=True):
-            if not promise.done():
-                promise.set_result(result)
+                    parts.extend([one] for one in part)
+            else:
+                for (_, promise), result in zip(part, results, strict=True):
+                    _settle_open(promise, promise.set_result, result)
 
 
 @dataclass(slots=True)

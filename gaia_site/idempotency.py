@@ -16,14 +16,13 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import json
 import logging
 import re
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -36,6 +35,7 @@ from uuid_utils import uuid4
 from gaia_site.background import Folded, hand_back_connection, in_database
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, invalid
+from gaia_site.statements import Row, Statement
 
 log = logging.getLogger("gaia.api")
 
@@ -54,7 +54,7 @@ POLL_S = 0.05
 POLL_MOST_S = 0.5
 UNWRITTEN_MOST = 1_000
 ANSWERS_A_COMMIT = 32
-"""One may have a hundred payloads, and PostgreSQL takes a gigabyte in a statement."""
+"""One may have a hundred payloads, and PostgreSQL takes 256 MiB of JSON: beyond that each is written alone."""
 TIDY_EVERY_S = 600.0
 TIDY_MOST = 10_000
 KEPT_HEADERS = ("Content-Type", "Location", "X-Raft-Index", "ETag")
@@ -82,6 +82,11 @@ class Attempt:
     def kept_key(self) -> str:
         """The key as it is stored: digested, for a header may say anything."""
         return hashlib.sha256(self.key.encode()).hexdigest()
+
+    @property
+    def name(self) -> tuple[str, str, str, str]:
+        """What its record is known by."""
+        return self.caller, self.method, self.path, self.kept_key
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,8 +121,10 @@ def begin(attempt: Attempt) -> Started | HttpResponse:
     Waits while another process answers the same key. Raises idempotency-mismatch for another body and
     overloaded where the other does not finish in time.
     """
+    if _is_tidying_due():
+        _tidy()
     waiting = _Patience()
-    while (begun := _start_all([attempt])[0] or _look(attempt, waiting)) is None:
+    while (begun := _start(attempt) or _look(attempt, waiting)) is None:
         hand_back_connection()
         time.sleep(waiting.next_pause_s())
     return _running.with_pulse(begun)
@@ -125,6 +132,8 @@ def begin(attempt: Attempt) -> Started | HttpResponse:
 
 async def begin_async(attempt: Attempt) -> Started | HttpResponse:
     """As `begin`, from an event loop: requests that come together share a commit."""
+    if _is_tidying_due():
+        await in_database(_tidy)
     waiting = _Patience()
     while True:
         trying = asyncio.ensure_future(_try(attempt, waiting))
@@ -192,7 +201,7 @@ def answer_with_rows(started: Started, work: Callable[[], HttpResponse]) -> Http
     """
     with transaction.atomic():
         response = work()
-        if not _write([_answered(started, response)]):
+        if not _write(_answered(started, response)):
             raise Problem("overloaded", f"Another request with this {HEADER} has taken over.")
     _running.forget(started)
     return response
@@ -203,17 +212,17 @@ def finish(started: Started, response: HttpResponse) -> None:
 
     Never fails: the work is done, and its answer must reach the client.
     """
-    _running.settle([_ended(started, response)])
+    _settle(_ended(started, response))
 
 
 def abandon(started: Started) -> None:
     """Forgets that the work was started. Never fails, as `finish`."""
-    _running.settle([_ended(started, None)])
+    _settle(_ended(started, None))
 
 
 async def finish_async(started: Started, response: HttpResponse | None) -> None:
     """`finish` from an event loop, or `abandon` without a response. It is done also where the caller is cancelled."""
-    await asyncio.shield(_settle_together(_ended(started, response)))
+    await asyncio.shield(_settle_async(_ended(started, response)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,21 +264,23 @@ class _Running:
             self._wake()
         return begun
 
-    def settle(self, outcomes: Sequence[_Outcome]) -> None:
-        """Writes outcomes, now or as soon as PostgreSQL is back; beyond UNWRITTEN_MOST the oldest are forgotten."""
+    @contextmanager
+    def settling(self, outcome: _Outcome) -> Iterator[None]:
+        """Around the writing of an outcome. Where that fails it is written as soon as PostgreSQL is back; beyond
+        UNWRITTEN_MOST the oldest is forgotten.
+        """
         try:
-            _write(outcomes)
+            yield
         except DatabaseError as error:
             log.warning("idempotency_record_waits", extra={"reason": type(error).__name__})
             with self._guard:
-                self._unwritten.update((outcome.started, outcome) for outcome in outcomes)
-                while len(self._unwritten) > UNWRITTEN_MOST:
+                self._unwritten[outcome.started] = outcome
+                if len(self._unwritten) > UNWRITTEN_MOST:
                     forgotten, _ = self._unwritten.popitem(last=False)
                     self._since_s.pop(forgotten, None)
             self._wake()
         else:
-            for outcome in outcomes:
-                self.forget(outcome.started)
+            self.forget(outcome.started)
 
     def show(self, now_s: float) -> None:
         """Writes what waits, then counts up the pulse of whatever has run for a while."""
@@ -281,7 +292,7 @@ class _Running:
                 if started not in self._unwritten:
                     del self._since_s[started]
         for outcome in waiting:
-            _write([outcome])
+            _write(outcome)
             self.forget(outcome.started)
         with self._guard:
             running = [one for one, since_s in self._since_s.items() if since_s <= now_s - PULSE_EVERY_S]
@@ -319,12 +330,22 @@ class _Running:
 _running = _Running()
 
 
-def _settle_all(outcomes: list[_Outcome]) -> list[None]:
-    _running.settle(outcomes)
-    return [None] * len(outcomes)
+async def _keep_all(answers: list[_Outcome]) -> list[None]:
+    await _ANSWER.run_async(_answer_rows(answers))
+    return [None] * len(answers)
 
 
-_settle_together = Folded(_settle_all, limit=ANSWERS_A_COMMIT)
+_keep_together = Folded(_keep_all, limit=ANSWERS_A_COMMIT)
+
+
+def _settle(outcome: _Outcome) -> None:
+    with _running.settling(outcome):
+        _write(outcome)
+
+
+async def _settle_async(outcome: _Outcome) -> None:
+    with _running.settling(outcome):
+        await (in_database(_write, outcome) if outcome.status is None else _keep_together(outcome))
 
 
 def _count_up(running: list[Started]) -> None:
@@ -339,29 +360,29 @@ def _count_up(running: list[Started]) -> None:
         )
 
 
-def _write(outcomes: Sequence[_Outcome]) -> int:
-    """Into the records that are still those of these requests; how many answers were kept."""
-    for gone in (one.started for one in outcomes if one.status is None):
-        IdempotencyRecord.objects.filter(
-            pk=gone.record_id, started_at=gone.started_at, answered_at=None
-        ).delete()
-    rows = [
-        (one.started.record_id, one.started.started_at, one.status, json.dumps(one.headers), one.body)
-        for one in outcomes
-        if one.status is not None
+_ANSWER = Statement(
+    "UPDATE gaia_site_idempotencyrecord"
+    " SET answered_at = now(), status = (one->>2)::int, headers = one->3, body = decode(one->>4, 'base64')"
+    " FROM given WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND answered_at IS NULL"
+    " RETURNING id::text"
+)
+
+
+def _answer_rows(answers: Sequence[_Outcome]) -> list[tuple[object, ...]]:
+    return [
+        (one.started.record_id, one.started.started_at, one.status, one.headers, one.body) for one in answers
     ]
-    if not rows:
-        return 0
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "UPDATE gaia_site_idempotencyrecord AS record"
-            " SET answered_at = %s, status = mine.status, headers = mine.headers::jsonb, body = mine.body"
-            " FROM unnest(%b::bigint[], %b::timestamptz[], %b::int[], %b::text[], %b::bytea[])"
-            " AS mine (id, started_at, status, headers, body)"
-            " WHERE record.id = mine.id AND record.started_at = mine.started_at AND record.answered_at IS NULL",
-            [timezone.now(), *map(list, zip(*rows, strict=True))],
-        )
-        return cursor.rowcount
+
+
+def _write(outcome: _Outcome) -> bool:
+    """Into the record, if that is still this request's; whether it was."""
+    if outcome.status is not None:
+        return bool(_ANSWER.run(_answer_rows([outcome])))
+    started = outcome.started
+    ours = IdempotencyRecord.objects.filter(
+        pk=started.record_id, started_at=started.started_at, answered_at=None
+    )
+    return bool(ours.delete()[0])
 
 
 def delete_old(now: datetime) -> int:
@@ -375,37 +396,49 @@ def delete_old(now: datetime) -> int:
 _tidy_at_s = float("-inf")
 
 
-def _tidy_when_due(now: datetime) -> None:
-    """Now and then, whoever comes with a key takes out what nobody can ask for any more."""
+def _is_tidying_due() -> bool:
+    """Now and then, for one who comes with a key."""
     global _tidy_at_s  # noqa: PLW0603  one memory a process
-    if time.monotonic() >= _tidy_at_s:
+    is_due = time.monotonic() >= _tidy_at_s
+    if is_due:
         _tidy_at_s = time.monotonic() + TIDY_EVERY_S
-        if delete_old(now) == TIDY_MOST:
-            _tidy_at_s = time.monotonic()  # there may be more, and more come than go in TIDY_EVERY_S
+    return is_due
 
 
-def _start_all(attempts: list[Attempt]) -> list[Started | None]:
-    """Our record of each; None where there is one. Not an error, so that repetitions fill no log of PostgreSQL."""
+def _tidy() -> None:
+    global _tidy_at_s  # noqa: PLW0603  one memory a process
+    if delete_old(timezone.now()) == TIDY_MOST:
+        _tidy_at_s = time.monotonic()  # there may be more, and more come than go in TIDY_EVERY_S
+
+
+_START = Statement(
+    "INSERT INTO gaia_site_idempotencyrecord (caller, method, path, key, body_digest, started_at, headers, body)"
+    " SELECT one->>0, one->>1, one->>2, one->>3, decode(one->>4, 'base64'), (one->>5)::timestamptz, '{}', '' FROM given"
+    # ON CONFLICT would wait for who is writing that record's answer, and all of these with it.
+    " WHERE (SELECT id FROM gaia_site_idempotencyrecord"
+    "   WHERE (caller, method, path, key) = (one->>0, one->>1, one->>2, one->>3)) IS NULL"
+    " ON CONFLICT DO NOTHING RETURNING id::text, caller, method, path, key"
+)
+"""A key that has a record is no error, so that repetitions fill no log of PostgreSQL."""
+
+
+def _start(attempt: Attempt) -> Started | None:
+    """Our record of it; None where there is one."""
     now = timezone.now()
-    _tidy_when_due(now)
-    names = [(one.caller, one.method, one.path, one.kept_key) for one in attempts]
-    digests: dict[tuple[str, ...], bytes] = {}
+    new = _START.run([(*attempt.name, attempt.body_digest, now)])
+    return Started(int(new[0][0]), now) if new else None
+
+
+async def _start_all(attempts: list[Attempt]) -> list[Started | None]:
+    """`_start` of each, by one statement."""
+    now = timezone.now()
+    names = [one.name for one in attempts]
+    digests: dict[Row, bytes] = {}
     for name, attempt in zip(names, attempts, strict=True):
         digests.setdefault(name, attempt.body_digest)
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "INSERT INTO gaia_site_idempotencyrecord"
-            " (caller, method, path, key, body_digest, started_at, headers, body)"
-            " SELECT one->>0, one->>1, one->>2, one->>3, decode(one->>4, 'hex'), %s, '{}', ''"
-            " FROM jsonb_array_elements(%s::jsonb) AS one"
-            # ON CONFLICT would wait for who is writing that record's answer, and all of these with it.
-            " WHERE (SELECT id FROM gaia_site_idempotencyrecord"
-            "   WHERE (caller, method, path, key) = (one->>0, one->>1, one->>2, one->>3)) IS NULL"
-            " ON CONFLICT DO NOTHING RETURNING id, caller, method, path, key",
-            # In one order everywhere, or two processes could wait for each other.
-            [now, json.dumps([(*name, digests[name].hex()) for name in sorted(digests)])],
-        )
-        new = {row[1:]: Started(row[0], now) for row in cursor.fetchall()}
+    # In one order everywhere, or two processes could wait for each other.
+    rows = await _START.run_async([(*name, digests[name], now) for name in sorted(digests)])
+    new = {row[1:]: Started(int(row[0]), now) for row in rows}
     return [new.pop(name, None) for name in names]
 
 

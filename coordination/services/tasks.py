@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
+import msgspec
 from django.conf import settings
 from django.db import Error as DatabaseError
 from django.db import IntegrityError, connection, transaction
@@ -44,11 +45,15 @@ from coordination.services.submitting import (
     submit_one,
 )
 from gaia_site.background import Folded
+from gaia_site.statements import Statement
 
 RESULT_BYTES_MAX = 1024 * 1024
 ERROR_MESSAGE_MAX = 4_000
 LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED})
 """Refusals after which the row waits in PostgreSQL and the feeder offers it again."""
+
+Payloads = dict[str, str] | None
+"""As JSON, by task; None while PostgreSQL cannot be asked: claims go on without it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -464,7 +469,7 @@ def claim(
     """
     command = _claim_command(session_name, lease_token, max_tasks, task_types, actor, request_id)
     answer, revision = submit_one(command, ClaimAnswer, wait_s=wait_s)
-    payloads = _payloads([uuid.UUID(grant.task_id) for grant in answer.grants])
+    payloads = _payloads([grant.task_id for grant in answer.grants])
     lost = _cancellations_of_lost(answer, payloads)
     if lost:
         submit(lost)
@@ -487,7 +492,7 @@ async def claim_async(
     answer, revision = accepted(outcome, ClaimAnswer)
     if not answer.grants:
         return ClaimedTasks((), answer.reason, revision)
-    payloads = await _payloads_together([uuid.UUID(grant.task_id) for grant in answer.grants])
+    payloads = await _payloads_together([grant.task_id for grant in answer.grants])
     lost = _cancellations_of_lost(answer, payloads)
     if lost:
         await async_node_client().submit(lost)
@@ -512,14 +517,12 @@ def _claim_command(
     )
 
 
-def _is_lost(grant: Grant, payloads: dict[uuid.UUID, Any] | None) -> bool:
+def _is_lost(grant: Grant, payloads: Payloads) -> bool:
     """Whether a task's row is gone: PostgreSQL was restored to a moment before the task was sent."""
-    return payloads is not None and uuid.UUID(grant.task_id) not in payloads
+    return payloads is not None and grant.task_id not in payloads
 
 
-def _cancellations_of_lost(
-    answer: ClaimAnswer, payloads: dict[uuid.UUID, Any] | None
-) -> list[commands.TaskCancel]:
+def _cancellations_of_lost(answer: ClaimAnswer, payloads: Payloads) -> list[commands.TaskCancel]:
     """Nobody can do such a task any more: what it was about went with the row."""
     return [
         commands.TaskCancel(request_id=id_or_fresh(b""), task_id=grant.task_id, reason="its row is gone")
@@ -528,41 +531,42 @@ def _cancellations_of_lost(
     ]
 
 
-def _claimed_tasks(answer: ClaimAnswer, payloads: dict[uuid.UUID, Any] | None, revision: int) -> ClaimedTasks:
+def _claimed_tasks(answer: ClaimAnswer, payloads: Payloads, revision: int) -> ClaimedTasks:
     claimed = tuple(_claimed(grant, payloads) for grant in answer.grants if not _is_lost(grant, payloads))
     return ClaimedTasks(claimed, answer.reason, revision)
 
 
-def _payloads(task_ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, Any] | None:
-    """Payloads by one query; None while PostgreSQL cannot be asked: claims go on without it."""
-    if not task_ids:
-        return {}
+_READ_PAYLOADS = Statement(
+    "SELECT id::text, task_data::text FROM coordination_distributedtask"
+    " WHERE id = ANY(ARRAY(SELECT (one #>> '{}')::uuid FROM given))"
+)
+
+
+def _payloads(task_ids: Sequence[str]) -> Payloads:
     try:
-        with connection.cursor() as cursor:  # building the query by the ORM would cost more than running it
-            cursor.execute(
-                "SELECT id, task_data FROM coordination_distributedtask WHERE id = ANY(%s::uuid[])",
-                [list(task_ids)],
-            )
-            return {task_id: json.loads(payload) for task_id, payload in cursor.fetchall()}
+        return dict(_READ_PAYLOADS.run(task_ids)) if task_ids else {}
     except DatabaseError:
         connection.close()
         return None
 
 
-def _payloads_of_many(claims: list[list[uuid.UUID]]) -> list[dict[uuid.UUID, Any] | None]:
+async def _payloads_of_many(claims: list[list[str]]) -> list[Payloads]:
     """The payloads of several claims by one query; each gets all of them."""
-    return [_payloads([task_id for claim in claims for task_id in claim])] * len(claims)
+    try:
+        found = dict(await _READ_PAYLOADS.run_async([task_id for claim in claims for task_id in claim]))
+    except DatabaseError:
+        found = None
+    return [found] * len(claims)
 
 
 _payloads_together = Folded(_payloads_of_many)
 
 
-def _claimed(grant: Grant, payloads: dict[uuid.UUID, Any] | None) -> ClaimedTask:
-    task_id = uuid.UUID(grant.task_id)
+def _claimed(grant: Grant, payloads: Payloads) -> ClaimedTask:
     return ClaimedTask(
-        id=task_id,
+        id=uuid.UUID(grant.task_id),
         task_type=grant.task_type,
-        task_data=(payloads or {}).get(task_id),
+        task_data=json.loads(payloads[grant.task_id]) if payloads else None,
         attempt=grant.attempt,
         claim_token=grant.claim_token,
         claim_expires_at=in_ms(grant.ttl_ms),
@@ -697,8 +701,18 @@ def _completed(
     return answers
 
 
-def _store_results(completions: Sequence[Completion]) -> None:
-    """Store results before the log is asked, the first of a claim wins; the projection takes the winner's."""
+_STORE_RESULTS = Statement(
+    "INSERT INTO coordination_taskresult (task_id, claim_token, result, created_at)"
+    " SELECT task.id, (one->>1)::bigint, one->2, now()"
+    " FROM given JOIN coordination_distributedtask AS task ON task.id = (one->>0)::uuid"
+    " ON CONFLICT DO NOTHING"
+)
+"""Before the log is asked. The first of a claim wins, and the projection takes that of the claim that completed."""
+
+_ResultRow = tuple[uuid.UUID, int, msgspec.Raw]
+
+
+def _result_rows(completions: Sequence[Completion]) -> list[_ResultRow]:
     rows = []
     for completion in completions:
         if completion.result is None:
@@ -709,27 +723,21 @@ def _store_results(completions: Sequence[Completion]) -> None:
             raise InvalidError("result", str(error)) from error
         if len(text.encode()) > RESULT_BYTES_MAX:
             raise InvalidError("result", f"longer than {RESULT_BYTES_MAX} bytes")
-        rows.append((completion.task_id, completion.claim_token, text))
-    if not rows:
-        return
-    task_ids, tokens, results = (list(column) for column in zip(*rows, strict=True))
+        rows.append((completion.task_id, completion.claim_token, msgspec.Raw(text)))
+    return rows
+
+
+def _store_results(completions: Sequence[Completion]) -> None:
     try:
-        with connection.cursor() as cursor:
-            cursor.execute(
-                "INSERT INTO coordination_taskresult (task_id, claim_token, result, created_at)"
-                " SELECT given.task_id, given.claim_token, given.result::jsonb, now()"
-                " FROM unnest(%s::uuid[], %s::bigint[], %s::text[]) AS given (task_id, claim_token, result)"
-                " JOIN coordination_distributedtask AS task ON task.id = given.task_id"
-                " ON CONFLICT DO NOTHING",
-                [task_ids, tokens, results],
-            )
+        if rows := _result_rows(completions):
+            _STORE_RESULTS.run(rows)
     except DatabaseError as error:
         connection.close()
-        raise NotAvailable(f"the result cannot be stored: {type(error).__name__}") from error
+        raise _not_stored(error) from error
 
 
-def _store_results_of_many(groups: list[Sequence[Completion]]) -> list[None]:
-    _store_results([completion for group in groups for completion in group])
+async def _store_results_of_many(groups: list[list[_ResultRow]]) -> list[None]:
+    await _STORE_RESULTS.run_async([row for group in groups for row in group])
     return [None] * len(groups)
 
 
@@ -737,8 +745,15 @@ _results_together = Folded(_store_results_of_many)
 
 
 async def _store_results_async(completions: Sequence[Completion]) -> None:
-    if any(completion.result is not None for completion in completions):
-        await _results_together(completions)
+    try:
+        if rows := _result_rows(completions):
+            await _results_together(rows)
+    except DatabaseError as error:
+        raise _not_stored(error) from error
+
+
+def _not_stored(error: DatabaseError) -> NotAvailable:
+    return NotAvailable(f"the result cannot be stored: {type(error).__name__}")
 
 
 def fail(

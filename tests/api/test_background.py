@@ -139,6 +139,19 @@ async def test_without_a_connection_all_are_refused_after_one_wait():
     assert calls == [[0, 1, 2]]
 
 
+async def test_a_database_that_went_away_during_a_call_is_waited_for_once():
+    calls = []
+
+    async def gone(items):
+        calls.append(items)
+        raise OperationalError from (PoolTimeout() if len(calls) > 1 else ConnectionResetError())
+
+    results = await asyncio.gather(*map(Folded(gone), range(3)), return_exceptions=True)
+
+    assert [type(one) for one in results] == [OperationalError] * 3
+    assert calls == [[0, 1, 2], [0]]
+
+
 def succeed(statements):
     try:
         with connection.cursor() as cursor:

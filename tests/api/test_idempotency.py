@@ -216,7 +216,7 @@ def keeping_an_answer(cursor):
     """The server process that waits to write one down; what its client had sent is executed even after a kill."""
     cursor.execute(
         "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-        " AND query LIKE 'UPDATE gaia_site_idempotencyrecord % SET answered_at%'"
+        " AND query LIKE '%UPDATE gaia_site_idempotencyrecord SET answered_at%'"
     )
     return cursor.fetchone()
 
@@ -360,7 +360,7 @@ def silence(monkeypatch):
 
 def leave_at_work(attempt):
     """Its record as a killed process leaves it."""
-    assert all(idempotency._start_all([attempt]))
+    assert idempotency._start(attempt)
 
 
 @pytest.mark.django_db
@@ -491,7 +491,7 @@ def test_a_record_that_is_being_written_holds_up_no_other_key(name):
 
     with transaction.atomic():
         finish(started, HttpResponse())
-        begun = beside(idempotency._start_all, [first, other]).result(10)
+        begun = beside(asyncio.run, idempotency._start_all([first, other])).result(10)
 
     assert [bool(one) for one in begun] == [False, True]
 

@@ -1,0 +1,113 @@
+"""Statements sent from the event loop, on connections that the pool lends."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+import uuid
+
+import pytest
+from django.db import DataError, IntegrityError, OperationalError, connection
+
+from gaia_site import statements
+from gaia_site.statements import Statement
+from tests.cluster import eventually
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+SLEEP = "SELECT one::text, pg_sleep(one::float)::text FROM given"
+PREPARED = "SELECT generic_plans::text FROM pg_prepared_statements WHERE name = 'gaia_statement'"
+
+
+def until_handed_back() -> None:
+    eventually(lambda: all(thread.name != "gaia-loan" for thread in threading.enumerate()))
+
+
+@pytest.fixture(autouse=True)
+def _every_loan_ends():
+    yield
+    until_handed_back()
+
+
+def test_a_thread_and_the_event_loop_get_the_same_rows_in_the_order_given():
+    echo = Statement("SELECT one::text FROM given")
+    given = ["é \"'\\ %s $1", {"a": [None]}, 2**63, "more than a socket holds " * 200_000]
+
+    rows = asyncio.run(echo.run_async(given))
+
+    assert rows == echo.run(given)
+    assert [json.loads(one) for (one,) in rows] == given
+
+
+def test_what_is_repeated_is_not_planned_again_and_leaves_nothing_in_the_pool():
+    statement = Statement(f"{PREPARED} AND EXISTS (SELECT FROM given)")
+
+    found = [asyncio.run(statement.run_async([1])) for _ in range(20)]
+    until_handed_back()
+
+    assert int(found[-1][0][0]) > 0
+    for _ in range(connection.pool.max_size):
+        with connection.pool.connection() as one:
+            assert not one.execute(PREPARED).fetchall()
+
+
+async def test_a_refusal_is_djangos_error_and_spoils_no_later_call():
+    divide = Statement("SELECT (6 / one::int)::text FROM given")
+
+    with pytest.raises(DataError):
+        await divide.run_async([0])
+
+    assert await divide.run_async([2]) == [("3",)]
+
+
+async def test_a_commit_that_fails_is_a_failure():
+    orphan = Statement(
+        "INSERT INTO coordination_taskresult (task_id, claim_token, result, created_at)"
+        " SELECT (one->>0)::uuid, 1, '1', now() FROM given"
+    )
+
+    with pytest.raises(IntegrityError):
+        await orphan.run_async([[uuid.uuid4()]])
+
+
+async def test_a_connection_that_broke_is_replaced():
+    ending = Statement("SELECT pg_terminate_backend(pg_backend_pid())::text FROM given")
+
+    with pytest.raises(OperationalError):
+        await ending.run_async([1])
+
+    assert await ending.run_async([]) == []
+
+
+async def test_an_answer_that_comes_too_late_is_not_taken_for_the_next(monkeypatch):
+    sleep = Statement(SLEEP)
+
+    with monkeypatch.context() as patch, pytest.raises(OperationalError, match="no answer"):  # noqa: PT012
+        patch.setattr(statements, "TIMEOUT_S", 0.1)
+        await sleep.run_async([1])
+
+    assert await sleep.run_async([0]) == [("0", "")]
+
+
+async def test_those_who_give_up_at_any_moment_keep_no_connection():
+    sleep = Statement(SLEEP)
+
+    for turns in range(3 * connection.pool.max_size):
+        asking = asyncio.create_task(sleep.run_async([0.01]))
+        await asyncio.sleep(turns / 2000)
+        asking.cancel()
+        await asyncio.wait([asking])
+
+    assert await sleep.run_async([0]) == [("0", "")]
+
+
+async def test_more_busy_statements_than_the_pool_has_connections_all_get_one():
+    waiting = {Statement(SLEEP) for _ in range(connection.pool.max_size + 1)}
+
+    async def busy(statement):
+        while waiting:
+            await statement.run_async([0.01])
+            waiting.discard(statement)
+
+    await asyncio.gather(*map(busy, waiting))
