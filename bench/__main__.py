@@ -30,6 +30,7 @@ LIMIT_S = 1800
 SHORTER = {
     "backtest": ("--metrics", "300000", "--runs", "1"),
     "city": ("--seconds", "60"),
+    "commands": ("--runs", "1"),
     "failover": ("--trials", "10", "--busy-s", "10"),
     "ingest": ("--seconds", "6"),
     "inserts": ("--runs", "1"),

@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
 
 from django.core.exceptions import ObjectDoesNotExist
-from django.db.models import Avg, Count, F, QuerySet
+from django.db.models import Avg, Count, F, Prefetch, QuerySet
 
 from coordination.errors import NotAvailable, NotFound
 from coordination.log.client import node_client
@@ -28,7 +28,8 @@ from coordination.models import (
     SessionAffinity,
     TaskAttempt,
 )
-from gaia_site.background import hand_back_connection
+from gaia_site.background import Folded, hand_back_connection
+from gaia_site.statements import Statement
 
 PROJECTION_WAIT_S = 5.0
 _POLL_S = 0.005
@@ -110,9 +111,10 @@ def is_lease_of(session: ClaudeSession, lease_token: int) -> bool:
 
 
 def task(task_id: uuid.UUID) -> DistributedTask:
-    """One task with its attempts, dependencies and sessions loaded. Raises NotFound."""
-    query = DistributedTask.objects.select_related("claimed_by", "target_session", "lesson").prefetch_related(
-        "attempts__session", "depends_on"
+    """One task with its attempts and sessions, and of its dependencies the ids alone. Raises NotFound."""
+    query = DistributedTask.objects.select_related("claimed_by", "target_session").prefetch_related(
+        Prefetch("attempts", TaskAttempt.objects.select_related("session")),
+        Prefetch("depends_on", DistributedTask.objects.only("id")),
     )
     try:
         return query.by_id(task_id)
@@ -237,3 +239,15 @@ def fleet(now: datetime | None = None) -> Fleet:
 
 def _counts(rows: QuerySet[Any]) -> dict[str, int]:
     return dict(rows.order_by().values_list("status").annotate(n=Count("*")))
+
+
+_LESSONS = Statement("SELECT id::text FROM given JOIN coordination_lesson ON id = (one #>> '{}')::uuid")
+
+
+async def _are_lessons(lesson_ids: list[uuid.UUID]) -> list[bool]:
+    found = set(await _LESSONS.run_async(lesson_ids))
+    return [(str(lesson_id),) in found for lesson_id in lesson_ids]
+
+
+is_lesson = Folded(_are_lessons)
+"""Whether there is a lesson of that id, for an event loop."""

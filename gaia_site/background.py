@@ -25,7 +25,7 @@ from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 from django.utils.decorators import sync_only_middleware
 from django.utils.deprecation import MiddlewareMixin
-from psycopg_pool import PoolTimeout
+from psycopg_pool import ConnectionPool, PoolTimeout
 
 THREADS = 4
 HOLD_S = 0.5
@@ -176,7 +176,12 @@ class _HoldingThread:
 
 def _may_hold_connection() -> bool:
     """Not one that may be broken, nor one that another thread waits for: a pool may have fewer than there are of us."""
-    return not connection.errors_occurred and not connection.pool.get_stats()["requests_waiting"]
+    return not connection.errors_occurred and not is_wanted(connection.pool)
+
+
+def is_wanted(pool: ConnectionPool) -> bool:
+    """Whether somebody waits for one of its connections."""
+    return bool(pool.get_stats()["requests_waiting"])
 
 
 def _settle_open(promise: asyncio.Future[Any], settle: Callable[[Any], None], value: object) -> None:

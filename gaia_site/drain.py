@@ -12,6 +12,7 @@ import os
 import signal
 import sys
 import time
+from functools import cache
 from http import HTTPMethod
 from typing import TYPE_CHECKING, Any
 
@@ -37,6 +38,10 @@ PROBE = "/readyz"
 """Who asks it several times a second is told what is missing; the log need not say it too."""
 
 log = structlog.get_logger("gaia.web")
+
+# To find a series by its labels takes longer than to count in it.
+_requests = cache(REQUESTS.labels)
+_seconds = cache(REQUEST_SECONDS.labels)
 
 
 class Drain:
@@ -76,8 +81,8 @@ class Drain:
             took_s = time.perf_counter() - began
             # daphne's own HTTP takes any word for a method, and each would be measured for ever.
             method = scope["method"] if scope["method"] in HTTPMethod.__members__ else "other"
-            REQUESTS.labels(method, str(status)).inc()
-            REQUEST_SECONDS.labels(method).observe(took_s)
+            _requests(method, status).inc()
+            _seconds(method).observe(took_s)
             if status >= 500 and scope["path"] != PROBE:
                 # Not the whole address: what follows names a pupil, a session or a lock.
                 place = "/".join(scope["path"].split("/")[:4])

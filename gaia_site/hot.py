@@ -30,6 +30,7 @@ from gaia_site.bodies import (
     check_pupils,
     check_text,
     check_values,
+    decode_json,
     inflate,
     too_large,
     unreadable,
@@ -48,6 +49,7 @@ from gaia_site.problems import (
 
 BODY_TIMEOUT_S = 30.0
 GIVING_UP_S = 2.0
+SHORT_BYTES = 8 * 1024
 HOSTS_REMEMBERED = 256
 
 Scope = Mapping[str, Any]
@@ -76,7 +78,7 @@ class HotRequest:
     @property
     def content_type(self) -> str:
         """The media type without its parameters, lower case; empty where none is given."""
-        return self.headers.get("content-type", "").partition(";")[0].strip().lower()
+        return _media_type(self.headers)
 
     def only(self, *parameters: str) -> None:
         """Refuses query parameters other than these."""
@@ -124,6 +126,7 @@ class Route:
     `yields_to_django`: a browser's login goes to Django's view of the same address, which checks CSRF.
     `keeps_answers`: the first answer to an Idempotency-Key is kept, as Django's views keep it; False where the
     handler knows repetitions itself. `may_wait`: it can take long, and is given up when the client hangs up.
+    `only_short`: it takes one JSON object of up to SHORT_BYTES, `without` a value in these fields; Django's view takes the rest.
     """
 
     method: str
@@ -135,6 +138,8 @@ class Route:
     yields_to_django: bool = True
     keeps_answers: bool = True
     may_wait: bool = False
+    only_short: bool = False
+    without: tuple[str, ...] = ()
 
     @property
     def pattern(self) -> re.Pattern[str]:
@@ -161,16 +166,25 @@ class Hot:
             await _send_problem(send, nothing_here(), path)
             return
         route, values = self._route(scope["method"], path)
+        if route is not None and _yields(route, headers):
+            route = None
+        body = None
         try:
+            if route is not None and route.only_short:
+                body = await read_body(receive, headers)
+                if not _is_for(route, body):
+                    route, receive = None, _again(body, receive)
             if scope["method"] == "OPTIONS" and (asked := self._preflighted(headers, path)) is not None:
                 await _send(send, await _preflight(asked, headers))
-            elif route is not None and not _yields(route, headers):
+            elif route is not None:
                 if not is_our_host(headers.get("host", "")):
                     raise invalid(("header", "host"), "Is none of this site's names (ALLOWED_HOSTS).")
-                await self._serve(route, values, scope, headers, receive, send)
+                await self._serve(route, values, scope, headers, body, receive, send)
             else:
                 check_declared_size(headers.get("content-length"))
                 await self._django(scope, _bounded(receive), send)
+        except ClientGone:
+            return
         except Problem as problem:
             await _send_problem(send, problem, path)
 
@@ -193,6 +207,7 @@ class Hot:
         values: dict[str, str],
         scope: Scope,
         headers: dict[str, str],
+        body: bytes | None,
         receive: Receive,
         send: Send,
     ) -> None:
@@ -208,7 +223,7 @@ class Hot:
                 extra |= cors.headers(principal, headers.get("origin"))
             allowance.check()
             principal.demand(*route.scopes)
-            body = await read_body(receive, headers)
+            body = body or await read_body(receive, headers)
             if principal.is_pupil:
                 check_pupils(body)
             request = HotRequest(
@@ -440,7 +455,37 @@ def is_our_host(host: str) -> bool:
 
 
 def _yields(route: Route, headers: Mapping[str, str]) -> bool:
+    if route.only_short and not _announces_short_json(headers):
+        return True
     return route.yields_to_django and "authorization" not in headers
+
+
+def _announces_short_json(headers: Mapping[str, str]) -> bool:
+    length = headers.get("content-length", "")
+    is_short = length.isdecimal() and float(length) <= SHORT_BYTES
+    return is_short and "content-encoding" not in headers and _media_type(headers) == "application/json"
+
+
+def _media_type(headers: Mapping[str, str]) -> str:
+    return headers.get("content-type", "").partition(";")[0].strip().lower()
+
+
+def _is_for(route: Route, body: bytes) -> bool:
+    try:
+        value = decode_json(body)
+    except Problem:
+        return False
+    return isinstance(value, dict) and not any(map(value.get, route.without))
+
+
+def _again(body: bytes, receive: Receive) -> Receive:
+    """`receive` as it was before its body was read."""
+    unread = [{"type": "http.request", "body": body}]
+
+    async def again() -> dict[str, Any]:
+        return unread.pop() if unread else await receive()
+
+    return again
 
 
 async def _preflight(route: Route, headers: Mapping[str, str]) -> HotResponse:

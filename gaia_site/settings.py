@@ -130,6 +130,9 @@ else:
     CHANNEL_LAYERS = {"default": {"BACKEND": "channels.layers.InMemoryChannelLayer"}}
     CACHES = {"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}
 
+# (quota, window_s) by policy, in place of those of gaia_site.throttling.
+RATE_LIMITS: dict[str, tuple[int, int]] = {}
+
 # Sign-in
 AUTHENTICATION_BACKENDS = [
     "axes.backends.AxesStandaloneBackend",

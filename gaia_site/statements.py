@@ -24,9 +24,11 @@ from psycopg.pq.abc import PGconn, PGresult
 from psycopg.waiting import wait_async
 from psycopg_pool import ConnectionPool
 
-from gaia_site.background import HOLD_S
+from gaia_site.background import HOLD_S, is_wanted
 
 TIMEOUT_S = 30.0
+LOOK_EVERY_S = 0.025
+"""How long somebody may have to wait for a connection that is lent and not in use."""
 _NAME = b"gaia_statement"
 # Through an array, so that the planner expects ten whatever is sent. Of a JSON array it expects a hundred, and reads
 # whole tables for them; for an array that it can count it plans anew each time.
@@ -107,7 +109,7 @@ class _Loan:
             self._over.set()
             raise
         self._uses, self._used_s = self._uses + 1, time.monotonic()
-        if pool.get_stats()["requests_waiting"]:
+        if is_wanted(pool):
             self._over.set()
         else:
             self._taken.release()
@@ -120,10 +122,10 @@ class _Loan:
             self._lent.set_exception(error)
             connection.close()
             return
-        lent = connection.connection
-        self._lent.set_result((lent, connection.pool))
-        while not self._over.wait(HOLD_S / 2):
-            if time.monotonic() - self._used_s >= HOLD_S and self.take():
+        lent, pool = connection.connection, connection.pool
+        self._lent.set_result((lent, pool))
+        while not self._over.wait(LOOK_EVERY_S):
+            if (time.monotonic() - self._used_s >= HOLD_S or is_wanted(pool)) and self.take():
                 break
         if not self._is_sound:
             lent.close()  # it may be in the middle of an answer; the pool makes another

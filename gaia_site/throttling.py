@@ -56,7 +56,7 @@ DEFAULTS = {
 
 def policy(name: str) -> Policy:
     """The policy of that name; `settings.RATE_LIMITS = {name: (quota, window_s)}` overrides the defaults."""
-    override = getattr(settings, "RATE_LIMITS", {}).get(name)
+    override = settings.RATE_LIMITS.get(name)
     return Policy(name, *override) if override else DEFAULTS[name]
 
 

@@ -192,7 +192,9 @@ def get_event(who: Any, event_id: Any) -> FrustrationEvent:
 
 def get_help_request(who: Any, request_id: Any) -> HelpRequest:
     """The help request, if it is the caller's. Raises `NotFound`."""
-    return _one(visible_help_requests(who), id=_uuid(request_id))
+    return _one(
+        visible_help_requests(who).select_related("alert").defer("alert__details"), id=_uuid(request_id)
+    )
 
 
 def _one(rows: QuerySet, **where: Any) -> Any:

@@ -1,5 +1,8 @@
-"""Claims, completions, heartbeats and locks in front of Django: the same bodies and answers as the views of the
-same addresses, decoded straight into typed records and folded into few commands to the node.
+"""The commands of agents in front of Django: the same bodies and answers as the views of the same addresses, folded into
+few posts to the node.
+
+Bodies that may be long are decoded straight into typed records. The others are judged by the view's own serializer, and
+are left to the view where they are long after all.
 """
 
 from __future__ import annotations
@@ -13,19 +16,18 @@ from uuid import UUID
 
 import msgspec
 from msgspec import Meta, Struct
+from rest_framework.serializers import Serializer
 
 from coordination import selectors, services
+from coordination.api import locks, sessions, tasks
 from coordination.api.endpoint import AGENTS
-from coordination.api.locks import TTL_MOST_S, WAIT_MOST_S, check_key, shown
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
-from coordination.api.sessions import heartbeat_answer, heartbeats_answer
-from coordination.api.tasks import claim_answer, completion_lines, task_change
-from coordination.errors import CoordinationError
+from coordination.errors import CoordinationError, NotFound
 from coordination.machine.kinds import SessionStatus
 from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site import cors
 from gaia_site.background import in_database
-from gaia_site.bodies import check_batch
+from gaia_site.bodies import check_batch, decode_json
 from gaia_site.hot import Handler, HotRequest, HotResponse, Route, decode
 from gaia_site.problems import FieldError, Problem, invalid, nothing_here, validation
 
@@ -99,8 +101,8 @@ class Acquire(Struct, forbid_unknown_fields=True):
     """Who wants a lock, for how long, and how long they wait for it."""
 
     owner_id: Annotated[str, Meta(min_length=1, max_length=255)]
-    ttl_s: Annotated[float, Meta(ge=0.001, le=TTL_MOST_S)]
-    wait_s: Annotated[float, Meta(ge=0, le=WAIT_MOST_S)] = 0.0
+    ttl_s: Annotated[float, Meta(ge=0.001, le=locks.TTL_MOST_S)]
+    wait_s: Annotated[float, Meta(ge=0, le=locks.WAIT_MOST_S)] = 0.0
     metadata: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -128,10 +130,34 @@ def _translated(handler: Handler) -> Handler:
     return translated
 
 
-async def _answer(body: Any, revision: int) -> HotResponse:
+async def _answer(body: Any, revision: int, status: int = 200) -> HotResponse:
     """With the index it is about; 0 means that nothing reached the log, and the rows say where it is."""
     index = revision or await in_database(selectors.projected_revision)
-    return HotResponse(200, body, {INDEX_HEADER: str(index)})
+    return HotResponse(status, body, {INDEX_HEADER: str(index)})
+
+
+@_translated
+async def register(request: HotRequest) -> HotResponse:
+    """`POST sessions`."""
+    wish = _validated(request, sessions.NewSessionSerializer)
+    if wish.get("lesson_id") and not await selectors.is_lesson(wish["lesson_id"]):
+        raise sessions.no_such_lesson(("body", "lesson_id"))
+    grant = await services.register_session_async(
+        sessions.new_session(wish, request.principal), **_by(request)
+    )
+    return await _answer(sessions.granted(wish, grant), grant.revision, 201)
+
+
+@_translated
+async def enqueue(request: HotRequest) -> HotResponse:
+    """`POST tasks`."""
+    wish = _validated(request, tasks.NewTaskSerializer)
+    try:
+        done = await services.enqueue_async(tasks.new_task(wish), **_by(request))
+    except NotFound as error:
+        raise tasks.missing(error, ("body",)) from error
+    shown = _the(tasks.TaskSerializer).to_representation(done.task)
+    return await _answer(shown, done.revision, 201 if done.is_new else 200)
 
 
 @_translated
@@ -141,24 +167,45 @@ async def claim(request: HotRequest) -> HotResponse:
     claimed = await services.claim_async(
         wish.session_name,
         wish.lease_token,
-        actor=request.principal.actor,
         max_tasks=wish.max,
         task_types=tuple(wish.task_types),
         wait_s=wish.wait_s,
-        request_id=request.command_id,
+        **_by(request),
     )
-    return await _answer(claim_answer(claimed), claimed.revision)
+    return await _answer(tasks.claim_answer(claimed), claimed.revision)
+
+
+@_translated
+async def start(request: HotRequest) -> HotResponse:
+    """`POST tasks/{id}/start`."""
+    task_id, wish = _task_id(request), _validated(request, tasks.TokenSerializer)
+    done = await services.start.from_loop(task_id, **wish, **_by(request))
+    return await _answer(tasks.task_change(done), done.revision)
+
+
+@_translated
+async def renew(request: HotRequest) -> HotResponse:
+    """`POST tasks/{id}/renew`."""
+    task_id, wish = _task_id(request), _validated(request, tasks.RenewTaskSerializer)
+    progress = wish.get("progress") or {}
+    done = await services.renew.from_loop(task_id, wish["claim_token"], **progress, **_by(request))
+    return await _answer(tasks.task_change(done), done.revision)
+
+
+@_translated
+async def fail(request: HotRequest) -> HotResponse:
+    """`POST tasks/{id}/fail`."""
+    task_id, wish = _task_id(request), _validated(request, tasks.FailSerializer)
+    done = await services.fail.from_loop(task_id, **wish, **_by(request))
+    return await _answer(tasks.task_change(done), done.revision)
 
 
 @_translated
 async def complete(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/complete`."""
-    task_id = _uuid(request.path_values["id"])
-    wish = _decoded(request, _complete)
-    done = await services.complete_async(
-        task_id, wish.claim_token, wish.result, actor=request.principal.actor, request_id=request.command_id
-    )
-    return await _answer(task_change(done), done.revision)
+    task_id, wish = _task_id(request), _decoded(request, _complete)
+    done = await services.complete_async(task_id, wish.claim_token, wish.result, **_by(request))
+    return await _answer(tasks.task_change(done), done.revision)
 
 
 @_translated
@@ -168,7 +215,7 @@ async def complete_many(request: HotRequest) -> HotResponse:
     good, bad = _each(parts, _completion_of, ("body", "completions"))
     wishes = [services.Completion(one.id, one.claim_token, one.result) for one in good.values()]
     answers = await services.complete_many_async(wishes, actor=request.principal.actor) if wishes else []
-    lines = dict(zip(good, completion_lines(wishes, answers), strict=True))
+    lines = dict(zip(good, tasks.completion_lines(wishes, answers), strict=True))
     lines |= {place: item(problem) for place, problem in bad.items()}
     newest = max((getattr(answer, "revision", 0) for answer in answers), default=0)
     return await _answer([lines[place] for place in sorted(lines)], newest)
@@ -182,7 +229,7 @@ async def heartbeat(request: HotRequest) -> HotResponse:
     (done,) = await services.record_heartbeats_async([beat], actor=request.principal.actor)
     if isinstance(done, CoordinationError):
         raise done
-    return await _answer(heartbeat_answer(done), done.revision)
+    return await _answer(sessions.heartbeat_answer(done), done.revision)
 
 
 @_translated
@@ -192,7 +239,7 @@ async def heartbeats(request: HotRequest) -> HotResponse:
     good, bad = _each(parts, lambda part: decode(part, _named_heartbeat), ("body", "heartbeats"))
     beats = [_beat(one.session_name, one) for one in good.values()]
     done = await services.record_heartbeats_async(beats, actor=request.principal.actor) if beats else []
-    answer = heartbeats_answer(beats, done)
+    answer = sessions.heartbeats_answer(beats, done)
     answer["rejected"] += [
         {"session_name": _name_in(parts[place]), "type": problem.slug, "detail": problem.detail}
         for place, problem in bad.items()
@@ -203,19 +250,34 @@ async def heartbeats(request: HotRequest) -> HotResponse:
 @_translated
 async def acquire(request: HotRequest) -> HotResponse:
     """`POST locks/{key}/acquire`: here because it may wait, and must leave the queue with its client."""
-    key = request.path_values["key"]
-    check_key(key)
-    wish = _decoded(request, _acquire)
+    key, wish = _lock_key(request), _decoded(request, _acquire)
     held = await services.acquire_lock_async(
         key,
         wish.owner_id,
         ttl_s=wish.ttl_s,
         wait_s=wish.wait_s,
         metadata=None if wish.metadata is msgspec.UNSET else wish.metadata,
-        actor=request.principal.actor,
-        request_id=request.command_id,
+        **_by(request),
     )
-    return await _answer(shown(held), held.revision)
+    return await _answer(locks.shown(held), held.revision)
+
+
+@_translated
+async def renew_lock(request: HotRequest) -> HotResponse:
+    """`POST locks/{key}/renew`."""
+    key, wish = _lock_key(request), _validated(request, locks.RenewLockSerializer)
+    held = await services.renew_lock.from_loop(
+        key, wish["owner_id"], wish["fencing_token"], ttl_s=wish.get("ttl_s") or 0.0, **_by(request)
+    )
+    return await _answer(locks.shown(held), held.revision)
+
+
+@_translated
+async def release(request: HotRequest) -> HotResponse:
+    """`POST locks/{key}/release`."""
+    key, wish = _lock_key(request), _validated(request, locks.HolderSerializer)
+    revision = await services.release_lock.from_loop(key, **wish, **_by(request))
+    return await _answer({"lock_key": key, "released": True}, revision)
 
 
 async def mcp(request: HotRequest) -> HotResponse:
@@ -238,7 +300,31 @@ def routes() -> tuple[Route, ...]:
         Route("POST", f"{base}/tasks/{{id}}/complete", complete, AGENTS),
         Route("POST", f"{base}/sessions/{{name}}/heartbeat", heartbeat, AGENTS),
         Route("POST", f"{base}/locks/{{key}}/acquire", acquire, AGENTS, may_wait=True),
+        Route("POST", f"{base}/locks/{{key}}/renew", renew_lock, AGENTS, only_short=True),
+        Route("POST", f"{base}/locks/{{key}}/release", release, AGENTS, only_short=True),
+        Route("POST", f"{base}/tasks/{{id}}/start", start, AGENTS, only_short=True),
+        Route("POST", f"{base}/tasks/{{id}}/renew", renew, AGENTS, only_short=True),
+        Route("POST", f"{base}/tasks/{{id}}/fail", fail, AGENTS, only_short=True),
+        Route("POST", f"{base}/sessions", register, AGENTS, only_short=True),
+        Route(
+            "POST",
+            f"{base}/tasks",
+            enqueue,
+            AGENTS,
+            only_short=True,
+            without=("target_session", "depends_on"),
+        ),
     )
+
+
+@functools.cache
+def _the(serializer: type[Serializer]) -> Serializer:
+    """One for all requests: to make its fields takes several times as long as to use them."""
+    return serializer()
+
+
+def _validated(request: HotRequest, serializer: type[Serializer]) -> Any:
+    return _the(serializer).run_validation(decode_json(request.body))
 
 
 def _decoded(request: HotRequest, decoder: msgspec.json.Decoder) -> Any:
@@ -286,9 +372,19 @@ def _beat(name: str, wish: Heartbeat) -> services.Heartbeat:
     )
 
 
-def _uuid(text: str) -> UUID:
+def _by(request: HotRequest) -> dict[str, Any]:
+    return {"actor": request.principal.actor, "request_id": request.command_id}
+
+
+def _lock_key(request: HotRequest) -> str:
+    key = request.path_values["key"]
+    locks.check_key(key)
+    return key
+
+
+def _task_id(request: HotRequest) -> UUID:
     try:
-        return UUID(text)
+        return UUID(request.path_values["id"])
     except ValueError as error:
         raise nothing_here() from error
 

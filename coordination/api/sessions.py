@@ -32,6 +32,7 @@ from coordination.services.sessions import METADATA_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import Flag, StrictCharField, StrictIntegerField, choices_filter
 from gaia_site.bodies import check_batch
+from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
 from gaia_site.schema import describes, lines_of, list_parameters, one_or_many, page_of
 
@@ -291,9 +292,9 @@ class Sessions(CoordinationEndpoint):
         wish = self.body(NewSessionSerializer)
         check_lesson(wish.get("lesson_id"))
         grant = services.register_session(
-            self._new(wish), actor=self.caller.actor, request_id=self.command_id
+            new_session(wish, self.caller), actor=self.caller.actor, request_id=self.command_id
         )
-        return self.answer(_granted(wish, grant), revision=grant.revision, status=201)
+        return self.answer(granted(wish, grant), revision=grant.revision, status=201)
 
     def _post_many(self, items: list[Any]) -> Response:
         good, bad = self.check_items(items, NewSessionSerializer)
@@ -305,7 +306,7 @@ class Sessions(CoordinationEndpoint):
             del good[place]
         answers = (
             services.register_sessions(
-                [self._new(wish) for wish in good.values()],
+                [new_session(wish, self.caller) for wish in good.values()],
                 actor=self.caller.actor,
                 request_id=self.command_id,
             )
@@ -313,27 +314,11 @@ class Sessions(CoordinationEndpoint):
             else []
         )
         done = {
-            place: item(answer) if isinstance(answer, RejectedError) else item(_granted(wish, answer), 201)
+            place: item(answer) if isinstance(answer, RejectedError) else item(granted(wish, answer), 201)
             for (place, wish), answer in zip(good.items(), answers, strict=True)
         }
         return self.answer(
             in_order(done, bad), revision=max((answer.revision for answer in answers), default=0)
-        )
-
-    def _new(self, wish: Mapping[str, Any]) -> services.NewSession:
-        return services.NewSession(
-            session_name=wish["session_name"],
-            tier=wish["tier"],
-            provider=wish["provider"],
-            max_concurrent_tasks=wish["max_concurrent_tasks"],
-            lesson_id=wish.get("lesson_id"),
-            time_windows=tuple(wish.get("time_windows", ())),
-            capabilities=tuple(wish.get("capabilities", ())),
-            metadata=wish.get("metadata", {}),
-            accepts_push=wish["accepts_push"],
-            user_id=self.caller.user.pk if self.caller.user else None,
-            lease_token=wish.get("lease_token") or 0,
-            lease_ttl_s=wish.get("lease_ttl_s"),
         )
 
 
@@ -628,7 +613,26 @@ def _known_lessons(lesson_ids: Any) -> set[Any]:
     return set(Lesson.objects.filter(pk__in=wanted).values_list("pk", flat=True)) if wanted else set()
 
 
-def _granted(wish: Mapping[str, Any], grant: services.SessionGrant) -> dict[str, Any]:
+def new_session(wish: Mapping[str, Any], caller: Principal) -> services.NewSession:
+    """What a valid body asks for."""
+    return services.NewSession(
+        session_name=wish["session_name"],
+        tier=wish["tier"],
+        provider=wish["provider"],
+        max_concurrent_tasks=wish["max_concurrent_tasks"],
+        lesson_id=wish.get("lesson_id"),
+        time_windows=tuple(wish.get("time_windows", ())),
+        capabilities=tuple(wish.get("capabilities", ())),
+        metadata=wish.get("metadata", {}),
+        accepts_push=wish["accepts_push"],
+        user_id=caller.user.pk if caller.user else None,
+        lease_token=wish.get("lease_token") or 0,
+        lease_ttl_s=wish.get("lease_ttl_s"),
+    )
+
+
+def granted(wish: Mapping[str, Any], grant: services.SessionGrant) -> dict[str, Any]:
+    """The body that answers a registration."""
     return {
         "id": grant.id,
         "session_name": grant.session_name,

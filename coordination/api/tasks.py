@@ -379,9 +379,9 @@ class Tasks(CoordinationEndpoint):
             return self._post_many(items)
         wish = self.body(NewTaskSerializer)
         try:
-            enqueued = services.enqueue(_new(wish), actor=self.caller.actor, request_id=self.command_id)
+            enqueued = services.enqueue(new_task(wish), actor=self.caller.actor, request_id=self.command_id)
         except NotFound as error:
-            raise _missing(error, ("body",)) from error
+            raise missing(error, ("body",)) from error
         status = 201 if enqueued.is_new else 200
         return self.answer(TaskSerializer(enqueued.task).data, revision=enqueued.revision, status=status)
 
@@ -389,7 +389,9 @@ class Tasks(CoordinationEndpoint):
         good, bad = self.check_items(items, NewTaskSerializer)
         answers = (
             services.enqueue_many(
-                [_new(wish) for wish in good.values()], actor=self.caller.actor, request_id=self.command_id
+                [new_task(wish) for wish in good.values()],
+                actor=self.caller.actor,
+                request_id=self.command_id,
             )
             if good
             else []
@@ -443,7 +445,7 @@ class Task(CoordinationEndpoint):
                 task_id, actor=self.caller.actor, request_id=self.command_id, **change
             )
         except NotFound as error:
-            raise _missing(error, ("body",)) from error
+            raise missing(error, ("body",)) from error
         return self.answer(task_change(done), revision=done.revision)
 
     @describes(
@@ -742,7 +744,8 @@ def completion_lines(
     ]
 
 
-def _new(wish: Mapping[str, Any]) -> services.NewTask:
+def new_task(wish: Mapping[str, Any]) -> services.NewTask:
+    """What a valid body asks for."""
     return services.NewTask(
         idempotency_key=wish["idempotency_key"],
         task_type=wish["task_type"],
@@ -761,14 +764,14 @@ def _new(wish: Mapping[str, Any]) -> services.NewTask:
     )
 
 
-def _missing(error: NotFound, loc: tuple[str | int, ...]) -> Exception:
+def missing(error: NotFound, loc: tuple[str | int, ...]) -> Exception:
     """A body that names something that does not exist is wrong at that place."""
     return invalid((*loc, _REFERENCES[error.kind]), f"There is no {error.kind} {error.name}.")
 
 
 def _line(place: int, answer: services.Enqueued | CoordinationError, shown: TaskSerializer) -> dict[str, Any]:
     if isinstance(answer, NotFound):
-        return item(_missing(answer, ("body", place)))
+        return item(missing(answer, ("body", place)))
     if isinstance(answer, CoordinationError):
         return item(answer)
     return item(shown.to_representation(answer.task), 201 if answer.is_new else 200)

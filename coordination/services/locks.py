@@ -9,7 +9,7 @@ from coordination.log.client import async_node_client
 from coordination.machine import commands
 from coordination.machine.outcomes import LockAnswer
 from coordination.services.sessions import metadata_text
-from coordination.services.submitting import accepted, id_or_fresh, in_ms, submit_one
+from coordination.services.submitting import Outcome, accepted, id_or_fresh, in_ms, submit, verb
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +22,22 @@ class HeldLock:
     expires_at: datetime
     renewed_count: int
     revision: int
+
+
+def _revision(outcome: Outcome) -> int:
+    return accepted(outcome, LockAnswer)[1]
+
+
+def _held(outcome: Outcome) -> HeldLock:
+    answer, revision = accepted(outcome, LockAnswer)
+    return HeldLock(
+        lock_key=answer.lock_key,
+        owner_id=answer.owner_id,
+        fencing_token=answer.fencing_token,
+        expires_at=in_ms(answer.ttl_ms),
+        renewed_count=answer.renewed_count,
+        revision=revision,
+    )
 
 
 def acquire_lock(
@@ -40,7 +56,8 @@ def acquire_lock(
     Raises RejectedError `conflict` with `owner_id` and `expires_at` where somebody else holds it.
     """
     command = _acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, actor, request_id)
-    return _held(*submit_one(command, LockAnswer, wait_s=wait_s))
+    (outcome,) = submit([command], wait_s=wait_s)
+    return _held(outcome)
 
 
 async def acquire_lock_async(
@@ -56,7 +73,7 @@ async def acquire_lock_async(
     """As `acquire_lock`, from an event loop; cancelled, it leaves the queue."""
     command = _acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, actor, request_id)
     (outcome,) = await async_node_client().submit([command], wait_s=wait_s)
-    return _held(*accepted(outcome, LockAnswer))
+    return _held(outcome)
 
 
 def _acquire_command(
@@ -79,6 +96,7 @@ def _acquire_command(
     )
 
 
+@verb(answers=_held)
 def renew_lock(
     lock_key: str,
     owner_id: str,
@@ -87,9 +105,9 @@ def renew_lock(
     actor: str,
     ttl_s: float = 0.0,
     request_id: bytes = b"",
-) -> HeldLock:
+) -> commands.LockRenew:
     """Prolong a lock; `ttl_s` 0 means the time it was acquired with. Raises RejectedError `stale-token`."""
-    command = commands.LockRenew(
+    return commands.LockRenew(
         request_id=id_or_fresh(request_id),
         actor=actor,
         lock_key=lock_key,
@@ -97,37 +115,27 @@ def renew_lock(
         fencing_token=fencing_token,
         ttl_ms=round(ttl_s * 1000),
     )
-    return _held(*submit_one(command, LockAnswer))
 
 
+@verb(answers=_revision)
 def release_lock(
     lock_key: str, owner_id: str, fencing_token: int, *, actor: str, request_id: bytes = b""
-) -> int:
+) -> commands.LockRelease:
     """Give a lock back; the revision. Raises RejectedError `stale-token` where it is not the holder's."""
-    command = commands.LockRelease(
+    return commands.LockRelease(
         request_id=id_or_fresh(request_id),
         actor=actor,
         lock_key=lock_key,
         owner_id=owner_id,
         fencing_token=fencing_token,
     )
-    return submit_one(command, LockAnswer)[1]
 
 
-def force_release_lock(lock_key: str, reason: str, *, actor: str, request_id: bytes = b"") -> int:
+@verb(answers=_revision)
+def force_release_lock(
+    lock_key: str, reason: str, *, actor: str, request_id: bytes = b""
+) -> commands.LockRelease:
     """Free a lock whoever holds it; the revision. For operators, with the reason for the history."""
-    command = commands.LockRelease(
+    return commands.LockRelease(
         request_id=id_or_fresh(request_id), actor=actor, lock_key=lock_key, force=True, reason=reason
-    )
-    return submit_one(command, LockAnswer)[1]
-
-
-def _held(answer: LockAnswer, revision: int) -> HeldLock:
-    return HeldLock(
-        lock_key=answer.lock_key,
-        owner_id=answer.owner_id,
-        fencing_token=answer.fencing_token,
-        expires_at=in_ms(answer.ttl_ms),
-        renewed_count=answer.renewed_count,
-        revision=revision,
     )

@@ -30,6 +30,8 @@ from coordination.services.submitting import (
     submit,
     submit_one,
 )
+from gaia_site.background import Folded
+from gaia_site.statements import Statement
 
 METADATA_BYTES_MAX = 16 * 1024
 
@@ -119,6 +121,15 @@ def register_session(session: NewSession, *, actor: str, request_id: bytes = b""
     return _grant(outcome)
 
 
+async def register_session_async(session: NewSession, *, actor: str, request_id: bytes = b"") -> SessionGrant:
+    """As `register_session`, from an event loop."""
+    known = await _known_ids_together(session.session_name)
+    (outcome,) = await async_node_client().submit(
+        [_register_command(session, known, actor, id_or_fresh(request_id))]
+    )
+    return _grant(outcome)
+
+
 def register_sessions(
     sessions: Sequence[NewSession], *, actor: str, request_id: bytes = b""
 ) -> list[SessionGrant | RejectedError]:
@@ -131,14 +142,25 @@ def register_sessions(
     return [_grant_or_refusal(outcome) for outcome in submit(wishes)]
 
 
-def _known_ids(sessions: Sequence[NewSession]) -> dict[str, uuid.UUID]:
-    """The ids that rows of these names have, so that a name keeps its id as long as its row is kept."""
-    names = [session.session_name for session in sessions]
-    return dict(ClaudeSession.objects.filter(session_name__in=names).values_list("session_name", "id"))
+_KNOWN_IDS = Statement(
+    "SELECT session_name, id::text FROM given JOIN coordination_claudesession ON session_name = one #>> '{}'"
+)
+"""A name keeps its id as long as its row is kept."""
+
+
+def _known_ids(sessions: Sequence[NewSession]) -> dict[str, str]:
+    return dict(_KNOWN_IDS.run([session.session_name for session in sessions]))
+
+
+async def _known_ids_of_many(names: list[str]) -> list[dict[str, str]]:
+    return [dict(await _KNOWN_IDS.run_async(names))] * len(names)
+
+
+_known_ids_together = Folded(_known_ids_of_many)
 
 
 def _register_command(
-    session: NewSession, known: Mapping[str, uuid.UUID], actor: str, request_id: bytes
+    session: NewSession, known: Mapping[str, str], actor: str, request_id: bytes
 ) -> commands.SessionRegister:
     return commands.SessionRegister(
         request_id=request_id,

@@ -1,23 +1,51 @@
 """How services talk to the log: request ids, one command at a time, and promised times as wall time."""
 
+import functools
 import hashlib
 import json
 import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import TypeVar
+from typing import Generic, ParamSpec, TypeVar
 
 from coordination.errors import RejectedError
-from coordination.log.client import node_client
+from coordination.log.client import async_node_client, node_client
 from coordination.machine.commands import AnyCommand
 from coordination.machine.outcomes import Accepted, Rejected
 
+Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 Outcome = Accepted | Rejected
 
 _NUL = re.compile(r"(?<!\\)(?:\\\\)*\\u0000")
 """The escape of a NUL character; after an escaped backslash the same letters are text."""
+
+
+class Verb(Generic[Arguments, Value]):
+    """A service that is one command and nothing else. A thread calls it, an event loop awaits `from_loop`."""
+
+    def __init__(self, command_of: Callable[Arguments, AnyCommand], read: Callable[[Outcome], Value]) -> None:
+        functools.update_wrapper(self, command_of)
+        self._command_of = command_of
+        self._read = read
+
+    def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
+        """What the log answered."""
+        (outcome,) = submit([self._command_of(*args, **kwargs)])
+        return self._read(outcome)
+
+    async def from_loop(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
+        """The same; commands that come together share a post."""
+        (outcome,) = await async_node_client().submit([self._command_of(*args, **kwargs)])
+        return self._read(outcome)
+
+
+def verb(
+    answers: Callable[[Outcome], Value],
+) -> Callable[[Callable[Arguments, AnyCommand]], Verb[Arguments, Value]]:
+    """Makes of a function that builds a command one that submits it, and returns what `answers` reads in the outcome."""
+    return lambda command_of: Verb(command_of, answers)
 
 
 def sub_id(request_id: bytes, part: int) -> bytes:

@@ -1,37 +1,33 @@
-"""Tasks: a row with the payload, a place in the machine's queue, and claims with fencing tokens."""
+"""Tasks once they are queued: changes, and claims with fencing tokens."""
 
-import hashlib
 import json
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
 import msgspec
-from django.conf import settings
 from django.db import Error as DatabaseError
-from django.db import IntegrityError, connection, transaction
+from django.db import connection
 from django.utils import timezone
-from psycopg.errors import ForeignKeyViolation
 
 from coordination.errors import (
     CoordinationError,
     InvalidError,
     NotAvailable,
     NotFound,
-    OutcomeUnknown,
     RejectedError,
-    Stored,
 )
-from coordination.log.client import async_node_client, node_client
+from coordination.log.client import async_node_client
 from coordination.machine import commands
-from coordination.machine.kinds import DependencyPolicy, RejectionCode, TaskStatus, Tier
+from coordination.machine.kinds import RejectionCode, TaskStatus
 from coordination.machine.outcomes import ClaimAnswer, CompletedAnswer, Grant, Rejected, TaskAnswer
-from coordination.models import TASK_DATA_BYTES_MAX, ClaudeSession, DistributedTask, Lesson
-from coordination.offers import dependencies_of, offer_of, spec_of
+from coordination.models import DistributedTask
+from coordination.offers import spec_of
 from coordination.selectors import projected_revision, wait_until_projected
+from coordination.services.enqueueing import sessions_named
 from coordination.services.submitting import (
     Outcome,
     accepted,
@@ -40,52 +36,18 @@ from coordination.services.submitting import (
     in_ms,
     ms_until,
     refusal,
-    sub_id,
     submit,
     submit_one,
+    verb,
 )
 from gaia_site.background import Folded
 from gaia_site.statements import Statement
 
 RESULT_BYTES_MAX = 1024 * 1024
 ERROR_MESSAGE_MAX = 4_000
-LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED})
-"""Refusals after which the row waits in PostgreSQL and the feeder offers it again."""
 
 Payloads = dict[str, str] | None
 """As JSON, by task; None while PostgreSQL cannot be asked: claims go on without it."""
-
-
-@dataclass(frozen=True, slots=True)
-class NewTask:
-    """What a client asks for. `target_session` is a name; `depends_on` are ids of tasks that exist.
-
-    `max_retries` None: as many as the site gives (TASK_MAX_RETRIES).
-    """
-
-    idempotency_key: str
-    task_type: str
-    task_data: Mapping[str, Any] = field(default_factory=dict)
-    priority: int = 0
-    lesson_id: uuid.UUID | None = None
-    target_session: str | None = None
-    required_capabilities: tuple[str, ...] = ()
-    required_tier: str = ""
-    depends_on: tuple[uuid.UUID, ...] = ()
-    on_dependency_failure: str = "fail"
-    run_after: datetime | None = None
-    max_retries: int | None = None
-    claim_ttl_s: float | None = None
-    timeout_s: float | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Enqueued:
-    """The row of a task; `is_new` is False where its key was known with the same body."""
-
-    task: DistributedTask
-    is_new: bool
-    revision: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,225 +99,21 @@ class TaskChange:
     known: bool = False
 
 
-# Into the queue
-
-
-def enqueue(task: NewTask, *, actor: str, request_id: bytes = b"") -> Enqueued:
-    """Store a task and queue it; a known key with the same body answers the task it has.
-
-    Raises RejectedError `conflict` for a known key with another body, InvalidError, NotFound for a lesson,
-    session or dependency that does not exist, Stored where the row waits for the log.
-    """
-    (answer,) = enqueue_many([task], actor=actor, request_id=request_id)
-    if isinstance(answer, CoordinationError):
-        raise answer
-    return answer
-
-
-def enqueue_many(
-    tasks: Sequence[NewTask], *, actor: str, request_id: bytes = b""
-) -> list[Enqueued | CoordinationError]:
-    """Store and queue a batch: the task or what is wrong for each, in order. One failure spoils no other.
-
-    Raises Stored where the log does not answer: the rows are there, the leader's feeder queues them, and the same
-    call again answers them.
-    """
-    wishes = _checked(tasks)
-    answers: list[Enqueued | CoordinationError | None] = [
-        wish if isinstance(wish, CoordinationError) else None for wish in wishes
-    ]
-    good = {place: wish for place, wish in enumerate(wishes) if not isinstance(wish, CoordinationError)}
-    try:
-        with transaction.atomic():
-            stored = _stored(list(good.values()), tasks, list(good), actor)
-    except IntegrityError as error:
-        if not isinstance(error.__cause__, ForeignKeyViolation):
-            raise
-        # A lesson or a dependency was deleted since it was looked up: a second look tells whose.
-        return enqueue_many(tasks, actor=actor, request_id=request_id)
-    rows = dict(zip(good, stored, strict=True))
-    places = [place for place, (row, _) in rows.items() if not isinstance(row, RejectedError)]
-    revisions = _offered([rows[place][0] for place in places], actor, id_or_fresh(request_id))
-    for place, (row, _) in rows.items():
-        if isinstance(row, RejectedError):
-            answers[place] = row
-    for place, offered in zip(places, revisions, strict=True):
-        row, is_new = rows[place]
-        answers[place] = offered if isinstance(offered, RejectedError) else Enqueued(row, is_new, offered)
-    assert None not in answers
-    return [answer for answer in answers if answer is not None]
-
-
-def _checked(tasks: Sequence[NewTask]) -> list[DistributedTask | CoordinationError]:
-    """A row, not yet stored, or what is wrong with it, for each; references by three queries for all."""
-    lessons = set(
-        Lesson.objects.filter(pk__in={task.lesson_id for task in tasks if task.lesson_id}).values_list(
-            "pk", flat=True
-        )
-    )
-    sessions = _session_ids({task.target_session for task in tasks if task.target_session})
-    wanted = {dependency for task in tasks for dependency in task.depends_on}
-    known = (
-        set(DistributedTask.objects.filter(pk__in=wanted).values_list("pk", flat=True)) if wanted else set()
-    )
-    rows: list[DistributedTask | CoordinationError] = []
-    for task in tasks:
-        try:
-            _check_references(task, lessons, sessions, known)
-            rows.append(_row(task, sessions))
-        except (InvalidError, NotFound) as wrong:
-            rows.append(wrong)
-    return rows
-
-
-def _session_ids(names: set[str]) -> dict[str, uuid.UUID]:
-    """Ids by name. A session registered a moment ago may not have its row yet: then the rows catch up first."""
-    if not names:
-        return {}
-    query = ClaudeSession.objects.filter(session_name__in=names)
-    found = dict(query.values_list("session_name", "id"))
-    if len(found) < len(names):
-        wait_until_projected(node_client().status()["revision"], timeout_s=2.0)
-        found = dict(query.all().values_list("session_name", "id"))
-    return found
-
-
-def _check_references(
-    task: NewTask, lessons: set[uuid.UUID], sessions: Mapping[str, uuid.UUID], known: set[uuid.UUID]
-) -> None:
-    if task.lesson_id and task.lesson_id not in lessons:
-        raise NotFound("lesson", task.lesson_id)
-    if task.target_session and task.target_session not in sessions:
-        raise NotFound("session", task.target_session)
-    for dependency in task.depends_on:
-        if dependency not in known:
-            raise NotFound("task", dependency)
-
-
-def _row(task: NewTask, sessions: Mapping[str, uuid.UUID]) -> DistributedTask:
-    if not 1 <= len(task.idempotency_key) <= 255:
-        raise InvalidError("idempotency_key", "must be 1 to 255 characters")
-    if not 1 <= len(task.task_type) <= 100:
-        raise InvalidError("task_type", "must be 1 to 100 characters")
-    if task.required_tier and task.required_tier not in list(Tier):
-        raise InvalidError("required_tier", f"must be one of {', '.join(Tier)}")
-    if task.on_dependency_failure not in list(DependencyPolicy):
-        raise InvalidError("on_dependency_failure", f"must be one of {', '.join(DependencyPolicy)}")
-    return DistributedTask(
-        idempotency_key=task.idempotency_key,
-        body_digest=_digest(task),
-        task_type=task.task_type,
-        task_data=dict(task.task_data),
-        priority=task.priority,
-        lesson_id=task.lesson_id,
-        target_session_id=sessions[task.target_session] if task.target_session else None,
-        required_capabilities=list(task.required_capabilities),
-        required_tier=task.required_tier,
-        on_dependency_failure=task.on_dependency_failure,
-        run_after=task.run_after,
-        max_retries=settings.GAIA.task_max_retries if task.max_retries is None else task.max_retries,
-        claim_ttl_s=task.claim_ttl_s,
-        timeout_s=task.timeout_s,
+def _change(outcome: Outcome) -> TaskChange:
+    answer, revision = accepted(outcome, TaskAnswer)
+    return TaskChange(
+        task_id=uuid.UUID(answer.task_id),
+        status=answer.status.value,
+        retry_count=answer.retry_count,
+        claim_token=answer.claim_token,
+        claim_expires_at=in_ms(answer.ttl_ms) if answer.ttl_ms else None,
+        run_after=in_ms(answer.run_after_ms) if answer.run_after_ms else None,
+        revision=revision,
+        known=answer.known,
     )
 
 
-def _digest(task: NewTask) -> bytes:
-    """Equal for two bodies that ask for the same."""
-    try:
-        payload = as_json_text(dict(task.task_data))
-    except (ValueError, TypeError) as error:
-        raise InvalidError("task_data", str(error)) from error
-    if len(payload.encode()) > TASK_DATA_BYTES_MAX:
-        raise InvalidError("task_data", f"longer than {TASK_DATA_BYTES_MAX} bytes")
-    rest = {
-        "task_type": task.task_type,
-        "priority": task.priority,
-        "lesson_id": str(task.lesson_id or ""),
-        "target_session": task.target_session or "",
-        "required_capabilities": sorted(task.required_capabilities),
-        "required_tier": task.required_tier,
-        "depends_on": sorted(str(dependency) for dependency in task.depends_on),
-        "on_dependency_failure": task.on_dependency_failure,
-        "run_after": task.run_after.isoformat() if task.run_after else "",
-        # The same key must mean the same task after the site has changed its mind, too.
-        "max_retries": 3 if task.max_retries is None else task.max_retries,
-        "claim_ttl_s": task.claim_ttl_s,
-        "timeout_s": task.timeout_s,
-    }
-    return hashlib.sha256(f"{as_json_text(rest)}\n{payload}".encode()).digest()
-
-
-def _stored(
-    rows: Sequence[DistributedTask], tasks: Sequence[NewTask], places: Sequence[int], actor: str
-) -> list[tuple[Any, bool]]:
-    """The stored row and whether it is new, or a refusal, for each: one INSERT for all.
-
-    Two rows of one batch with the same key come to one row, as two calls would.
-    """
-    for row in rows:
-        row.created_by = actor[:255]
-    # In one order everywhere, or two batches with the same keys could wait for each other.
-    in_order = sorted(rows, key=lambda row: row.idempotency_key)
-    DistributedTask.objects.bulk_create(in_order, ignore_conflicts=True, batch_size=1000)
-    keys = [row.idempotency_key for row in rows]
-    existing = {
-        found.idempotency_key: found
-        for found in DistributedTask.objects.filter(idempotency_key__in=keys).select_related(
-            "target_session", "claimed_by"
-        )
-    }
-    _store_dependencies(
-        (row, tasks[place])
-        for row, place in zip(rows, places, strict=True)
-        if existing[row.idempotency_key].pk == row.pk
-    )
-    answers: list[tuple[Any, bool]] = []
-    for row in rows:
-        found = existing[row.idempotency_key]
-        if bytes(found.body_digest) == bytes(row.body_digest):
-            answers.append((found, found.pk == row.pk))
-        else:
-            detail = f"idempotency_key {row.idempotency_key} is known with another body"
-            answers.append((RejectedError("conflict", detail, {"task_id": str(found.pk)}), False))
-    return answers
-
-
-def _store_dependencies(new: Iterable[tuple[DistributedTask, NewTask]]) -> None:
-    through = DistributedTask.depends_on.through
-    links = [
-        through(from_distributedtask_id=row.pk, to_distributedtask_id=dependency)
-        for row, task in new
-        for dependency in task.depends_on
-    ]
-    if links:
-        through.objects.bulk_create(links, ignore_conflicts=True)
-
-
-def _offered(rows: Sequence[DistributedTask], actor: str, request: bytes) -> list[int | RejectedError]:
-    """Offer to the machine the rows it does not have; the revision of each, or the refusal.
-
-    A row the machine will never take is deleted again: nobody was promised anything.
-    """
-    waiting = [row for row in rows if row.status == "pending" and row.enqueued_revision is None]
-    if not waiting:
-        return [row.enqueued_revision or 0 for row in rows]
-    dependencies = dependencies_of({row.pk for row in waiting})
-    offers = [
-        offer_of(row, dependencies[row.pk], request_id=sub_id(request, part), actor=actor)
-        for part, row in enumerate(waiting)
-    ]
-    try:
-        outcomes = submit(offers)
-    except (NotAvailable, OutcomeUnknown) as failure:
-        raise Stored(failure, [row.pk for row in waiting]) from failure
-    found: dict[uuid.UUID, int | RejectedError] = {}
-    for row, outcome in zip(waiting, outcomes, strict=True):
-        if isinstance(outcome, Rejected) and outcome.code not in LATER:
-            DistributedTask.objects.filter(pk=row.pk, enqueued_revision__isnull=True).delete()
-            found[row.pk] = refusal(outcome)
-        else:
-            found[row.pk] = outcome.revision
-    return [found.get(row.pk, row.enqueued_revision or 0) for row in rows]
+# In the queue
 
 
 def update_task(
@@ -372,7 +130,7 @@ def update_task(
 
     Raises NotFound for a session that does not exist: the task would wait for it for ever.
     """
-    if target_session and target_session not in _session_ids({target_session}):
+    if target_session and target_session not in sessions_named({target_session}):
         raise NotFound("session", target_session)
     command = commands.TaskUpdate(
         request_id=id_or_fresh(request_id),
@@ -435,12 +193,14 @@ def retry(task_id: uuid.UUID, *, actor: str, request_id: bytes = b"") -> TaskCha
     return _change(submit([command])[0])
 
 
-def cancel(task_id: uuid.UUID, *, actor: str, reason: str = "", request_id: bytes = b"") -> TaskChange:
+@verb(answers=_change)
+def cancel(
+    task_id: uuid.UUID, *, actor: str, reason: str = "", request_id: bytes = b""
+) -> commands.TaskCancel:
     """End a pending or claimed task; its holder is told with the next heartbeat, its token is void."""
-    command = commands.TaskCancel(
+    return commands.TaskCancel(
         request_id=id_or_fresh(request_id), actor=actor, task_id=str(task_id), reason=reason
     )
-    return _change(submit([command])[0])
 
 
 def _row_of(task_id: uuid.UUID) -> DistributedTask:
@@ -576,14 +336,15 @@ def _claimed(grant: Grant, payloads: Payloads) -> ClaimedTask:
     )
 
 
-def start(task_id: uuid.UUID, claim_token: int, *, actor: str, request_id: bytes = b"") -> TaskChange:
+@verb(answers=_change)
+def start(task_id: uuid.UUID, claim_token: int, *, actor: str, request_id: bytes = b"") -> commands.TaskStart:
     """Assigned → in_progress. Raises RejectedError `stale-token`."""
-    command = commands.TaskStart(
+    return commands.TaskStart(
         request_id=id_or_fresh(request_id), actor=actor, task_id=str(task_id), claim_token=claim_token
     )
-    return _change(submit([command])[0])
 
 
+@verb(answers=_change)
 def renew(
     task_id: uuid.UUID,
     claim_token: int,
@@ -592,9 +353,9 @@ def renew(
     percent: int | None = None,
     note: str = "",
     request_id: bytes = b"",
-) -> TaskChange:
+) -> commands.TaskRenew:
     """Prolong a live claim, with progress if it is told. Raises RejectedError `stale-token`."""
-    command = commands.TaskRenew(
+    return commands.TaskRenew(
         request_id=id_or_fresh(request_id),
         actor=actor,
         task_id=str(task_id),
@@ -602,7 +363,6 @@ def renew(
         percent=-1 if percent is None else percent,
         note=note,
     )
-    return _change(submit([command])[0])
 
 
 def complete(
@@ -756,6 +516,7 @@ def _not_stored(error: DatabaseError) -> NotAvailable:
     return NotAvailable(f"the result cannot be stored: {type(error).__name__}")
 
 
+@verb(answers=_change)
 def fail(
     task_id: uuid.UUID,
     claim_token: int,
@@ -764,28 +525,13 @@ def fail(
     actor: str,
     retryable: bool = True,
     request_id: bytes = b"",
-) -> TaskChange:
+) -> commands.TaskFail:
     """Report that an attempt failed: pending again after a back-off, or failed for good."""
-    command = commands.TaskFail(
+    return commands.TaskFail(
         request_id=id_or_fresh(request_id),
         actor=actor,
         task_id=str(task_id),
         claim_token=claim_token,
         error=error_message[:ERROR_MESSAGE_MAX].replace("\0", "�"),
         retryable=retryable,
-    )
-    return _change(submit([command])[0])
-
-
-def _change(outcome: Outcome) -> TaskChange:
-    answer, revision = accepted(outcome, TaskAnswer)
-    return TaskChange(
-        task_id=uuid.UUID(answer.task_id),
-        status=answer.status.value,
-        retry_count=answer.retry_count,
-        claim_token=answer.claim_token,
-        claim_expires_at=in_ms(answer.ttl_ms) if answer.ttl_ms else None,
-        run_after=in_ms(answer.run_after_ms) if answer.run_after_ms else None,
-        revision=revision,
-        known=answer.known,
     )

@@ -1,0 +1,105 @@
+"""Each command of an agent through HTTP, one a request; one durable node.
+
+Sessions register and send heartbeats, tasks go through their lives, and so do locks. Goal: 2,000/s from 8 to 64 connections.
+Failures are left out: a session that reports some in a row loses its tasks.
+Run: python -m bench.commands [--keyed] [--connections 64] [--calls 2000] [--runs 3]
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import itertools
+import uuid
+from collections import defaultdict
+from typing import Any
+
+from bench.claims import Agent, as_fast_as_they_can, keep_alive
+from bench.connection import Connection
+from bench.figures import report
+from bench.system import running_system
+
+OF_TASKS = ("enqueue", "claim", "start", "renew", "complete")
+OF_LOCKS = ("acquire_lock", "renew_lock", "release_lock")
+
+
+class Worker(Agent):
+    """An agent with all of its verbs."""
+
+    def __init__(self, http: Connection, name: str) -> None:
+        super().__init__(http, name)
+        self.locks: list[dict[str, Any]] = []
+        self._turns = itertools.count()
+
+    async def register_another(self) -> None:
+        await Agent(self.http, uuid.uuid4().hex).register()
+
+    async def heartbeat(self) -> None:
+        await self.post(f"sessions/{self.name}/heartbeat", {"lease_token": self.lease_token})
+
+    async def enqueue(self) -> None:
+        await self.post(
+            "tasks",
+            {"idempotency_key": uuid.uuid4().hex, "task_type": "bench", "task_data": {"by": self.name}},
+        )
+
+    async def start(self) -> None:
+        await self._of_task(self._next_of(self.held), "start")
+
+    async def renew(self) -> None:
+        await self._of_task(self._next_of(self.held), "renew", progress={"percent": 50})
+
+    async def acquire_lock(self) -> None:
+        self.locks.append(
+            await self.post(f"locks/{uuid.uuid4().hex}/acquire", {"owner_id": self.name, "ttl_s": 600})
+        )
+
+    async def renew_lock(self) -> None:
+        await self._of_lock(self._next_of(self.locks), "renew")
+
+    async def release_lock(self) -> None:
+        await self._of_lock(self.locks.pop(), "release")
+
+    def _next_of(self, things: list[dict[str, Any]]) -> dict[str, Any]:
+        return things[next(self._turns) % len(things)]
+
+    async def _of_task(self, task: dict[str, Any], verb: str, **more: Any) -> None:
+        await self.post(f"tasks/{task['id']}/{verb}", {"claim_token": task["claim_token"], **more})
+
+    async def _of_lock(self, lock: dict[str, Any], verb: str) -> None:
+        await self.post(
+            f"locks/{lock['lock_key']}/{verb}",
+            {"owner_id": self.name, "fencing_token": lock["fencing_token"]},
+        )
+
+
+async def measure(url: str, key: str, options: argparse.Namespace) -> None:
+    many = options.connections
+    connections = [await Connection(url, key, is_keyed=options.keyed).open() for _ in range(many + 1)]
+    agents: list[Agent] = [Worker(http, f"bench-{number}") for number, http in enumerate(connections[:-1])]
+    await asyncio.gather(*(agent.register() for agent in agents))
+    alive = asyncio.create_task(keep_alive(connections[-1], agents))
+    rates = defaultdict(list)
+    # The other sessions come last: the end of their leases would fall into what is measured.
+    for verb in (*OF_TASKS, *OF_LOCKS, "heartbeat") * options.runs + ("register_another",) * options.runs:
+        rates[verb].append(await as_fast_as_they_can(agents, verb, options.calls // many))
+    alive.cancel()
+    for connection in connections:
+        connection.close()
+    for verb, values in rates.items():
+        report("commands", verb.replace("_", " "), values, "1/s", connections=many, keyed=options.keyed)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--keyed", action="store_true")
+    parser.add_argument("--connections", type=int, default=64)
+    parser.add_argument("--calls", type=int, default=2_000)
+    parser.add_argument("--runs", type=int, default=3)
+    options = parser.parse_args()
+    with running_system() as (_, demo):
+        asyncio.run(measure(demo["url"], demo["keys"]["agent"], options))
+
+
+if __name__ == "__main__":
+    main()

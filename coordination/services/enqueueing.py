@@ -1,0 +1,352 @@
+"""A new task: a row with the payload first, then a place in the machine's queue."""
+
+import hashlib
+import uuid
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from django.conf import settings
+from django.db import IntegrityError, transaction
+from django.utils import timezone
+from psycopg.errors import ForeignKeyViolation
+
+from coordination.errors import (
+    CoordinationError,
+    InvalidError,
+    NotAvailable,
+    NotFound,
+    OutcomeUnknown,
+    RejectedError,
+    Stored,
+)
+from coordination.log.client import async_node_client, node_client
+from coordination.machine.kinds import DependencyPolicy, RejectionCode, Tier
+from coordination.machine.outcomes import Rejected
+from coordination.models import TASK_DATA_BYTES_MAX, ClaudeSession, DistributedTask, Lesson
+from coordination.offers import dependencies_of, offer_of
+from coordination.selectors import is_lesson, wait_until_projected
+from coordination.services.submitting import (
+    as_json_text,
+    id_or_fresh,
+    refusal,
+    sub_id,
+    submit,
+)
+from gaia_site.background import Folded, in_database
+from gaia_site.statements import Statement
+
+LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED})
+"""Refusals after which the row waits in PostgreSQL and the feeder offers it again."""
+
+_COLUMNS = (
+    *(
+        "id",
+        "created_at",
+        "updated_at",
+        "created_by",
+        "idempotency_key",
+        "task_type",
+        "task_data",
+        "priority",
+    ),
+    *("lesson_id", "target_session_id", "required_capabilities", "required_tier", "on_dependency_failure"),
+    *("run_after", "max_retries", "claim_ttl_s", "timeout_s"),
+)
+_INSERT = Statement(
+    f"INSERT INTO coordination_distributedtask (body_digest, {', '.join(_COLUMNS)})"  # noqa: S608  constants alone
+    f" SELECT decode(one->>0, 'base64'), {', '.join(_COLUMNS)}"
+    " FROM given, jsonb_populate_record(NULL::coordination_distributedtask, one->1)"
+    # In one order everywhere, or two batches with the same keys could wait for each other.
+    " ORDER BY idempotency_key, one->2 ON CONFLICT (idempotency_key) DO NOTHING RETURNING id::text"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class NewTask:
+    """What a client asks for. `target_session` is a name; `depends_on` are ids of tasks that exist.
+
+    `max_retries` None: as many as the site gives (TASK_MAX_RETRIES).
+    """
+
+    idempotency_key: str
+    task_type: str
+    task_data: Mapping[str, Any] = field(default_factory=dict)
+    priority: int = 0
+    lesson_id: uuid.UUID | None = None
+    target_session: str | None = None
+    required_capabilities: tuple[str, ...] = ()
+    required_tier: str = ""
+    depends_on: tuple[uuid.UUID, ...] = ()
+    on_dependency_failure: str = "fail"
+    run_after: datetime | None = None
+    max_retries: int | None = None
+    claim_ttl_s: float | None = None
+    timeout_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Enqueued:
+    """The row of a task; `is_new` is False where its key was known with the same body."""
+
+    task: DistributedTask
+    is_new: bool
+    revision: int
+
+
+def enqueue(task: NewTask, *, actor: str, request_id: bytes = b"") -> Enqueued:
+    """Store a task and queue it; a known key with the same body answers the task it has.
+
+    Raises RejectedError `conflict` for a known key with another body, InvalidError, NotFound for a lesson,
+    session or dependency that does not exist, Stored where the row waits for the log.
+    """
+    (answer,) = enqueue_many([task], actor=actor, request_id=request_id)
+    if isinstance(answer, CoordinationError):
+        raise answer
+    return answer
+
+
+async def enqueue_async(task: NewTask, *, actor: str, request_id: bytes = b"") -> Enqueued:
+    """As `enqueue`, from an event loop, for a task that names no session and no other task.
+
+    Those that come together share a commit.
+    """
+    assert not (task.target_session or task.depends_on), "these are looked up by `enqueue`"  # noqa: PT018
+    row = _row(task, {}, actor)
+    try:
+        is_new = (not task.lesson_id or await is_lesson(task.lesson_id)) and await _insert_together(row)
+    except IntegrityError:
+        is_new = False  # its lesson is gone meanwhile
+    if not is_new:
+        (stored,) = await in_database(_store, [task], actor)
+        if isinstance(stored, CoordinationError):
+            raise stored
+        row, is_new = stored
+    if not _waits_for_offer(row):
+        return Enqueued(row, is_new, row.enqueued_revision or 0)
+    offer = offer_of(row, (), request_id=sub_id(id_or_fresh(request_id), 0), actor=actor)
+    try:
+        (outcome,) = await async_node_client().submit([offer])
+    except (NotAvailable, OutcomeUnknown) as failure:
+        raise Stored(failure, [row.pk]) from failure
+    if isinstance(outcome, Rejected) and outcome.code not in LATER:
+        raise await in_database(_take_back, row, outcome)
+    return Enqueued(row, is_new, outcome.revision)
+
+
+def enqueue_many(
+    tasks: Sequence[NewTask], *, actor: str, request_id: bytes = b""
+) -> list[Enqueued | CoordinationError]:
+    """Store and queue a batch: the task or what is wrong for each, in order. One failure spoils no other.
+
+    Raises Stored where the log does not answer: the rows are there, the leader's feeder queues them, and the same
+    call again answers them.
+    """
+    stored = _store(tasks, actor)
+    rows = [one[0] for one in stored if not isinstance(one, CoordinationError)]
+    revisions = iter(_offered(rows, actor, id_or_fresh(request_id)))
+    answers: list[Enqueued | CoordinationError] = []
+    for one in stored:
+        if isinstance(one, CoordinationError):
+            answers.append(one)
+        else:
+            offered = next(revisions)
+            answers.append(offered if isinstance(offered, RejectedError) else Enqueued(*one, offered))
+    return answers
+
+
+def _store(tasks: Sequence[NewTask], actor: str) -> list[tuple[DistributedTask, bool] | CoordinationError]:
+    """The stored row and whether it is new, or what is wrong, for each: one INSERT for all.
+
+    Two of one batch with the same key come to one row, as two calls would.
+    """
+    wishes = _checked(tasks, actor)
+    good = {row: task for row, task in zip(wishes, tasks, strict=True) if isinstance(row, DistributedTask)}
+    try:
+        with transaction.atomic():
+            inserted = set(_INSERT.run(_given(good)))
+            new = {row.idempotency_key: row for row in good if (str(row.pk),) in inserted}
+            _store_dependencies((row, good[row]) for row in new.values())
+            known = DistributedTask.objects.select_related("target_session", "claimed_by").in_bulk(
+                {row.idempotency_key for row in good} - new.keys(), field_name="idempotency_key"
+            )
+            rows = known | new
+            return [
+                wish if isinstance(wish, CoordinationError) else _compared(wish, rows[wish.idempotency_key])
+                for wish in wishes
+            ]
+    except IntegrityError as error:
+        if not isinstance(error.__cause__, ForeignKeyViolation):
+            raise
+        # A lesson or a dependency was deleted since it was looked up: a second look tells whose.
+        return _store(tasks, actor)
+
+
+def _checked(tasks: Sequence[NewTask], actor: str) -> list[DistributedTask | CoordinationError]:
+    """A row, not yet stored, or what is wrong with it, for each; references by three queries for all."""
+    lessons = set(
+        Lesson.objects.filter(pk__in={task.lesson_id for task in tasks if task.lesson_id}).values_list(
+            "pk", flat=True
+        )
+    )
+    sessions = sessions_named({task.target_session for task in tasks if task.target_session})
+    wanted = {dependency for task in tasks for dependency in task.depends_on}
+    known = (
+        set(DistributedTask.objects.filter(pk__in=wanted).values_list("pk", flat=True)) if wanted else set()
+    )
+    rows: list[DistributedTask | CoordinationError] = []
+    for task in tasks:
+        try:
+            _check_references(task, lessons, sessions, known)
+            rows.append(_row(task, sessions, actor))
+        except (InvalidError, NotFound) as wrong:
+            rows.append(wrong)
+    return rows
+
+
+def sessions_named(names: set[str]) -> dict[str, ClaudeSession]:
+    """Those there are, by name. One registered a moment ago may not have its row yet: then the rows catch up first."""
+    if not names:
+        return {}
+    found = ClaudeSession.objects.in_bulk(names, field_name="session_name")
+    if len(found) < len(names):
+        wait_until_projected(node_client().status()["revision"], timeout_s=2.0)
+        found = ClaudeSession.objects.in_bulk(names, field_name="session_name")
+    return found
+
+
+def _check_references(
+    task: NewTask, lessons: set[uuid.UUID], sessions: Mapping[str, ClaudeSession], known: set[uuid.UUID]
+) -> None:
+    if task.lesson_id and task.lesson_id not in lessons:
+        raise NotFound("lesson", task.lesson_id)
+    if task.target_session and task.target_session not in sessions:
+        raise NotFound("session", task.target_session)
+    for dependency in task.depends_on:
+        if dependency not in known:
+            raise NotFound("task", dependency)
+
+
+def _row(task: NewTask, sessions: Mapping[str, ClaudeSession], actor: str) -> DistributedTask:
+    if not 1 <= len(task.idempotency_key) <= 255:
+        raise InvalidError("idempotency_key", "must be 1 to 255 characters")
+    if not 1 <= len(task.task_type) <= 100:
+        raise InvalidError("task_type", "must be 1 to 100 characters")
+    if task.required_tier and task.required_tier not in list(Tier):
+        raise InvalidError("required_tier", f"must be one of {', '.join(Tier)}")
+    if task.on_dependency_failure not in list(DependencyPolicy):
+        raise InvalidError("on_dependency_failure", f"must be one of {', '.join(DependencyPolicy)}")
+    now, target = timezone.now(), task.target_session
+    return DistributedTask(
+        created_at=now,
+        updated_at=now,
+        created_by=actor[:255],
+        idempotency_key=task.idempotency_key,
+        body_digest=_digest(task),
+        task_type=task.task_type,
+        task_data=dict(task.task_data),
+        priority=task.priority,
+        lesson_id=task.lesson_id,
+        target_session=sessions[target] if target else None,
+        required_capabilities=list(task.required_capabilities),
+        required_tier=task.required_tier,
+        on_dependency_failure=task.on_dependency_failure,
+        run_after=task.run_after,
+        max_retries=settings.GAIA.task_max_retries if task.max_retries is None else task.max_retries,
+        claim_ttl_s=task.claim_ttl_s,
+        timeout_s=task.timeout_s,
+    )
+
+
+def _digest(task: NewTask) -> bytes:
+    """Equal for two bodies that ask for the same."""
+    try:
+        payload = as_json_text(dict(task.task_data))
+    except (ValueError, TypeError) as error:
+        raise InvalidError("task_data", str(error)) from error
+    if len(payload.encode()) > TASK_DATA_BYTES_MAX:
+        raise InvalidError("task_data", f"longer than {TASK_DATA_BYTES_MAX} bytes")
+    rest = {
+        "task_type": task.task_type,
+        "priority": task.priority,
+        "lesson_id": str(task.lesson_id or ""),
+        "target_session": task.target_session or "",
+        "required_capabilities": sorted(task.required_capabilities),
+        "required_tier": task.required_tier,
+        "depends_on": sorted(str(dependency) for dependency in task.depends_on),
+        "on_dependency_failure": task.on_dependency_failure,
+        "run_after": task.run_after.isoformat() if task.run_after else "",
+        # The same key must mean the same task after the site has changed its mind, too.
+        "max_retries": 3 if task.max_retries is None else task.max_retries,
+        "claim_ttl_s": task.claim_ttl_s,
+        "timeout_s": task.timeout_s,
+    }
+    return hashlib.sha256(f"{as_json_text(rest)}\n{payload}".encode()).digest()
+
+
+def _given(rows: Iterable[DistributedTask]) -> list[tuple[bytes, dict[str, Any], int]]:
+    return [
+        (row.body_digest, {name: getattr(row, name) for name in _COLUMNS}, place)
+        for place, row in enumerate(rows)
+    ]
+
+
+async def _insert_all(rows: list[DistributedTask]) -> list[bool]:
+    """Whether each was new."""
+    inserted = set(await _INSERT.run_async(_given(rows)))
+    return [(str(row.pk),) in inserted for row in rows]
+
+
+_insert_together = Folded(_insert_all)
+
+
+def _compared(wish: DistributedTask, found: DistributedTask) -> tuple[DistributedTask, bool] | RejectedError:
+    if bytes(found.body_digest) == wish.body_digest:
+        return found, found is wish
+    detail = f"idempotency_key {wish.idempotency_key} is known with another body"
+    return RejectedError("conflict", detail, {"task_id": str(found.pk)})
+
+
+def _store_dependencies(new: Iterable[tuple[DistributedTask, NewTask]]) -> None:
+    through = DistributedTask.depends_on.through
+    links = [
+        through(from_distributedtask_id=row.pk, to_distributedtask_id=dependency)
+        for row, task in new
+        for dependency in task.depends_on
+    ]
+    if links:
+        through.objects.bulk_create(links, ignore_conflicts=True)
+
+
+def _offered(rows: Sequence[DistributedTask], actor: str, request: bytes) -> list[int | RejectedError]:
+    """Offer to the machine the rows it does not have; the revision of each, or the refusal."""
+    waiting = [row for row in rows if _waits_for_offer(row)]
+    if not waiting:
+        return [row.enqueued_revision or 0 for row in rows]
+    dependencies = dependencies_of({row.pk for row in waiting})
+    offers = [
+        offer_of(row, dependencies[row.pk], request_id=sub_id(request, part), actor=actor)
+        for part, row in enumerate(waiting)
+    ]
+    try:
+        outcomes = submit(offers)
+    except (NotAvailable, OutcomeUnknown) as failure:
+        raise Stored(failure, [row.pk for row in waiting]) from failure
+    found: dict[uuid.UUID, int | RejectedError] = {}
+    for row, outcome in zip(waiting, outcomes, strict=True):
+        if isinstance(outcome, Rejected) and outcome.code not in LATER:
+            found[row.pk] = _take_back(row, outcome)
+        else:
+            found[row.pk] = outcome.revision
+    return [found.get(row.pk, row.enqueued_revision or 0) for row in rows]
+
+
+def _waits_for_offer(row: DistributedTask) -> bool:
+    return row.status == "pending" and row.enqueued_revision is None
+
+
+def _take_back(row: DistributedTask, outcome: Rejected) -> RejectedError:
+    """Delete a row that the machine will never take, of which nobody was promised anything; the refusal."""
+    DistributedTask.objects.filter(pk=row.pk, enqueued_revision__isnull=True).delete()
+    return refusal(outcome)

@@ -1,0 +1,93 @@
+"""A short command is answered in front of Django and a long one by its view. No client can tell."""
+
+from __future__ import annotations
+
+import json
+import re
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from gaia_site.hot import SHORT_BYTES
+
+NOBODY = str(uuid.UUID(int=7))
+OF_THE_MOMENT = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|20\d\d-[\d-]+T[\d:.]+Z|(?<=oken.: )\d+|(?<=oken )\d+")
+
+
+class Way:
+    """Calls that all take one way, and what they were answered."""
+
+    def __init__(self, site, *, is_hot: bool) -> None:
+        self._site, self._is_hot = site, is_hot
+        self.told: list[tuple[int, str]] = []
+
+    def __call__(self, path: str, **body: object) -> dict:
+        sent = json.dumps(body).encode().ljust(SHORT_BYTES if self._is_hot else SHORT_BYTES + 1)
+        answer = self._site.agent("POST", path, sent)
+        assert answer.headers["RateLimit"].startswith('"hot"') is self._is_hot
+        assert answer.status >= 400 or int(answer.headers["X-Raft-Index"]) > 0
+        self.told.append((answer.status, OF_THE_MOMENT.sub("…", json.dumps(answer.json(), sort_keys=True))))
+        return answer.json()
+
+
+def session_life(site, post, own):
+    wish = {"session_name": own, "tier": "worker", "provider": "claude", "time_windows": [{"days": ["mon"]}]}
+    post("sessions", **wish, lesson_id=NOBODY)
+    post("sessions", **wish, colour="red", metadata=[])
+    first = post("sessions", **wish, metadata={"é": [1]})
+    post("sessions", **wish)
+    assert post("sessions", **wish, lease_token=first["lease_token"])["id"] == first["id"]
+    return [400, 400, 201, 409, 201]
+
+
+def task_life(site, post, own):
+    wish = {"idempotency_key": own, "task_type": own, "task_data": {"b": "é\\", "a": None}, "timeout_s": 90}
+    post("tasks", **wish, lesson_id=NOBODY)
+    new = post("tasks", **wish)
+    assert post("tasks", **wish) | {"updated_at": new["updated_at"]} == new
+    post("tasks", **wish, priority=1)
+    token, at = site.claimed(site.session(own), own)["claim_token"], f"tasks/{new['id']}"
+    post(f"tasks/{NOBODY}/start", claim_token=token)
+    post(f"{at}/start", claim_token=token + 1)
+    post(f"{at}/start", claim_token=token)
+    post(f"{at}/renew", claim_token=token, progress=None)
+    post(f"{at}/renew", claim_token=token, progress={"percent": 12.5, "note": "so far"})
+    assert site.agent("GET", f"{at}?consistency=linearizable").json()["progress_note"] == "so far"
+    post(f"{at}/fail", claim_token=token)
+    post(f"{at}/fail", claim_token=token, error_message="", retryable=False)
+    return [400, 201, 200, 409, 404, 412, 200, 200, 200, 400, 200]
+
+
+def lock_life(site, post, own):
+    at = f"locks/{own}/renew"  # a key may end as an address does
+    held = site.agent("POST", f"{at}/acquire", {"owner_id": own, "ttl_s": 60}).json()
+    holder = {"owner_id": own, "fencing_token": held["fencing_token"]}
+    post("locks/a%20b/renew", **holder)
+    post(f"{at}/renew", **holder, ttl_s=None)
+    post(f"{at}/release?force=1", **holder)
+    post(f"{at}/release", **holder)
+    post(f"{at}/renew", **holder)
+    return [400, 200, 400, 200, 412]
+
+
+@pytest.mark.parametrize("life", [session_life, task_life, lock_life])
+def test_both_ways_give_the_same_answers(site, name, life):
+    bodies = []
+    for is_hot in (True, False):
+        way, own = Way(site, is_hot=is_hot), name("own")
+        expected = life(site, way, own)
+        assert [status for status, _ in way.told] == expected
+        bodies.append([body.replace(own, "own") for _, body in way.told])
+
+    assert bodies[0] == bodies[1]
+
+
+def test_of_equal_tasks_that_come_at_once_by_both_ways_one_is_new(site, name):
+    ways, own = [Way(site, is_hot=number % 4 > 0) for number in range(16)], name("own")
+
+    with ThreadPoolExecutor(len(ways)) as pool:
+        ids = set(pool.map(lambda post: post("tasks", idempotency_key=own, task_type=own)["id"], ways))
+
+    assert sorted(way.told[0][0] for way in ways) == [200] * 15 + [201]
+    assert {site.claimed(site.session(own), own)["id"]} == ids
