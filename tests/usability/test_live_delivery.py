@@ -20,6 +20,7 @@ import urllib3
 from django.core.management import call_command
 from websockets.sync.client import connect
 
+from tests.cluster import test_database_url
 from tests.detection.test_evaluation import OURS, SHARED, first_lines, plain_groups
 from tests.running import free_port, wait_for
 
@@ -39,16 +40,13 @@ class Processes:
 
     def __init__(self, folder: Path) -> None:
         from django.conf import settings
-        from django.db import connection
-
-        from usability.ingest.endpoint import _conninfo
 
         self.folder = folder
         self.running: list[subprocess.Popen[bytes]] = []
-        parts = dict(part.split("=", 1) for part in _conninfo().split(" "))
-        host = parts["host"].strip("'")
-        url = f"postgresql://{parts['user']}@/{connection.settings_dict['NAME']}?host={host.replace('/', '%2F')}"
-        self.environment = os.environ | {"DATABASE_URL": url, "REDIS_URL": settings.GAIA.redis_url}
+        self.environment = os.environ | {
+            "DATABASE_URL": test_database_url(),
+            "REDIS_URL": settings.GAIA.redis_url,
+        }
 
     def start(self, *command: str, **environment: str) -> subprocess.Popen[bytes]:
         with (self.folder / f"{len(self.running)}.log").open("wb") as output:
