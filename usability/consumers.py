@@ -53,6 +53,7 @@ class ClassroomConsumer(Socket):
         self._watch: watching.Watch | None = None
         self._held: list[News] | None = []
         self._telling = asyncio.Lock()
+        self._is_turned_away = False
         await self.accept(SUBPROTOCOL if SUBPROTOCOL in self.scope.get("subprotocols", ()) else None)
         try:
             self._principal = await self.who()
@@ -119,11 +120,13 @@ class ClassroomConsumer(Socket):
 
     async def deliver(self, news: News) -> None:
         """Pass on what is new to this socket, in order; closes where the caller may no longer look."""
-        if not await self._may_stay(CHECK_QUIET_EVERY_S if news.is_empty else CHECK_EVERY_S):
-            await self.close(NOT_ALLOWED)
-            return
         async with self._telling:
-            if self._held is None:
+            if self._is_turned_away:
+                return
+            if not await self._may_stay(CHECK_QUIET_EVERY_S if news.is_empty else CHECK_EVERY_S):
+                self._is_turned_away = True
+                await self.close(NOT_ALLOWED)
+            elif self._held is None:
                 await self._tell(news)
             elif len(self._held) < HELD_LIMIT:
                 self._held.append(news)

@@ -2,7 +2,7 @@
 
 Classrooms that poll at the same time are read together, however many sockets they have. A hint makes the next poll come at
 once; without hints, because the broker is away, the poll comes every few seconds and nothing is missed.
-Belongs to one event loop.
+Alerts are polled apart from seats, whose reading goes through the metrics of every pupil. Belongs to one event loop.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from prometheus_client import Gauge
 
 from gaia_site.background import Folded, in_database
 from usability import selectors
-from usability.selectors.watch import Known, News, news_after
+from usability.selectors.watch import Known, News, news_of_alerts, news_of_seats
 
 if TYPE_CHECKING:
     import uuid
@@ -38,7 +38,8 @@ FAILURES_LIMIT = 5
 
 SOCKETS = Gauge("gaia_usability_sockets", "Open classroom sockets of this process")
 
-_read = Folded(news_after)
+_read_alerts = Folded(news_of_alerts)
+_read_seats = Folded(news_of_seats)
 
 
 class Looker(Protocol):
@@ -57,38 +58,48 @@ class TooMany(Exception):
     """The classroom has as many sockets as it may have in this process."""
 
 
-@dataclass(eq=False)
 class Watch:
-    """The sockets of one classroom. `known` is what all of them have been told."""
+    """The sockets of one classroom, which are told what comes after `cursor` until it is stopped."""
 
-    known: Known
-    lookers: set[Looker] = field(default_factory=set)
-    _nudged: asyncio.Event = field(default_factory=asyncio.Event)
-    _task: asyncio.Task[None] | None = None
+    def __init__(self, classroom_id: uuid.UUID, cursor: int) -> None:
+        self.classroom_id = classroom_id
+        self.lookers: set[Looker] = set()
+        seats = _Poll(_read_seats, Known(classroom_id), self.lookers)
+        self._alerts = _Poll(_read_alerts, Known(classroom_id, cursor), self.lookers, then=seats)
+        self._tasks = [
+            asyncio.create_task(one.for_ever(), name=f"watch-{classroom_id}") for one in (self._alerts, seats)
+        ]
 
     def nudge(self) -> None:
         """Poll now: somebody says there is news."""
-        self._nudged.set()
-
-    def start(self) -> None:
-        """Begin to poll."""
-        self._task = asyncio.create_task(self._poll_for_ever(), name=f"watch-{self.known.classroom_id}")
+        self._alerts.nudged.set()
 
     async def stop(self) -> None:
         """End the polling."""
-        if self._task is not None:
-            self._task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._task
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
 
-    async def _poll_for_ever(self) -> None:
+
+@dataclass(eq=False)
+class _Poll:
+    """One kind of news. `known` is what all lookers have been told; a nudge goes on to `then` when they have."""
+
+    read: Callable[[Known], Awaitable[News]]
+    known: Known
+    lookers: set[Looker]
+    then: _Poll | None = None
+    nudged: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def for_ever(self) -> None:
         failures = 0
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._until_shift_s()):
-                    await self._nudged.wait()
+                    await self.nudged.wait()
             await asyncio.sleep(GATHER_S)
-            self._nudged.clear()
+            was_nudged = self.nudged.is_set()
+            self.nudged.clear()
             try:
                 await self._poll()
                 failures = 0
@@ -103,6 +114,8 @@ class Watch:
                 )
                 if failures >= FAILURES_LIMIT:
                     await self._tell_all(lambda looker: looker.give_up())
+            if was_nudged and self.then is not None:
+                self.then.nudged.set()
             await asyncio.sleep(REST_S)
 
     def _until_shift_s(self) -> float:
@@ -111,12 +124,12 @@ class Watch:
 
     async def _poll(self) -> None:
         async with asyncio.timeout(READ_TIMEOUT_S):
-            news = await _read(self.known)
+            news = await self.read(self.known)
         self.known = news.known
         # Also when nothing is new: each socket looks whether it may still be there.
         await self._tell_all(lambda looker: _deliver(looker, news))
         if news.has_more:
-            self.nudge()
+            self.nudged.set()
 
     async def _tell_all(self, tell: Callable[[Looker], Awaitable[None]]) -> None:
         answers = await asyncio.gather(
@@ -151,8 +164,7 @@ async def look_on(classroom_id: uuid.UUID, looker: Looker) -> Watch:
         cursor = await in_database(selectors.cursor_of, classroom_id)
         watch = _watches.get(key)
         if watch is None:
-            watch = _watches[key] = Watch(Known(classroom_id, cursor))
-            watch.start()
+            watch = _watches[key] = Watch(classroom_id, cursor)
     if len(watch.lookers) >= SOCKETS_LIMIT:
         raise TooMany
     watch.lookers.add(looker)
@@ -167,7 +179,7 @@ async def look_away(watch: Watch, looker: Looker) -> None:
     watch.lookers.discard(looker)
     SOCKETS.dec()
     if not watch.lookers:
-        key = (id(asyncio.get_running_loop()), watch.known.classroom_id)
+        key = (id(asyncio.get_running_loop()), watch.classroom_id)
         if _watches.get(key) is watch:
             del _watches[key]
         await watch.stop()

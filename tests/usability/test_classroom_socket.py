@@ -6,6 +6,7 @@ import asyncio
 import threading
 from typing import Any, Self
 
+import psycopg
 import pytest
 from asgiref.sync import sync_to_async
 from channels.testing import WebsocketCommunicator
@@ -13,10 +14,11 @@ from django.db import Error as DatabaseError
 from django.test import Client
 
 from gaia_site.background import Folded
+from tests.cluster import test_database_url
 from usability import services, watching
 from usability.models import ClassroomTeacher
 from usability.selectors.signals import alerts_after
-from usability.selectors.watch import news_after
+from usability.selectors.watch import news_of_alerts
 
 pytestmark = pytest.mark.usefixtures("committed")
 
@@ -158,6 +160,38 @@ async def test_without_any_hint_the_poll_finds_what_is_new(room, raised, alices_
     assert message["alert"]["id"] == str(alert.pk)
 
 
+async def test_alerts_do_not_wait_for_the_metrics_that_seats_are_read_from(room, raised, alices_key):
+    async with Socket(room.pk, alices_key) as socket:
+        await socket.next("hello")
+        async with await psycopg.AsyncConnection.connect(test_database_url()) as operator:
+            await operator.execute("LOCK usability_metrics")
+            for student_id in ("p1", "p2"):
+                await in_thread(raised, student_id)
+                assert (await socket.next("alert"))["alert"]["student_id"] == student_id
+
+
+async def test_after_a_hint_the_seat_follows_its_alert(room, raised, alices_key, monkeypatch):
+    has_read = asyncio.Event()
+
+    async def read(known):
+        news = await seats(known)
+        has_read.set()
+        return news
+
+    seats = watching._read_seats
+    monkeypatch.setattr(watching, "_read_seats", read)
+    monkeypatch.setattr(watching, "POLL_EVERY_S", 1e9)
+    async with Socket(room.pk, alices_key) as socket:
+        await socket.next("hello")
+        await in_thread(raised, "p1")
+        await socket.next("alert")
+        await asyncio.wait_for(has_read.wait(), SOON_S)  # the first reading tells of no seat
+        await in_thread(raised, "p2")
+        alert, seat = await socket.next(), await socket.next()
+
+    assert alert["alert"]["student_id"] == seat["student"]["student_id"] == "p2"
+
+
 async def test_a_poll_that_fails_for_whatever_reason_does_not_end_the_watch(
     room, raised, alices_key, monkeypatch
 ):
@@ -167,10 +201,10 @@ async def test_a_poll_that_fails_for_whatever_reason_does_not_end_the_watch(
         error = next(failing, None)
         if error is not None:
             raise error
-        return news_after(*args)
+        return news_of_alerts(*args)
 
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.2)
-    monkeypatch.setattr(watching, "_read", Folded(sometimes))
+    monkeypatch.setattr(watching, "_read_alerts", Folded(sometimes))
     async with Socket(room.pk, alices_key) as socket:
         await socket.next("hello")
         alert = await in_thread(raised)

@@ -196,6 +196,8 @@ def test_each_kind_of_row_goes_when_its_time_is_over(db):
 
 
 def test_after_holidays_the_days_are_there_before_the_site(days):
+    if not partitions.is_native():
+        pytest.skip("a hypertable makes its days by itself")
     today = timezone.now().date()
     with connection.cursor() as cursor:
         cursor.execute(f"DROP TABLE {partition_name(today)}")

@@ -23,7 +23,7 @@ from usability.models import (
     TeacherDashboardAlert,
 )
 from usability.proportions import Share, gap
-from usability.selectors.watch import Known, news_after
+from usability.selectors.watch import Known, news_of_alerts, news_of_seats
 
 MINUTE = dt.timedelta(minutes=1)
 
@@ -94,19 +94,22 @@ def test_the_room_keeps_its_shape_and_says_the_condition_of_each_seat(room, alic
     assert seats[1].words == "5 wrong answers in a row"
 
 
+@pytest.mark.parametrize(("read", "queries"), [(news_of_alerts, 1), (news_of_seats, 4)])
 def test_classes_read_together_cost_the_queries_of_one_and_each_gets_its_own(
-    room, other_room, raised, now, django_assert_num_queries
+    room, other_room, raised, django_assert_num_queries, read, queries
 ):
-    classes = [news.known for news in news_after([Known(room.pk, 0), Known(other_room.pk, 0)], now=now)]
+    classes = [news.known for news in read([Known(room.pk), Known(other_room.pk)])]
     raised("p1")
 
-    ours, theirs = news_after(classes, now=now)
+    ours, theirs = read(classes)
 
-    assert [ours, theirs] == [news_after([known], now=now)[0] for known in classes]
-    assert (len(ours.changes), [seat.pupil.student_id for seat in ours.seats]) == (1, ["p1"])
+    assert [ours, theirs] == [read([known])[0] for known in classes]
+    assert [one.pupil.student_id for one in (*ours.seats, *(change.signal for change in ours.changes))] == [
+        "p1"
+    ]
     assert theirs.is_empty
-    with django_assert_num_queries(5):
-        assert all(news.is_empty for news in news_after([ours.known, theirs.known], now=now))
+    with django_assert_num_queries(queries):
+        assert all(news.is_empty for news in read([ours.known, theirs.known]))
 
 
 def test_a_seat_says_the_gravest_that_is_not_snoozed_on_the_page_and_on_the_socket(room, alice, raised, now):
@@ -115,7 +118,7 @@ def test_a_seat_says_the_gravest_that_is_not_snoozed_on_the_page_and_on_the_sock
 
     def words() -> list[str]:
         live = selectors.live_class(room.pk, who=alice, now=now)
-        return [live.seats[1].words, news_after([Known(room.pk, 0)], now=now)[0].known.seats["p1"].words]
+        return [live.seats[1].words, news_of_seats([Known(room.pk, 0)], now=now)[0].known.seats["p1"].words]
 
     before = words()
     services.snooze_alert(gravest.pk, who=alice, now=now)
@@ -398,10 +401,10 @@ def test_a_snapshot_is_news_when_it_is_taken_and_not_looked_for_when_a_class_has
         return snapshots.take_snapshot(room, APP, end - snapshots.WINDOW, end)
 
     taken(dt.timedelta(weeks=20))
-    (before,) = news_after([Known(room.pk, 0)], now=now)
+    (before,) = news_of_seats([Known(room.pk, 0)], now=now)
     fresh = taken(MINUTE)
-    (after,) = news_after([before.known], now=now)
-    (again,) = news_after([after.known], now=now)
+    (after,) = news_of_seats([before.known], now=now)
+    (again,) = news_of_seats([after.known], now=now)
 
     assert before.known.snapshot_id is None
     assert (after.snapshot, again.snapshot) == (fresh, None)

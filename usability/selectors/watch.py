@@ -1,9 +1,9 @@
-"""What is new in classrooms since their cursors: the one short read that all their sockets share."""
+"""What is new in classrooms since their cursors: the two short reads that all their sockets share."""
 
 from __future__ import annotations
 
 import datetime as dt
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from django.utils import timezone
@@ -31,7 +31,7 @@ class Known:
     """What has been read of a classroom: its alerts up to `cursor`, its seats by pseudonym, its newest snapshot."""
 
     classroom_id: uuid.UUID
-    cursor: int
+    cursor: int = 0
     seats: Mapping[str, Seat] = field(default_factory=dict)
     snapshot_id: uuid.UUID | None = None
 
@@ -41,10 +41,10 @@ class News:
     """What has changed; `known` is what the next reading is compared with."""
 
     known: Known
-    changes: tuple[AlertChange, ...]
-    has_more: bool
-    seats: tuple[Seat, ...]
-    snapshot: ClassroomMetricsSnapshot | None
+    changes: tuple[AlertChange, ...] = ()
+    has_more: bool = False
+    seats: tuple[Seat, ...] = ()
+    snapshot: ClassroomMetricsSnapshot | None = None
 
     @property
     def is_empty(self) -> bool:
@@ -52,18 +52,23 @@ class News:
         return not (self.changes or self.seats or self.snapshot)
 
 
-def news_after(classes: Sequence[Known], *, now: dt.datetime | None = None) -> list[News]:
-    """What has changed in each. The first reading of seats and snapshots reports none of them as changed.
+def news_of_alerts(classes: Sequence[Known]) -> list[News]:
+    """The alerts that have changed in each.
 
-    Five queries however many classes there are, and two for each whose alerts have changed. Raises `NotFound` where
-    one is gone.
+    One query however many classes there are, and two for each that has any. Raises `NotFound` where one is gone.
     """
-    now = now or timezone.now()
     keys = {known.classroom_id for known in classes}
     # Read before the rows: a number that is visible has all below it visible, so the cursor never runs ahead.
     newest = dict(Classroom.objects.filter(pk__in=keys).order_by().values_list("pk", "alert_seq"))
     if len(newest) < len(keys):
         raise NotFound
+    return [_changed_alerts(one, newest[one.classroom_id]) for one in classes]
+
+
+def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -> list[News]:
+    """The seats that have changed in each, and its new snapshot, by four queries. A first reading reports none."""
+    now = now or timezone.now()
+    keys = {known.classroom_id for known in classes}
     seats = _seats(keys, now)
     recent = ClassroomMetricsSnapshot.objects.filter(
         classroom_id__in=keys, window_end__gt=now - SNAPSHOT_IS_NEWS
@@ -71,23 +76,20 @@ def news_after(classes: Sequence[Known], *, now: dt.datetime | None = None) -> l
     snapshots = {
         row.classroom_id: row for row in recent.order_by("classroom_id", "-id").distinct("classroom_id")
     }
-    return [
-        _news(one, newest[one.classroom_id], seats[one.classroom_id], snapshots.get(one.classroom_id))
-        for one in classes
-    ]
+    return [_changed_seats(one, seats[one.classroom_id], snapshots.get(one.classroom_id)) for one in classes]
 
 
-def _news(
-    known: Known, newest: int, seats: dict[str, Seat], snapshot: ClassroomMetricsSnapshot | None
-) -> News:
+def _changed_alerts(known: Known, newest: int) -> News:
     changes = tuple(alerts_after(known.classroom_id, known.cursor)) if newest > known.cursor else ()
     has_more = len(changes) >= CHANGES_LIMIT
     told = changes[-1].cursor if changes else known.cursor
+    return News(replace(known, cursor=told if has_more else max(newest, told)), changes, has_more)
+
+
+def _changed_seats(known: Known, seats: dict[str, Seat], snapshot: ClassroomMetricsSnapshot | None) -> News:
     snapshot_id = snapshot.pk if snapshot else None
     return News(
-        known=Known(known.classroom_id, told if has_more else max(newest, told), seats, snapshot_id),
-        changes=changes,
-        has_more=has_more,
+        known=replace(known, seats=seats, snapshot_id=snapshot_id),
         seats=tuple(seat for key, seat in seats.items() if known.seats and known.seats.get(key) != seat),
         snapshot=snapshot if snapshot_id != known.snapshot_id and known.seats else None,
     )
