@@ -170,13 +170,15 @@ class _HoldingThread:
             else:
                 job()
                 wait_s = HOLD_S
-                if connection.connection is not None and not _may_hold_connection():
-                    connections.close_all()
+                share_connection()
 
 
-def _may_hold_connection() -> bool:
-    """Not one that may be broken, nor one that another thread waits for: a pool may have fewer than there are of us."""
-    return not connection.errors_occurred and not is_wanted(connection.pool)
+def share_connection() -> None:
+    """For a thread that keeps its connection, between two pieces of work: it goes back where it may be broken, or another
+    waits for it. A pool may have fewer than there are such threads.
+    """
+    if connection.connection is not None and (connection.errors_occurred or is_wanted(connection.pool)):
+        connections.close_all()
 
 
 def is_wanted(pool: ConnectionPool) -> bool:

@@ -43,6 +43,7 @@ from coordination.node.membership import members_of
 from coordination.node.proposer import Proposer
 from coordination.node.replica import Replica
 from coordination.node.waiters import WaitingClaims, WaitingLocks, freed_by
+from gaia_site.background import share_connection
 from gaia_site.env import Environment
 
 log = logging.getLogger("gaia.node")
@@ -226,7 +227,9 @@ class Node:
         try:
             while not self._stopping.is_set():
                 try:
-                    if not step():
+                    has_more = step()
+                    share_connection()
+                    if not has_more:
                         pause()
                     back_off_s = 0.05
                 except (CoordinationError, DatabaseError) as passing:
