@@ -51,6 +51,11 @@ BODY_TIMEOUT_S = 30.0
 GIVING_UP_S = 2.0
 SHORT_BYTES = 8 * 1024
 HOSTS_REMEMBERED = 256
+_OF_A_BODY = {
+    "Content-Type": "application/json",
+    "Cache-Control": "no-store",
+    "X-Content-Type-Options": "nosniff",
+}
 
 Scope = Mapping[str, Any]
 Receive = Callable[[], Awaitable[dict[str, Any]]]
@@ -189,7 +194,7 @@ class Hot:
             await _send_problem(send, problem, path)
 
     def _route(self, method: str, path: str) -> tuple[Route | None, dict[str, str]]:
-        exact = self._exact.get((method, path.rstrip("/")))
+        exact = self._exact.get((method, path.removesuffix("/")))
         if exact is not None:
             return exact, {}
         for route, pattern in self._routes:
@@ -506,7 +511,7 @@ def _encoded(body: Any) -> bytes:
 
 async def _send(send: Send, answer: HotResponse, extra: Mapping[str, str] | None = None) -> None:
     body = _encoded(answer.body)
-    headers = {"Content-Type": "application/json", "Cache-Control": "no-store"} if body else {}
+    headers = dict(_OF_A_BODY) if body else {}
     headers |= {**(extra or {}), **answer.headers, "Content-Length": str(len(body))}
     await send(
         {

@@ -53,8 +53,8 @@ WAIT_S = 10.0
 POLL_S = 0.05
 POLL_MOST_S = 0.5
 UNWRITTEN_MOST = 1_000
-ANSWERS_A_COMMIT = 32
-"""One may have a hundred payloads, and PostgreSQL takes 256 MiB of JSON: beyond that each is written alone."""
+SHARED_BYTES_MOST = 300_000
+"""A longer answer, which may have a hundred payloads, shares no commit: the others would wait for it."""
 TIDY_EVERY_S = 600.0
 TIDY_MOST = 10_000
 KEPT_HEADERS = ("Content-Type", "Location", "X-Raft-Index", "ETag")
@@ -331,11 +331,17 @@ _running = _Running()
 
 
 async def _keep_all(answers: list[_Outcome]) -> list[None]:
-    await _ANSWER.run_async(_answer_rows(answers))
+    await _ANSWER.run_async(_given(answers))
     return [None] * len(answers)
 
 
-_keep_together = Folded(_keep_all, limit=ANSWERS_A_COMMIT)
+async def _free_all(abandoned: list[_Outcome]) -> list[None]:
+    await _FREE.run_async(_given(abandoned))
+    return [None] * len(abandoned)
+
+
+_keep_together = Folded(_keep_all)
+_free_together = Folded(_free_all)
 
 
 def _settle(outcome: _Outcome) -> None:
@@ -345,7 +351,12 @@ def _settle(outcome: _Outcome) -> None:
 
 async def _settle_async(outcome: _Outcome) -> None:
     with _running.settling(outcome):
-        await (in_database(_write, outcome) if outcome.status is None else _keep_together(outcome))
+        if outcome.status is None:
+            await _free_together(outcome)
+        elif len(outcome.body) <= SHARED_BYTES_MOST:
+            await _keep_together(outcome)
+        else:
+            await in_database(_write, outcome)
 
 
 def _count_up(running: list[Started]) -> None:
@@ -360,29 +371,24 @@ def _count_up(running: list[Started]) -> None:
         )
 
 
+_IF_STILL_OURS = " WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND answered_at IS NULL RETURNING id::text"
 _ANSWER = Statement(
-    "UPDATE gaia_site_idempotencyrecord"
+    "UPDATE gaia_site_idempotencyrecord"  # noqa: S608  constants alone
     " SET answered_at = now(), status = (one->>2)::int, headers = one->3, body = decode(one->>4, 'base64')"
-    " FROM given WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND answered_at IS NULL"
-    " RETURNING id::text"
+    f" FROM given {_IF_STILL_OURS}"
 )
+_FREE = Statement(f"DELETE FROM gaia_site_idempotencyrecord USING given {_IF_STILL_OURS}")  # noqa: S608
 
 
-def _answer_rows(answers: Sequence[_Outcome]) -> list[tuple[object, ...]]:
+def _given(outcomes: Sequence[_Outcome]) -> list[tuple[object, ...]]:
     return [
-        (one.started.record_id, one.started.started_at, one.status, one.headers, one.body) for one in answers
+        (one.started.record_id, one.started.started_at, one.status, one.headers, one.body) for one in outcomes
     ]
 
 
 def _write(outcome: _Outcome) -> bool:
     """Into the record, if that is still this request's; whether it was."""
-    if outcome.status is not None:
-        return bool(_ANSWER.run(_answer_rows([outcome])))
-    started = outcome.started
-    ours = IdempotencyRecord.objects.filter(
-        pk=started.record_id, started_at=started.started_at, answered_at=None
-    )
-    return bool(ours.delete()[0])
+    return bool((_FREE if outcome.status is None else _ANSWER).run(_given([outcome])))
 
 
 def delete_old(now: datetime) -> int:

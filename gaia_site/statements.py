@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import Future
-from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -19,7 +18,7 @@ import psycopg
 from django.db import OperationalError, connection
 from psycopg.errors import error_from_result
 from psycopg.generators import execute
-from psycopg.pq import ExecStatus
+from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.pq.abc import PGconn, PGresult
 from psycopg.waiting import wait_async
 from psycopg_pool import ConnectionPool
@@ -29,6 +28,8 @@ from gaia_site.background import HOLD_S, is_wanted
 TIMEOUT_S = 30.0
 LOOK_EVERY_S = 0.025
 """How long somebody may have to wait for a connection that is lent and not in use."""
+USES_MOST = 1_000
+"""Of one plan, which may have been made for a table of a few rows."""
 _NAME = b"gaia_statement"
 # Through an array, so that the planner expects ten whatever is sent. Of a JSON array it expects a hundred, and reads
 # whole tables for them; for an array that it can count it plans anew each time.
@@ -79,7 +80,6 @@ class _Loan:
         self._uses = 0
         self._used_s = 0.0
         self._is_prepared = False
-        self._is_sound = True
         self._taken = threading.Lock()
         self._taken.acquire()
         self._over = threading.Event()
@@ -97,19 +97,18 @@ class _Loan:
             lent, pool = self._lent.result() if self._uses else await asyncio.wrap_future(self._lent)
             if self._uses == lent.prepare_threshold:
                 lent.pgconn.send_prepare(_NAME, self._sql)
-                await _result_of(lent.pgconn)
                 self._is_prepared = True
+                await _result_of(lent.pgconn)
             if self._is_prepared:
                 lent.pgconn.send_query_prepared(_NAME, [parameter])
             else:
                 lent.pgconn.send_query_params(self._sql, [parameter])
             result = await _result_of(lent.pgconn)
         except BaseException:
-            self._is_sound = False
             self._over.set()
             raise
         self._uses, self._used_s = self._uses + 1, time.monotonic()
-        if is_wanted(pool):
+        if self._uses >= USES_MOST or is_wanted(pool):
             self._over.set()
         else:
             self._taken.release()
@@ -127,12 +126,14 @@ class _Loan:
         while not self._over.wait(LOOK_EVERY_S):
             if (time.monotonic() - self._used_s >= HOLD_S or is_wanted(pool)) and self.take():
                 break
-        if not self._is_sound:
-            lent.close()  # it may be in the middle of an answer; the pool makes another
+        if lent.pgconn.transaction_status != TransactionStatus.IDLE:
+            lent.close()  # in the middle of an answer; the pool makes another
         elif self._is_prepared:
-            with suppress(psycopg.OperationalError):  # the pool finds out that it is broken
+            try:
                 lent.pgconn.send_close_prepared(_NAME)
                 lent.wait(execute(lent.pgconn))
+            except psycopg.Error:
+                lent.close()
         connection.close()
 
 

@@ -368,7 +368,8 @@ class AsyncNodeClient:
         if not commands:
             return []
         if wait_s > 0:
-            return await self._post(commands, wait_s=wait_s, deadline_s=deadline_s)
+            body = protocol.encode(protocol.Submit(list(commands), round(wait_s * 1000)))
+            return await self._post(commands, body, wait_s=wait_s, deadline_s=deadline_s)
         if self._waiting + len(commands) > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{self._waiting} commands wait already")
         answer: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
@@ -409,7 +410,12 @@ class AsyncNodeClient:
     async def _answer(self, units: "list[_Unit]") -> None:
         commands = [command for unit, _ in units for command in unit]
         try:
-            outcomes = iter(await self._post(commands, wait_s=0.0, deadline_s=DEADLINE_S))
+            body = protocol.encode(protocol.Submit(commands, 0))
+            if len(body) > protocol.BODY_BYTES_MAX and (half := len(units) // 2):
+                await self._answer(units[:half])
+                await self._answer(units[half:])
+                return
+            outcomes = iter(await self._post(commands, body, wait_s=0.0, deadline_s=DEADLINE_S))
         except Exception as failure:  # noqa: BLE001  whatever it is: those who wait would wait for ever
             for _, answer in units:
                 if not answer.done():
@@ -425,8 +431,9 @@ class AsyncNodeClient:
             if not answer.done():
                 answer.set_result(taken)
 
-    async def _post(self, commands: Sequence[AnyCommand], *, wait_s: float, deadline_s: float) -> Outcomes:
-        body = protocol.encode(protocol.Submit(list(commands), round(wait_s * 1000)))
+    async def _post(
+        self, commands: Sequence[AnyCommand], body: bytes, *, wait_s: float, deadline_s: float
+    ) -> Outcomes:
         answer = await self._ask(
             "POST",
             "/commands",

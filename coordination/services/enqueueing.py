@@ -26,7 +26,7 @@ from coordination.machine.kinds import DependencyPolicy, RejectionCode, Tier
 from coordination.machine.outcomes import Rejected
 from coordination.models import TASK_DATA_BYTES_MAX, ClaudeSession, DistributedTask, Lesson
 from coordination.offers import dependencies_of, offer_of
-from coordination.selectors import is_lesson, wait_until_projected
+from coordination.selectors import wait_until_projected
 from coordination.services.submitting import (
     as_json_text,
     id_or_fresh,
@@ -41,25 +41,25 @@ LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED})
 """Refusals after which the row waits in PostgreSQL and the feeder offers it again."""
 
 _COLUMNS = (
-    *(
-        "id",
-        "created_at",
-        "updated_at",
-        "created_by",
-        "idempotency_key",
-        "task_type",
-        "task_data",
-        "priority",
-    ),
-    *("lesson_id", "target_session_id", "required_capabilities", "required_tier", "on_dependency_failure"),
-    *("run_after", "max_retries", "claim_ttl_s", "timeout_s"),
+    "id, created_at, updated_at, created_by, idempotency_key, task_type, task_data, priority, lesson_id, target_session_id,"
+    " required_capabilities, required_tier, on_dependency_failure, run_after, max_retries, claim_ttl_s, timeout_s"
 )
-_INSERT = Statement(
-    f"INSERT INTO coordination_distributedtask (body_digest, {', '.join(_COLUMNS)})"  # noqa: S608  constants alone
-    f" SELECT decode(one->>0, 'base64'), {', '.join(_COLUMNS)}"
-    " FROM given, jsonb_populate_record(NULL::coordination_distributedtask, one->1)"
-    # In one order everywhere, or two batches with the same keys could wait for each other.
-    " ORDER BY idempotency_key, one->2 ON CONFLICT (idempotency_key) DO NOTHING RETURNING id::text"
+
+
+def _inserting(where: str) -> Statement:
+    return Statement(
+        f"INSERT INTO coordination_distributedtask (body_digest, {_COLUMNS})"  # noqa: S608  constants alone
+        f" SELECT decode(one->>0, 'base64'), {_COLUMNS}"
+        f" FROM given, jsonb_populate_record(NULL::coordination_distributedtask, one->1) WHERE {where}"
+        # In one order everywhere, or two batches with the same keys could wait for each other.
+        " ORDER BY idempotency_key, one->2 ON CONFLICT (idempotency_key) DO NOTHING RETURNING id::text"
+    )
+
+
+_INSERT = _inserting("true")
+# A lesson that is being deleted would be waited for by all who share the commit.
+_INSERT_OF_FREE_LESSONS = _inserting(
+    "lesson_id IS NULL OR EXISTS (SELECT FROM coordination_lesson WHERE id = lesson_id FOR KEY SHARE SKIP LOCKED)"
 )
 
 
@@ -114,10 +114,7 @@ async def enqueue_async(task: NewTask, *, actor: str, request_id: bytes = b"") -
     """
     assert not (task.target_session or task.depends_on), "these are looked up by `enqueue`"  # noqa: PT018
     row = _row(task, {}, actor)
-    try:
-        is_new = (not task.lesson_id or await is_lesson(task.lesson_id)) and await _insert_together(row)
-    except IntegrityError:
-        is_new = False  # its lesson is gone meanwhile
+    is_new = await _insert_together(row)
     if not is_new:
         (stored,) = await in_database(_store, [task], actor)
         if isinstance(stored, CoordinationError):
@@ -286,15 +283,16 @@ def _digest(task: NewTask) -> bytes:
 
 
 def _given(rows: Iterable[DistributedTask]) -> list[tuple[bytes, dict[str, Any], int]]:
+    names = _COLUMNS.split(", ")
     return [
-        (row.body_digest, {name: getattr(row, name) for name in _COLUMNS}, place)
+        (row.body_digest, {name: getattr(row, name) for name in names}, place)
         for place, row in enumerate(rows)
     ]
 
 
 async def _insert_all(rows: list[DistributedTask]) -> list[bool]:
-    """Whether each was new."""
-    inserted = set(await _INSERT.run_async(_given(rows)))
+    """Whether each was stored now."""
+    inserted = set(await _INSERT_OF_FREE_LESSONS.run_async(_given(rows)))
     return [(str(row.pk),) in inserted for row in rows]
 
 

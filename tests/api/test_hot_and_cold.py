@@ -8,8 +8,11 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from django.db import transaction
 
+from coordination.models import Lesson
 from gaia_site.hot import SHORT_BYTES
+from tests.locks import beside, until_waited_for
 
 NOBODY = str(uuid.UUID(int=7))
 OF_THE_MOMENT = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|20\d\d-[\d-]+T[\d:.]+Z|(?<=oken.: )\d+|(?<=oken )\d+")
@@ -91,3 +94,17 @@ def test_of_equal_tasks_that_come_at_once_by_both_ways_one_is_new(site, name):
 
     assert sorted(way.told[0][0] for way in ways) == [200] * 15 + [201]
     assert {site.claimed(site.session(own), own)["id"]} == ids
+
+
+def test_a_task_of_a_locked_lesson_waits_alone(site, name):
+    lesson_id = site.admin("POST", "lessons", {"title": name("lesson")}).json()["id"]
+    site.task(name("before"), lesson_id=lesson_id)
+
+    with transaction.atomic():
+        Lesson.objects.select_for_update().get(pk=lesson_id)
+        waiting = beside(lambda: site.task(name("during"), lesson_id=lesson_id))
+        until_waited_for()
+        site.task(name("other"))
+        assert not waiting.done()
+
+    assert waiting.result(10)["lesson_id"] == lesson_id

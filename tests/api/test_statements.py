@@ -40,10 +40,12 @@ def test_a_thread_and_the_event_loop_get_the_same_rows_in_the_order_given():
     assert [json.loads(one) for (one,) in rows] == given
 
 
-def test_what_is_repeated_is_not_planned_again_and_leaves_nothing_in_the_pool():
+def test_what_is_repeated_is_not_planned_again_and_leaves_nothing_in_the_pool(monkeypatch):
     statement = Statement(f"{PREPARED} AND EXISTS (SELECT FROM given)")
 
-    found = [asyncio.run(statement.run_async([1])) for _ in range(20)]
+    with monkeypatch.context() as patch:
+        patch.setattr(statements, "HOLD_S", 60)
+        found = [asyncio.run(statement.run_async([1])) for _ in range(20)]
     until_handed_back()
 
     assert int(found[-1][0][0]) > 0
@@ -107,7 +109,14 @@ async def test_more_busy_statements_than_the_pool_has_connections_all_get_one():
 
     async def busy(statement):
         while waiting:
-            await statement.run_async([0.01])
+            assert await statement.run_async([0.01])
             waiting.discard(statement)
 
     await asyncio.gather(*map(busy, waiting))
+
+
+async def test_a_connection_that_is_not_in_use_goes_to_who_waits(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(statements, "HOLD_S", 60)
+        for _ in range(connection.pool.max_size + 1):
+            assert await Statement(SLEEP).run_async([0])

@@ -50,6 +50,7 @@ from coordination.machine.commands import (
     SessionHeartbeat,
     SessionRegister,
     TaskEnqueue,
+    TaskFail,
     TasksComplete,
     TaskSpec,
     Tick,
@@ -114,6 +115,18 @@ async def test_a_client_whose_clock_is_hours_off_is_heard(live_node, settings, m
     client = AsyncNodeClient([url], secret)
     assert (await client.status())["role"] == "leader"
     await client.close()
+
+
+async def test_commands_that_are_too_long_for_one_post_together_take_several(live_node, settings):
+    client = AsyncNodeClient([live_node.nodes[0].url], settings.GAIA.cluster_secret)
+    long = TaskFail(task_id="nobody's", claim_token=1, error="x" * 16_000)
+    count = protocol.BODY_BYTES_MAX // len(long.error) + 1
+    try:
+        answers = await asyncio.gather(*(client.submit([long]) for _ in range(count)))
+    finally:
+        await client.close()
+
+    assert [type(outcome) for (outcome,) in answers] == [Rejected] * count
 
 
 def test_a_request_of_another_time_is_not_carried_out(live_node, settings):

@@ -140,6 +140,19 @@ def test_a_signal_that_postgresql_refuses_is_left_out_alone(room, other_room, ca
     assert "decision_refused" in caplog.messages
 
 
+def test_a_signal_that_postgresql_refuses_once_is_written(room):
+    lesson = Lesson(room, begin_of_lesson())
+    lesson.does(1, "p1", "help_request")
+    lesson.store()
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE SEQUENCE tries")
+        cursor.execute("ALTER TABLE frustration_events ADD CHECK (nextval('tries') > 1)")
+
+    worker_at(Clock(lesson.at(3))).step()
+
+    assert told(student_id="p1")
+
+
 def test_the_signals_of_all_classes_are_read_and_written_together(room, other_room):
     lesson = two_strugglers(room)
     lesson.store()
