@@ -37,6 +37,7 @@ R = TypeVar("R")
 
 _POOL = ThreadPoolExecutor(max_workers=THREADS, thread_name_prefix="gaia-database")
 _AHEAD = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-ahead")
+_ASIDE = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-aside")
 
 
 def hand_back_connection() -> None:
@@ -88,6 +89,11 @@ async def in_database_ahead(function: Callable[P, R], *args: P.args, **kwargs: P
     They do not queue behind the pages of a school where all teachers open theirs at once.
     """
     return await _in_thread_of(_AHEAD, lambda: function(*args, **kwargs))
+
+
+async def in_database_aside(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+    """:func:`in_database` for writes that may take long or wait for a lock: no socket queues behind them."""
+    return await _in_thread_of(_ASIDE, lambda: function(*args, **kwargs))
 
 
 class Readings:

@@ -32,7 +32,7 @@ from django.http import HttpResponse
 from django.utils import timezone
 from uuid_utils import uuid4
 
-from gaia_site.background import Folded, hand_back_connection, in_database
+from gaia_site.background import Folded, hand_back_connection, in_database, in_database_aside
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, invalid
 from gaia_site.statements import Row, Statement
@@ -133,7 +133,7 @@ def begin(attempt: Attempt) -> Started | HttpResponse:
 async def begin_async(attempt: Attempt) -> Started | HttpResponse:
     """As `begin`, from an event loop: requests that come together share a commit."""
     if _is_tidying_due():
-        await in_database(_tidy)
+        await in_database_aside(_tidy)
     waiting = _Patience()
     while True:
         trying = asyncio.ensure_future(_try(attempt, waiting))
@@ -356,7 +356,7 @@ async def _settle_async(outcome: _Outcome) -> None:
         elif len(outcome.body) <= SHARED_BYTES_MOST:
             await _keep_together(outcome)
         else:
-            await in_database(_write, outcome)
+            await in_database_aside(_write, outcome)
 
 
 def _count_up(running: list[Started]) -> None:

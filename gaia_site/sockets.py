@@ -26,6 +26,8 @@ def close_code(problem: Problem) -> int:
 class Socket(AsyncWebsocketConsumer):
     """One socket, opened with a key or by a signed-in browser."""
 
+    _is_closed = False
+
     async def who(self) -> Principal:
         """Who is at the other end, as they are now. Raises not-authenticated."""
         return await principal_now(self.secret(), self.session_key())
@@ -54,5 +56,12 @@ class Socket(AsyncWebsocketConsumer):
         return parse_qs(self.scope["query_string"].decode("latin-1")).get(name, [None])[-1]
 
     async def say(self, message: dict[str, Any]) -> None:
-        """Send one message."""
-        await self.send(text_data=msgspec.json.encode(message).decode())
+        """Send one message; none after the socket was closed."""
+        if not self._is_closed:
+            await self.send(text_data=msgspec.json.encode(message).decode())
+
+    async def close(self, code: int | None = None, reason: str | None = None) -> None:
+        """Once, whichever of those who tell it news comes first."""
+        if not self._is_closed:
+            self._is_closed = True
+            await super().close(code, reason)

@@ -3,6 +3,7 @@
 First comes `hello` with the whole state; then each alert that is new or has changed after the socket's
 cursor, in the order of change, then what is new from moment to moment. A client that reconnects with
 `?after=CURSOR` misses nothing and sees nothing twice. Hints make it quick; the rows make it complete.
+Seats are in no order with alerts.
 
 A client that is not signed in is closed with 4401, one that asks for another's classroom with 4403, a
 malformed cursor with 4400. While rows cannot be read, or too many look on, sockets close with 1013.
@@ -42,7 +43,7 @@ SUBPROTOCOL = "gaia.bearer"
 # How long ago the right to look may have been checked when something is told, and when nothing is.
 CHECK_EVERY_S = 1.0
 CHECK_QUIET_EVERY_S = 10.0
-HELD_LIMIT = 50
+HELD_LIMIT = 100
 
 
 class ClassroomConsumer(Socket):
@@ -53,7 +54,6 @@ class ClassroomConsumer(Socket):
         self._watch: watching.Watch | None = None
         self._held: list[News] | None = []
         self._telling = asyncio.Lock()
-        self._is_turned_away = False
         await self.accept(SUBPROTOCOL if SUBPROTOCOL in self.scope.get("subprotocols", ()) else None)
         try:
             self._principal = await self.who()
@@ -121,10 +121,7 @@ class ClassroomConsumer(Socket):
     async def deliver(self, news: News) -> None:
         """Pass on what is new to this socket, in order; closes where the caller may no longer look."""
         async with self._telling:
-            if self._is_turned_away:
-                return
             if not await self._may_stay(CHECK_QUIET_EVERY_S if news.is_empty else CHECK_EVERY_S):
-                self._is_turned_away = True
                 await self.close(NOT_ALLOWED)
             elif self._held is None:
                 await self._tell(news)

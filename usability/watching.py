@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
@@ -64,7 +65,7 @@ class Watch:
     def __init__(self, classroom_id: uuid.UUID, cursor: int) -> None:
         self.classroom_id = classroom_id
         self.lookers: set[Looker] = set()
-        seats = _Poll(_read_seats, Known(classroom_id), self.lookers)
+        seats = _Poll(_read_seats, Known(classroom_id), self.lookers, failures_limit=math.inf)
         self._alerts = _Poll(_read_alerts, Known(classroom_id, cursor), self.lookers, then=seats)
         self._tasks = [
             asyncio.create_task(one.for_ever(), name=f"watch-{classroom_id}") for one in (self._alerts, seats)
@@ -88,6 +89,7 @@ class _Poll:
     read: Callable[[Known], Awaitable[News]]
     known: Known
     lookers: set[Looker]
+    failures_limit: float = FAILURES_LIMIT
     then: _Poll | None = None
     nudged: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -112,7 +114,7 @@ class _Poll:
                     extra={"error": type(error).__name__, "failures": failures},
                     exc_info=None if is_expected else error,
                 )
-                if failures >= FAILURES_LIMIT:
+                if failures >= self.failures_limit:
                     await self._tell_all(lambda looker: looker.give_up())
             if was_nudged and self.then is not None:
                 self.then.nudged.set()

@@ -34,7 +34,7 @@ from coordination.services.submitting import (
     sub_id,
     submit,
 )
-from gaia_site.background import Folded, in_database
+from gaia_site.background import Folded, in_database_aside
 from gaia_site.statements import Statement
 
 LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED})
@@ -116,7 +116,7 @@ async def enqueue_async(task: NewTask, *, actor: str, request_id: bytes = b"") -
     row = _row(task, {}, actor)
     is_new = await _insert_together(row)
     if not is_new:
-        (stored,) = await in_database(_store, [task], actor)
+        (stored,) = await in_database_aside(_store, [task], actor)
         if isinstance(stored, CoordinationError):
             raise stored
         row, is_new = stored
@@ -128,7 +128,7 @@ async def enqueue_async(task: NewTask, *, actor: str, request_id: bytes = b"") -
     except (NotAvailable, OutcomeUnknown) as failure:
         raise Stored(failure, [row.pk]) from failure
     if isinstance(outcome, Rejected) and outcome.code not in LATER:
-        raise await in_database(_take_back, row, outcome)
+        raise await in_database_aside(_take_back, row, outcome)
     return Enqueued(row, is_new, outcome.revision)
 
 

@@ -4,7 +4,7 @@
 "use strict";
 
 const HINT_MS = 1000;
-const GATHER_MS = 20; // an alert and its seat are two messages, and one picture
+const GATHER_MS = 20; // alerts that come together are one picture
 const POLL_MS = 5000;
 const QUIET_MS = 15000;
 const PATIENT_MS = 30000; // so long a busy server may put off a picture that no alert has asked for
