@@ -7,12 +7,14 @@ process counts for itself, so that a lost broker loosens the limit and never clo
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
+from weakref import WeakValueDictionary
 
 import redis
 import redis.asyncio
@@ -120,6 +122,7 @@ class Block:
 
 _local = LocalCounters()
 _blocks: OrderedDict[str, Block] = OrderedDict()
+_asking: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 _redis_rests_until_s = 0.0
 
 
@@ -148,14 +151,18 @@ async def take_async(name: str, subject: str) -> Allowance:
     known = _from_block(counter, rule)
     if known is not None:
         return allowance(rule, known, now_s)
-    if _has_redis():
-        try:
-            pipeline = _redis_async().pipeline(transaction=False)
-            pipeline.incrby(counter, _block_size(rule))
-            pipeline.expire(counter, rule.window_s + 1)
-            return allowance(rule, _open_block(counter, rule, (await pipeline.execute())[0]), now_s)
-        except (redis.RedisError, OSError) as error:
-            _rest(error)
+    async with _asking.setdefault(counter, asyncio.Lock()):
+        known = _from_block(counter, rule)  # who asked before has opened one
+        if known is not None:
+            return allowance(rule, known, now_s)
+        if _has_redis():
+            try:
+                pipeline = _redis_async().pipeline(transaction=False)
+                pipeline.incrby(counter, _block_size(rule))
+                pipeline.expire(counter, rule.window_s + 1)
+                return allowance(rule, _open_block(counter, rule, (await pipeline.execute())[0]), now_s)
+            except (redis.RedisError, OSError) as error:
+                _rest(error)
     return allowance(rule, rule.unasked + _local.add(counter), now_s)
 
 
@@ -170,8 +177,14 @@ def _from_block(counter: str, rule: Policy) -> int | None:
 
 
 def _open_block(counter: str, rule: Policy, count: int) -> int:
-    """The number of the first request in the block that ends where Redis has counted to."""
-    return _take_one(counter, Block(_block_size(rule), rule.unasked + count))
+    """The number of the first request in the block that ends where Redis has counted to.
+
+    What is left of one that another thread opened meanwhile is part of it: Redis has counted that too.
+    """
+    block, other = Block(_block_size(rule), rule.unasked + count), _blocks.get(counter)
+    if other is not None and other.left:
+        block = Block(block.left + other.left, max(block.count, other.count))
+    return _take_one(counter, block)
 
 
 def _take_one(counter: str, block: Block) -> int:

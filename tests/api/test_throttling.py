@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 
 import pytest
@@ -52,6 +53,33 @@ def test_a_large_quota_is_taken_in_blocks_and_no_request_counts_twice(name, othe
 
     assert first == [2_999, 2_998, 2_997, 2_996]
     assert second == 2_993  # the third block: two of the second were left unused
+
+
+async def test_requests_that_come_together_count_as_many_as_they_are(name, monkeypatch):
+    """A fleet shares one key."""
+    monkeypatch.setattr(throttling, "REDIS_TIMEOUT_S", 10)
+    subject = name("key")
+
+    async with throttling._redis_async.__wrapped__() as of_this_loop:
+        monkeypatch.setattr(throttling, "_redis_async", lambda: of_this_loop)
+        taken = await asyncio.gather(*(take_async("hot", subject) for _ in range(30)))
+        counted = await of_this_loop.get(*await of_this_loop.keys(f"*{subject}*"))
+
+    assert sorted(one.remaining for one in taken) == list(range(2_970, 3_000))
+    assert int(counted) == 30
+
+
+def test_blocks_that_two_threads_open_at_once_are_both_used(name, monkeypatch):
+    subject, ask = name("key"), throttling._redis
+
+    def overtaken():
+        monkeypatch.setattr(throttling, "_redis", ask)
+        take("hot", subject)
+        return ask()
+
+    monkeypatch.setattr(throttling, "_redis", overtaken)
+
+    assert [take("hot", subject).remaining for _ in range(6)] == list(range(2_998, 2_992, -1))
 
 
 def test_a_new_window_begins_anew(name):
