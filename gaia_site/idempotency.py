@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 
 from django.db import Error as DatabaseError
 from django.db import connection, transaction
@@ -330,20 +331,6 @@ class _Running:
 _running = _Running()
 
 
-async def _keep_all(answers: list[_Outcome]) -> list[None]:
-    await _ANSWER.run_async(_given(answers))
-    return [None] * len(answers)
-
-
-async def _free_all(abandoned: list[_Outcome]) -> list[None]:
-    await _FREE.run_async(_given(abandoned))
-    return [None] * len(abandoned)
-
-
-_keep_together = Folded(_keep_all)
-_free_together = Folded(_free_all)
-
-
 def _settle(outcome: _Outcome) -> None:
     with _running.settling(outcome):
         _write(outcome)
@@ -389,6 +376,15 @@ def _given(outcomes: Sequence[_Outcome]) -> list[tuple[object, ...]]:
 def _write(outcome: _Outcome) -> bool:
     """Into the record, if that is still this request's; whether it was."""
     return bool((_FREE if outcome.status is None else _ANSWER).run(_given([outcome])))
+
+
+async def _write_all(statement: Statement, outcomes: list[_Outcome]) -> list[None]:
+    await statement.run_async(_given(outcomes))
+    return [None] * len(outcomes)
+
+
+_keep_together = Folded(partial(_write_all, _ANSWER))
+_free_together = Folded(partial(_write_all, _FREE))
 
 
 def delete_old(now: datetime) -> int:

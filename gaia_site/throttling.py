@@ -135,9 +135,7 @@ def take(name: str, subject: str) -> Allowance:
         return allowance(rule, known, now_s)
     if _has_redis():
         try:
-            pipeline = _redis().pipeline(transaction=False)
-            pipeline.incrby(counter, _block_size(rule))
-            pipeline.expire(counter, rule.window_s + 1)
+            pipeline = _counting_a_block(_redis(), counter, rule)
             return allowance(rule, _open_block(counter, rule, pipeline.execute()[0]), now_s)
         except (redis.RedisError, OSError) as error:
             _rest(error)
@@ -157,13 +155,19 @@ async def take_async(name: str, subject: str) -> Allowance:
             return allowance(rule, known, now_s)
         if _has_redis():
             try:
-                pipeline = _redis_async().pipeline(transaction=False)
-                pipeline.incrby(counter, _block_size(rule))
-                pipeline.expire(counter, rule.window_s + 1)
+                pipeline = _counting_a_block(_redis_async(), counter, rule)
                 return allowance(rule, _open_block(counter, rule, (await pipeline.execute())[0]), now_s)
             except (redis.RedisError, OSError) as error:
                 _rest(error)
     return allowance(rule, rule.unasked + _local.add(counter), now_s)
+
+
+def _counting_a_block(client: redis.Redis | redis.asyncio.Redis, counter: str, rule: Policy) -> Any:
+    """A pipeline of that client, yet to be executed; its first result is the count."""
+    pipeline = client.pipeline(transaction=False)
+    pipeline.incrby(counter, _block_size(rule))
+    pipeline.expire(counter, rule.window_s + 1)
+    return pipeline
 
 
 def _block_size(rule: Policy) -> int:

@@ -87,6 +87,10 @@ class _Signer:
         return clock_ms is not None
 
 
+def _body_of(commands: Sequence[AnyCommand], wait_s: float) -> bytes:
+    return protocol.encode(protocol.Submit(list(commands), round(wait_s * 1000)))
+
+
 def _may_repeat(commands: Sequence[AnyCommand]) -> bool:
     return all(
         (command.request_id or isinstance(command, _REPEATABLE_WITHOUT_ID)) and not isinstance(command, Tick)
@@ -112,7 +116,7 @@ class NodeClient:
         """
         if not commands:
             return []
-        body = protocol.encode(protocol.Submit(list(commands), round(wait_s * 1000)))
+        body = _body_of(commands, wait_s)
         may_repeat = _may_repeat(commands)
         answer = self._ask(
             "POST",
@@ -368,7 +372,7 @@ class AsyncNodeClient:
         if not commands:
             return []
         if wait_s > 0:
-            body = protocol.encode(protocol.Submit(list(commands), round(wait_s * 1000)))
+            body = _body_of(commands, wait_s)
             return await self._post(commands, body, wait_s=wait_s, deadline_s=deadline_s)
         if self._waiting + len(commands) > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{self._waiting} commands wait already")
@@ -410,7 +414,7 @@ class AsyncNodeClient:
     async def _answer(self, units: "list[_Unit]") -> None:
         commands = [command for unit, _ in units for command in unit]
         try:
-            body = protocol.encode(protocol.Submit(commands, 0))
+            body = _body_of(commands, wait_s=0.0)
             if len(body) > protocol.BODY_BYTES_MAX and (half := len(units) // 2):
                 await self._answer(units[:half])
                 await self._answer(units[half:])
