@@ -18,7 +18,7 @@ import random
 import signal
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -64,15 +64,27 @@ class Clients:
         self.seen = Seen()
 
     async def run(self, seconds: float) -> None:
-        """Send for so long; every request under way is waited for."""
+        """Send for so long."""
+        async with self.sending():
+            await asyncio.sleep(seconds)
+
+    @contextlib.asynccontextmanager
+    async def sending(self) -> AsyncIterator[None]:
+        """Send meanwhile; every request under way at the end is waited for."""
         connector = aiohttp.TCPConnector(limit=0)
         timeout = aiohttp.ClientTimeout(total=ANSWER_LIMIT_S)
-        async with aiohttp.ClientSession(connector=connector, timeout=timeout) as http:
-            ends_s = time.monotonic() + seconds
-            await asyncio.gather(*(self._send(http, ends_s) for _ in range(self._connections)))
+        over = asyncio.Event()
+        async with (
+            aiohttp.ClientSession(connector=connector, timeout=timeout) as http,
+            asyncio.TaskGroup() as senders,
+        ):
+            for _ in range(self._connections):
+                senders.create_task(self._send(http, over))
+            yield
+            over.set()
 
-    async def _send(self, http: aiohttp.ClientSession, ends_s: float) -> None:
-        while time.monotonic() < ends_s:
+    async def _send(self, http: aiohttp.ClientSession, over: asyncio.Event) -> None:
+        while not over.is_set():
             if await self._post(http, f"{self._name}-{next(self._numbers)}") != 202:
                 await asyncio.sleep(PAUSE_S)
 

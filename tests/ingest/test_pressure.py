@@ -69,18 +69,17 @@ def test_a_kill_in_the_middle_of_the_traffic_loses_and_doubles_nothing(
     killed = system.pids(role)
 
     async def killed_amid_the_traffic() -> None:
-        sending = asyncio.create_task(clients.run(3.0))
-        await asyncio.sleep(1.0)
-        for pid in killed:
-            os.kill(pid, signal.SIGKILL)
-        await sending
+        async with clients.sending():
+            await asyncio.to_thread(wait_for, lambda: len(clients.seen.acknowledged) >= 24, "traffic", 60)
+            for pid in killed:
+                os.kill(pid, signal.SIGKILL)
+            await asyncio.to_thread(wait_for, lambda: clients.seen.refused, "a batch that the kill hit", 30)
         await clients.repeat_refused()
 
     asyncio.run(killed_amid_the_traffic())
 
     found = pressure.stored(system.run_file()["database_url"]) - at_first
     everything = clients.seen.acknowledged | clients.seen.refused
-    assert clients.seen.refused, "nothing was under way when it was killed"
     assert found["batches"] == len(everything)
     assert found["rows"] == pressure.BATCH * len(everything)
     wait_for(lambda: len(set(system.pids(role)) - set(killed)) == len(killed), f"a new {role}", 30)
