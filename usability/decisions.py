@@ -11,6 +11,7 @@ from __future__ import annotations
 import datetime as dt
 import logging
 import uuid
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -222,7 +223,7 @@ def _write_alert(
     alert = rows.alerts.get(_alert_id(told))
     if alert is None:
         details["delay_s"] = _delay_s(told, now)
-        DELAY.observe(details["delay_s"])
+        transaction.on_commit(partial(DELAY.observe, details["delay_s"]))
         alert = TeacherDashboardAlert(
             id=alert_id_of(episode.id),
             classroom_id=classroom_id,

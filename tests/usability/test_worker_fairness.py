@@ -9,6 +9,7 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
+from prometheus_client import REGISTRY
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
 from usability import worker as worker_module
@@ -151,6 +152,25 @@ def test_a_signal_that_postgresql_refuses_once_is_written(room):
     worker_at(Clock(lesson.at(3))).step()
 
     assert told(student_id="p1")
+
+
+def test_the_delay_is_counted_once_of_an_alert_that_is_stored_and_not_of_one_that_is_refused(
+    room, django_capture_on_commit_callbacks
+):
+    lesson = Lesson(room, begin_of_lesson())
+    for student_id in ("p0", "p1", "p2"):
+        lesson.does(1, student_id, "help_request")
+    lesson.store()
+    with connection.cursor() as cursor:
+        cursor.execute("ALTER TABLE frustration_events ADD CHECK (student_id <> 'p1')")
+    before = REGISTRY.get_sample_value("gaia_detection_delay_seconds_count")
+
+    with django_capture_on_commit_callbacks(execute=True):
+        worker_at(Clock(lesson.at(3))).step()
+
+    assert (
+        REGISTRY.get_sample_value("gaia_detection_delay_seconds_count") - before == room.alerts.count() == 2
+    )
 
 
 def test_the_signals_of_all_classes_are_read_and_written_together(room, other_room):
