@@ -8,6 +8,7 @@ admin's of who changed the pupil's row: they are kept for the law, and by the ps
 from __future__ import annotations
 
 import datetime as dt
+import uuid
 from collections.abc import Generator, Iterator
 from typing import Any
 
@@ -23,6 +24,7 @@ from usability.errors import NotFound
 from usability.models import (
     AlertStep,
     BackTest,
+    Classroom,
     Enrollment,
     FrustrationEvent,
     HelpRequest,
@@ -124,7 +126,7 @@ def _plain(row: Model) -> dict[str, Any]:
 
 
 def _erasing(student_id: str) -> Iterator[tuple[str, int]]:
-    classrooms = Enrollment.objects.filter(student_id=student_id).values("classroom_id")
+    classrooms = _classrooms_of(student_id)
     yield "checkpoint", RoomCheckpoint.objects.filter(classroom_id__in=classrooms).delete()[0]
     yield from _erase_metrics(student_id)
     if not hours.is_aggregate():  # TimescaleDB's own follows the rows
@@ -134,9 +136,14 @@ def _erasing(student_id: str) -> Iterator[tuple[str, int]]:
     yield from _erase_examples(student_id)
     yield "log_name", _erase_log_names(student_id)
     # Alerts before events, each with all that hangs on it; last the pupil, by whom all of it is found again.
-    for kind in ("alert", "event", "help_request", "rating", "enrollment"):
-        yield from _erase_rows(kind, dict(_kept(student_id))[kind])
-    yield "student", Student.objects.filter(student_id=student_id).delete()[0]
+    for kind in ("alert", "event", "help_request", "rating", "enrollment", "student"):
+        yield from _erase_rows(kind, dict(_kept(student_id))[kind], classrooms)
+
+
+def _classrooms_of(student_id: str) -> list[uuid.UUID]:
+    enrolled = Enrollment.objects.filter(student_id=student_id).values_list("classroom_id", flat=True)
+    told = TeacherDashboardAlert.objects.filter(student_id=student_id).values_list("classroom_id", flat=True)
+    return list(enrolled.union(told))
 
 
 def _erase_metrics(student_id: str) -> Iterator[tuple[str, int]]:
@@ -198,9 +205,12 @@ def _erase_log_names(student_id: str) -> int:
     return entries.update(object_repr=student_id)
 
 
-def _erase_rows(kind: str, rows: QuerySet[Any]) -> Iterator[tuple[str, int]]:
+def _erase_rows(kind: str, rows: QuerySet[Any], classrooms: list[uuid.UUID]) -> Iterator[tuple[str, int]]:
+    """Workers and teachers lock the classroom first: while a step has it, they neither hold these rows nor add to them."""
     while keys := list(rows.values_list("pk", flat=True)[:ROWS_A_STEP]):
-        deleted = rows.model.objects.filter(pk__in=keys).delete()[1]
+        with transaction.atomic():
+            list(Classroom.objects.select_for_update(no_key=True).filter(pk__in=classrooms).order_by("pk"))
+            deleted = rows.model.objects.filter(pk__in=keys).delete()[1]
         yield kind, deleted.get(rows.model._meta.label, 0)  # noqa: SLF001
 
 

@@ -1,0 +1,81 @@
+"""Workers, teachers and an erasure that want the same rows in the same moment."""
+
+from __future__ import annotations
+
+import datetime as dt
+from contextlib import contextmanager
+
+import pytest
+from django.db import connection, transaction
+from django.utils import timezone
+from usability_lessons import APP, Clock, Lesson, run_until, worker_at
+
+from tests.locks import beside, until_waited_for
+from usability import services
+from usability.models import HelpRequest
+from usability.services import pupil_data
+
+pytestmark = pytest.mark.usefixtures("committed")
+
+
+@contextmanager
+def met_by(other, *, after_locking):
+    """`other` begins when this connection has first locked rows of that table, has to wait, and ends well."""
+    begun = []
+
+    def meeting(execute, sql, *rest):
+        result = execute(sql, *rest)
+        if not begun and after_locking in sql and "UPDATE" in sql:
+            begun.append(beside(other))
+            until_waited_for()
+        return result
+
+    with connection.execute_wrapper(meeting):
+        yield
+    begun[0].result(20)
+
+
+def erase():
+    list(services.erase_pupil("p1", who=None))
+
+
+def test_a_pupil_is_erased_while_a_worker_brings_the_alert_back(room, alice):
+    lesson = Lesson(room, timezone.now() - dt.timedelta(minutes=15))
+    asked = lesson.does(1, "p1", "help_request")
+    HelpRequest.objects.create(id=asked.id, student_id="p1", app_name=APP)
+    lesson.store()
+    clock = Clock(lesson.at(3))
+    worker = worker_at(clock)
+    worker.step()
+    services.resolve_alert(room.alerts.get().pk, who=alice)
+    lesson.does(5, "p1", "help_request")
+    lesson.store()
+
+    with met_by(erase, after_locking="teacher_dashboard_alerts"):
+        run_until(worker, clock, lesson.at(8))
+    run_until(worker, clock, lesson.at(600), step_s=60)
+
+    assert not pupil_data.is_known("p1")
+
+
+def test_a_pupil_is_erased_while_a_teacher_taps(raised, alice):
+    alert = raised()
+
+    with met_by(erase, after_locking="teacher_dashboard_alerts"):
+        services.acknowledge_alert(alert.pk, who=alice)
+
+    assert not pupil_data.is_known("p1")
+
+
+def test_an_alert_that_is_committed_during_the_last_step_is_erased_too(raised):
+    steps = services.erase_pupil("p1", who=None)
+    next(kind for kind, _ in steps if kind == "enrollment")
+
+    with transaction.atomic():
+        raised()
+        connection.check_constraints()  # as the commit begins
+        erasing = beside(list, steps)
+        until_waited_for()
+
+    erasing.result(20)
+    assert not pupil_data.is_known("p1")
