@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 from contextlib import contextmanager
+from functools import partial
 
 import pytest
 from django.db import connection, transaction
@@ -12,6 +13,7 @@ from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
 from tests.locks import beside, until_waited_for
 from usability import services
+from usability.errors import NotFound
 from usability.models import HelpRequest
 from usability.services import pupil_data
 
@@ -79,3 +81,18 @@ def test_an_alert_that_is_committed_during_the_last_step_is_erased_too(raised):
 
     erasing.result(20)
     assert not pupil_data.is_known("p1")
+
+
+@pytest.mark.parametrize(
+    "tap", [services.resolve_alert, services.undo, partial(services.record_intervention, kind="hinted")]
+)
+def test_a_tap_that_waited_for_an_erasure_finds_no_alert(raised, alice, tap):
+    alert = raised()
+
+    with transaction.atomic():
+        erase()
+        tapping = beside(tap, alert.pk, who=alice)
+        until_waited_for()
+
+    with pytest.raises(NotFound):
+        tapping.result(20)

@@ -206,7 +206,8 @@ def record_intervention(
     found = get_alert(who, alert_id)
     with transaction.atomic():
         seq = take_seq(found.classroom_id)
-        TeacherDashboardAlert.objects.filter(pk=found.pk).update(seq=seq, updated_at=now)
+        if not TeacherDashboardAlert.objects.filter(pk=found.pk).update(seq=seq, updated_at=now):
+            raise NotFound
         kept = Intervention.objects.create(
             alert_id=found.pk, teacher=person(who), kind=kind, note=note, at=now
         )
@@ -224,7 +225,7 @@ def undo(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherD
     found = get_alert(who, alert_id)
     with transaction.atomic():
         seq = take_seq(found.classroom_id)
-        alert = TeacherDashboardAlert.objects.select_for_update(no_key=True).get(pk=found.pk)
+        alert = _locked(found.pk)
         step = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id").first()
         if step is None or step.actor_id != getattr(person(who), "pk", None):
             raise Conflict(
@@ -322,7 +323,7 @@ def _step(
     found = get_alert(who, alert_id)
     with transaction.atomic():
         seq = take_seq(found.classroom_id)
-        alert = TeacherDashboardAlert.objects.select_for_update(no_key=True).get(pk=found.pk)
+        alert = _locked(found.pk)
         if _is_repeat(alert, verb, who, note):
             return alert
         if not alert.is_open and not closed:
@@ -338,6 +339,14 @@ def _step(
             before["intervention"] = str(kept.pk)
         AlertStep.objects.create(alert=alert, actor=person(who), verb=verb, at=now, before=before)
         hint_after_commit(alert.classroom_id, seq)
+    return alert
+
+
+def _locked(alert_id: uuid.UUID) -> TeacherDashboardAlert:
+    """Raises `NotFound` where it was erased since it was found."""
+    alert = TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk=alert_id).first()
+    if alert is None:
+        raise NotFound
     return alert
 
 
