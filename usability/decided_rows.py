@@ -31,18 +31,9 @@ class DecidedRows:
             row.pk: row
             for row in TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk__in=alerts)
         }
+        # In one statement, and so in one order: the worker of a pupil's other class may want the same.
         locked = FrustrationEvent.objects.select_for_update(no_key=True).order_by("pk")
-        self.events = {row.pk: row for row in locked.filter(pk__in={one.id for one in episodes})}
-        new = {
-            (one.student_id, one.app_name, str(one.family))
-            for one in episodes
-            if uuid.UUID(one.id) not in self.events
-        }
-        of_pupils = FrustrationEvent.objects.open().filter(
-            student_id__in={student_id for student_id, *_ in new}
-        )
-        replaced = [row.pk for row in of_pupils.defer("details") if _kind_of(row) in new]
-        self.events |= {row.pk: row for row in locked.filter(pk__in=replaced)}
+        self.events = {row.pk: row for row in locked.filter(pk__in=_named_or_replaced(episodes))}
         self._open = {_kind_of(row): row for row in self.events.values() if row.is_open}
         self._changed_events: set[uuid.UUID] = set()
         self._changed_alerts: set[uuid.UUID] = set()
@@ -67,8 +58,13 @@ class DecidedRows:
         self._changed_alerts.add(alert.pk)
 
     def store(self) -> None:
-        """Write what was put. Events that have ended go first, and so make room for the next of their kind."""
-        events = sorted((self.events[key] for key in self._changed_events), key=lambda row: row.is_open)
+        """Write what was put. Events that have ended go first, and so make room for the next of their kind.
+
+        Kinds have one order: who opens an event waits for another worker that has just opened one of its kind.
+        """
+        events = sorted(
+            (self.events[key] for key in self._changed_events), key=lambda row: (row.is_open, _kind_of(row))
+        )
         alerts = [self.alerts[key] for key in self._changed_alerts]
         for model, rows, fields in (
             (FrustrationEvent, events, _OF_EVENTS),
@@ -77,6 +73,15 @@ class DecidedRows:
             model.objects.bulk_create(
                 rows, ROWS_A_STATEMENT, update_conflicts=True, unique_fields=["id"], update_fields=fields
             )
+
+
+def _named_or_replaced(episodes: Collection[Episode]) -> list[uuid.UUID]:
+    named = {uuid.UUID(one.id): (one.student_id, one.app_name, str(one.family)) for one in episodes}
+    of_pupils = FrustrationEvent.objects.open().filter(student_id__in={one.student_id for one in episodes})
+    rows = FrustrationEvent.objects.filter(pk__in=named) | of_pupils
+    there = {row[0]: row[1:] for row in rows.values_list("pk", "student_id", "app_name", "event_type")}
+    new = {kind for key, kind in named.items() if key not in there}
+    return [*named, *(key for key, kind in there.items() if kind in new)]
 
 
 def _kind_of(event: FrustrationEvent) -> tuple[str, str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import uuid
 from contextlib import contextmanager
 from functools import partial
 
@@ -12,9 +13,12 @@ from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
 from tests.locks import beside, until_waited_for
-from usability import services
+from usability import decisions, services
+from usability.detection.classroom import EpisodeClosed, rebuild
+from usability.detection.observations import Observation
 from usability.errors import NotFound
-from usability.models import HelpRequest
+from usability.models import FrustrationEvent, HelpRequest
+from usability.policies import to_ms
 from usability.services import pupil_data
 
 pytestmark = pytest.mark.usefixtures("committed")
@@ -96,3 +100,50 @@ def test_a_tap_that_waited_for_an_erasure_finds_no_alert(raised, alice, tap):
 
     with pytest.raises(NotFound):
         tapping.result(20)
+
+
+def opened(classroom, student_id, app_name=APP, *, ago_s=0):
+    """What detection decides about a request for help."""
+    at_ms = to_ms(timezone.now()) - ago_s * 1000
+    asked = Observation(
+        id=str(uuid.uuid4()),
+        student_id=student_id,
+        app_name=app_name,
+        metric_type="help_request",
+        value=1,
+        at_ms=at_ms,
+        received_ms=at_ms,
+    )
+    _, (decision,) = rebuild(str(classroom.pk), [asked], now_ms=at_ms)
+    return decision
+
+
+@transaction.atomic
+def write(classroom, *decided):
+    assert decisions.write({classroom.pk: decided}, now=timezone.now())
+
+
+def test_two_workers_take_the_place_of_each_others_events(room, other_room):
+    here, there = opened(room, "p1", ago_s=60), opened(other_room, "p2", ago_s=60)
+    write(room, here)
+    write(other_room, there)
+    other = partial(write, other_room, EpisodeClosed(there.episode), opened(other_room, "p1"))
+
+    with met_by(other, after_locking="frustration_events"):
+        write(room, EpisodeClosed(here.episode), opened(room, "p2"))
+
+    assert dict(FrustrationEvent.objects.open().values_list("student_id", "classroom")) == {
+        "p1": other_room.pk,
+        "p2": room.pk,
+    }
+
+
+def test_two_workers_open_events_of_the_same_kinds(room, other_room, monkeypatch):
+    monkeypatch.setattr("usability.decided_rows.ROWS_A_STATEMENT", 1)
+    apps = [f"app-{number}" for number in range(20)]
+    other = partial(write, other_room, *(opened(other_room, "p1", app) for app in reversed(apps)))
+
+    with met_by(other, after_locking='INTO "frustration_events"'):
+        write(room, *(opened(room, "p1", app, ago_s=60) for app in apps))
+
+    assert room.alerts.count() == other_room.alerts.count() == FrustrationEvent.objects.open().count() == 20
