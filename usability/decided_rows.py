@@ -23,7 +23,7 @@ class DecidedRows:
     """`events` and `alerts` by id, locked until the transaction ends.
 
     Those named, and the open events whose place a new episode takes. No others: a teacher of the pupil's other class
-    locks them in another order.
+    may have them in hand.
     """
 
     def __init__(self, *, episodes: Collection[Episode], alerts: Collection[uuid.UUID]) -> None:

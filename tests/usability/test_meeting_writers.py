@@ -147,3 +147,14 @@ def test_two_workers_open_events_of_the_same_kinds(room, other_room, monkeypatch
         write(room, *(opened(room, "p1", app, ago_s=60) for app in apps))
 
     assert room.alerts.count() == other_room.alerts.count() == FrustrationEvent.objects.open().count() == 20
+
+
+def test_a_tap_about_two_alerts_meets_the_worker_of_the_pupils_other_class(room, other_room, alice):
+    apps = (APP, "reading")
+    write(room, *(opened(room, "p1", app, ago_s=60) for app in apps))
+    other = partial(write, other_room, *(opened(other_room, "p1", app) for app in apps))
+
+    with met_by(other, after_locking="frustration_events"):
+        services.step_with_each(room.alerts.order_by("-event_id"), partial(services.resolve_alert, who=alice))
+
+    assert (room.alerts.open().count(), other_room.alerts.open().count()) == (0, 2)

@@ -251,8 +251,11 @@ def step_with_each(
     """
     taken = []
     refusals = []
+    alerts = sorted(alerts, key=lambda one: one.classroom_id)  # two taps lock in one order
     with transaction.atomic():
-        for alert in sorted(alerts, key=lambda one: one.classroom_id):  # two taps lock in one order
+        if len(alerts) > 1:
+            _lock_events_of(alerts)
+        for alert in alerts:
             try:
                 taken.append((alert.seq, step(alert.pk)))
             except Conflict as refusal:
@@ -260,6 +263,15 @@ def step_with_each(
     if not taken:
         raise refusals[0]
     return [after for seq, after in taken if after.seq != seq] or [after for _seq, after in taken]
+
+
+def _lock_events_of(alerts: list[TeacherDashboardAlert]) -> None:
+    """As a worker does, who may end them for the pupil's other class: the classrooms, then the events by id."""
+    for model, keys in (
+        (Classroom, [one.classroom_id for one in alerts]),
+        (FrustrationEvent, [one.event_id for one in alerts]),
+    ):
+        list(model.objects.select_for_update(no_key=True).filter(pk__in=keys).order_by("pk").values("pk"))
 
 
 def expire_alerts(*, now: dt.datetime | None = None, limit: int = 500) -> int:
