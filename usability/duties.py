@@ -25,12 +25,14 @@ from usability.models import (
     ClassroomMetricsSnapshot,
     FrustrationEvent,
     HelpRequest,
+    RoomCheckpoint,
     SatisfactionRating,
     StudentAccess,
     TeacherDashboardAlert,
 )
 from usability.services.alerts import expire_alerts
 from usability.services.pupil_data import erase_gone
+from usability.worker import REBUILD
 from usability.xapi import store as xapi
 
 if TYPE_CHECKING:
@@ -147,6 +149,7 @@ def forget_old_rows(now: dt.datetime) -> bool:
         HelpRequest.objects.filter(requested_at__lt=concluded),
         ClassroomMetricsSnapshot.objects.filter(window_end__lt=concluded),
         AppHealthCount.objects.filter(hour__lt=now - APP_HEALTH_KEPT),
+        RoomCheckpoint.objects.filter(saved_at__lt=now - REBUILD),  # of no more use, and they name pupils
         Session.objects.filter(expire_date__lt=now),
         AccessLog.objects.filter(attempt_time__lt=now - LOGINS_KEPT),  # they name a person and their address
         AccessAttempt.objects.filter(attempt_time__lt=now - LOGINS_KEPT),

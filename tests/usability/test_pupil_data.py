@@ -14,8 +14,11 @@ from django.core.management import CommandError, call_command
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
+from usability_lessons import Clock, Lesson, run_until, worker_at
 
 from usability import services
+from usability.detection.classroom import decode
+from usability.duties import forget_old_rows
 from usability.models import (
     AlertStep,
     BackTest,
@@ -167,6 +170,25 @@ def test_a_card_that_detection_named_the_pupil_in_again_is_found_and_cleared(kep
 
     kept.refresh_from_db()
     assert kept.details["students"] == ["p1"]
+
+
+def test_what_a_worker_saved_again_of_the_pupil_does_not_stay_with_an_archived_class(room, days):
+    lesson = Lesson(room, timezone.now() - dt.timedelta(minutes=15))
+    lesson.answers("p0", "+-------").store()
+    clock = Clock(lesson.at(100))
+    worker = worker_at(clock)
+    worker.step()
+    room.is_archived = True
+    room.save()
+    list(services.erase_pupil("p0", who=None))
+    worker.stop()
+    forget_old_rows(clock.now)
+    assert ("p0", "fractions-lab") in decode(bytes(RoomCheckpoint.objects.get().state)).desks
+
+    run_until(worker, clock, lesson.at(3 * 3600), step_s=3600)
+    forget_old_rows(clock.now)
+
+    assert not RoomCheckpoint.objects.exists()
 
 
 @pytest.mark.parametrize("steps", range(1, 15))
