@@ -11,7 +11,7 @@ from rest_framework.response import Response
 
 from coordination import access, selectors, services
 from coordination.api.endpoint import AGENTS, CoordinationEndpoint
-from coordination.api.fields import MomentField, SessionNameField, StrictFloatField
+from coordination.api.fields import MomentField, SessionNameField, StrictFloatField, StrictUUIDField
 from coordination.api.sessions import check_lesson
 from coordination.models import SessionAffinity
 from gaia_site.api.endpoint import StrictSerializer
@@ -60,7 +60,7 @@ class NewAffinitySerializer(ChangedAffinitySerializer):
     """Which session, which lesson, how well."""
 
     session_name = SessionNameField()
-    lesson_id = serializers.UUIDField(required=False, allow_null=True)
+    lesson_id = StrictUUIDField(required=False, allow_null=True)
 
 
 class SavedAffinitySerializer(serializers.Serializer):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, time
 from typing import Any
+from uuid import UUID
 
 import msgspec
 from django.core.validators import RegexValidator
@@ -51,6 +52,16 @@ class PercentField(StrictFloatField):
     def to_internal_value(self, data: Any) -> int:
         """A whole number."""
         return int(super().to_internal_value(data))
+
+
+class StrictUUIDField(serializers.UUIDField):
+    """An id that must come as text."""
+
+    def to_internal_value(self, data: Any) -> UUID:
+        """Refuses numbers and booleans, which its parent takes for the id's 128 bits."""
+        if not isinstance(data, str):
+            self.fail("invalid", value=data)
+        return super().to_internal_value(data)
 
 
 class StrictBooleanField(serializers.BooleanField):

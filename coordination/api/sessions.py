@@ -22,6 +22,7 @@ from coordination.api.fields import (
     SessionNameField,
     StrictBooleanField,
     StrictFloatField,
+    StrictUUIDField,
     TimeWindowSerializer,
     capabilities,
 )
@@ -88,7 +89,7 @@ class NewSessionSerializer(StrictSerializer):
     tier = OneOfField(choices=Tier.choices)
     provider = OneOfField(choices=Provider.choices)
     max_concurrent_tasks = StrictIntegerField(min_value=1, max_value=TASKS_MOST, default=5)
-    lesson_id = serializers.UUIDField(required=False, allow_null=True)
+    lesson_id = StrictUUIDField(required=False, allow_null=True)
     time_windows = TimeWindowSerializer(many=True, required=False, max_length=20)
     capabilities = capabilities(required=False)
     metadata = ObjectField(bytes_most=METADATA_BYTES_MAX, required=False)
@@ -135,7 +136,7 @@ class ChangedSessionSerializer(StrictSerializer):
     """What may be changed of a session; what is not named stays."""
 
     max_concurrent_tasks = StrictIntegerField(required=False, min_value=1, max_value=TASKS_MOST)
-    lesson_id = serializers.UUIDField(required=False, allow_null=True)
+    lesson_id = StrictUUIDField(required=False, allow_null=True)
     time_windows = TimeWindowSerializer(many=True, required=False, max_length=20)
     capabilities = capabilities(required=False)
     metadata = ObjectField(bytes_most=METADATA_BYTES_MAX, required=False)
@@ -145,7 +146,7 @@ class ChangedSessionSerializer(StrictSerializer):
 class ProgressSerializer(StrictSerializer):
     """Progress of one claimed task."""
 
-    task_id = serializers.UUIDField()
+    task_id = StrictUUIDField()
     claim_token = StrictIntegerField(min_value=1, max_value=INTEGER_MOST)
     percent = PercentField(
         required=False, allow_null=True, default=None, help_text="Left out, it stays; the claim is renewed."

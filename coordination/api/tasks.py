@@ -25,6 +25,7 @@ from coordination.api.fields import (
     SessionNameField,
     StrictBooleanField,
     StrictFloatField,
+    StrictUUIDField,
     capabilities,
     priority,
 )
@@ -160,12 +161,12 @@ class NewTaskSerializer(StrictSerializer):
     task_type = StrictCharField(max_length=100)
     task_data = ObjectField(bytes_most=TASK_DATA_BYTES_MAX, default=dict)
     priority = priority(default=0)
-    lesson_id = serializers.UUIDField(required=False, allow_null=True, default=None)
+    lesson_id = StrictUUIDField(required=False, allow_null=True, default=None)
     target_session = SessionNameField(required=False, allow_null=True, default=None)
     required_capabilities = capabilities(required=False, default=list)
     required_tier = OneOfField(choices=Tier.choices, required=False, allow_null=True, default=None)
     depends_on = serializers.ListField(
-        child=serializers.UUIDField(), max_length=DEPENDENCIES_MOST, required=False, default=list
+        child=StrictUUIDField(), max_length=DEPENDENCIES_MOST, required=False, default=list
     )
     on_dependency_failure = OneOfField(
         choices=[policy.value for policy in DependencyPolicy],
@@ -255,7 +256,7 @@ class CompleteSerializer(TokenSerializer):
 class CompletionSerializer(CompleteSerializer):
     """One of many completions."""
 
-    id = serializers.UUIDField()
+    id = StrictUUIDField()
 
 
 @extend_schema_field(CompletionSerializer(many=True))

@@ -37,16 +37,18 @@ class Way:
 def session_life(site, post, own):
     wish = {"session_name": own, "tier": "worker", "provider": "claude", "time_windows": [{"days": ["mon"]}]}
     post("sessions", **wish, lesson_id=NOBODY)
+    post("sessions", **wish, lesson_id=True)
     post("sessions", **wish, colour="red", metadata=[])
     first = post("sessions", **wish, metadata={"é": [1]})
     post("sessions", **wish)
     assert post("sessions", **wish, lease_token=first["lease_token"])["id"] == first["id"]
-    return [400, 400, 201, 409, 201]
+    return [400, 400, 400, 201, 409, 201]
 
 
 def task_life(site, post, own):
     wish = {"idempotency_key": own, "task_type": own, "task_data": {"b": "é\\", "a": None}, "timeout_s": 90}
     post("tasks", **wish, lesson_id=NOBODY)
+    post("tasks", **wish, lesson_id=False)
     new = post("tasks", **wish)
     assert post("tasks", **wish) | {"updated_at": new["updated_at"]} == new
     post("tasks", **wish, priority=1)
@@ -59,7 +61,7 @@ def task_life(site, post, own):
     assert site.agent("GET", f"{at}?consistency=linearizable").json()["progress_note"] == "so far"
     post(f"{at}/fail", claim_token=token)
     post(f"{at}/fail", claim_token=token, error_message="", retryable=False)
-    return [400, 201, 200, 409, 404, 412, 200, 200, 200, 400, 200]
+    return [400, 400, 201, 200, 409, 404, 412, 200, 200, 200, 400, 200]
 
 
 def lock_life(site, post, own):
