@@ -60,13 +60,13 @@ class TooMany(Exception):
 
 
 class Watch:
-    """The sockets of one classroom, which are told what comes after `cursor` until it is stopped."""
+    """The sockets of one classroom, which are told what comes after `known` until it is stopped."""
 
-    def __init__(self, classroom_id: uuid.UUID, cursor: int) -> None:
-        self.classroom_id = classroom_id
+    def __init__(self, known: Known) -> None:
+        self.classroom_id = classroom_id = known.classroom_id
         self.lookers: set[Looker] = set()
-        seats = _Poll(_read_seats, Known(classroom_id), self.lookers, failures_limit=math.inf)
-        self._alerts = _Poll(_read_alerts, Known(classroom_id, cursor), self.lookers, then=seats)
+        seats = _Poll(_read_seats, known, self.lookers, failures_limit=math.inf)
+        self._alerts = _Poll(_read_alerts, known, self.lookers, then=seats)
         self._tasks = [
             asyncio.create_task(one.for_ever(), name=f"watch-{classroom_id}") for one in (self._alerts, seats)
         ]
@@ -157,16 +157,17 @@ _watches: dict[tuple[int, uuid.UUID], Watch] = {}
 async def look_on(classroom_id: uuid.UUID, looker: Looker) -> Watch:
     """Let the looker be told of what comes from now on. Raises `TooMany`.
 
-    What the looker reads afterwards includes everything up to the watch's present cursor, so nothing can
-    fall between its own reading and what it is told.
+    What the looker reads afterwards includes everything that the watch knows, of alerts and of seats, so nothing
+    can fall between its own reading and what it is told.
     """
     key = (id(asyncio.get_running_loop()), classroom_id)
     watch = _watches.get(key)
     if watch is None:
         cursor = await in_database(selectors.cursor_of, classroom_id)
+        first = await _read_seats(Known(classroom_id, cursor))
         watch = _watches.get(key)
         if watch is None:
-            watch = _watches[key] = Watch(classroom_id, cursor)
+            watch = _watches[key] = Watch(first.known)
     if len(watch.lookers) >= SOCKETS_LIMIT:
         raise TooMany
     watch.lookers.add(looker)

@@ -170,26 +170,16 @@ async def test_alerts_do_not_wait_for_the_metrics_that_seats_are_read_from(room,
                 assert (await socket.next("alert"))["alert"]["student_id"] == student_id
 
 
-async def test_after_a_hint_the_seat_follows_its_alert(room, raised, alices_key, monkeypatch):
-    has_read = asyncio.Event()
-
-    async def read(known):
-        news = await seats(known)
-        has_read.set()
-        return news
-
-    seats = watching._read_seats
-    monkeypatch.setattr(watching, "_read_seats", read)
+async def test_after_a_hint_the_seat_follows_its_alert_from_the_first_on(
+    room, raised, alices_key, monkeypatch
+):
     monkeypatch.setattr(watching, "POLL_EVERY_S", 1e9)
     async with Socket(room.pk, alices_key) as socket:
         await socket.next("hello")
         await in_thread(raised, "p1")
-        await socket.next("alert")
-        await asyncio.wait_for(has_read.wait(), SOON_S)  # the first reading tells of no seat
-        await in_thread(raised, "p2")
         alert, seat = await socket.next(), await socket.next()
 
-    assert alert["alert"]["student_id"] == seat["student"]["student_id"] == "p2"
+    assert alert["alert"]["student_id"] == seat["student"]["student_id"] == "p1"
 
 
 async def test_a_poll_that_fails_for_whatever_reason_does_not_end_the_watch(
