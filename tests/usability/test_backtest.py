@@ -322,6 +322,14 @@ def test_the_command_tells_a_person(room, lesson):
     assert "44 metrics of 1 classes" in said
 
 
+def test_the_command_names_an_app_whose_own_profile_the_candidate_does_not_reach(room, alice, lesson):
+    save_version(who=alice, classroom=room, app_name=APP, changes={})
+    asked = ("--classroom", "all", "--since", lesson.begin.isoformat(), "--set", "episodes.hold_s=120")
+
+    assert f"Not reached, where they have a profile of their own: {APP}." in command(*asked)
+    assert "Not reached" not in command(*asked, "--app", APP)
+
+
 def test_the_command_names_the_option_that_is_wrong(room):
     with pytest.raises(CommandError, match=r"--since: a time such as") as refused:
         command("--classroom", str(room.pk), "--since", "yesterday", "--set", "nothing.here=1")

@@ -32,8 +32,8 @@ from usability.backtest.compare import (
 )
 from usability.backtest.replay import Outcome, Raised, replay
 from usability.backtest.wish import Wish, version_of
-from usability.kinds import AlertState
-from usability.models import Classroom, Intervention, TeacherDashboardAlert
+from usability.kinds import AlertState, ProfileState
+from usability.models import Classroom, DetectorProfile, Intervention, TeacherDashboardAlert
 from usability.policies import RoomPolicy, from_ms, room_policies, to_ms
 
 PRESENT, CANDIDATE = "present", "candidate"
@@ -255,8 +255,15 @@ def _result(wish: Wish, folded: Sequence[Folded], elapsed_s: float) -> dict[str,
         "labels": labelled,
         "examples": examples,
         "classes": classes,
+        "apps_not_reached": [] if wish.app_name else _apps_with_own_profiles(wish.classroom_ids),
         "elapsed_s": round(elapsed_s, 2),
     }
+
+
+def _apps_with_own_profiles(classroom_ids: Sequence[uuid.UUID]) -> list[str]:
+    """In any of these classes: there they come before a candidate for the whole class."""
+    own = DetectorProfile.objects.filter(state=ProfileState.ACTIVE, classroom__in=classroom_ids)
+    return sorted(set(own.exclude(app_name="").values_list("app_name", flat=True)))
 
 
 def _add_labels(labelled: dict[str, int], labels: Sequence[Label], marks: dict[str, list[bool]]) -> None:

@@ -162,6 +162,8 @@ def in_words(result: dict[str, Any]) -> str:
             f"{kind:5} {one['at'][:16]} {one['student_id'] or 'class':20} {one['family']:12} {one['reason']}"
             for one in result["examples"][kind][:5]
         ]
+    if apps := ", ".join(result["apps_not_reached"]):
+        lines.append(f"Not reached, where they have a profile of their own: {apps}. Try each with --app.")
     if "saved" in result:
         lines.append(f"saved as profile {', '.join(result['saved'])}")
     return "\n".join(lines)
