@@ -8,7 +8,7 @@ import sys
 import tempfile
 import threading
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -216,21 +216,24 @@ def all_completed(workers: list[Worker]) -> int:
     return sum(len(worker.completed) for worker in workers)
 
 
+def at_work_through(fault: Callable[[], object], cluster: Cluster, servers: Servers) -> list[Worker]:
+    """Workers that have done all their tasks: three met the fault, and one began after it."""
+    *early, late = (worker_on(cluster, servers, tasks) for tasks in (25, 25, 25, 10))
+    for worker in early:
+        worker.start()
+    eventually(lambda: all_completed(early) > 10, 60, what="traffic")
+    fault()
+    return [worker.join() for worker in (late.start(), *early)]
+
+
 def test_nothing_acknowledged_is_lost_or_doubled_when_leaders_die_or_hang(servers, cluster):
     gaps_before = query(servers, GAPS)
-    workers = [worker_on(cluster, servers, 40).start() for _ in range(3)]
-    eventually(lambda: all_completed(workers) > 10, 60, what="traffic")
-
     killed = cluster.leader()
-    killed.kill(signal.SIGKILL)
-    done = all_completed(workers)
-    eventually(lambda: all_completed(workers) > done + 10, 60, what="traffic that goes on")
+    workers = at_work_through(killed.kill, cluster, servers)
     killed.start()
     cluster.wait_until_ready()
     paused = cluster.leader()
-    paused.signal(signal.SIGSTOP)
-    for worker in workers:
-        worker.join()
+    workers += at_work_through(lambda: paused.signal(signal.SIGSTOP), cluster, servers)
     paused.signal(signal.SIGCONT)
     cluster.wait_until_ready()
 

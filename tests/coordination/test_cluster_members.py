@@ -111,6 +111,7 @@ def test_the_last_majority_is_not_given_away(cluster):
     dead = next(node for node in cluster.nodes if node is not leader)
     dead.kill()
     alive = next(node for node in (first, second, third) if node not in (leader, dead))
+    write(cluster.client(leader), 1)  # the leader has read its sockets since, and found that one closed
 
     eventually(lambda: _is_refused(alive.node_id), what="a refusal")
 
