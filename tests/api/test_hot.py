@@ -149,7 +149,7 @@ def wait_for_open(site, count):
     )
 
 
-def beside_waiting(site, call, wait_until_they_wait):
+def beside_waiting(site, call, wait_until_they_wait, end_the_wait=lambda: None):
     """The status of another request while 24 such calls wait, its seconds, and the statuses of the calls."""
     with ThreadPoolExecutor(24) as pool:
         calls = [pool.submit(call) for _ in range(24)]
@@ -157,23 +157,26 @@ def beside_waiting(site, call, wait_until_they_wait):
         began_s = time.monotonic()
         answer = site.admin("GET", "sessions?limit=1")
         took_s = time.monotonic() - began_s
+        end_the_wait()
         return answer.status, took_s, {one.result().status for one in calls}
 
 
 def test_long_polls_with_keys_leave_the_database_to_others(site, name):
     """Each held a connection while it waited: a dozen of them closed the API."""
-    session = site.session(name("s"))
+    session, kind = site.session(name("s"), max_concurrent_tasks=24), name("t")
     body = {
         "session_name": session["session_name"],
         "lease_token": session["lease_token"],
-        "task_types": [name("none")],
-        "wait_s": 3,
+        "task_types": [kind],
+        "wait_s": 20,
     }
+    one_each = [{"idempotency_key": name("task"), "task_type": kind} for _ in range(24)]
 
     status, took_s, statuses = beside_waiting(
         site,
         lambda: site.agent("POST", "tasks/claim", body, key=name("key")),
-        lambda: eventually(lambda: waiting(site, "claims") == 24, timeout_s=2.5, what="24 waiting claims"),
+        lambda: eventually(lambda: waiting(site, "claims") == 24, what="24 waiting claims"),
+        lambda: site.agent("POST", "tasks", one_each),
     )
 
     assert (status, statuses) == (200, {200})

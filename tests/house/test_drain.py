@@ -8,21 +8,28 @@ import socket
 import subprocess
 import sys
 import textwrap
-import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import urllib3
 
+from tests.running import status_of, wait_for
+
 ROOT = Path(__file__).resolve().parents[2]
 APPLICATION = """
     import asyncio
+    from pathlib import Path
     from gaia_site.drain import Drain
 
     async def slow(scope, receive, send):
         if scope["type"] == "http":
+            if scope["path"] == "/held":
+                Path("held").touch()
+                while Path("held").exists():
+                    await asyncio.sleep(0.01)
             answer = asyncio.sleep(float(scope["query_string"] or 0))
             if scope["path"] == "/in-a-thread":  # which waits for this loop, as Django's middleware does
                 there = asyncio.run_coroutine_threadsafe(answer, asyncio.get_running_loop())
@@ -51,7 +58,10 @@ OURS = """
 
 @pytest.fixture(params=["our server", "daphne alone"])
 def web(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
-    """A server with an application whose answers take as many seconds as the query says."""
+    """A server with an application whose answers take as many seconds as the query says.
+
+    `/held` makes a file of that name, and is answered when it is gone.
+    """
     (tmp_path / "slow_site.py").write_text(textwrap.dedent(APPLICATION))
     (tmp_path / "ours.py").write_text(textwrap.dedent(OURS))
     command = {
@@ -76,29 +86,19 @@ def web(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[subpro
     process.wait()
 
 
-def test_an_open_request_is_answered_before_it_ends(web: tuple[subprocess.Popen[bytes], str]) -> None:
+def test_an_open_request_is_answered_before_it_ends(
+    web: tuple[subprocess.Popen[bytes], str], tmp_path: Path
+) -> None:
     process, url = web
-    answers: list[bytes] = []
-    asking = threading.Thread(
-        target=lambda: answers.append(urllib3.request("GET", f"{url}/?2", timeout=20.0, retries=False).data)
-    )
-    asking.start()
-    deadline = time.monotonic() + 10
-    while time.monotonic() < deadline and urllib3.request("GET", f"{url}/?0", timeout=5.0).status != 200:
-        time.sleep(0.02)
+    with ThreadPoolExecutor(1) as pool:
+        asking = pool.submit(urllib3.request, "GET", f"{url}/held", timeout=40.0, retries=False)
+        wait_for((tmp_path / "held").exists, "the request to be open", 20)
 
-    process.send_signal(signal.SIGTERM)
-    statuses = []
-    while process.poll() is None and time.monotonic() < deadline:
-        try:
-            statuses.append(urllib3.request("GET", f"{url}/readyz", timeout=2.0, retries=False).status)
-        except urllib3.exceptions.HTTPError:
-            break
-        time.sleep(0.05)
-    asking.join(20)
+        process.send_signal(signal.SIGTERM)
+        wait_for(lambda: status_of(f"{url}/readyz") == 503, "it to say that it drains", 10)
+        (tmp_path / "held").unlink()
 
-    assert answers == [b"done"]
-    assert 503 in statuses
+    assert asking.result().data == b"done"
     assert process.wait(10) == 0
 
 
