@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import uuid
 from collections.abc import Iterator
 
 import pytest
@@ -83,3 +84,11 @@ def test_a_kill_in_the_middle_of_the_traffic_loses_and_doubles_nothing(
     assert found["batches"] == len(everything)
     assert found["rows"] == pressure.BATCH * len(everything)
     wait_for(lambda: len(set(system.pids(role)) - set(killed)) == len(killed), f"a new {role}", 30)
+    wait_for(lambda: refuses_nothing(system, key), "connections that all work again", 60)
+
+
+def refuses_nothing(system: Up, key: str) -> bool:
+    """A connection to the database that was idle during a kill costs one more refusal: not the next test's."""
+    clients = pressure.Clients(system.url, key, connections=32, name=uuid.uuid4().hex)
+    asyncio.run(clients.run(1.0))
+    return not clients.seen.refused
