@@ -4,7 +4,7 @@ import threading
 from collections import deque
 from itertools import takewhile
 
-from coordination.machine.events import Recorded
+from coordination.machine.events import Recorded, SessionRenewed
 
 EVENTS_MAX = 200_000
 """Some 100 MB at the most. Beyond it the rows are reconciled from the state instead."""
@@ -18,14 +18,20 @@ class Backlog:
         self._events_max = events_max
         self._lock = threading.Lock()
         self._bell = threading.Event()
+        self._pressing_revision = 0
 
     def on_events(self, events: list[Recorded]) -> None:
         """Keep events; where there are too many all of them go, which the projection sees as a gap."""
+        is_pressing = any(type(recorded.event) is not SessionRenewed for recorded in events)
         with self._lock:
+            is_first = not self._events
+            if is_pressing:
+                self._pressing_revision = events[-1].revision
             self._events.extend(events)
             if len(self._events) > self._events_max:
                 self._events.clear()
-        self._bell.set()
+        if is_first or is_pressing:
+            self._bell.set()
 
     def on_restored(self) -> None:
         """Events were missed: what is kept no longer joins what comes."""
@@ -47,8 +53,20 @@ class Backlog:
             while self._events and self._events[0].revision <= revision:
                 self._events.popleft()
 
-    def wait(self, timeout_s: float) -> None:
-        """Return when new events came, or after a while."""
+    def wait(self, timeout_s: float, *, heartbeats_s: float) -> None:
+        """Return when new events came, or after a while. Heartbeats alone gather for `heartbeats_s`: nobody waits for
+        them, and a large fleet that does nothing would have a transaction for each.
+        """
+        if not self._has_heartbeats_alone():
+            self._await_bell(timeout_s)
+        if self._has_heartbeats_alone():
+            self._await_bell(heartbeats_s)
+
+    def _has_heartbeats_alone(self) -> bool:
+        with self._lock:
+            return bool(self._events) and self._events[0].revision > self._pressing_revision
+
+    def _await_bell(self, timeout_s: float) -> None:
         self._bell.wait(timeout_s)
         self._bell.clear()
 

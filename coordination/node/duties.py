@@ -30,7 +30,14 @@ from coordination.machine.commands import (
     TaskUpdate,
     Tick,
 )
-from coordination.machine.events import Recorded, TaskEnqueued, TaskRequeued, TaskUpdated
+from coordination.machine.events import (
+    Recorded,
+    SessionRegistered,
+    SessionUpdated,
+    TaskEnqueued,
+    TaskRequeued,
+    TaskUpdated,
+)
 from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Accepted, Rejected, TickAnswer
 from coordination.machine.policy import Policy
@@ -80,7 +87,7 @@ SCHEDULE_MAX = 100
 SCHEDULE_RECHECK_S = 2.0
 PROJECT_EVENTS_MAX = 20_000
 TRIM_PAUSE_S = 1.0
-PROJECT_PERIOD_S = 0.05
+PROJECT_PERIOD_S = 0.1
 PROJECT_AT_ONCE_EVENTS = 20
 PROJECT_AT_ONCE_RATE = 200.0
 FORGET_PAUSE_S = 2.0
@@ -326,7 +333,7 @@ class ScheduleDuty:
         self._replica = replica
         self._status = status
         self._submit = submit
-        self._is_changed = True
+        self._is_changed = self._has_takers = True
         self._looked_s = 0.0
         self._bell = threading.Event()
 
@@ -336,8 +343,8 @@ class ScheduleDuty:
         self._bell.clear()
 
     def on_events(self, events: list[Recorded]) -> None:
-        """Look again where a task or a session became free."""
-        if not self._is_changed and any(freed_by(events)):
+        """Look again where a task or a session became free; in a fleet that only pulls, where one begins to take pushes."""
+        if not self._is_changed and (any(freed_by(events)) if self._has_takers else _bring_taker(events)):
             self._is_changed = True
             self._bell.set()
 
@@ -353,9 +360,9 @@ class ScheduleDuty:
         if not self._is_changed and time.monotonic() - self._looked_s < SCHEDULE_RECHECK_S:
             return False
         self._is_changed, self._looked_s = False, time.monotonic()
-        task_ids = self._replica.read(
-            lambda state: plan_assignments(state, SCHEDULE_MAX) if state.has_begun else []
-        )
+        with self._replica.reading() as state:
+            self._has_takers = any(one.accepts_push and one.is_online for one in state.sessions.values())
+            task_ids = plan_assignments(state, SCHEDULE_MAX) if state.has_begun else []
         if not task_ids:
             return False
         outcomes = self._submit([TaskAssign(task_id=task_id, actor=ACTOR) for task_id in task_ids])
@@ -365,6 +372,12 @@ class ScheduleDuty:
         if made:
             self._is_changed = True
         return made > 0
+
+
+def _bring_taker(events: list[Recorded]) -> bool:
+    return any(
+        type(one.event) in (SessionRegistered, SessionUpdated) and one.event.accepts_push for one in events
+    )
 
 
 class Pace:
@@ -409,7 +422,7 @@ class ProjectDuty:
 
     def rest_s(self) -> float:
         """How long to wait, once there are events, before the next step."""
-        return self._pace.rest_s(time.monotonic())
+        return self._pace.rest_s(time.monotonic()) if leads(self._status()) else PROJECT_PERIOD_S
 
     def step(self) -> bool:
         """One transaction; True where the next would be full. Database errors are raised after the connection closed."""

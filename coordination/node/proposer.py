@@ -35,6 +35,8 @@ RIDERS_MAX = 100
 
 Outcomes = list[Accepted | Rejected]
 
+_ACCEPTED, _REJECTED = map(meters.COMMANDS.labels, ("accepted", "rejected"))
+
 
 class _TooLarge(Exception):
     """A unit needs more than one entry."""
@@ -75,6 +77,7 @@ class Proposer:
         self._is_scheduled = False
         self._heartbeats_due_s = 0.0
         self._heartbeat_timer: asyncio.TimerHandle | None = None
+        meters.COMMANDS_WAITING.set_function(lambda: self._waiting)
 
     async def submit(self, commands: Sequence[AnyCommand]) -> Outcomes:
         """One outcome a command. Raises NotAvailable (nothing was applied) or OutcomeUnknown."""
@@ -85,7 +88,6 @@ class Proposer:
             raise NotAvailable(f"{self._waiting} commands wait already")
         unit = _Unit(commands, weight, self._loop.create_future())
         self._waiting += weight
-        meters.COMMANDS_WAITING.set(self._waiting)
         try:
             self._enter(unit)
             outcomes = await unit.answer
@@ -93,7 +95,6 @@ class Proposer:
             outcomes = await self._submit_halves(commands)
         finally:
             self._waiting -= weight
-            meters.COMMANDS_WAITING.set(self._waiting)
         meters.COMMIT_SECONDS.observe(time.monotonic() - unit.arrived_s)
         return outcomes
 
@@ -171,7 +172,7 @@ class Proposer:
                 taken = [next(outcomes) for _ in unit.commands]
                 if not unit.answer.done():
                     unit.answer.set_result(taken)
-                _count(taken)
+            _count(outcome.result.outcomes)
         else:
             for unit in units:
                 if not unit.answer.done():
@@ -198,8 +199,8 @@ def _failure(outcome: Outcome) -> NotAvailable | OutcomeUnknown:
 
 
 def _count(outcomes: Outcomes) -> None:
-    accepted = sum(isinstance(outcome, Accepted) for outcome in outcomes)
+    accepted = sum(type(outcome) is Accepted for outcome in outcomes)
     if accepted:
-        meters.COMMANDS.labels("accepted").inc(accepted)
+        _ACCEPTED.inc(accepted)
     if len(outcomes) - accepted:
-        meters.COMMANDS.labels("rejected").inc(len(outcomes) - accepted)
+        _REJECTED.inc(len(outcomes) - accepted)

@@ -83,6 +83,7 @@ class WaitingClaims:
         self._replica = replica
         self._loop = loop
         self._waiting: dict[_WaitingClaim, None] = {}
+        self._of_session: dict[str, dict[_WaitingClaim, None]] = {}
         self._freed_tasks = 0
         self._freed_sessions: set[str] = set()
         self._wake = asyncio.Event()
@@ -94,6 +95,8 @@ class WaitingClaims:
             return outcome
         waiting = _WaitingClaim(command, self._loop.create_future())
         self._waiting[waiting] = None
+        of_session = self._of_session.setdefault(command.session_name, {})
+        of_session[waiting] = None
         meters.CLAIMS_WAITING.set(len(self._waiting))
         # Something may have become claimable between the empty answer and this line.
         self.note_freed(0, [command.session_name])
@@ -107,6 +110,9 @@ class WaitingClaims:
             return waiting.answer.result() if waiting.answer.done() else outcome
         finally:
             self._waiting.pop(waiting, None)
+            del of_session[waiting]
+            if not of_session:
+                del self._of_session[command.session_name]
             meters.CLAIMS_WAITING.set(len(self._waiting))
 
     @property
@@ -116,9 +122,10 @@ class WaitingClaims:
 
     def note_freed(self, tasks: int, session_names: Iterable[str]) -> None:
         """So many tasks can be claimed now that could not before, and claims of these sessions may have an answer."""
-        if self._waiting:
+        names = [name for name in session_names if name in self._of_session]
+        if names or (tasks and self._waiting):
             self._freed_tasks += tasks
-            self._freed_sessions.update(session_names)
+            self._freed_sessions.update(names)
             self._wake.set()
 
     async def run(self) -> None:
@@ -131,11 +138,11 @@ class WaitingClaims:
             self._wake.clear()
             tasks, self._freed_tasks = self._freed_tasks, 0
             names, self._freed_sessions = self._freed_sessions, set()
-            claims = list(self._waiting)
             if tasks:
-                await self._offer(claims, at_once=tasks, while_queued=True)
-            await self._offer([claim for claim in claims if claim.command.session_name in names])
+                await self._offer(list(self._waiting), at_once=tasks, while_queued=True)
+            await self._offer([claim for name in names for claim in self._of_session.get(name, ())])
             if self._loop.time() >= recheck_s:
+                claims = list(self._waiting)
                 for begin in range(0, len(claims), AT_ONCE_MAX):
                     await self._ask(claims[begin : begin + AT_ONCE_MAX])
                 recheck_s = self._loop.time() + RECHECK_S

@@ -13,7 +13,7 @@ from coordination.models import ClaudeSession, CoordinationEvent, DistributedTas
 from coordination.projection.writer import delete_tasks, take_turn
 
 EVENTS_FORGOTTEN = "events_forgotten"
-READ_AT_ONCE = 1_000
+READ_AT_ONCE = 50
 
 
 def delete_old_tasks(before: datetime, most: int) -> int:

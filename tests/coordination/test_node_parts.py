@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -49,6 +50,7 @@ from coordination.machine.commands import (
     PolicySet,
     SessionHeartbeat,
     SessionRegister,
+    SessionUpdate,
     TaskEnqueue,
     TaskFail,
     TasksComplete,
@@ -647,6 +649,29 @@ def test_the_scheduler_pushes_and_rests_when_nothing_changed():
     assert len(log.commands) == before
 
 
+@pytest.mark.parametrize(
+    "taker",
+    [
+        SessionRegister(session_id="j", session_name="other", accepts_push=True),
+        SessionUpdate(session_name="s", accepts_push=True),
+    ],
+)
+def test_the_scheduler_sleeps_beside_a_fleet_that_pulls_until_a_session_takes_pushes(taker, monkeypatch):
+    monkeypatch.setattr("coordination.node.duties.SCHEDULE_RECHECK_S", 3_600)
+    log = Log()
+    duty = ScheduleDuty(log.replica, status, log.submit)
+    log.replica.listen(duty)
+    begun(log)
+    log.submit([register("s")])
+    assert not duty.step()
+
+    log.submit([TaskEnqueue(task_id="t", spec=TaskSpec(task_type="x"))])
+    assert not duty._bell.is_set()
+
+    log.submit([taker])
+    assert duty.step()
+
+
 # The backlog
 
 
@@ -711,6 +736,24 @@ def test_the_backlog_hands_out_whole_revisions():
     assert len(backlog.first(2)) == len(events)
     backlog.drop_through(1)
     assert {one.revision for one in backlog.first(9)} == {2}
+
+
+def test_heartbeats_gather_in_the_backlog_until_something_else_happens():
+    log, backlog = Log(), Backlog()
+    log.replica.listen(backlog)
+    (registered,) = log.submit([register("s")])
+    backlog.drop_through(registered.revision)
+    beat = SessionHeartbeat(session_name="s", lease_token=registered.revision)
+    log.submit([beat])
+
+    with ThreadPoolExecutor(1) as pool:
+        backlog.wait(3_600, heartbeats_s=0)
+        waiting = pool.submit(backlog.wait, 60, heartbeats_s=60)
+        log.submit([beat])
+        assert wait([waiting], 0.05).not_done
+
+        log.submit([register("other")])
+        waiting.result(30)
 
 
 def test_a_backlog_that_overflows_forgets_everything_it_has():

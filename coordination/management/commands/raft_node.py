@@ -29,6 +29,7 @@ class Command(BaseCommand):
         sys.setswitchinterval(SWITCH_S)
         gc.collect()
         gc.freeze()
+        gc.set_threshold(20_000, 20, 20)  # as in web: what a command makes is gone without a cycle
         try:
             code = run_node(settings.GAIA)
         except (NotAMember, WrongIdentity, JournalDamaged, DirectoryInUse) as error:
