@@ -222,8 +222,8 @@ class Folded(Generic[Item, Result]):
             WeakKeyDictionary()
         )
 
-    async def __call__(self, item: Item) -> Result:
-        """The result for `item`."""
+    def __call__(self, item: Item) -> asyncio.Future[Result]:
+        """The result for `item`, which is left out if that is cancelled before its call."""
         loop = asyncio.get_running_loop()
         gathering = self._loops.get(loop)
         if gathering is None:
@@ -232,7 +232,7 @@ class Folded(Generic[Item, Result]):
         gathering.waiting.append((item, promise))
         if gathering.running is None:
             gathering.running = loop.create_task(self._work(gathering))
-        return await promise
+        return promise
 
     async def _work(self, gathering: _Gathering[Item, Result]) -> None:
         try:

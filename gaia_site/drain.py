@@ -39,6 +39,7 @@ PROBE = "/readyz"
 
 log = structlog.get_logger("gaia.web")
 
+_METHODS = frozenset(HTTPMethod.__members__)
 # To find a series by its labels takes longer than to count in it.
 _requests = cache(REQUESTS.labels)
 _seconds = cache(REQUEST_SECONDS.labels)
@@ -51,6 +52,7 @@ class Drain:
         self._application = application
         self._ending = ending
         self._open = 0
+        REQUESTS_OPEN.set_function(lambda: self._open)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass on one connection."""
@@ -72,15 +74,13 @@ class Drain:
             await send(message)
 
         self._open += 1
-        REQUESTS_OPEN.inc()
         try:
             await self._application(scope, receive, noting_status)
         finally:
             self._open -= 1
-            REQUESTS_OPEN.dec()
             took_s = time.perf_counter() - began
             # daphne's own HTTP takes any word for a method, and each would be measured for ever.
-            method = scope["method"] if scope["method"] in HTTPMethod.__members__ else "other"
+            method = scope["method"] if scope["method"] in _METHODS else "other"
             _requests(method, status).inc()
             _seconds(method).observe(took_s)
             if status >= 500 and scope["path"] != PROBE:

@@ -13,8 +13,7 @@ import functools
 import hashlib
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
-from functools import cached_property
+from dataclasses import dataclass
 from typing import Any
 from urllib.parse import parse_qsl
 
@@ -40,6 +39,7 @@ from gaia_site.models import Scope as KeyScope
 from gaia_site.problems import (
     FieldError,
     Problem,
+    Rendered,
     from_exception,
     invalid,
     nothing_here,
@@ -63,12 +63,12 @@ Send = Callable[[dict[str, Any]], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 
-@dataclass(frozen=True)
-class HotRequest:
+class HotRequest(msgspec.Struct, frozen=True):
     """One request, authenticated, its body read and inflated.
 
     `headers` have lower-case names; `query` keeps the last of repeated parameters; `path_values` are the
-    parts of the address the route names. `site` answers other requests of the same caller.
+    parts of the address the route names. `site` answers other requests of the same caller. `attempt` is what its
+    Idempotency-Key stands for, where the route keeps answers.
     """
 
     method: str
@@ -78,7 +78,8 @@ class HotRequest:
     body: bytes
     principal: Principal
     site: Application
-    path_values: dict[str, str] = field(default_factory=dict)
+    path_values: dict[str, str] = {}
+    attempt: idempotency.Attempt | None = None
 
     @property
     def content_type(self) -> str:
@@ -87,36 +88,24 @@ class HotRequest:
 
     def only(self, *parameters: str) -> None:
         """Refuses query parameters other than these."""
-        known = ", ".join(parameters) or "none"
-        unknown = sorted(self.query.keys() - set(parameters))
-        if unknown:
+        if self.query and (unknown := sorted(self.query.keys() - set(parameters))):
+            known = ", ".join(parameters) or "none"
             raise validation(
                 [FieldError(("query", name), f"Unknown parameter. Known here: {known}.") for name in unknown]
             )
 
-    @cached_property
-    def attempt(self) -> idempotency.Attempt | None:
-        """What its Idempotency-Key stands for; None where it has none."""
-        value = self.headers.get("idempotency-key")
-        key = idempotency.read_key({idempotency.HEADER: value} if value is not None else {})
-        if key is None:
-            return None
-        digest = hashlib.sha256(self.body).digest()
-        return idempotency.Attempt(self.principal.subject, self.method, self.path[:600], key, digest)
-
-    @cached_property
+    @property
     def command_id(self) -> bytes:
         """The id of the command this request stands for in the replicated log (16 bytes)."""
         return self.attempt.request_id if self.attempt else idempotency.new_request_id()
 
 
-@dataclass(frozen=True, slots=True)
-class HotResponse:
+class HotResponse(msgspec.Struct, frozen=True):
     """An answer: `body` is bytes ready to send, or a value to encode as JSON."""
 
     status: int
     body: Any = b""
-    headers: dict[str, str] = field(default_factory=dict)
+    headers: dict[str, str] = {}
 
 
 Handler = Callable[[HotRequest], Awaitable[HotResponse]]
@@ -176,7 +165,7 @@ class Hot:
         body = None
         try:
             if route is not None and route.only_short:
-                body = await read_body(receive, headers)
+                body = await read_body(scope, receive, headers)
                 if not _is_for(route, body):
                     route, receive = None, _again(body, receive)
             if scope["method"] == "OPTIONS" and (asked := self._preflighted(headers, path)) is not None:
@@ -218,7 +207,8 @@ class Hot:
     ) -> None:
         extra: dict[str, str] = {}
         try:
-            query = dict(parse_qsl(scope["query_string"].decode("latin-1"), keep_blank_values=True))
+            asked = scope["query_string"]
+            query = dict(parse_qsl(asked.decode("latin-1"), keep_blank_values=True)) if asked else {}
             principal = await _authenticate(route, headers, query, scope)
             policy = "pupil" if principal.is_pupil else route.policy
             allowance = await throttling.take_async(policy, principal.subject)
@@ -228,15 +218,13 @@ class Hot:
                 extra |= cors.headers(principal, headers.get("origin"))
             allowance.check()
             principal.demand(*route.scopes)
-            body = body or await read_body(receive, headers)
+            body = body or await read_body(scope, receive, headers)
             if principal.is_pupil:
                 check_pupils(body)
-            request = HotRequest(
-                scope["method"], scope["path"].rstrip("/"), query, headers, body, principal, self, values
-            )
-            work = (
-                _once(route, request) if route.keeps_answers and request.attempt else route.handler(request)
-            )
+            method, path = scope["method"], scope["path"].rstrip("/")
+            attempt = _attempt(principal, method, path, headers, body) if route.keeps_answers else None
+            request = HotRequest(method, path, query, headers, body, principal, self, values, attempt)
+            work = _once(route, request) if attempt else route.handler(request)
             answer = await (_unless_over(work, receive, self._ending) if route.may_wait else work)
         except ClientGone:
             return
@@ -247,6 +235,16 @@ class Hot:
             await _send_problem(send, problem, scope["path"], extra)
             return
         await _send(send, answer, extra)
+
+
+def _attempt(
+    principal: Principal, method: str, path: str, headers: Mapping[str, str], body: bytes
+) -> idempotency.Attempt | None:
+    value = headers.get("idempotency-key")
+    key = None if value is None else idempotency.read_key({idempotency.HEADER: value})
+    if key is None:
+        return None
+    return idempotency.Attempt(principal.subject, method, path[:600], key, hashlib.sha256(body).digest())
 
 
 async def _once(route: Route, request: HotRequest) -> HotResponse:
@@ -264,11 +262,11 @@ async def _once(route: Route, request: HotRequest) -> HotResponse:
     except Exception as error:  # noqa: BLE001  the answer may be a refusal, which is kept as well
         rendered = render(from_exception(error), request.path)
         answer = HotResponse(rendered.status, rendered.body, rendered.headers)
-    answer = HotResponse(answer.status, _encoded(answer.body), answer.headers)
-    headers = {"Content-Type": "application/json"} | answer.headers
-    kept = HttpResponse(answer.body, status=answer.status, headers=headers)
-    await idempotency.finish_async(begun, kept)
-    return answer
+    body = _encoded(answer.body)
+    await idempotency.finish_async(
+        begun, Rendered(answer.status, {"Content-Type": "application/json"} | answer.headers, body)
+    )
+    return HotResponse(answer.status, body, answer.headers)
 
 
 class ClientGone(Exception):
@@ -337,10 +335,11 @@ def _credential(route: Route, headers: Mapping[str, str], query: Mapping[str, st
     raise Problem("not-authenticated", "Send Authorization: Bearer <api key>.")
 
 
-async def read_body(receive: Receive, headers: Mapping[str, str]) -> bytes:
+async def read_body(scope: Scope, receive: Receive, headers: Mapping[str, str]) -> bytes:
     """The whole inflated body. Raises payload-too-large, request-timeout; ClientGone if it never ends."""
     check_declared_size(headers.get("content-length"))
-    bounded = _bounded(receive)
+    # Of one that is here the length is known, and there is no time to be bounded.
+    bounded = receive if scope.get("has_arrived") else _bounded(receive)
     chunks: list[bytes] = []
     more = True
     while more:
@@ -511,8 +510,12 @@ def _encoded(body: Any) -> bytes:
 
 async def _send(send: Send, answer: HotResponse, extra: Mapping[str, str] | None = None) -> None:
     body = _encoded(answer.body)
-    headers = dict(_OF_A_BODY) if body else {}
-    headers |= {**(extra or {}), **answer.headers, "Content-Length": str(len(body))}
+    headers = {
+        **(_OF_A_BODY if body else {}),
+        **(extra or {}),
+        **answer.headers,
+        "Content-Length": str(len(body)),
+    }
     await send(
         {
             "type": "http.response.start",

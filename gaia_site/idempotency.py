@@ -26,6 +26,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
+from typing import NamedTuple, TypeVar
 
 from django.db import Error as DatabaseError
 from django.db import connection, transaction
@@ -35,7 +36,7 @@ from uuid_utils import uuid4
 
 from gaia_site.background import Folded, hand_back_connection, in_database, in_database_aside
 from gaia_site.models import IdempotencyRecord
-from gaia_site.problems import Problem, invalid
+from gaia_site.problems import Problem, Rendered, invalid
 from gaia_site.statements import Row, Statement
 
 log = logging.getLogger("gaia.api")
@@ -61,6 +62,8 @@ TIDY_MOST = 10_000
 KEPT_HEADERS = ("Content-Type", "Location", "X-Raft-Index", "ETag")
 UNKEPT_STATUSES = frozenset({401, 403, 408, 413, 415, 429})
 _KEY = re.compile(r"[\x21-\x7e]{1,255}")
+
+Found = TypeVar("Found")
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +93,7 @@ class Attempt:
         return self.caller, self.method, self.path, self.kept_key
 
 
-@dataclass(frozen=True, slots=True)
-class Started:
+class Started(NamedTuple):
     """This process shall do the work and then call :func:`finish` or :func:`abandon`."""
 
     record_id: int
@@ -137,22 +139,23 @@ async def begin_async(attempt: Attempt) -> Started | HttpResponse:
         await in_database_aside(_tidy)
     waiting = _Patience()
     while True:
-        trying = asyncio.ensure_future(_try(attempt, waiting))
-        try:
-            begun = await asyncio.shield(trying)
-        except asyncio.CancelledError:
-            # A record that nobody works on would hold its key for SILENT_S.
-            with suppress(DatabaseError, Problem):
-                if isinstance(begun := await trying, Started):
-                    await finish_async(begun, None)
-            raise
+        begun = await _unless_left(_start_together(attempt)) or await _unless_left(
+            asyncio.create_task(in_database(_look, attempt, waiting))
+        )
         if begun is not None:
             return _running.with_pulse(begun)
         await asyncio.sleep(waiting.next_pause_s())
 
 
-async def _try(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None:
-    return await _start_together(attempt) or await in_database(_look, attempt, waiting)
+async def _unless_left(trying: asyncio.Future[Found]) -> Found:
+    """What came of it. Who is cancelled meanwhile gives a start back: it would hold its key for SILENT_S."""
+    try:
+        return await asyncio.shield(trying)
+    except asyncio.CancelledError:
+        with suppress(DatabaseError, Problem):
+            if isinstance(begun := await trying, Started):
+                await finish_async(begun, None)
+        raise
 
 
 class _Patience:
@@ -202,7 +205,7 @@ def answer_with_rows(started: Started, work: Callable[[], HttpResponse]) -> Http
     """
     with transaction.atomic():
         response = work()
-        if not _write(_answered(started, response)):
+        if not _write(_answered(started, _rendered(response))):
             raise Problem("overloaded", f"Another request with this {HEADER} has taken over.")
     _running.forget(started)
     return response
@@ -213,7 +216,7 @@ def finish(started: Started, response: HttpResponse) -> None:
 
     Never fails: the work is done, and its answer must reach the client.
     """
-    _settle(_ended(started, response))
+    _settle(_ended(started, _rendered(response)))
 
 
 def abandon(started: Started) -> None:
@@ -221,13 +224,16 @@ def abandon(started: Started) -> None:
     _settle(_ended(started, None))
 
 
-async def finish_async(started: Started, response: HttpResponse | None) -> None:
-    """`finish` from an event loop, or `abandon` without a response. It is done also where the caller is cancelled."""
-    await asyncio.shield(_settle_async(_ended(started, response)))
+async def finish_async(started: Started, answer: Rendered | None) -> None:
+    """`finish` from an event loop, or `abandon` without an answer. It is done also where the caller is cancelled."""
+    outcome = _ended(started, answer)
+    writing = _write_soon(outcome)
+    writing.add_done_callback(partial(_note_written, outcome))
+    with suppress(DatabaseError):
+        await asyncio.shield(writing)
 
 
-@dataclass(frozen=True, slots=True)
-class _Outcome:
+class _Outcome(NamedTuple):
     """What became of a started request: its answer, or a `status` of None where it is as if never asked."""
 
     started: Started
@@ -236,15 +242,19 @@ class _Outcome:
     body: bytes
 
 
-def _ended(started: Started, response: HttpResponse | None) -> _Outcome:
-    if response is None or response.status_code >= 500 or response.status_code in UNKEPT_STATUSES:
+def _rendered(response: HttpResponse) -> Rendered:
+    return Rendered(response.status_code, dict(response.items()), response.content)
+
+
+def _ended(started: Started, answer: Rendered | None) -> _Outcome:
+    if answer is None or answer.status >= 500 or answer.status in UNKEPT_STATUSES:
         return _Outcome(started, None, {}, b"")
-    return _answered(started, response)
+    return _answered(started, answer)
 
 
-def _answered(started: Started, response: HttpResponse) -> _Outcome:
-    headers = {name: response.headers[name] for name in KEPT_HEADERS if name in response.headers}
-    return _Outcome(started, response.status_code, headers, response.content)
+def _answered(started: Started, answer: Rendered) -> _Outcome:
+    headers = {name: answer.headers[name] for name in KEPT_HEADERS if name in answer.headers}
+    return _Outcome(started, answer.status, headers, answer.body)
 
 
 class _Running:
@@ -307,6 +317,8 @@ class _Running:
             self._unwritten.pop(started, None)
 
     def _wake(self) -> None:
+        if self._changed.is_set():
+            return
         self._changed.set()
         with self._guard:
             if self._thread is None:
@@ -336,26 +348,31 @@ def _settle(outcome: _Outcome) -> None:
         _write(outcome)
 
 
-async def _settle_async(outcome: _Outcome) -> None:
-    with _running.settling(outcome):
-        if outcome.status is None:
-            await _free_together(outcome)
-        elif len(outcome.body) <= SHARED_BYTES_MOST:
-            await _keep_together(outcome)
-        else:
-            await in_database_aside(_write, outcome)
+def _write_soon(outcome: _Outcome) -> asyncio.Future[object]:
+    if outcome.status is None:
+        return _free_together(outcome)
+    if len(outcome.body) <= SHARED_BYTES_MOST:
+        return _keep_together(outcome)
+    return asyncio.create_task(in_database_aside(_write, outcome))
+
+
+def _note_written(outcome: _Outcome, writing: asyncio.Future[object]) -> None:
+    if not writing.cancelled():  # else the event loop is at its end
+        with _running.settling(outcome):
+            writing.result()
+
+
+_PULSE = Statement(
+    "UPDATE gaia_site_idempotencyrecord SET pulse = pulse + 1 WHERE id IN ("
+    " SELECT id FROM gaia_site_idempotencyrecord AS record, given"
+    " WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND answered_at IS NULL"
+    " FOR UPDATE OF record SKIP LOCKED)"
+)
+"""Not of those whose answers are being written: the two statements could wait for each other."""
 
 
 def _count_up(running: list[Started]) -> None:
-    """Not of those whose answers are being written: the two statements could wait for each other."""
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "UPDATE gaia_site_idempotencyrecord SET pulse = pulse + 1 WHERE id IN ("
-            " SELECT id FROM gaia_site_idempotencyrecord AS record"
-            " JOIN unnest(%s::bigint[], %s::timestamptz[]) AS mine (id, started_at) USING (id, started_at)"
-            " WHERE answered_at IS NULL FOR UPDATE OF record SKIP LOCKED)",
-            [[one.record_id for one in running], [one.started_at for one in running]],
-        )
+    _PULSE.run(running)
 
 
 _IF_STILL_OURS = " WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND answered_at IS NULL RETURNING id::text"

@@ -16,6 +16,7 @@ from functools import cache
 from typing import Any
 from weakref import WeakValueDictionary
 
+import msgspec
 import redis
 import redis.asyncio
 from django.conf import settings
@@ -62,8 +63,7 @@ def policy(name: str) -> Policy:
     return Policy(name, *override) if override else DEFAULTS[name]
 
 
-@dataclass(frozen=True, slots=True)
-class Allowance:
+class Allowance(msgspec.Struct, frozen=True):
     """What a caller has left in the present window."""
 
     policy: Policy
@@ -112,8 +112,7 @@ class LocalCounters:
         return count
 
 
-@dataclass(frozen=True, slots=True)
-class Block:
+class Block(msgspec.Struct, frozen=True):
     """Requests of one counter that this process may still let pass; `count` is the last of them."""
 
     left: int

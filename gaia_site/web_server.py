@@ -111,7 +111,7 @@ class Http(HttpToolsProtocol):
 
     def on_message_complete(self) -> None:
         """Nothing is missing any more."""
-        self._is_whole = True
+        self._is_whole = self.scope["has_arrived"] = True  # type: ignore[typeddict-unknown-key]
         super().on_message_complete()
         if self._ends_when_whole:
             self.transport.close()

@@ -520,11 +520,11 @@ _async_clients: dict[asyncio.AbstractEventLoop, AsyncNodeClient] = {}
 
 def async_node_client() -> AsyncNodeClient:
     """The running event loop's client of the configured nodes."""
-    from django.conf import settings  # noqa: PLC0415
-
     loop = asyncio.get_running_loop()
     client = _async_clients.get(loop)
     if client is None:
+        from django.conf import settings  # noqa: PLC0415
+
         settings.GAIA.require("CLUSTER_SECRET")
         for closed in [known for known in _async_clients if known.is_closed()]:
             del _async_clients[closed]

@@ -59,12 +59,13 @@ class Links:
         ends_s = loop.time() + timeout_s
         link = self._kept(url) or await self._connect(url, min(CONNECT_TIMEOUT_S, timeout_s))
         doubt = loop.call_later(SILENT_S, self._doubt, url, link) if may_leave else None
+        deadline = loop.call_at(ends_s, link.give_up, TimeoutError)
         try:
-            async with asyncio.timeout_at(ends_s):
-                answer = await link.ask(method, path, authorization, body)
-        except (OSError, TimeoutError) as error:
+            answer = await link.ask(method, path, authorization, body)
+        except OSError as error:
             raise OutcomeUnknown(f"no answer ({type(error).__name__})") from error
         finally:
+            deadline.cancel()
             if doubt is not None:
                 doubt.cancel()
                 self._silent.get(url, set()).discard(link)
@@ -86,7 +87,7 @@ class Links:
                     await self.ask(url, "GET", LOOK_PATH, "", b"", LOOK_TIMEOUT_S)
                 except (NotAvailable, OutcomeUnknown):
                     for link in tuple(silent):
-                        link.give_up()
+                        link.give_up(ConnectionAbortedError)
                     silent.clear()
                 else:
                     await asyncio.sleep(LOOK_EVERY_S)
@@ -173,10 +174,10 @@ class _Link(asyncio.Protocol):
         self.is_good = False
         self._transport.abort()
 
-    def give_up(self) -> None:
-        """Whoever waits learns that this node hangs."""
+    def give_up(self, why: type[OSError]) -> None:
+        """Whoever waits does so no longer."""
         if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(ConnectionAbortedError("the node hangs"))
+            self._answer.set_exception(why)
 
     # what asyncio calls
 
@@ -194,8 +195,7 @@ class _Link(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Whoever waits learns it."""
         self.is_good = False
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(ConnectionResetError("the node ended the connection"))
+        self.give_up(ConnectionResetError)
 
     # what the parser calls
 

@@ -18,6 +18,7 @@ Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 Outcome = Accepted | Rejected
 
+_encode = json.JSONEncoder(separators=(",", ":"), sort_keys=True, allow_nan=False, ensure_ascii=False).encode
 _NUL = re.compile(r"(?<!\\)(?:\\\\)*\\u0000")
 """The escape of a NUL character; after an escaped backslash the same letters are text."""
 
@@ -110,7 +111,7 @@ def as_json_text(value: object) -> str:
 
     Without escapes for letters, so that it is as long in UTF-8 as the client counts it.
     """
-    text = json.dumps(value, separators=(",", ":"), sort_keys=True, allow_nan=False, ensure_ascii=False)
+    text = _encode(value)
     if "\\u0000" in text and _NUL.search(text):
         raise ValueError("a NUL character cannot be stored")
     text.encode()  # UnicodeEncodeError, a ValueError, for half of a surrogate pair

@@ -4,7 +4,6 @@ import json
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
@@ -50,8 +49,7 @@ Payloads = dict[str, str] | None
 """As JSON, by task; None while PostgreSQL cannot be asked: claims go on without it."""
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimedTask:
+class ClaimedTask(msgspec.Struct, frozen=True):
     """A granted claim with its payload, which is None while PostgreSQL cannot be asked."""
 
     id: uuid.UUID
@@ -65,8 +63,7 @@ class ClaimedTask:
     retry_count: int
 
 
-@dataclass(frozen=True, slots=True)
-class ClaimedTasks:
+class ClaimedTasks(msgspec.Struct, frozen=True):
     """`reason` says why there are none: nothing_pending, no_room, paused, draining, failed, unhealthy …"""
 
     tasks: tuple[ClaimedTask, ...]
@@ -74,8 +71,7 @@ class ClaimedTasks:
     revision: int
 
 
-@dataclass(frozen=True, slots=True)
-class Completion:
+class Completion(msgspec.Struct, frozen=True):
     """What a holder hands in."""
 
     task_id: uuid.UUID
@@ -83,8 +79,7 @@ class Completion:
     result: Any = None
 
 
-@dataclass(frozen=True, slots=True)
-class TaskChange:
+class TaskChange(msgspec.Struct, frozen=True):
     """A task after a command, as the log answered. `known`: it had been done before, nothing changed; this is not
     told of one among many.
     """

@@ -66,7 +66,10 @@ async def test_who_gave_up_is_left_out():
 def test_it_serves_one_event_loop_after_another():
     folded = Folded(lambda items: items)
 
-    assert [asyncio.run(folded(item)) for item in range(3)] == [0, 1, 2]
+    async def result_for(item):
+        return await folded(item)
+
+    assert [asyncio.run(result_for(item)) for item in range(3)] == [0, 1, 2]
 
 
 class Read:

@@ -22,7 +22,7 @@ from gaia_site import idempotency
 from gaia_site.background import in_database
 from gaia_site.idempotency import Attempt, Started, answer_with_rows, begin, finish
 from gaia_site.models import IdempotencyRecord
-from gaia_site.problems import Problem, response
+from gaia_site.problems import Problem, Rendered, response
 from tests.cluster import eventually
 from tests.locks import beside, until_waited_for
 
@@ -470,7 +470,7 @@ async def test_keys_that_come_together_share_a_commit_and_each_keeps_its_own_ans
         begun = await idempotency.begin_async(one)
         if isinstance(begun, HttpResponse):
             return begun.content, replayed(begun)
-        await idempotency.finish_async(begun, HttpResponse(one.body_digest))
+        await idempotency.finish_async(begun, Rendered(200, {}, one.body_digest))
         return one.body_digest, False
 
     other_body = replace(attempts[0], body_digest=b"other")
