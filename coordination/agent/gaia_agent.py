@@ -35,6 +35,7 @@ with CMD's status, or 5 if the lock was lost while it ran.
 from __future__ import annotations
 
 import argparse
+import base64
 import contextlib
 import fcntl
 import hashlib
@@ -53,7 +54,6 @@ import subprocess
 import sys
 import threading
 import time
-import urllib.error
 import urllib.parse
 import urllib.request
 import uuid
@@ -69,7 +69,8 @@ DONE, UNEXPECTED, USAGE, NOTHING, REFUSED, STALE, DENIED, UNREACHED, MISSING, IN
 PERMANENT_FAILURE = 100  # CMD's way to say that another attempt is of no use
 
 CALL_TIMEOUT_S = 30.0
-RENEWS = ("/heartbeat", "/renew")
+CONNECTION_KEPT_S = 15.0  # longer than from one heartbeat to the next, shorter than servers keep one
+REPEATABLE = ("/heartbeat", "/renew", "/start")
 BACKOFF_FIRST_S = 0.2
 BACKOFF_MOST_S = 15.0
 SERVER_ERRORS_MOST = 3  # a 500 may be a bug: repeating it for a minute helps nobody
@@ -105,11 +106,76 @@ class AgentError(Exception):
 # Calls ---------------------------------------------------------------------------------------------------
 
 
-class NoRedirect(urllib.request.HTTPRedirectHandler):
-    """Follows none: a write would arrive as a GET, and the key at an address that nobody gave it to."""
+class Connections:
+    """To one site, directly or through the proxy of the environment, each kept for the next call: a new one takes three
+    round trips with TLS, and the server as long as a heartbeat. Safe in threads.
 
-    def redirect_request(self, *_: Any) -> None:
-        """No further request."""
+    No redirection is followed: a write would arrive as a GET, and the key at an address that nobody gave it to.
+    """
+
+    def __init__(self, url: str) -> None:
+        self._site = urllib.parse.urlsplit(url)
+        proxy = urllib.request.getproxies().get(self._site.scheme)
+        self._proxy = None
+        if proxy and not urllib.request.proxy_bypass(self._site.netloc):
+            self._proxy = urllib.parse.urlsplit(proxy if "://" in proxy else f"http://{proxy}")
+        self._idle: list[tuple[float, http.client.HTTPConnection]] = []
+        self._lock = threading.Lock()
+
+    def exchange(
+        self, method: str, path: str, data: bytes | None, headers: dict[str, str], timeout_s: float
+    ) -> tuple[http.client.HTTPResponse, bytes]:
+        """The answer and its body; `path` is below the site's. Raises OSError and http.client.HTTPException."""
+        target = self._site.path + path
+        if self._proxy and self._site.scheme == "http":
+            target, headers = f"http://{self._site.netloc}{target}", headers | self._for_proxy()
+        connection = self._kept(timeout_s) or self._new(timeout_s)
+        try:
+            connection.request(method, target, data, headers)
+            answer = connection.getresponse()
+            body = answer.read()
+        except BaseException:
+            connection.close()
+            self.close()  # whatever cut this one has cut the others
+            raise
+        if connection.sock is not None:
+            with self._lock:
+                self._idle.append(
+                    (time.time(), connection)
+                )  # the monotonic clock stands while a laptop sleeps
+        return answer, body
+
+    def close(self) -> None:
+        """End those that are not in use."""
+        with self._lock:
+            while self._idle:
+                self._idle.pop()[1].close()
+
+    def _kept(self, timeout_s: float) -> http.client.HTTPConnection | None:
+        with self._lock:
+            while self._idle:
+                since, connection = self._idle.pop()
+                has_ended = select.select([connection.sock], [], [], 0)[0]
+                if not has_ended and 0 <= time.time() - since < CONNECTION_KEPT_S:
+                    connection.sock.settimeout(timeout_s)
+                    return connection
+                connection.close()
+        return None
+
+    def _new(self, timeout_s: float) -> http.client.HTTPConnection:
+        first = self._proxy or self._site
+        is_secure = "https" in (first.scheme, self._site.scheme)
+        kind = http.client.HTTPSConnection if is_secure else http.client.HTTPConnection
+        connection = kind(first.netloc.rpartition("@")[2], timeout=timeout_s)
+        if self._proxy and self._site.scheme == "https":
+            connection.set_tunnel(self._site.netloc, headers=self._for_proxy())
+        return connection
+
+    def _for_proxy(self) -> dict[str, str]:
+        if self._proxy is None or self._proxy.username is None:
+            return {}
+        who = urllib.parse.unquote_to_bytes(f"{self._proxy.username}:{self._proxy.password or ''}")
+        return {"Proxy-Authorization": f"Basic {base64.b64encode(who).decode()}"}
 
 
 class Client:
@@ -133,7 +199,7 @@ class Client:
         if not key.strip():
             raise AgentError(DENIED, "set GAIA_KEY, or give --key: a key with the scope agent")
         self.url = url.rstrip("/")
-        self._opener = urllib.request.build_opener(NoRedirect)
+        self._connections = Connections(self.url)
         self._key = key.strip()
         self._retry_s = retry_s
         self._timeout_s = timeout_s
@@ -154,8 +220,8 @@ class Client:
 
         `path` is one of the API, or of the site where it begins with a slash.
 
-        A write carries one Idempotency-Key through all its repetitions, so it is done once. What RENEWS may be done
-        twice and carries none: the server notes keys in its database, whose absence must cost nobody a lease.
+        A write carries one Idempotency-Key through all its repetitions, so it is done once. What is REPEATABLE
+        anyway carries none: the server notes keys in its database, whose absence must cost nobody a lease.
         """
         headers = {
             "Accept": "application/json",
@@ -163,7 +229,7 @@ class Client:
             "Authorization": f"Bearer {self._key}",
             **(more_headers or {}),
         }
-        if method != "GET" and not path.endswith(RENEWS):
+        if method != "GET" and not path.endswith(REPEATABLE):
             headers["Idempotency-Key"] = uuid.uuid4().hex
         data = None if body is None else json.dumps(body).encode()
         if data is not None:
@@ -175,8 +241,7 @@ class Client:
                     method, path, data, headers, timeout_s or self._timeout_s
                 )
             except (OSError, http.client.HTTPException) as error:
-                reason = getattr(error, "reason", error)  # what urllib wrapped
-                problem, retry_after_s = AgentError(UNREACHED, f"{self.url} was not reached: {reason}"), 0.0
+                problem, retry_after_s = AgentError(UNREACHED, f"{self.url} was not reached: {error}"), 0.0
             else:
                 if status < 400:
                     return answer
@@ -192,21 +257,13 @@ class Client:
     def _once(
         self, method: str, path: str, data: bytes | None, headers: dict[str, str], timeout_s: float
     ) -> tuple[int, float, dict[str, Any]]:
-        # http or https, as the constructor saw to
-        address = self.url + (path if path.startswith("/") else f"/api/v1/{path}")
-        request = urllib.request.Request(address, data, headers, method=method)  # noqa: S310
-        answer: Any
-        try:
-            answer = self._opener.open(request, timeout=timeout_s)
-        except urllib.error.HTTPError as refused:
-            answer = refused
-        with answer:
-            raw = answer.read()
-            is_ours = answer.code == 202 or answer.headers.get_content_type() == "application/json"
-            if answer.code < 400 and not is_ours:
-                place = answer.headers.get("Location")
-                raise OSError(f"it redirects to {place}" if place else "what answers there is not GAIA")
-            return answer.code, _seconds(answer.headers.get("Retry-After")), _json_object(raw)
+        path = path if path.startswith("/") else f"/api/v1/{path}"
+        answer, raw = self._connections.exchange(method, path, data, headers, timeout_s)
+        is_ours = answer.status == 202 or answer.headers.get_content_type() == "application/json"
+        if 300 <= answer.status < 400 or (answer.status < 300 and not is_ours):
+            place = answer.headers.get("Location")
+            raise OSError(f"it redirects to {place}" if place else "what answers there is not GAIA")
+        return answer.status, _seconds(answer.headers.get("Retry-After")), _json_object(raw)
 
 
 def _sleep(pause_s: float, stop: Callable[[], bool]) -> None:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -53,6 +55,7 @@ class Request:
         length = int(handler.headers.get("Content-Length") or 0)
         self.verb = f"{handler.command} {handler.path.removeprefix('/api/v1/')}"
         self.headers = dict(handler.headers)
+        self.connection = handler.connection
         raw = handler.rfile.read(length)
         self.body = json.loads(raw) if raw else None
 
@@ -71,6 +74,9 @@ class Server:
         outer = self
 
         class Handler(BaseHTTPRequestHandler):
+            protocol_version = "HTTP/1.1"
+            disable_nagle_algorithm = True
+
             def handle_any(self) -> None:
                 request = Request(self)
                 status, headers, body = outer.reply_to(request)
@@ -85,7 +91,7 @@ class Server:
                 self.end_headers()
                 self.wfile.write(payload)
 
-            do_GET = do_POST = do_DELETE = handle_any  # noqa: N815
+            do_GET = do_POST = do_DELETE = do_CONNECT = handle_any  # noqa: N815
 
             def log_message(self, *_: Any) -> None:
                 pass
@@ -126,9 +132,16 @@ class Server:
         with self._lock:
             return [request for request in self.requests if request.verb == verb]
 
+    def hang_up(self) -> None:
+        with self._lock:
+            for request in self.requests:
+                with suppress(OSError):
+                    request.connection.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         self._http.shutdown()
         self._http.server_close()
+        self.hang_up()
 
 
 class Agent:

@@ -168,6 +168,44 @@ def test_it_goes_through_the_proxy_of_the_environment(server, agent):
     assert agent("status", "--retry-s", "0").stdout == "ann: idle, healthy, 1 of 5 tasks\n"
 
 
+@pytest.mark.parametrize(
+    ("scheme", "verb"),
+    [("http", "GET http://gaia.example/api/v1/sessions/ann"), ("https", "CONNECT gaia.example:443")],
+)
+def test_a_proxy_is_told_its_password_and_of_a_secure_site_no_key(server, agent, scheme, verb):
+    proxy = server.url.replace("//", "//ann:p%40ss@")
+    server.on(verb, problem(403, "permission-denied"))
+    agent.environment |= {"GAIA_URL": f"{scheme}://gaia.example", f"{scheme}_proxy": proxy, "no_proxy": ""}
+
+    agent("status", "--retry-s", "0")
+
+    (heard,) = server.heard(verb)
+    assert heard.headers["Proxy-Authorization"] == "Basic YW5uOnBAc3M="
+    assert ("Authorization" in heard.headers) == (scheme == "http")
+
+
+def test_a_site_that_is_exempt_is_reached_without_the_proxy(server, agent):
+    server.on("GET sessions/ann", {"status": "idle"} | SEEN)
+    agent.environment |= {"http_proxy": "http://127.0.0.1:9", "no_proxy": "127.0.0.1"}
+
+    assert agent("status", "--retry-s", "0").returncode == 0
+
+
+def test_calls_share_a_connection_until_the_server_ends_it_or_it_is_old(server, monkeypatch):
+    client = gaia_agent.Client(server.url, "secret", retry_s=0, log=print)
+
+    client("GET", "a")
+    client("GET", "a")
+    server.hang_up()
+    client("GET", "a")
+    monkeypatch.setattr(gaia_agent, "CONNECTION_KEPT_S", 0)
+    client("GET", "a")
+
+    first, second, after_the_end, later = (request.connection for request in server.requests)
+    assert first is second
+    assert len({first, after_the_end, later}) == 3
+
+
 def test_the_site_may_live_below_a_path(server, agent):
     server.on("GET /team/gaia/api/v1/sessions/ann", {"status": "idle"} | SEEN)
     agent.environment["GAIA_URL"] = f"{server.url}/team/gaia/"

@@ -435,6 +435,7 @@ def test_it_survives_a_server_that_is_away_for_a_while(server, agent):
     assert kinds(events)[-2:] == ["completed", "goodbye"]
     keys = {request.key for request in server.heard("POST tasks/t1/complete")}
     assert len(keys) == 1
+    assert [request.key for request in server.heard("POST tasks/t1/start")] == [""]
 
 
 def test_a_result_waits_for_the_server_as_long_as_the_claim_lives(server, agent):
