@@ -229,6 +229,12 @@ class Environment:
         "The least important log line that is written.",
     )
     log_format: LogFormat = _variable("LOG_FORMAT", _one_of(LogFormat), "json", "How a log line looks.")
+    metrics_addr: str | None = _variable(
+        "METRICS_ADDR",
+        ADDRESS,
+        None,
+        "Where this web process or worker answers /metrics and /healthz by itself, on a private network.",
+    )
 
     # Servers
     database_url: str | None = _variable(

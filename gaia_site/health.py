@@ -6,7 +6,7 @@ import urllib3
 from django.conf import settings
 from django.db import Error as DatabaseError
 from django.db import connection
-from django.http import HttpRequest, HttpResponse, JsonResponse
+from django.http import Http404, HttpRequest, HttpResponse, JsonResponse
 from django.views.decorators.http import require_safe
 from redis import Redis, RedisError
 
@@ -35,7 +35,9 @@ def readyz(request: HttpRequest) -> JsonResponse:
 
 @require_safe
 def metrics(request: HttpRequest) -> HttpResponse:
-    """This process's metrics for Prometheus."""
+    """This process's metrics for Prometheus. Where it has a private address for them, not through a proxy."""
+    if settings.GAIA.metrics_addr and "X-Forwarded-Proto" in request.headers:
+        raise Http404
     content, content_type = telemetry.exposition()
     return HttpResponse(content, content_type=content_type)
 

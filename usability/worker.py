@@ -90,6 +90,8 @@ STEP_SECONDS = Histogram(
 )
 HELD = Gauge("gaia_detection_partitions", "Partitions this worker holds")
 BACKLOG = Gauge("gaia_detection_backlog_seconds", "How far the fold's clock is behind now")
+ROOMS = Gauge("gaia_detection_rooms", "Classes this worker has in memory")
+WAITING = Gauge("gaia_detection_waiting_rows", "Metrics that were read and wait to be folded")
 REBUILDS = Counter("gaia_detection_rebuilds_total", "Rooms set up again", ["source"])
 LEFT_OUT = Counter("gaia_detection_left_out_total", "Observations a detector failed on, left out alone")
 BROKEN = Counter(
@@ -174,6 +176,8 @@ class Worker:
     def forget(self) -> None:
         """Drop what is in memory; rows and leases stay, and the next step begins from them."""
         self.held, self.rooms, self._to_set_up = {}, {}, {}
+        for gauge in (HELD, ROOMS, WAITING):
+            gauge.set(0)
         self._stream.follow(())
         self._renewed_s = float("-inf")
 
@@ -450,6 +454,8 @@ class Worker:
         oldest_ms = min((room.state.clock_ms for room in self.rooms.values()), default=to_ms(now))
         backlog_s = max(0.0, now.timestamp() - oldest_ms / 1000)
         BACKLOG.set(backlog_s)
+        ROOMS.set(len(self.rooms))
+        WAITING.set(self._waiting())
         DetectionWorker.objects.filter(name=self.name).update(backlog_s=backlog_s)
 
 

@@ -1,4 +1,4 @@
-"""The folder of one embedded system (`.gaia`): its lock, its secrets, the ports of its nodes, what runs."""
+"""The folder of one embedded system (`.gaia`): its lock, its secrets, the ports of its parts, what runs."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import secrets
 import signal
 import socket
 import stat
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import IO, Any
@@ -135,6 +136,19 @@ class DataFolder:
             nodes[index : index + 1] = [fresh]
         self.write("nodes.json", {"nodes": [asdict(node) for node in nodes]})
         return nodes[:count]
+
+    def metrics_addresses(self, names: Sequence[str], nodes: Sequence[NodeAddresses]) -> dict[str, str]:
+        """An address for each name, beside those of the nodes: that of the last start where it is still free, so that
+        Prometheus finds it again.
+        """
+        remembered = self.read("metrics.json")
+        of_nodes = {address for node in nodes for address in (node.raft, node.http)}
+        taken = {int(address.rpartition(":")[2]) for address in (*of_nodes, *remembered.values())}
+        for name in names:
+            if name not in remembered or remembered[name] in of_nodes or not _is_free(remembered[name]):
+                remembered[name] = _free_address(taken)
+        self.write("metrics.json", remembered)
+        return {name: remembered[name] for name in names}
 
     def members(self) -> set[str]:
         """The nodes in this folder that belong to its cluster: it needs a majority of them, whatever NODES says."""

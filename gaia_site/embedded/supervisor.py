@@ -52,6 +52,7 @@ class Part:
     identity: Identity = OURSELVES
     cwd: str = "/"
     address: str = ""
+    metrics_url: str = ""
     descriptors: tuple[int, ...] = ()
     """inherited sockets"""
     before_restart: Callable[[], object] | None = None

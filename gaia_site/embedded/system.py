@@ -125,11 +125,11 @@ class System:
         )
         for node in self._nodes:
             self._supervisor.start(self._node(node))
-        for number in range(1, self._settings.web_processes + 1):
-            self._supervisor.start(self._web(number))
-        self._supervisor.start(
-            self._command("worker", "worker", self._child_environment("worker"), "usability_worker")
-        )
+        parts = [self._web(number) for number in range(1, self._settings.web_processes + 1)]
+        parts.append(self._command("worker", "worker", self._child_environment("worker"), "usability_worker"))
+        addresses = self._data.metrics_addresses([part.name for part in parts], self._nodes)
+        for part in parts:
+            self._supervisor.start(_with_metrics_at(addresses[part.name], part))
         self._supervisor.wait_until(self._is_ready, what=f"{self.url}/readyz", timeout_s=READY_TIMEOUT_S)
         if self._settings.demo is Demo.ON:
             demo = self._command("demo", "demo", self._child_environment("demo"), "demo")
@@ -248,7 +248,7 @@ class System:
         part = self._command(
             node.node_id, "node", self._child_environment("node") | of_this_node, "raft_node"
         )
-        return replace(part, address=node.raft)
+        return replace(part, address=node.raft, metrics_url=f"{node.url}/metrics")
 
     def _web(self, number: int) -> Part:
         """One web process; all of them take their connections from the one socket."""
@@ -312,6 +312,7 @@ class System:
                 "name": one.part.name,
                 "pid": one.pid,
                 "address": one.part.address,
+                "metrics_url": one.part.metrics_url,
                 "started_at": one.started_at,
             }
             for one in self._supervisor.running()
@@ -321,6 +322,7 @@ class System:
             "name": "up",
             "pid": os.getpid(),
             "address": "",
+            "metrics_url": "",
             "started_at": started_at(os.getpid()),
         }
         self._data.write(
@@ -346,6 +348,11 @@ class System:
             self._data.remove("run.json")
         if had_children:
             self._console.say(f"Stopped everything in {time.monotonic() - began:.1f} s.")
+
+
+def _with_metrics_at(address: str, part: Part) -> Part:
+    environment = {**part.environment, "METRICS_ADDR": address}
+    return replace(part, environment=environment, metrics_url=f"http://{address}/metrics")
 
 
 def _free_port_after(host: str, port: int) -> int:

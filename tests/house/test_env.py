@@ -71,6 +71,7 @@ WRONG = {
     "PORT": "80000",
     "LOG_LEVEL": "LOUD",
     "LOG_FORMAT": "xml",
+    "METRICS_ADDR": "9100",
     "STATIC_HASHED": "perhaps",
     "DATABASE_URL": "mysql://root@localhost/gaia",
     "DATABASE_POOL_MAX": "1",

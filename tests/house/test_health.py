@@ -120,6 +120,16 @@ def test_metrics_are_in_the_text_format_of_prometheus(client: Client) -> None:
     assert b"# TYPE gaia_http_requests_total counter" in answer.content
 
 
+@pytest.mark.parametrize(("private", "status"), [(None, 200), ("127.0.0.1:7610", 404)])
+def test_metrics_are_not_given_through_a_proxy_where_they_have_a_private_address(
+    client: Client, settings: Any, private: str | None, status: int
+) -> None:
+    with_settings(settings, metrics_addr=private)
+
+    assert client.get("/metrics", headers={"X-Forwarded-Proto": "https"}).status_code == status
+    assert client.get("/metrics").status_code == 200
+
+
 def test_the_time_a_block_takes_is_observed() -> None:
     from prometheus_client import CollectorRegistry, Histogram
 

@@ -9,10 +9,11 @@ import uuid
 from collections.abc import Iterator
 
 import pytest
+import urllib3
 
 from bench import pressure
 from bench.system import running_system
-from tests.running import Up, wait_for
+from tests.running import Up, status_of, wait_for
 
 GROWTH_LIMIT_MIB = 150
 
@@ -21,6 +22,23 @@ GROWTH_LIMIT_MIB = 150
 def two_webs() -> Iterator[tuple[Up, str]]:
     with running_system(WEB_PROCESSES="2", FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):
         yield system, demo["keys"]["metrics"]
+
+
+def test_each_web_process_is_scraped_by_itself(two_webs: tuple[Up, str]) -> None:
+    system, _ = two_webs
+
+    def urls() -> set[str]:
+        return {one["metrics_url"] for one in system.run_file()["processes"] if one["role"] == "web"}
+
+    def counted(url: str) -> bool:
+        return b'gaia_http_requests_total{method="TRACE"' in urllib3.request("GET", url, timeout=20.0).data
+
+    wait_for(lambda: [status_of(url) for url in urls()] == [200, 200], "both", 60, system.lines)
+
+    urllib3.request("TRACE", f"{system.url}/healthz", timeout=20.0)
+
+    wait_for(lambda: any(map(counted, urls())), "the request to be counted", 20)
+    assert sorted(map(counted, urls())) == [False, True]
 
 
 def test_while_the_database_stands_memory_is_bounded_and_nothing_acknowledged_is_lost(

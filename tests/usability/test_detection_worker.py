@@ -7,6 +7,7 @@ import datetime as dt
 import pytest
 from django.db.models import F
 from django.utils import timezone
+from prometheus_client import REGISTRY
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, settle, worker_at
 
 from usability import services
@@ -173,6 +174,20 @@ def test_a_worker_that_was_stopped_and_wakes_up_writes_nothing(room):
 
     assert stopped.held == {}
     assert outcome() == before
+
+
+def test_a_worker_tells_what_it_holds_and_that_it_holds_nothing_once_it_forgot(room):
+    def told() -> list[float | None]:
+        return [REGISTRY.get_sample_value(f"gaia_detection_{what}") for what in ("partitions", "rooms")]
+
+    clock = Clock(begin_of_lesson())
+    worker = worker_at(clock)
+    worker.step()
+    assert told() == [16, 1]
+
+    worker.forget()
+
+    assert told() == [0, 0]
 
 
 def test_a_class_that_is_deleted_in_its_lesson_ends_no_worker(room, other_room):

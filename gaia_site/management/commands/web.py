@@ -11,11 +11,15 @@ from typing import Any
 import uvloop
 from django.conf import settings
 from django.core.management.base import BaseCommand
-from twisted.internet import asyncioreactor
+from twisted.internet import asyncioreactor, task
+
+from gaia_site import monitor
 
 SWITCH_S = 0.0005
 """How long the event loop waits for a thread that computes, after each look at its sockets. Python's own 5 ms, for each of
 a few threads that ask the database, are what hot calls took most of their time with."""
+
+BEAT_S = 5.0
 
 
 def allow_all_files() -> None:
@@ -52,4 +56,7 @@ class Command(BaseCommand):
         else:
             family = socket.AF_INET6 if ":" in options["host"] else socket.AF_INET
             listener = socket.create_server((options["host"], options["port"]), family=family)
+        pulse = monitor.Pulse("web")
+        task.LoopingCall(pulse.beat).start(BEAT_S)
+        monitor.serve(settings.GAIA.metrics_addr, pulse)
         WebServer(application, listener).run()

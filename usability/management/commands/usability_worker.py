@@ -20,6 +20,7 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.utils import timezone
 
+from gaia_site import monitor
 from usability.duties import UPKEEP_EVERY, Duties, forget_batch_ids, forget_old_rows, upkeep
 from usability.worker import Worker
 
@@ -28,6 +29,8 @@ log = logging.getLogger("gaia.detection")
 REST_S = 0.05
 DUTIES_REST_S = 0.15
 RETRY_S = 1.0
+# One duty may count or delete for minutes, and no alert waits for it.
+DUTIES_HANG_AFTER_S = 900.0
 
 
 class Command(BaseCommand):
@@ -43,6 +46,7 @@ class Command(BaseCommand):
             self.stdout.write(
                 "FRUSTRATION_DETECTION_ENABLED is off: nothing is detected, the days are kept up."
             )
+            monitor.serve(settings.GAIA.metrics_addr)
             asyncio.run(_side_by_side(_keep_up_days))
             return
         name = options["name"] or f"{socket.gethostname()}-{os.getpid()}"
@@ -50,7 +54,10 @@ class Command(BaseCommand):
         # As in web: what is loaded stays, and what a step makes is gone without a cycle.
         gc.freeze()
         gc.set_threshold(20_000, 20, 20)
-        asyncio.run(_side_by_side(partial(_detect, worker), partial(_do_duties, worker)))
+        detection = monitor.Pulse("detection")
+        duties = monitor.Pulse("duties", hangs_after_s=DUTIES_HANG_AFTER_S)
+        monitor.serve(settings.GAIA.metrics_addr, detection, duties)
+        asyncio.run(_side_by_side(partial(_detect, worker, detection), partial(_do_duties, worker, duties)))
 
 
 async def _side_by_side(*loops: Callable[[threading.Event], None]) -> None:
@@ -92,9 +99,9 @@ def _keep_up_days(stopping: threading.Event) -> None:
         stopping.wait(rest_s)
 
 
-def _detect(worker: Worker, stopping: threading.Event) -> None:
+def _detect(worker: Worker, pulse: monitor.Pulse, stopping: threading.Event) -> None:
     log.info("worker_started", extra={"worker": worker.name})
-    _repeat(worker.step, worker.name, stopping, rest_s=REST_S)
+    _repeat(worker.step, worker.name, pulse, stopping, rest_s=REST_S)
     try:
         worker.stop()
     except DatabaseError as error:
@@ -102,7 +109,7 @@ def _detect(worker: Worker, stopping: threading.Event) -> None:
         log.warning("worker_ended_without_saving", extra={"error": type(error).__name__})
 
 
-def _do_duties(worker: Worker, stopping: threading.Event) -> None:
+def _do_duties(worker: Worker, pulse: monitor.Pulse, stopping: threading.Event) -> None:
     """Beside detection, which waits for none of their queries."""
     duties = Duties(timezone.now())
 
@@ -111,14 +118,17 @@ def _do_duties(worker: Worker, stopping: threading.Event) -> None:
         return duties.step(held=worker.held.copy(), classroom_ids=worker.rooms.copy(), now=timezone.now())
 
     try:
-        _repeat(step, worker.name, stopping, rest_s=DUTIES_REST_S)
+        _repeat(step, worker.name, pulse, stopping, rest_s=DUTIES_REST_S)
     finally:
         duties.stop()
 
 
-def _repeat(step: Callable[[], bool], name: str, stopping: threading.Event, *, rest_s: float) -> None:
+def _repeat(
+    step: Callable[[], bool], name: str, pulse: monitor.Pulse, stopping: threading.Event, *, rest_s: float
+) -> None:
     """With a rest after a step that had no work. A database that is away is waited for."""
     while not stopping.is_set():
+        pulse.beat()
         try:
             if not step():
                 stopping.wait(rest_s)

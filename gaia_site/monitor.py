@@ -1,0 +1,114 @@
+"""A process's private address, `METRICS_ADDR`: its own metrics, and whether its loops still turn.
+
+It is served by a thread, so that it answers while they hang. A node needs none: `CLUSTER_HTTP_ADDR` has both paths.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import threading
+import time
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
+from typing import TYPE_CHECKING
+
+from prometheus_client import Gauge
+
+from gaia_site import telemetry
+from gaia_site.env import WrongSetting
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+HANGS_AFTER_S = 60.0
+"""Longer than a loop waits for a server that has vanished (25 s): a restart would not bring that back."""
+
+CLIENT_TIMEOUT_S = 5.0
+
+HANGS = Gauge("gaia_loop_hangs", "1 while a loop of this process has not turned for too long", ["loop"])
+
+
+class Pulse:
+    """Of one loop, which calls `beat` at each turn."""
+
+    def __init__(
+        self,
+        loop: str,
+        *,
+        hangs_after_s: float = HANGS_AFTER_S,
+        monotonic_s: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.loop = loop
+        self._hangs_after_s = hangs_after_s
+        self._monotonic_s = monotonic_s
+        self._beaten_s = monotonic_s()
+        HANGS.labels(loop).set_function(self.has_stopped)
+
+    def beat(self) -> None:
+        """The loop has come round."""
+        self._beaten_s = self._monotonic_s()
+
+    def has_stopped(self) -> bool:
+        """Whether the last turn is too long ago."""
+        return self._monotonic_s() - self._beaten_s > self._hangs_after_s
+
+
+def serve(address: str | None, *pulses: Pulse) -> ThreadingTCPServer | None:
+    """Answer `/metrics` and `/healthz` at HOST:PORT for as long as the process lives; nothing without an address.
+
+    `/healthz` is 200, or 503 with the names of the loops that hang. Raises WrongSetting where it cannot listen.
+    """
+    if address is None:
+        return None
+    host, _, port = address.rpartition(":")
+    try:
+        server = _Server(host.strip("[]"), int(port), pulses)
+    except OSError as error:
+        raise WrongSetting(
+            f"METRICS_ADDR is {address}, where this process cannot listen ({error.strerror}). "
+            "Give each process an address of its own."
+        ) from error
+    threading.Thread(target=server.serve_forever, name="monitor", daemon=True).start()
+    return server
+
+
+class _Server(ThreadingTCPServer):
+    allow_reuse_address = True
+    daemon_threads = True
+
+    def __init__(self, host: str, port: int, pulses: Sequence[Pulse]) -> None:
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self.pulses = pulses
+        super().__init__((host, port), _Request)
+
+
+class _Request(BaseHTTPRequestHandler):
+    server: _Server
+    timeout = CLIENT_TIMEOUT_S
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):  # a probe that has given up
+            super().handle()
+
+    def do_GET(self) -> None:
+        match self.path.partition("?")[0]:
+            case "/metrics":
+                self._answer(200, *telemetry.exposition())
+            case "/healthz":
+                hanging = [pulse.loop for pulse in self.server.pulses if pulse.has_stopped()]
+                said = {"status": "hanging", "hanging": hanging} if hanging else {"status": "ok"}
+                self._answer(503 if hanging else 200, json.dumps(said).encode(), "application/json")
+            case _:
+                self.send_error(404)
+
+    def _answer(self, status: int, content: bytes, content_type: str) -> None:
+        self.send_response(status)
+        self.send_header("Content-Type", content_type)
+        self.send_header("Content-Length", str(len(content)))
+        self.end_headers()
+        self.wfile.write(content)
+
+    def log_message(self, *args: object) -> None:
+        """Nothing: it is asked every few seconds."""
