@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -19,6 +20,7 @@ import pytest
 import urllib3
 
 from gaia_site.embedded import processes
+from tests import monitoring
 from tests.running import (
     GIVEN_BY_THE_TESTS,
     ROOT,
@@ -153,6 +155,23 @@ def demonstration(running: Up) -> Iterator[None]:
     yield
     demo.send_signal(signal.SIGTERM)
     assert demo.wait(STOP_TIMEOUT_S) == 0
+
+
+@pytest.mark.parametrize(
+    ("role", "loops"), [("web", {"web"}), ("worker", {"detection", "duties"}), ("node", set())]
+)
+def test_each_process_answers_by_itself_with_what_alerts_and_dashboard_ask_of_it(
+    running: Up, role: str, loops: set[str]
+) -> None:
+    (url,) = [one["metrics_url"] for one in running.run_file()["processes"] if one["role"] == role]
+    wait_for(lambda: status_of(url.replace("/metrics", "/healthz")) == 200, role, 60, running.lines)
+
+    scraped = urllib3.request("GET", url, timeout=20.0).data.decode()
+
+    asked = monitoring.metrics_asked_of(f"gaia-{role}")
+    assert asked
+    assert asked <= monitoring.names_in(scraped)
+    assert set(re.findall(r'gaia_loop_hangs\{loop="(\w+)"\} 0', scraped)) == loops
 
 
 def test_a_command_beside_it_reaches_the_same_servers(running: Up) -> None:

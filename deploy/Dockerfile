@@ -1,0 +1,27 @@
+# One image for every process of GAIA. From the top of the checkout: docker build -f deploy/Dockerfile -t gaia .
+FROM python:3.11-slim-bookworm
+
+WORKDIR /app
+COPY requirements.txt .
+RUN pip install --no-cache-dir --require-hashes -r requirements.txt
+
+COPY . .
+# Each process has /metrics and /healthz at port 7500: a node by the one address, web and worker by the other.
+ENV PYTHONUNBUFFERED=1 \
+    STATIC_HASHED=true \
+    HOST=0.0.0.0 \
+    METRICS_ADDR=0.0.0.0:7500 \
+    CLUSTER_HTTP_ADDR=0.0.0.0:7500 \
+    CLUSTER_BIND_ADDR=0.0.0.0:7400 \
+    CLUSTER_DATA_DIR=/data/node
+RUN python manage.py collectstatic --noinput \
+    && python -m compileall -q . \
+    && useradd --uid 10001 --no-create-home gaia \
+    && install -d -o gaia -g gaia -m 700 /data
+
+USER 10001:10001
+EXPOSE 7400 7500 8000
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s \
+    CMD ["python", "-c", "import urllib.request; urllib.request.urlopen('http://127.0.0.1:7500/healthz')"]
+ENTRYPOINT ["python", "manage.py"]
+CMD ["web"]

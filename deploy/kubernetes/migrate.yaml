@@ -1,0 +1,17 @@
+# Brings the tables up to date. Before gaia.yaml, at installation and at each upgrade: docs/deploying.md.
+apiVersion: batch/v1
+kind: Job
+metadata: {name: migrate}
+spec:
+  backoffLimit: 3
+  template:
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
+      containers:
+        - name: migrate
+          image: registry.example/gaia:1.0.0
+          args: [prepare]
+          envFrom: [secretRef: {name: gaia}]
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

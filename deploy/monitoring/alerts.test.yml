@@ -1,0 +1,118 @@
+# promtool test rules alerts.test.yml. A value is a minute; each check names all alerts that fire at its time.
+rule_files: [alerts.yml]
+
+tests:
+  - name: what passes by itself alerts nobody
+    interval: 1m
+    input_series:
+      - &web {series: 'up{job="gaia-web", instance="w"}', values: 1+0x40}
+      - &leader {series: 'gaia_raft_is_leader{job="gaia-node", instance="a"}', values: 1+0x40}
+      - &partitions {series: 'gaia_detection_partitions{job="gaia-worker", instance="d"}', values: 16+0x40}
+      - {series: 'up{job="gaia-node", instance="a"}', values: 1+0x18 0 0 1+0x20}
+      - {series: 'gaia_raft_member_lag{job="gaia-node", instance="a", member="a"}', values: 0+0x17 5000+0x2 3+0x20}
+      - {series: 'gaia_raft_term{job="gaia-node", instance="a"}', values: 1+0x15 2 3 4+0x20}
+      - {series: 'gaia_machine_revision{job="gaia-node", instance="a"}', values: 50+1000x40}
+      - {series: 'gaia_projection_revision{job="gaia-node", instance="a"}', values: 0+1000x40}
+      - {series: 'gaia_http_requests_total{job="gaia-web", status="200"}', values: 0+100x40}
+      - {series: 'gaia_http_requests_total{job="gaia-web", status="503"}', values: 0+4x40}
+      - {series: 'gaia_ingest_failures_total{job="gaia-web", why="unavailable"}', values: 0+0x18 3+0x20}
+      - {series: 'gaia_portal_pictures_total{job="gaia-web", outcome="put_off"}', values: 0+9x40}
+      - {series: 'gaia_loop_hangs{job="gaia-worker", instance="d", loop="detection"}', values: 0+0x40}
+      - {series: 'gaia_detection_backlog_seconds{job="gaia-worker", instance="d"}', values: 0.3+0x18 9 9 0.3+0x20}
+      - {series: 'gaia_detection_delay_seconds_count{job="gaia-worker"}', values: 0+1x40}
+      - {series: 'gaia_detection_delay_seconds_bucket{job="gaia-worker", le="2.0"}', values: 0+1x9 9+1x30}
+      # A worker that holds nothing reads no stream.
+      - {series: 'gaia_detection_partitions{job="gaia-worker", instance="e"}', values: 0+0x40}
+      - {series: 'gaia_detection_stream_up{job="gaia-worker", instance="e"}', values: 0+0x40}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[40m])', eval_time: 40m, exp_samples: []}
+
+  - name: nothing runs
+    interval: 1m
+    promql_expr_test:
+      - expr: &firing group by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="GaiaNoWeb"}', value: 1}
+          - {labels: '{alertname="GaiaNoLeader"}', value: 1}
+          - {labels: '{alertname="GaiaPartitionsUnowned"}', value: 1}
+
+  - name: a node leaves DNS and falls behind, and elections follow one another
+    interval: 1m
+    input_series:
+      - *web
+      - *leader
+      - *partitions
+      - {series: 'up{job="gaia-node", instance="a"}', values: 1+0x20}
+      - {series: 'up{job="gaia-node", instance="b"}', values: 1+0x4 stale}
+      - {series: 'gaia_raft_member_lag{job="gaia-node", instance="a", member="a"}', values: 0+0x20}
+      - {series: 'gaia_raft_member_lag{job="gaia-node", instance="a", member="b"}', values: 0+0x4 600+600x15}
+      - {series: 'gaia_raft_term{job="gaia-node", instance="a"}', values: 1+0x8 2+1x11}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 8m, exp_samples: [{labels: '{alertname="GaiaNodeMissing"}', value: 1}]}
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="GaiaNodeMissing"}', value: 1}
+          - {labels: '{alertname="GaiaMemberBehind"}', value: 1}
+          - {labels: '{alertname="GaiaLeaderChangesOften"}', value: 1}
+
+  - name: PostgreSQL is away
+    interval: 1m
+    input_series:
+      - *web
+      - *leader
+      - {series: 'gaia_detection_partitions{job="gaia-worker", instance="d"}', values: 16+0x4 0+0x15}
+      - {series: 'gaia_machine_revision{job="gaia-node", instance="a"}', values: 0+10x20}
+      - {series: 'gaia_projection_revision{job="gaia-node", instance="a"}', values: 0+10x4 40+0x15}
+      - {series: 'gaia_http_requests_total{job="gaia-web", status="200"}', values: 0+100x20}
+      - {series: 'gaia_http_requests_total{job="gaia-web", status="503"}', values: 0+0x4 50+50x15}
+      - {series: 'gaia_ingest_failures_total{job="gaia-web", why="unavailable"}', values: 0+0x4 9+9x15}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{alertname="GaiaPartitionsUnowned"}', value: 1}
+          - {labels: '{alertname="GaiaProjectionBehind"}', value: 1}
+          - {labels: '{alertname="GaiaServerErrors"}', value: 1}
+          - {labels: '{alertname="GaiaIngestFails"}', value: 1}
+
+  - name: more comes than web and the worker can take
+    interval: 1m
+    input_series:
+      - *web
+      - *leader
+      - *partitions
+      - {series: 'gaia_portal_pictures_total{job="gaia-web", outcome="refused"}', values: 0+5x20}
+      - {series: 'gaia_detection_backlog_seconds{job="gaia-worker", instance="d"}', values: 4+0x20}
+      - {series: 'gaia_detection_delay_seconds_count{job="gaia-worker"}', values: 0+100x20}
+      - {series: 'gaia_detection_delay_seconds_bucket{job="gaia-worker", le="2.0"}', values: 0+98x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="GaiaPagesRefused"}', value: 1}
+          - {labels: '{alertname="GaiaDetectionBehind"}', value: 1}
+          - {labels: '{alertname="GaiaAlertsLate"}', value: 1}
+
+  - name: one worker is gone; the other has lost Redis, left out an observation, and hangs
+    interval: 1m
+    input_series:
+      - *web
+      - *leader
+      - *partitions
+      - {series: 'up{job="gaia-worker", instance="e"}', values: 0+0x20}
+      - {series: 'gaia_detection_stream_up{job="gaia-worker", instance="d"}', values: 0+0x20}
+      - {series: 'gaia_detection_left_out_total{job="gaia-worker", instance="d"}', values: 0 0 1+0x18}
+      - {series: 'gaia_detection_broken_rooms_total{job="gaia-worker", instance="d"}', values: 0+0x20}
+      - {series: 'gaia_detection_refused_total{job="gaia-worker", instance="d"}', values: 0+0x20}
+      - {series: 'gaia_loop_hangs{job="gaia-worker", instance="d", loop="detection"}', values: 0 0 0 1+0x17}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="GaiaProcessDown"}', value: 1}
+          - {labels: '{alertname="GaiaStreamDown"}', value: 1}
+          - {labels: '{alertname="GaiaDetectionFails"}', value: 1}
+          - {labels: '{alertname="GaiaLoopHangs"}', value: 1}

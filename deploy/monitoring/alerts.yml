@@ -1,0 +1,102 @@
+# What to do about each: docs/deploying.md. Their tests: promtool test rules alerts.test.yml
+groups:
+  - name: gaia-processes
+    rules:
+      - alert: GaiaProcessDown
+        expr: up{job=~"gaia-.+"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }} at {{ $labels.instance }} does not answer."}
+      - alert: GaiaLoopHangs
+        expr: gaia_loop_hangs{job=~"gaia-web|gaia-worker"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "The {{ $labels.loop }} loop at {{ $labels.instance }} hangs."}
+
+  - name: gaia-web
+    rules:
+      - alert: GaiaNoWeb
+        expr: absent(up{job="gaia-web"} == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: No web process answers.}
+      - alert: GaiaServerErrors
+        expr: >-
+          sum(rate(gaia_http_requests_total{job="gaia-web", status=~"5.."}[5m]))
+          / sum(rate(gaia_http_requests_total{job="gaia-web"}[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: More than 5 % of the answers are server errors.}
+      - alert: GaiaIngestFails
+        expr: sum(rate(gaia_ingest_failures_total{job="gaia-web"}[2m])) > 0
+        for: 3m
+        labels: {severity: critical}
+        annotations: {summary: Metrics of apps cannot be stored.}
+      - alert: GaiaPagesRefused
+        expr: sum(rate(gaia_portal_pictures_total{job="gaia-web", outcome="refused"}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: Web cannot keep up with the open pages of teachers.}
+
+  - name: gaia-coordination
+    rules:
+      - alert: GaiaNoLeader
+        expr: absent(gaia_raft_is_leader{job="gaia-node"} == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "No node leads: agents can neither claim nor lock."}
+      # A container that has ended leaves DNS and is no target any more, so the members are counted.
+      - alert: GaiaNodeMissing
+        expr: sum(up{job="gaia-node"}) < max(count by (instance) (gaia_raft_member_lag{job="gaia-node"}))
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: Fewer nodes answer than the cluster has members.}
+      - alert: GaiaMemberBehind
+        expr: max by (member) (gaia_raft_member_lag{job="gaia-node"}) > 1000
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.member }} is more than 1,000 entries behind the leader."}
+      - alert: GaiaLeaderChangesOften
+        expr: max(changes(gaia_raft_term{job="gaia-node"}[15m])) > 5
+        labels: {severity: warning}
+        annotations: {summary: More than five elections in a quarter of an hour.}
+      # Not gaia_projection_lag_revisions: that is set after a write, and stands still while none succeeds.
+      - alert: GaiaProjectionBehind
+        expr: >-
+          max(gaia_machine_revision{job="gaia-node"} offset 1m)
+          > max(gaia_projection_revision{job="gaia-node"})
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: The rows in PostgreSQL are more than a minute behind the cluster.}
+
+  - name: gaia-detection
+    rules:
+      - alert: GaiaPartitionsUnowned
+        expr: (sum(gaia_detection_partitions{job="gaia-worker"}) or vector(0)) < 16
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: No worker detects in some classes.}
+      - alert: GaiaDetectionBehind
+        expr: gaia_detection_backlog_seconds{job="gaia-worker"} > 2
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "The worker at {{ $labels.instance }} is more than 2 s behind."}
+      - alert: GaiaAlertsLate
+        expr: >-
+          sum(rate(gaia_detection_delay_seconds_bucket{job="gaia-worker", le="2.0"}[10m]))
+          / sum(rate(gaia_detection_delay_seconds_count{job="gaia-worker"}[10m])) < 0.99
+        for: 15m # longer than one late alert stays in the window
+        labels: {severity: critical}
+        annotations: {summary: More than 1 % of the teachers' alerts take longer than 2 s.}
+      - alert: GaiaStreamDown
+        expr: gaia_detection_stream_up{job="gaia-worker"} == 0 and gaia_detection_partitions{job="gaia-worker"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "The worker at {{ $labels.instance }} does not reach Redis."}
+      - alert: GaiaDetectionFails
+        expr: >-
+          sum(increase(gaia_detection_left_out_total{job="gaia-worker"}[15m]))
+          + sum(increase(gaia_detection_broken_rooms_total{job="gaia-worker"}[15m]))
+          + sum(increase(gaia_detection_refused_total{job="gaia-worker"}[15m])) > 0
+        labels: {severity: warning}
+        annotations: {summary: "Detection left out an observation, a class or a decision."}

@@ -1,0 +1,170 @@
+"""What lies in deploy/ fits the code: its settings load, its commands exist, its queries ask for what is counted."""
+
+from __future__ import annotations
+
+import importlib
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from string import Template
+
+import pytest
+import yaml
+from django.core.management import get_commands, load_command_class
+from dotenv import dotenv_values
+from prometheus_client import REGISTRY
+
+from coordination.node.runner import settings_of
+from gaia_site import env
+from tests import monitoring
+from tests.running import ROOT
+from usability.stream_partition import PARTITIONS
+
+DEPLOY = ROOT / "deploy"
+DECLARED = {variable.name for variable in env.variables()}
+SECRETS = {"SECRET_KEY": "s" * 32, "CLUSTER_SECRET": "c" * 32}
+COUNTING = (
+    *("coordination.node.meters", "gaia_site.monitor", "usability.worker", "usability.watching"),
+    *("usability.ingest.buffer", "usability.portal.pacing"),
+)
+
+
+@dataclass(frozen=True)
+class Process:
+    """What follows `manage.py`, and the environment."""
+
+    arguments: list[str]
+    environment: dict[str, str]
+
+
+def pairs(words: list[str]) -> dict[str, str]:
+    return dict(word.split("=", 1) for word in words if re.match(r"[A-Z_]+=", word))
+
+
+def of_the_image() -> dict[str, str]:
+    (line,) = re.findall(r"^ENV (.*)", (DEPLOY / "Dockerfile").read_text().replace("\\\n", ""), re.MULTILINE)
+    return pairs(line.split())
+
+
+def of_compose() -> list[Process]:
+    given = SECRETS | {"POSTGRES_PASSWORD": "p", "SITE": "gaia.example"}
+    text = re.sub(r"\$\{(\w+):\?\}", lambda found: given[found[1]], (DEPLOY / "compose.yaml").read_text())
+    services = [one for one in yaml.safe_load(text)["services"].values() if one["image"] == "gaia"]
+    return [Process(one["command"], of_the_image() | one["environment"]) for one in services]
+
+
+def of_kubernetes() -> list[Process]:
+    items = yaml.safe_load((DEPLOY / "kubernetes" / "gaia.yaml").read_text())["items"]
+    items.append(yaml.safe_load((DEPLOY / "kubernetes" / "migrate.yaml").read_text()))
+    (config,) = [one["data"] for one in items if one["kind"] == "ConfigMap"]
+    found = []
+    for item in (one for one in items if "template" in one.get("spec", {})):
+        (container,) = item["spec"]["template"]["spec"]["containers"]
+        for number in range(item["spec"].get("replicas", 1)):
+            environment = of_the_image() | config | SECRETS | {"DATABASE_URL": "postgresql://db/gaia"}
+            for one in container.get("env", ()):
+                value = one.get("value", f"{item['metadata']['name']}-{number}")  # else the pod's name
+                environment[one["name"]] = Template(re.sub(r"\((\w+)\)", r"{\1}", value)).substitute(
+                    environment
+                )
+            found.append(Process(container["args"], environment))
+    return found
+
+
+def of_systemd() -> list[Process]:
+    """The first of three machines."""
+    given = dotenv_values(DEPLOY / "systemd" / "gaia.env.example") | SECRETS
+    found = []
+    for unit in (DEPLOY / "systemd").glob("*.service"):
+        text = Template(unit.read_text().replace("%i", "1")).substitute(given)
+        own = pairs(" ".join(re.findall(r"^Environment=(.*)", text, re.MULTILINE)).split())
+        for command in re.findall(r"^ExecStart\w*=(.*)", text, re.MULTILINE):
+            before, _, arguments = command.partition(" manage.py ")
+            found.append(Process(arguments.split(), own | given | pairs(before.split())))
+    return found
+
+
+@pytest.fixture(params=[of_compose, of_kubernetes, of_systemd])
+def processes(request: pytest.FixtureRequest) -> list[Process]:
+    return request.param()
+
+
+def loaded(process: Process, folder: Path) -> env.Environment:
+    with pytest.MonkeyPatch.context() as patch:
+        for name in DECLARED:
+            patch.setenv(name, process.environment.get(name, ""))
+        return env.load(folder)
+
+
+def test_every_process_is_there_and_its_command_is_understood(processes: list[Process]) -> None:
+    assert {one.arguments[0] for one in processes} >= {"prepare", "web", "raft_node", "usability_worker"}
+    for name, *options in (one.arguments for one in processes):
+        load_command_class(get_commands()[name], name).create_parser("manage.py", name).parse_args(options)
+
+
+def test_every_variable_is_a_setting_with_a_value_that_is_allowed(
+    processes: list[Process], tmp_path: Path
+) -> None:
+    for process in processes:
+        assert process.environment.keys() - DECLARED <= {"PYTHONUNBUFFERED"}
+        settings = loaded(process, tmp_path)
+        settings.require("SECRET_KEY", "DATABASE_URL", "CLUSTER_SECRET")
+        if process.arguments[0] in {"web", "usability_worker"}:
+            settings.require("METRICS_ADDR")
+
+
+def test_each_node_is_one_of_three_founders_and_web_knows_where(
+    processes: list[Process], tmp_path: Path
+) -> None:
+    (web, *_) = [loaded(one, tmp_path) for one in processes if one.arguments[0] == "web"]
+    nodes = [settings_of(loaded(one, tmp_path)) for one in processes if one.arguments[0] == "raft_node"]
+
+    assert len({node.member.node_id for node in nodes}) == len(nodes)
+    for node in nodes:
+        host, port = node.member.advertise.partition(":")[0], node.http_address.partition(":")[2]
+        assert len(node.member.peers) == 2
+        assert f"http://{host}:{port}" in web.cluster_node_urls
+
+
+def test_every_query_asks_a_job_that_is_scraped() -> None:
+    scraped = yaml.safe_load((monitoring.FOLDER / "prometheus.yml").read_text())["scrape_configs"]
+
+    assert {one["job_name"] for one in scraped} == {"gaia-web", "gaia-node", "gaia-worker"}
+    for expression, _ in monitoring.queries():
+        assert not re.search(r"gaia_\w+\b(?!\{)", expression), expression
+        for _, matchers in monitoring.SELECTOR.findall(expression):
+            assert any(re.fullmatch(monitoring.job_of(matchers), one["job_name"]) for one in scraped), (
+                expression
+            )
+
+
+def test_every_label_of_a_query_is_one_that_its_metrics_have() -> None:
+    """That the processes have the metrics is seen on a running system, in test_up.py."""
+    for module in COUNTING:
+        importlib.import_module(module)
+
+    def labels_of(name: str) -> set[str]:
+        declared = getattr(REGISTRY._names_to_collectors.get(name), "_labelnames", ())
+        return {"job", "instance", *declared, *(["le"] if name.endswith("_bucket") else [])}
+
+    for expression, text in monitoring.queries():
+        selectors = monitoring.SELECTOR.findall(expression)
+        named = re.findall(r"by \((\w+)\)", expression) + re.findall(r"\{\{(?: \$labels\.)?(\w+)", text)
+        for name, matchers in selectors:
+            for label, _, value in monitoring.MATCHER.findall(matchers):
+                assert label in labels_of(name), expression
+                assert label != "le" or REGISTRY.get_sample_value(name, {"le": value}) is not None, expression
+        assert set(named) <= set().union(*(labels_of(name) for name, _ in selectors)), expression
+
+
+def test_the_alert_about_partitions_knows_how_many_there_are() -> None:
+    (rule,) = [one for one in monitoring.rules() if one["alert"] == "GaiaPartitionsUnowned"]
+
+    assert rule["expr"].endswith(f"< {PARTITIONS}")
+
+
+@pytest.mark.parametrize("path", ["docs/deploying.md", "deploy/monitoring/alerts.test.yml"])
+def test_every_alert_has_its_advice_and_its_test(path: str) -> None:
+    named = set(re.findall(r"\bGaia[A-Z]\w+", (ROOT / path).read_text()))
+
+    assert named == {rule["alert"] for rule in monitoring.rules()}

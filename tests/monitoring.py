@@ -1,0 +1,49 @@
+"""The queries of deploy/monitoring, as far as tests read them: which metric of which job, by which labels."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+import yaml
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.running import ROOT
+
+FOLDER = ROOT / "deploy" / "monitoring"
+SELECTOR = re.compile(r"(\w+)\{([^}]*)\}")
+MATCHER = re.compile(r'(\w+)(=~?)"([^"]*)"')
+ENDINGS = {"counter": ("_total",), "histogram": ("_bucket", "_count", "_sum")}
+
+
+def rules() -> list[dict[str, Any]]:
+    groups = yaml.safe_load((FOLDER / "alerts.yml").read_text())["groups"]
+    return [rule for group in groups for rule in group["rules"]]
+
+
+def queries() -> list[tuple[str, str]]:
+    """Each expression of an alert or a panel, with the text in which labels of its result are shown."""
+    panels = json.loads((FOLDER / "dashboard.json").read_text())["panels"]
+    targets = [target for panel in panels for target in panel.get("targets", ())]
+    return [
+        *((rule["expr"], rule["annotations"]["summary"]) for rule in rules()),
+        *((target["expr"], target.get("legendFormat", "")) for target in targets),
+    ]
+
+
+def job_of(matchers: str) -> str:
+    """The pattern of the jobs that a selector means."""
+    return next(value for label, _, value in MATCHER.findall(matchers) if label == "job")
+
+
+def metrics_asked_of(job: str) -> set[str]:
+    """Without `up`, which is Prometheus' own."""
+    selectors = [found for expression, _ in queries() for found in SELECTOR.findall(expression)]
+    return {name for name, matchers in selectors if re.fullmatch(job_of(matchers), job)} - {"up"}
+
+
+def names_in(scraped: str) -> set[str]:
+    """The names that a process has declared, also those under which it has counted nothing yet."""
+    families = text_string_to_metric_families(scraped)
+    return {family.name + ending for family in families for ending in ENDINGS.get(family.type, ("",))}
