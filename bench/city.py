@@ -35,7 +35,7 @@ from bench.idle import cpu_s, family, stolen_s
 from bench.ingest import METRICS
 from bench.school import PUPILS_A_CLASS, new_classes
 from bench.system import running_system
-from gaia_site.management.commands.web import allow_all_files
+from gaia_site.runtime import allow_all_files
 from tests.running import Up
 from usability.simulator import ClassSimulator
 

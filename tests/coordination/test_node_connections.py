@@ -1,5 +1,6 @@
-"""A node has more duties than DATABASE_POOL_MAX may allow connections."""
+"""A node has more duties than DATABASE_POOL_MAX may allow connections, and more callers than it was given files."""
 
+import resource
 from functools import partial
 
 import pytest
@@ -7,7 +8,7 @@ from django.db import connection
 
 from coordination.node.runner import Node
 from coordination.projection import read_watermark
-from tests.cluster import eventually
+from tests.cluster import Cluster, eventually
 
 
 @pytest.mark.django_db(transaction=True)
@@ -29,3 +30,18 @@ def test_every_duty_gets_its_turn_at_the_database():
         node._stopping.set()
         for thread in node._threads:
             thread.join(10)
+
+
+def test_a_node_takes_all_the_files_it_may_have():
+    """Each agent that waits for a task has a connection to it, and most systems begin with 1,024."""
+    cluster, (soft, hard) = Cluster(1, database_url=None), resource.getrlimit(resource.RLIMIT_NOFILE)
+    (node,) = cluster.nodes
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, hard - 1), hard))
+        node.start()
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        cluster.wait_until_ready()
+
+        assert resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE) == (hard, hard)
+    finally:
+        cluster.close()

@@ -18,7 +18,7 @@ import aiohttp
 import pytest
 import urllib3
 
-from gaia_site.management.commands.web import allow_all_files
+from gaia_site.runtime import allow_all_files
 from tests.running import free_port, status_of, wait_for
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -1,6 +1,5 @@
 """`manage.py raft_node`: one node of the coordination cluster, configured by the environment."""
 
-import gc
 import sys
 from typing import Any
 
@@ -12,6 +11,7 @@ from coordination.log.identity import WrongIdentity
 from coordination.log.journal import JournalDamaged
 from coordination.node.membership import NotAMember
 from coordination.node.runner import run_node
+from gaia_site.runtime import allow_all_files, spare_the_collector
 
 SWITCH_S = 0.0005
 """How long the event loop, which has an answer to give, waits for the member's thread, which still applies; and the other
@@ -25,11 +25,10 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run the node. What is loaded by now is kept from the collector, whose pauses would hold the log."""
+        """Run the node."""
         sys.setswitchinterval(SWITCH_S)
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(20_000, 20, 20)  # as in web: what a command makes is gone without a cycle
+        allow_all_files()
+        spare_the_collector()
         try:
             code = run_node(settings.GAIA)
         except (NotAMember, WrongIdentity, JournalDamaged, DirectoryInUse) as error:

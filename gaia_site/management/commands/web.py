@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import resource
 import socket
 import sys
 from argparse import ArgumentParser
@@ -14,20 +13,13 @@ from django.core.management.base import BaseCommand
 from twisted.internet import asyncioreactor, task
 
 from gaia_site import monitor
+from gaia_site.runtime import allow_all_files
 
 SWITCH_S = 0.0005
 """How long the event loop waits for a thread that computes, after each look at its sockets. Python's own 5 ms, for each of
 a few threads that ask the database, are what hot calls took most of their time with."""
 
 BEAT_S = 5.0
-
-
-def allow_all_files() -> None:
-    """As many open files as this process may have: most systems give it 1,024 until it asks, which are as many sockets as a
-    school has teachers, or one visitor who says nothing.
-    """
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 class Command(BaseCommand):

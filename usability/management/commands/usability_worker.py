@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import os
 import signal
@@ -21,6 +20,7 @@ from django.db import connections
 from django.utils import timezone
 
 from gaia_site import monitor
+from gaia_site.runtime import spare_the_collector
 from usability.duties import UPKEEP_EVERY, Duties, forget_batch_ids, forget_old_rows, upkeep
 from usability.worker import Worker
 
@@ -51,9 +51,7 @@ class Command(BaseCommand):
             return
         name = options["name"] or f"{socket.gethostname()}-{os.getpid()}"
         worker = Worker(name, redis_url=settings.GAIA.redis_url, clock=timezone.now)
-        # As in web: what is loaded stays, and what a step makes is gone without a cycle.
-        gc.freeze()
-        gc.set_threshold(20_000, 20, 20)
+        spare_the_collector()
         detection = monitor.Pulse("detection")
         duties = monitor.Pulse("duties", hangs_after_s=DUTIES_HANG_AFTER_S)
         monitor.serve(settings.GAIA.metrics_addr, detection, duties)
