@@ -501,8 +501,6 @@ class ProjectDuty:
     def _note(self, revision: int) -> None:
         self.revision = revision
         meters.PROJECTION_REVISION.set(revision)
-        behind = self._replica.read(lambda state: state.revision) - revision
-        meters.PROJECTION_LAG.set(max(0, behind))
 
 
 class ForgetDuty:

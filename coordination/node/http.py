@@ -218,7 +218,7 @@ class NodeInterface:
         return _json(answer, status=200 if is_ready else 503)
 
     async def _metrics(self, rest: str, body: bytes) -> Response:
-        observe(self._member, self._replica)
+        observe(self._member, self._replica, self._projected_revision())
         return Response(generate_latest(), content_type=CONTENT_TYPE_LATEST)
 
 
@@ -263,7 +263,7 @@ def _machine_view(state: State) -> dict[str, int]:
     return {"revision": state.revision, "clock_ms": state.clock_ms, "stamp_ms": state.stamp_ms}
 
 
-def observe(member: Member, replica: Replica) -> None:
+def observe(member: Member, replica: Replica, projected_revision: int) -> None:
     """Set the gauges that show a state rather than count what happens."""
     status = member.status()
     meters.RAFT_TERM.set(status.term)
@@ -280,6 +280,7 @@ def observe(member: Member, replica: Replica) -> None:
         claimed = sum(len(tasks) for tasks in state.claims_index.values())
         counts = (len(state.sessions) - len(state.offline_index), len(state.tasks), len(state.locks))
     meters.REVISION.set(revision)
+    meters.PROJECTION_LAG.set(max(0, revision - projected_revision))
     meters.SESSIONS_ONLINE.set(counts[0])
     meters.TASKS_LIVE.labels("claimed").set(claimed)
     meters.TASKS_LIVE.labels("waiting").set(counts[1] - claimed)

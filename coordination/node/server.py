@@ -281,6 +281,8 @@ class _Connection(asyncio.Protocol):
             self._transport.close()
 
     def _write(self, response: Response, *, with_body: bool = True) -> None:
+        if self._transport.is_closing():  # the answer came in the moment in which its client went
+            return
         more = "".join(f"{name}: {value}\r\n" for name, value in response.headers.items())
         end = "Connection: close\r\n" if self._is_ending else ""
         head = (

@@ -60,7 +60,7 @@ groups:
         expr: max(changes(gaia_raft_term{job="gaia-node"}[15m])) > 5
         labels: {severity: warning}
         annotations: {summary: More than five elections in a quarter of an hour.}
-      # Not gaia_projection_lag_revisions: that is set after a write, and stands still while none succeeds.
+      # In time, not in revisions: how many are many depends on the load.
       - alert: GaiaProjectionBehind
         expr: >-
           max(gaia_machine_revision{job="gaia-node"} offset 1m)

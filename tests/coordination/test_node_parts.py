@@ -1032,10 +1032,19 @@ def test_the_node_measures_itself(live_node):
     eventually(lambda: urllib3.request("GET", f"{live_node.urls[0]}/readyz").status == 200)
 
 
+def test_the_lag_of_the_rows_grows_while_none_is_written():
+    log, seen = Log(), MemberStatus("n1", "leader", "n1", 1, 1, 1, members=())
+    log.submit([register("a"), register("b"), register("c")])
+
+    observe(SimpleNamespace(status=lambda: seen), log.replica, projected_revision=1)
+
+    assert REGISTRY.get_sample_value("gaia_projection_lag_revisions") == 2
+
+
 def test_a_member_that_was_removed_is_no_longer_behind():
     def measured(*members: MemberView) -> float | None:
         seen = MemberStatus("n1", "leader", "n1", 1, 1, 1, members=members)
-        observe(SimpleNamespace(status=lambda: seen), Replica(Policy()))
+        observe(SimpleNamespace(status=lambda: seen), Replica(Policy()), 0)
         return REGISTRY.get_sample_value("gaia_raft_member_lag", {"member": "gone"})
 
     assert measured(MemberView("gone", "gone:7400", "follower", lag=500)) == 500

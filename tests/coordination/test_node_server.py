@@ -1,9 +1,12 @@
 """The node's own HTTP: what a client may rely on, and what a stranger cannot do."""
 
 import asyncio
+import gc
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import pytest
+import uvloop
 
 from coordination.node import server as node_server
 from coordination.node.server import Request, Response, Server
@@ -170,6 +173,32 @@ async def test_whoever_goes_away_is_no_longer_worked_for(client, answers):
     client.writer.close()
 
     await asyncio.wait_for(answers.was_cancelled.wait(), 5)
+
+
+def test_an_answer_for_somebody_who_has_just_gone_is_no_failure():
+    """`wait_for` returns a result that came together with its cancellation, and uvloop refuses to write it."""
+
+    async def ask() -> list[dict]:
+        failures: list[dict] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, failure: failures.append(failure))
+
+        async def after_the_end(request: Request) -> Response:
+            client.writer.close()
+            with suppress(asyncio.CancelledError):
+                await asyncio.Future()
+            is_over.set()
+            return Response(b"late")
+
+        server, (port,), is_over = Server(after_the_end, 1_000), free_ports(1), asyncio.Event()
+        await server.listen("127.0.0.1", port)
+        client = await Client(port).open()
+        client.send("GET", "/")
+        await asyncio.wait_for(is_over.wait(), 20)
+        await server.close(5)
+        gc.collect()  # a task's failure is told when the task is collected
+        return failures
+
+    assert uvloop.run(ask()) == []
 
 
 async def test_what_is_being_answered_ends_before_the_server_does(client, server, answers):
