@@ -119,7 +119,8 @@ class Route:
     other origins may call it, and it takes its key as `?key=` as well (sendBeacon cannot set headers).
     `yields_to_django`: a browser's login goes to Django's view of the same address, which checks CSRF.
     `keeps_answers`: the first answer to an Idempotency-Key is kept, as Django's views keep it; False where the
-    handler knows repetitions itself. `may_wait`: it can take long, and is given up when the client hangs up.
+    handler knows repetitions itself. `waits`: whether the call with this body can take long; it is then given up when the
+    client hangs up or the process ends.
     `only_short`: it takes one JSON object of up to SHORT_BYTES, `without` a value in these fields; Django's view takes the rest.
     """
 
@@ -131,7 +132,7 @@ class Route:
     is_open_to_pages: bool = False
     yields_to_django: bool = True
     keeps_answers: bool = True
-    may_wait: bool = False
+    waits: Callable[[bytes], bool] = lambda _: False
     only_short: bool = False
     without: tuple[str, ...] = ()
 
@@ -224,8 +225,7 @@ class Hot:
             method, path = scope["method"], scope["path"].rstrip("/")
             attempt = _attempt(principal, method, path, headers, body) if route.keeps_answers else None
             request = HotRequest(method, path, query, headers, body, principal, self, values, attempt)
-            work = _once(route, request) if attempt else route.handler(request)
-            answer = await (_unless_over(work, receive, self._ending) if route.may_wait else work)
+            answer = await self._answer(route, request, receive)
         except ClientGone:
             return
         except Exception as error:  # noqa: BLE001  the edge of the request: whatever it is becomes an answer
@@ -235,6 +235,13 @@ class Hot:
             await _send_problem(send, problem, scope["path"], extra)
             return
         await _send(send, answer, extra)
+
+    def _answer(self, route: Route, request: HotRequest, receive: Receive) -> Awaitable[HotResponse]:
+        waits = route.waits(request.body)
+        if waits and self._ending.is_set():
+            raise _ending()  # at once: a fleet that asks again and again would leave no moment to end in
+        work = _once(route, request) if request.attempt else route.handler(request)
+        return _unless_over(work, receive, self._ending) if waits else work
 
 
 def _attempt(
@@ -296,11 +303,15 @@ async def _unless_over(work: Awaitable[HotResponse], receive: Receive, ending: a
         working.cancel()
         # Its Idempotency-Key is free before the client asks again.
         await asyncio.wait({working}, timeout=GIVING_UP_S)
-        raise Problem("overloaded", "This process is ending. Ask again.")
+        raise _ending()
     finally:
         # Also where this request is cancelled itself: a tool of `/mcp` made it, and its client hung up.
         for one in begun:
             one.cancel()
+
+
+def _ending() -> Problem:
+    return Problem("overloaded", "This process is ending. Ask again.")
 
 
 async def _disconnected(receive: Receive) -> None:

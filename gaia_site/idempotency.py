@@ -26,15 +26,16 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
+import msgspec
 from django.db import Error as DatabaseError
 from django.db import connection, transaction
 from django.http import HttpResponse
 from django.utils import timezone
 from uuid_utils import uuid4
 
-from gaia_site.background import Folded, hand_back_connection, in_database, in_database_aside
+from gaia_site.background import Folded, hand_back_connection, in_database_aside
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, Rendered, invalid
 from gaia_site.statements import Row, Statement
@@ -62,8 +63,6 @@ TIDY_MOST = 10_000
 KEPT_HEADERS = ("Content-Type", "Location", "X-Raft-Index", "ETag")
 UNKEPT_STATUSES = frozenset({401, 403, 408, 413, 415, 429})
 _KEY = re.compile(r"[\x21-\x7e]{1,255}")
-
-Found = TypeVar("Found")
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +126,8 @@ def begin(attempt: Attempt) -> Started | HttpResponse:
     if _is_tidying_due():
         _tidy()
     waiting = _Patience()
-    while (begun := _start(attempt) or _look(attempt, waiting)) is None:
+    begun = _start(attempt)
+    while begun is None and (begun := _look(attempt, waiting)) is None:
         hand_back_connection()
         time.sleep(waiting.next_pause_s())
     return _running.with_pulse(begun)
@@ -138,22 +138,20 @@ async def begin_async(attempt: Attempt) -> Started | HttpResponse:
     if _is_tidying_due():
         await in_database_aside(_tidy)
     waiting = _Patience()
-    while True:
-        begun = await _unless_left(_start_together(attempt)) or await _unless_left(
-            asyncio.create_task(in_database(_look, attempt, waiting))
-        )
-        if begun is not None:
-            return _running.with_pulse(begun)
-        await asyncio.sleep(waiting.next_pause_s())
+    begun = await _unless_left(_start_together(attempt))
+    while begun is None:
+        if (begun := await _look_async(attempt, waiting)) is None:
+            await asyncio.sleep(waiting.next_pause_s())
+    return _running.with_pulse(begun)
 
 
-async def _unless_left(trying: asyncio.Future[Found]) -> Found:
+async def _unless_left(trying: asyncio.Future[Started | None]) -> Started | None:
     """What came of it. Who is cancelled meanwhile gives a start back: it would hold its key for SILENT_S."""
     try:
         return await asyncio.shield(trying)
     except asyncio.CancelledError:
-        with suppress(DatabaseError, Problem):
-            if isinstance(begun := await trying, Started):
+        with suppress(DatabaseError):
+            if begun := await trying:
                 await finish_async(begun, None)
         raise
 
@@ -183,18 +181,34 @@ class _Patience:
 
 
 def _look(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None:
-    """Of a key that has a record: the first answer, our start in its place, or None while another request runs."""
-    now = timezone.now()
-    record = _record(attempt)
+    """Of a key that had a record: the first answer, our start in its place, or None while another request runs."""
+    (record,) = _records([attempt])
     if record is None:
-        return None
-    is_old = record.started_at < now - KEPT
-    # One whose first request died still holds its body: another body is a mismatch, not a new start.
-    if not is_old and bytes(record.body_digest) != attempt.body_digest:
-        raise Problem("idempotency-mismatch", f"{HEADER} {attempt.key!r} came before with another body.")
-    if is_old or (record.answered_at is None and waiting.finds_silent(record)):
-        return _take_over(record, attempt, now)
+        return _start(attempt)
+    if _is_free(record, attempt, waiting):
+        now = timezone.now()
+        return Started(record.pk, now) if _TAKE_OVER.run(_to_take([(record, attempt)], now)) else None
     return None if record.answered_at is None else _replay(record)
+
+
+async def _look_async(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None:
+    """As `_look`, together with others: after the death of a process all whose long polls it held look at once."""
+    record = await _records_together(attempt)
+    if record is None:
+        return await _unless_left(_start_together(attempt))
+    if _is_free(record, attempt, waiting):
+        return await _unless_left(_take_over_together((record, attempt)))
+    return None if record.answered_at is None else _replay(record)
+
+
+def _is_free(record: IdempotencyRecord, attempt: Attempt, waiting: _Patience) -> bool:
+    """Whether it is no longer kept, or its request has died. Raises idempotency-mismatch."""
+    if record.started_at < timezone.now() - KEPT:
+        return True
+    # One whose first request died still holds its body: another body is a mismatch, not a new start.
+    if bytes(record.body_digest) != attempt.body_digest:
+        raise Problem("idempotency-mismatch", f"{HEADER} {attempt.key!r} came before with another body.")
+    return record.answered_at is None and waiting.finds_silent(record)
 
 
 def answer_with_rows(started: Started, work: Callable[[], HttpResponse]) -> HttpResponse:
@@ -464,20 +478,45 @@ async def _start_all(attempts: list[Attempt]) -> list[Started | None]:
 _start_together = Folded(_start_all)
 
 
-def _record(attempt: Attempt) -> IdempotencyRecord | None:
-    return IdempotencyRecord.objects.filter(
-        caller=attempt.caller, method=attempt.method, path=attempt.path, key=attempt.kept_key
-    ).first()
-
-
-def _take_over(record: IdempotencyRecord, attempt: Attempt, now: datetime) -> Started | None:
-    """Makes an overdue record ours; None where another process was faster."""
-    taken = IdempotencyRecord.objects.filter(
-        pk=record.pk, started_at=record.started_at, pulse=record.pulse, answered_at=record.answered_at
-    ).update(
-        started_at=now, answered_at=None, status=None, body=b"", headers={}, body_digest=attempt.body_digest
+def _records(attempts: list[Attempt]) -> list[IdempotencyRecord | None]:
+    names = [one.name for one in attempts]
+    records = IdempotencyRecord.objects.raw(
+        "SELECT record.* FROM jsonb_array_elements(%s::jsonb) AS given (one), LATERAL ("
+        " SELECT * FROM gaia_site_idempotencyrecord"
+        " WHERE (caller, method, path, key) = (one->>0, one->>1, one->>2, one->>3) LIMIT 1) AS record",
+        [msgspec.json.encode(names).decode()],
     )
-    return Started(record.pk, now) if taken else None
+    found = {(one.caller, one.method, one.path, one.key): one for one in records}
+    return [found.get(name) for name in names]
+
+
+_records_together = Folded(_records)
+
+_TAKE_OVER = Statement(
+    "UPDATE gaia_site_idempotencyrecord SET started_at = (one->>4)::timestamptz, answered_at = NULL, status = NULL,"
+    " body = '', headers = '{}', body_digest = decode(one->>5, 'base64') FROM given"
+    " WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND pulse = (one->>2)::bigint"
+    " AND answered_at IS NOT DISTINCT FROM (one->>3)::timestamptz RETURNING one->>6"
+)
+"""Makes records ours that are still as they were seen, and tells their places: at the others somebody was faster."""
+
+_Overdue = tuple[IdempotencyRecord, Attempt]
+
+
+def _to_take(overdue: list[_Overdue], now: datetime) -> list[tuple[object, ...]]:
+    return [
+        (record.pk, record.started_at, record.pulse, record.answered_at, now, attempt.body_digest, place)
+        for place, (record, attempt) in enumerate(overdue)
+    ]
+
+
+async def _take_over_all(overdue: list[_Overdue]) -> list[Started | None]:
+    now = timezone.now()
+    taken = {int(place) for (place,) in await _TAKE_OVER.run_async(_to_take(overdue, now))}
+    return [Started(record.pk, now) if place in taken else None for place, (record, _) in enumerate(overdue)]
+
+
+_take_over_together = Folded(_take_over_all)
 
 
 def _replay(record: IdempotencyRecord) -> HttpResponse:

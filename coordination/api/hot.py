@@ -106,6 +106,11 @@ class Acquire(Struct, forbid_unknown_fields=True):
     metadata: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
 
+class _Patient(Struct):
+    wait_s: float = 0.0
+
+
+_patient = msgspec.json.Decoder(_Patient)
 _acquire = msgspec.json.Decoder(Acquire)
 _claim = msgspec.json.Decoder(Claim)
 _complete = msgspec.json.Decoder(Complete)
@@ -293,13 +298,21 @@ def routes() -> tuple[Route, ...]:
     """What is answered in front of Django."""
     base = "/api/v1"
     return (
-        Route("POST", "/mcp", mcp, AGENTS, yields_to_django=False, keeps_answers=False, may_wait=True),
-        Route("POST", f"{base}/tasks/claim", claim, AGENTS, may_wait=True),
+        Route(
+            "POST",
+            "/mcp",
+            mcp,
+            AGENTS,
+            yields_to_django=False,
+            keeps_answers=False,
+            waits=_calls_a_tool_that_waits,
+        ),
+        Route("POST", f"{base}/tasks/claim", claim, AGENTS, waits=_asks_to_wait),
         Route("POST", f"{base}/tasks/complete", complete_many, AGENTS),
         Route("POST", f"{base}/heartbeats", heartbeats, AGENTS),
         Route("POST", f"{base}/tasks/{{id}}/complete", complete, AGENTS),
         Route("POST", f"{base}/sessions/{{name}}/heartbeat", heartbeat, AGENTS),
-        Route("POST", f"{base}/locks/{{key}}/acquire", acquire, AGENTS, may_wait=True),
+        Route("POST", f"{base}/locks/{{key}}/acquire", acquire, AGENTS, waits=_asks_to_wait),
         Route("POST", f"{base}/locks/{{key}}/renew", renew_lock, AGENTS, only_short=True),
         Route("POST", f"{base}/locks/{{key}}/release", release, AGENTS, only_short=True),
         Route("POST", f"{base}/tasks/{{id}}/start", start, AGENTS, only_short=True),
@@ -315,6 +328,17 @@ def routes() -> tuple[Route, ...]:
             without=("target_session", "depends_on"),
         ),
     )
+
+
+def _asks_to_wait(body: bytes) -> bool:
+    try:
+        return _patient.decode(body).wait_s > 0
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return False  # the handler says what is wrong
+
+
+def _calls_a_tool_that_waits(body: bytes) -> bool:
+    return b"claim_tasks" in body or b"acquire_lock" in body
 
 
 @functools.cache

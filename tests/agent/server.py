@@ -77,6 +77,10 @@ class Server:
             protocol_version = "HTTP/1.1"
             disable_nagle_algorithm = True
 
+            def handle(self) -> None:
+                with suppress(ConnectionError):  # an agent that ends has kept its connection
+                    super().handle()
+
             def handle_any(self) -> None:
                 request = Request(self)
                 status, headers, body = outer.reply_to(request)

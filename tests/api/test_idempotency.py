@@ -508,3 +508,22 @@ async def test_who_hangs_up_while_the_record_is_made_leaves_the_key_free(name):
 
     assert beginning.cancelled()
     assert await idempotency._start_together(asked)
+
+
+@pytest.mark.django_db(transaction=True)
+async def test_all_whose_process_died_take_their_keys_over_together_and_each_key_once(name, silence):
+    """Each by itself, a thousand of them kept web so busy that heartbeats came too late."""
+    attempts = [attempt(key=name("key")) for _ in range(200)]
+    assert all(await idempotency._start_all(attempts))
+
+    async def worked(one: Attempt) -> Started | None:
+        begun = await idempotency.begin_async(one)
+        if isinstance(begun, HttpResponse):
+            return None
+        await idempotency.finish_async(begun, Rendered(200, {}, b""))
+        return begun
+
+    starts = [begun for begun in await asyncio.gather(*map(worked, attempts * 2)) if begun]
+
+    assert len({begun.record_id for begun in starts}) == len(starts) == len(attempts)
+    assert len({begun.started_at for begun in starts}) < 20
