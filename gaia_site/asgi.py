@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "gaia_site.settings")
@@ -20,11 +19,13 @@ from channels.routing import ProtocolTypeRouter, URLRouter
 from channels.security.websocket import OriginValidator
 from django.conf import settings
 from django.urls import re_path
+from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
 
 from coordination import consumers as coordination_consumers
 from gaia_site import hot, web_server
 from gaia_site.api.routes import hot_routes
 from gaia_site.drain import Drain
+from gaia_site.runtime import spare_the_collector
 from usability import consumers as usability_consumers
 
 settings.GAIA.require("SECRET_KEY", "DATABASE_URL", "CLUSTER_SECRET")
@@ -84,11 +85,7 @@ application = Drain(
     ending,
 )
 application.end_on_signals()
+if settings.GAIA.trusted_proxies:
+    application = ProxyHeadersMiddleware(application, list(settings.GAIA.trusted_proxies))
 web_server.arrange()
-
-# What is loaded by now stays for good. Left in the collector's care, each full collection walks all of it and
-# holds every request for tens of milliseconds.
-gc.collect()
-gc.freeze()
-# What a request makes is gone with it, mostly without a cycle: looking after every 700 objects finds nothing.
-gc.set_threshold(20_000, 20, 20)
+spare_the_collector()

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Any
 import structlog
 from daphne import server  # noqa: F401 - puts the reactor over asyncio in place, before anybody takes another
 from twisted.internet import reactor
+from uuid_utils import uuid4
 
-from gaia_site.telemetry import REQUEST_SECONDS, REQUESTS, REQUESTS_OPEN
+from gaia_site.telemetry import OF_REQUEST, REQUEST_SECONDS, REQUESTS, REQUESTS_OPEN
 
 if TYPE_CHECKING:
     import asyncio
@@ -46,7 +47,7 @@ _seconds = cache(REQUEST_SECONDS.labels)
 
 
 class Drain:
-    """ASGI application in front of another: counts open HTTP requests and ends the process politely."""
+    """ASGI application in front of another: counts and names HTTP requests, and ends the process politely."""
 
     def __init__(self, application: Application, ending: asyncio.Event) -> None:
         self._application = application
@@ -66,11 +67,15 @@ class Drain:
 
     async def _counted(self, scope: Scope, receive: Receive, send: Send) -> None:
         began, status = time.perf_counter(), 0
+        # Ours, never the caller's: nothing that a client wrote reaches the log.
+        request_id = uuid4().hex
+        OF_REQUEST.set(of_request := {"request_id": request_id})
 
         async def noting_status(message: Message) -> None:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = message["status"]
+                message["headers"] = [*message.get("headers", ()), (b"x-request-id", request_id.encode())]
             await send(message)
 
         self._open += 1
@@ -87,6 +92,7 @@ class Drain:
                 # Not the whole address: what follows names a pupil, a session or a lock.
                 place = "/".join(scope["path"].split("/")[:4])
                 log.warning("request_failed", method=scope["method"], path=place, status=status)
+            of_request.clear()
 
     def end_on_signals(self) -> None:
         """Replace the reactor's own signal handlers, once it runs: it puts them in place while it starts."""

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import json
 import os
 import re
@@ -142,6 +143,10 @@ def _words(text: str) -> tuple[str, ...]:
     return tuple(word.strip() for word in text.split(",") if word.strip())
 
 
+def _networks(text: str) -> tuple[str, ...]:
+    return tuple(str(ipaddress.ip_network(word)) for word in _words(text))
+
+
 def _http_urls(text: str) -> tuple[str, ...]:
     urls = _words(text)
     for url in urls:
@@ -208,6 +213,12 @@ class Environment:
         BOOLEAN,
         "false",
         "Secure cookies and HSTS behind a proxy that ends TLS and sets X-Forwarded-Proto.",
+    )
+    trusted_proxies: tuple[str, ...] = _variable(
+        "TRUSTED_PROXIES",
+        Kind(_networks, "addresses or networks such as 10.0.0.0/24, separated by commas"),
+        "",
+        "Proxies whose X-Forwarded-For names the client, for the limits on wrong passwords and keys.",
     )
     host: str = _variable(
         "HOST",

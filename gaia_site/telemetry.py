@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -40,8 +41,16 @@ def timed(histogram: Histogram) -> Iterator[None]:
         histogram.observe(time.perf_counter() - began)
 
 
+OF_REQUEST: ContextVar[dict[str, str]] = ContextVar("of_request")
+"""What each log line of a request says. Emptied at its end: a task that it began may go on to serve others."""
+
+
+def _add_request_id(_logger: object, _level: str, line: dict[str, Any]) -> dict[str, Any]:
+    return line | OF_REQUEST.get({})
+
+
 _SHARED = [
-    structlog.contextvars.merge_contextvars,
+    _add_request_id,
     structlog.stdlib.add_log_level,
     structlog.stdlib.add_logger_name,
     structlog.stdlib.ExtraAdder(),

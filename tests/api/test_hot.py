@@ -8,9 +8,10 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import pytest
+from axes.models import AccessAttempt
 from django.db import connection
 
 from coordination.log.client import node_client
@@ -140,6 +141,33 @@ def test_whoever_waits_when_web_ends_is_told_at_once_and_asks_the_next_one(site,
     assert task["id"] == made["id"]
 
 
+def test_a_process_that_is_ending_begins_no_wait_and_serves_what_is_quick(site, name):
+    session = site.session(name("s"))
+    body = {
+        "session_name": session["session_name"],
+        "lease_token": session["lease_token"],
+        "task_types": [name("t")],
+    }
+    ending = Web(site.cluster).start()
+    caller, unfinished = (
+        Caller(ending.url, site.secrets["agent"]),
+        socket.create_connection(("127.0.0.1", ending.port)),
+    )
+    try:
+        unfinished.sendall(b"POST /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 1\r\n\r\n")
+        eventually(lambda: gauge(ending.url, "gaia_http_requests_open") == 2, what="a request that keeps it")
+        ending.process.terminate()
+        eventually(lambda: b"draining" in caller("GET", "/readyz").body, what="it to drain")
+
+        refused = caller("POST", "tasks/claim", body | {"session_name": "nobody", "wait_s": 20})
+        served = caller("POST", "tasks/claim", body)
+    finally:
+        unfinished.close()
+        ending.close()
+
+    assert (refused.status, served.status) == (503, 200)
+
+
 def wait_for_open(site, count):
     """Until web has so many requests open beside the one that asks it."""
     eventually(
@@ -219,6 +247,38 @@ def test_a_failure_is_logged_without_whom_it_was_about(site):
 
     eventually(lambda: '"path": "/api/v1/sessions"' in site.web.log, 5, what="the line of the log")
     assert "lovelace" not in site.web.log
+
+
+def test_the_log_knows_a_request_by_the_id_that_its_answer_has(site):
+    failed = site.agent("GET", f"tasks?min_index={10**12}", X_Request_Id="mine")
+    other = site.agent("POST", "tasks/claim", CLAIM)
+
+    def loggers():
+        lines = [line for line in site.web.log.splitlines() if failed.headers["X-Request-Id"] in line]
+        return {json.loads(line)["logger"] for line in lines}
+
+    eventually(lambda: loggers() == {"django.request", "gaia.web"}, 5, what="its lines of the log")
+    assert failed.headers["X-Request-Id"] not in ("mine", other.headers["X-Request-Id"])
+
+
+@pytest.mark.parametrize(
+    ("trusted", "address"), [("127.0.0.0/8", "203.0.113.9"), ("10.0.0.0/8", "127.0.0.1")]
+)
+def test_a_wrong_password_counts_for_the_client_that_a_trusted_proxy_names(site, name, trusted, address):
+    web, username, token = Web(site.cluster, TRUSTED_PROXIES=trusted).start(), name("ada"), "t" * 32
+    try:
+        Caller(web.url)(
+            "POST",
+            "/admin/login/",
+            urlencode({"username": username, "password": "wrong", "csrfmiddlewaretoken": token}).encode(),
+            Content_Type="application/x-www-form-urlencoded",
+            Cookie=f"csrftoken={token}",
+            X_Forwarded_For="198.51.100.1, 203.0.113.9",
+        )
+    finally:
+        web.close()
+
+    assert AccessAttempt.objects.get(username=username).ip_address == address
 
 
 @pytest.mark.django_db(transaction=True)

@@ -67,6 +67,7 @@ WRONG = {
     "DEBUG": "maybe",
     "TRUSTED_ORIGINS": "gaia.example",
     "HTTPS_ONLY": "2",
+    "TRUSTED_PROXIES": "10.0.0.1/24",
     "HOST": "a host",
     "PORT": "80000",
     "LOG_LEVEL": "LOUD",
