@@ -32,6 +32,7 @@ SHORTER = {
     "city": ("--seconds", "60"),
     "commands": ("--runs", "1"),
     "failover": ("--trials", "10", "--busy-s", "10"),
+    "fleet": ("--seconds", "20"),
     "ingest": ("--seconds", "6"),
     "inserts": ("--runs", "1"),
     "peers": ("--seconds", "1"),

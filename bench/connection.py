@@ -6,7 +6,8 @@ import asyncio
 import os
 from urllib.parse import urlsplit
 
-TIMEOUT_S = 30.0
+TIMEOUT_S = 60.0
+"""Twice the longest long poll."""
 
 
 class Connection:
@@ -28,13 +29,14 @@ class Connection:
     def close(self) -> None:
         self._writer.close()
 
-    async def post(self, path: str, body: bytes) -> tuple[int, bytes]:
-        """Status and body of the answer."""
+    async def post(self, path: str, body: bytes, *, key: str | None = None) -> tuple[int, bytes]:
+        """Status and body of the answer; `key` is an Idempotency-Key of the caller's choice."""
         async with asyncio.timeout(TIMEOUT_S):
             if self._reader.at_eof():  # the server keeps an idle connection for a minute
                 await self.open()
-            key = f"\r\nIdempotency-Key: {os.urandom(16).hex()}" if self._is_keyed else ""
-            self._writer.write(f"POST {path}{self._head}{len(body)}{key}\r\n\r\n".encode() + body)
+            key = key or (os.urandom(16).hex() if self._is_keyed else None)
+            more = f"\r\nIdempotency-Key: {key}" if key else ""
+            self._writer.write(f"POST {path}{self._head}{len(body)}{more}\r\n\r\n".encode() + body)
             head = await self._reader.readuntil(b"\r\n\r\n")
             length = next(line for line in head.lower().split(b"\r\n") if line.startswith(b"content-length:"))
             return int(head[9:12]), await self._reader.readexactly(int(length.partition(b":")[2]))

@@ -1,0 +1,172 @@
+"""A fleet at work: 1,000 sessions that call as `gaia_agent.py run` does, and 10,000 tasks a minute, one a request.
+
+Each session waits for a task by long polls, starts it, works for some seconds, completes it, and sends its heartbeats; it keeps
+its connections, and its calls but for heartbeats and starts have an Idempotency-Key. First all of them wait, then the tasks come.
+A task's wait is counted from the moment at which it was due to be sent. Each must be a completed row with one attempt in the end, and no
+lease may end, also where `--kill` ends the first web process or node in the middle.
+Run: python -m bench.fleet [--sessions 1000] [--tasks-a-minute 10000] [--seconds 60] [--nodes 1] [--kill web|node]
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import random
+import signal
+import time
+from collections import Counter, defaultdict
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import psycopg
+import uvloop
+
+from bench.claims import Processors
+from bench.connection import Connection
+from bench.figures import percentile, report
+from bench.system import running_system
+from coordination.agent.gaia_agent import LATER, LONG_POLL_S, REPEATABLE
+from gaia_site.runtime import allow_all_files
+from tests.running import Up
+
+BENCH = "fleet"
+ARRIVING_S = 10.0
+WORK_S = (1.0, 5.0)
+FINISH_S = 120.0
+
+
+class Fleet:
+    """The sessions, who sends the tasks, and what they saw."""
+
+    def __init__(self, url: str, key: str) -> None:
+        self._url, self._key = url, key
+        self._chance = random.Random(7)
+        self.took_ms: defaultdict[str, list[float]] = defaultdict(list)
+        self.waited_ms: list[float] = []
+        self.put_off: Counter[str] = Counter()
+        self.completed = 0
+
+    async def post(self, idle: list[Connection], path: str, body: dict[str, Any]) -> dict[str, Any]:
+        """The answer, by one of the caller's idle connections or a new one; a call that is put off or cut off is repeated after a second."""
+        verb, began_s = path.rpartition("/")[2], time.perf_counter()
+        key = None if path.endswith(REPEATABLE) else self._chance.randbytes(16).hex()
+        while True:
+            with suppress(ConnectionError, EOFError):
+                http = idle.pop() if idle else await Connection(self._url, self._key).open()
+                status, answer = await http.post(f"/api/v1/{path}", json.dumps(body).encode(), key=key)
+                idle.append(http)
+                if status not in LATER:
+                    break
+            self.put_off[verb] += 1
+            await asyncio.sleep(1)
+        assert status < 300, (path, answer)
+        self.took_ms[verb].append((time.perf_counter() - began_s) * 1000)
+        return json.loads(answer)
+
+    async def session(self, name: str, begin_in_s: float) -> None:
+        await asyncio.sleep(begin_in_s)
+        post = partial(self.post, [])
+        lease = await post("sessions", {"session_name": name, "tier": "worker", "provider": "claude"})
+        proof = {"lease_token": lease["lease_token"]}
+
+        async def beat() -> None:
+            while True:
+                await asyncio.sleep(lease["heartbeat_interval_s"])
+                await post(f"sessions/{name}/heartbeat", proof)
+
+        async def work() -> None:
+            while True:
+                claimed = await post("tasks/claim", {"session_name": name, "wait_s": LONG_POLL_S} | proof)
+                for task in claimed["tasks"]:
+                    self.waited_ms.append((time.perf_counter() - task["task_data"]["due_s"]) * 1000)
+                    held = {"claim_token": task["claim_token"]}
+                    await post(f"tasks/{task['id']}/start", held)
+                    await asyncio.sleep(self._chance.uniform(*WORK_S))
+                    await post(f"tasks/{task['id']}/complete", held | {"result": {"ok": True}})
+                    self.completed += 1
+
+        await asyncio.gather(beat(), work())
+
+    async def send(self, count: int, seconds: float) -> None:
+        """So many tasks, evenly, whatever became of those before."""
+        post, began_s = partial(self.post, []), time.perf_counter()
+        async with asyncio.TaskGroup() as sending:
+            for number in range(count):
+                due_s = began_s + seconds * number / count
+                await asyncio.sleep(due_s - time.perf_counter())
+                task = {"idempotency_key": f"t-{number}", "task_type": "bench", "task_data": {"due_s": due_s}}
+                sending.create_task(post("tasks", task))
+
+
+def completed_once(database_url: str) -> int:
+    with psycopg.connect(database_url) as connection:
+        return connection.execute(
+            "SELECT count(*) FROM coordination_distributedtask WHERE task_type = 'bench' AND status = 'completed'"
+            " AND retry_count = 0 AND result IS NOT NULL"
+        ).fetchone()[0]
+
+
+def cores(processors: Processors, seconds: float) -> dict[str, float]:
+    return {role: round(ms / 1000 / seconds, 2) for role, ms in processors.ms_each(1).items()}
+
+
+async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
+    fleet, processors = Fleet(system.url, key), Processors(system)
+    count = round(options.tasks_a_minute * options.seconds / 60)
+    async with asyncio.TaskGroup() as running:
+        sessions = [
+            running.create_task(fleet.session(f"fleet-{number}", ARRIVING_S * number / options.sessions))
+            for number in range(options.sessions)
+        ]
+        await asyncio.sleep(ARRIVING_S)
+        processors.start()
+        await asyncio.sleep(LONG_POLL_S)
+        spent = {"while all wait": cores(processors, LONG_POLL_S)}
+        fleet.took_ms.clear()
+        processors.start()
+        began_s = time.perf_counter()
+        if options.kill:
+            victim = system.pids(options.kill)[0]
+            asyncio.get_running_loop().call_later(options.seconds / 2, os.kill, victim, signal.SIGKILL)
+        await fleet.send(count, options.seconds)
+        if not options.kill:
+            spent["at work"] = cores(processors, time.perf_counter() - began_s)
+        async with asyncio.timeout(FINISH_S):
+            while fleet.completed < count or completed_once(system.run_file()["database_url"]) < count:  # noqa: ASYNC110
+                await asyncio.sleep(0.25)
+        for session in sessions:
+            session.cancel()
+    given = vars(options)
+    for name, used in spent.items():
+        report(BENCH, f"processor {name}", [sum(used.values()) - used["client"]], "cores", of=used, **given)
+    answered = {f"{verb} answered": took for verb, took in fleet.took_ms.items() if verb != "claim"}
+    for name, took in ({"a task waits for its session": fleet.waited_ms} | answered).items():
+        report(
+            BENCH,
+            f"{name}, p99",
+            [percentile(took, 0.99)],
+            "ms",
+            p50=round(percentile(took, 0.5), 1),
+            **given,
+        )
+    report(BENCH, "calls put off", [fleet.put_off.total()], "calls", of=fleet.put_off, **given)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--sessions", type=int, default=1_000)
+    parser.add_argument("--tasks-a-minute", type=int, default=10_000)
+    parser.add_argument("--seconds", type=float, default=60)
+    parser.add_argument("--nodes", type=int, default=1)
+    parser.add_argument("--kill", choices=("web", "node"))
+    options = parser.parse_args()
+    with running_system(NODES=str(options.nodes)) as (system, demo):
+        allow_all_files()  # not before: the system must see to its own
+        uvloop.run(measure(system, demo["keys"]["agent"], options))
+
+
+if __name__ == "__main__":
+    main()
