@@ -116,9 +116,12 @@ class Connections:
     def __init__(self, url: str) -> None:
         self._site = urllib.parse.urlsplit(url)
         proxy = urllib.request.getproxies().get(self._site.scheme)
-        self._proxy = None
+        self._proxy, self._proxy_login = None, ""
         if proxy and not urllib.request.proxy_bypass(self._site.netloc):
-            self._proxy = urllib.parse.urlsplit(proxy if "://" in proxy else f"http://{proxy}")
+            scheme, _, rest = (proxy if "://" in proxy else f"http://{proxy}").partition("://")
+            # Before `urlsplit`, for which a host ends at a password's / or #.
+            self._proxy_login, _, address = rest.rpartition("@")
+            self._proxy = urllib.parse.urlsplit(f"{scheme}://{address}")
         self._idle: list[tuple[float, http.client.HTTPConnection]] = []
         self._lock = threading.Lock()
 
@@ -155,8 +158,9 @@ class Connections:
         with self._lock:
             while self._idle:
                 since, connection = self._idle.pop()
-                has_ended = select.select([connection.sock], [], [], 0)[0]
-                if not has_ended and 0 <= time.time() - since < CONNECTION_KEPT_S:
+                end = select.poll()  # `select` takes no file beyond the first 1,024
+                end.register(connection.sock, select.POLLIN)
+                if not end.poll(0) and 0 <= time.time() - since < CONNECTION_KEPT_S:
                     connection.sock.settimeout(timeout_s)
                     return connection
                 connection.close()
@@ -172,9 +176,10 @@ class Connections:
         return connection
 
     def _for_proxy(self) -> dict[str, str]:
-        if self._proxy is None or self._proxy.username is None:
+        if not self._proxy_login:
             return {}
-        who = urllib.parse.unquote_to_bytes(f"{self._proxy.username}:{self._proxy.password or ''}")
+        name, _, password = self._proxy_login.partition(":")
+        who = urllib.parse.unquote_to_bytes(f"{name}:{password}")
         return {"Proxy-Authorization": f"Basic {base64.b64encode(who).decode()}"}
 
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import ast
+import base64
 import json
+import os
+import resource
 import socket
 import stat
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 
 import pytest
 
@@ -184,6 +188,17 @@ def test_a_proxy_is_told_its_password_and_of_a_secure_site_no_key(server, agent,
     assert ("Authorization" in heard.headers) == (scheme == "http")
 
 
+def test_a_password_of_a_proxy_need_not_be_escaped(server, agent):
+    server.on("GET http://gaia.example/api/v1/sessions/ann", {"status": "idle"} | SEEN)
+    proxy = server.url.replace("//", "//ann:a/b#c?[d@")
+    agent.environment |= {"GAIA_URL": "http://gaia.example", "http_proxy": proxy, "no_proxy": ""}
+
+    assert agent("status", "--retry-s", "0").returncode == 0
+
+    (heard,) = server.requests
+    assert base64.b64decode(heard.headers["Proxy-Authorization"].split()[1]) == b"ann:a/b#c?[d"
+
+
 def test_a_site_that_is_exempt_is_reached_without_the_proxy(server, agent):
     server.on("GET sessions/ann", {"status": "idle"} | SEEN)
     agent.environment |= {"http_proxy": "http://127.0.0.1:9", "no_proxy": "127.0.0.1"}
@@ -204,6 +219,23 @@ def test_calls_share_a_connection_until_the_server_ends_it_or_it_is_old(server, 
     first, second, after_the_end, later = (request.connection for request in server.requests)
     assert first is second
     assert len({first, after_the_end, later}) == 3
+
+
+def test_a_connection_is_kept_beside_a_thousand_open_files(server):
+    """`run` has a connection and two pipes for each of up to 1,000 tasks."""
+    client = gaia_agent.Client(server.url, "secret", retry_s=0, log=print)
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with ExitStack() as stack:
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2_048), hard))
+        for _ in range(1_024):
+            stack.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+
+        client("GET", "a")
+        client("GET", "a")
+
+    first, second = server.requests
+    assert first.connection is second.connection
 
 
 def test_the_site_may_live_below_a_path(server, agent):
