@@ -75,6 +75,11 @@ class Http(HttpToolsProtocol):
         super().data_received(data)
         if self._is_whole:
             self._no_end()
+            # What came after its answer has stopped uvicorn's timer. A WebSocket has left `connections`.
+            if self in self.connections and self.cycle is not None and self.cycle.response_complete:
+                self.timeout_keep_alive_task = self.loop.call_later(
+                    self.timeout_keep_alive, self.timeout_keep_alive_handler
+                )
             return
         if not self._has_head:
             self._unparsed_bytes += len(data)

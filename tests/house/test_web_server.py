@@ -11,7 +11,7 @@ import sys
 import textwrap
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import aiohttp
@@ -226,6 +226,17 @@ def test_a_refusal_is_read_by_a_client_that_sends_the_whole_body_first(port: int
 
     assert client.getresponse().status == 413
     client.close()
+
+
+def test_a_connection_whose_body_came_after_its_answer_is_not_kept_for_ever(port: int) -> None:
+    with socket.create_connection(("127.0.0.1", port), 10) as client:
+        client.sendall(b"POST /refused HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n")
+        assert client.recv(1024).startswith(b"HTTP/1.1 413")
+
+        client.sendall(b"x")
+
+        with suppress(ConnectionResetError):  # where the byte was later than LINGER_S
+            assert client.recv(1024) == b""
 
 
 def test_requests_sent_together_are_answered_in_order(port: int) -> None:
