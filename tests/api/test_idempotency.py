@@ -511,10 +511,14 @@ async def test_who_hangs_up_while_the_record_is_made_leaves_the_key_free(name):
 
 
 @pytest.mark.django_db(transaction=True)
-async def test_all_whose_process_died_take_their_keys_over_together_and_each_key_once(name, silence):
+async def test_all_whose_process_died_take_their_keys_over_together_and_each_key_once(name, monkeypatch):
     """Each by itself, a thousand of them kept web so busy that heartbeats came too late."""
     attempts = [attempt(key=name("key")) for _ in range(200)]
-    assert all(await idempotency._start_all(attempts))
+    dead = await idempotency._start_all(attempts)
+    # Not by the clock: with a short SILENT_S a slow commit would look like a second death.
+    monkeypatch.setattr(
+        idempotency._Patience, "finds_silent", lambda _, record: (record.pk, record.started_at) in dead
+    )
 
     async def worked(one: Attempt) -> Started | None:
         begun = await idempotency.begin_async(one)
