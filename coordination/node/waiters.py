@@ -9,10 +9,11 @@ waits for the event that carries its request id.
 import asyncio
 import contextlib
 import hashlib
+import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
-from operator import length_hint
+from operator import attrgetter, length_hint
 from typing import Any
 
 import msgspec
@@ -50,6 +51,7 @@ class _WaitingClaim:
 
     command: TaskClaim
     answer: "asyncio.Future[Accepted | Rejected]"
+    since_s: float = field(default_factory=time.monotonic)
     asking: "asyncio.Future[None] | None" = None
     turn: int = 1
     next_id: bytes = b""
@@ -83,7 +85,7 @@ class WaitingClaims:
         self._replica = replica
         self._loop = loop
         self._waiting: dict[_WaitingClaim, None] = {}
-        self._of_session: dict[str, dict[_WaitingClaim, None]] = {}
+        self._of_session: dict[str, set[_WaitingClaim]] = {}
         self._freed_tasks = 0
         self._freed_sessions: set[str] = set()
         self._wake = asyncio.Event()
@@ -95,8 +97,8 @@ class WaitingClaims:
             return outcome
         waiting = _WaitingClaim(command, self._loop.create_future())
         self._waiting[waiting] = None
-        of_session = self._of_session.setdefault(command.session_name, {})
-        of_session[waiting] = None
+        of_session = self._of_session.setdefault(command.session_name, set())
+        of_session.add(waiting)
         meters.CLAIMS_WAITING.set(len(self._waiting))
         # Something may have become claimable between the empty answer and this line.
         self.note_freed(0, [command.session_name])
@@ -110,7 +112,7 @@ class WaitingClaims:
             return waiting.answer.result() if waiting.answer.done() else outcome
         finally:
             self._waiting.pop(waiting, None)
-            del of_session[waiting]
+            of_session.remove(waiting)
             if not of_session:
                 del self._of_session[command.session_name]
             meters.CLAIMS_WAITING.set(len(self._waiting))
@@ -140,7 +142,8 @@ class WaitingClaims:
             names, self._freed_sessions = self._freed_sessions, set()
             if tasks:
                 await self._offer(list(self._waiting), at_once=tasks, while_queued=True)
-            await self._offer([claim for name in names for claim in self._of_session.get(name, ())])
+            freed = [claim for name in names for claim in self._of_session.get(name, ())]
+            await self._offer(sorted(freed, key=attrgetter("since_s")))
             if self._loop.time() >= recheck_s:
                 claims = list(self._waiting)
                 for begin in range(0, len(claims), AT_ONCE_MAX):

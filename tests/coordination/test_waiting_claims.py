@@ -118,6 +118,22 @@ async def test_new_tasks_go_to_who_has_waited_longest_and_fits_and_nobody_else_i
     assert node.asked == ["a", "b"]
 
 
+async def test_sessions_that_get_room_together_are_asked_in_the_order_in_which_they_began_to_wait(node):
+    names = "hgfedcba"
+    claims = [node.claim_of(name) for name in names]
+    for name, claim in zip(names, claims, strict=True):
+        node.apply(task(name), TaskAssign(task_id=name, session_name=name))
+        node.apply(TaskClaim(session_name=name, lease_token=claim.lease_token))
+    node.apply(task("last"))
+    first, *_ = [await node.wait(claim) for claim in claims]
+    node.asked.clear()
+
+    node.apply(*(TaskCancel(task_id=name) for name in sorted(names)))
+
+    assert await granted(first) == ["last"]
+    assert node.asked == list(names)
+
+
 @pytest.mark.parametrize(
     "end",
     [
