@@ -1,6 +1,7 @@
 """Events that wait to be projected, bounded; and a bell that rings when there are new ones."""
 
 import threading
+import time
 from collections import deque
 from itertools import takewhile
 
@@ -53,14 +54,14 @@ class Backlog:
             while self._events and self._events[0].revision <= revision:
                 self._events.popleft()
 
-    def wait(self, timeout_s: float, *, heartbeats_s: float) -> None:
-        """Return when new events came, or after a while. Heartbeats alone gather for `heartbeats_s`: nobody waits for
-        them, and a large fleet that does nothing would have a transaction for each.
+    def wait(self, timeout_s: float, *, heartbeats_until_s: float) -> None:
+        """Return when new events came, or after a while. Heartbeats alone gather until that time of the monotonic clock:
+        a large fleet that does nothing would have a transaction for each.
         """
         if not self._has_heartbeats_alone():
             self._await_bell(timeout_s)
         if self._has_heartbeats_alone():
-            self._await_bell(heartbeats_s)
+            self._await_bell(heartbeats_until_s - time.monotonic())
 
     def _has_heartbeats_alone(self) -> bool:
         with self._lock:

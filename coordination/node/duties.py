@@ -392,6 +392,11 @@ class Pace:
         self._began_s = 0.0
         self._debt = 0.0
 
+    @property
+    def period_ends_s(self) -> float:
+        """PROJECT_PERIOD_S after the latest transaction began."""
+        return self._began_s + PROJECT_PERIOD_S
+
     def note(self, events: int, now_s: float) -> None:
         """A transaction of so many events began."""
         left = max(0.0, self._debt - (now_s - self._began_s) * PROJECT_AT_ONCE_RATE)
@@ -416,13 +421,13 @@ class ProjectDuty:
         self._status = status
         self._backlog = backlog
         self._before_writing = before_writing
-        self._pace = Pace()
+        self.pace = Pace()
         self._trimmed_s = 0.0
         self.revision = 0
 
     def rest_s(self) -> float:
         """How long to wait, once there are events, before the next step."""
-        return self._pace.rest_s(time.monotonic()) if leads(self._status()) else PROJECT_PERIOD_S
+        return self.pace.rest_s(time.monotonic()) if leads(self._status()) else PROJECT_PERIOD_S
 
     def step(self) -> bool:
         """One transaction; True where the next would be full. Database errors are raised after the connection closed."""
@@ -444,7 +449,7 @@ class ProjectDuty:
         if not events:
             return self._catch_up(status)
         author = Author(status.node_id, status.cluster_id, status.term)
-        self._pace.note(len(events), time.monotonic())
+        self.pace.note(len(events), time.monotonic())
         began_s = time.perf_counter()
         try:
             self._note(project(events, author))

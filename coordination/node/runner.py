@@ -29,7 +29,6 @@ from coordination.node.backlog import Backlog
 from coordination.node.duties import (
     FEED_PAUSE_S,
     FORGET_PAUSE_S,
-    PROJECT_PERIOD_S,
     TICK_COUNTED_MS_MAX,
     TICK_MS,
     BeginDuty,
@@ -247,7 +246,7 @@ class Node:
             connections.close_all()
 
     def _await_events(self, backlog: Backlog, projection: ProjectDuty) -> None:
-        backlog.wait(0.25, heartbeats_s=PROJECT_PERIOD_S)
+        backlog.wait(0.25, heartbeats_until_s=projection.pace.period_ends_s)
         if len(backlog):
             self._pause(projection.rest_s())
 

@@ -747,8 +747,8 @@ def test_heartbeats_gather_in_the_backlog_until_something_else_happens():
     log.submit([beat])
 
     with ThreadPoolExecutor(1) as pool:
-        backlog.wait(3_600, heartbeats_s=0)
-        waiting = pool.submit(backlog.wait, 60, heartbeats_s=60)
+        backlog.wait(3_600, heartbeats_until_s=time.monotonic())
+        waiting = pool.submit(backlog.wait, 60, heartbeats_until_s=time.monotonic() + 60)
         log.submit([beat])
         assert wait([waiting], 0.05).not_done
 
