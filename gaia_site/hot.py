@@ -247,8 +247,7 @@ class Hot:
 def _attempt(
     principal: Principal, method: str, path: str, headers: Mapping[str, str], body: bytes
 ) -> idempotency.Attempt | None:
-    value = headers.get("idempotency-key")
-    key = None if value is None else idempotency.read_key({idempotency.HEADER: value})
+    key = idempotency.read_key(headers)
     if key is None:
         return None
     return idempotency.Attempt(principal.subject, method, path[:600], key, hashlib.sha256(body).digest())

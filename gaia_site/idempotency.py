@@ -106,7 +106,7 @@ def new_request_id() -> bytes:
 
 def read_key(headers: Mapping[str, str]) -> str | None:
     """The Idempotency-Key of a request. A quoted string (as in the draft) and a bare word mean the same."""
-    text = headers.get(HEADER)
+    text = headers.get("idempotency-key")  # as hot calls have their names; Django's headers take any case
     if text is None:
         return None
     key = text[1:-1] if len(text) > 1 and text[0] == text[-1] == '"' else text
@@ -322,7 +322,7 @@ class _Running:
         with self._guard:
             running = [one for one, since_s in self._since_s.items() if since_s <= now_s - PULSE_EVERY_S]
         if running:
-            _count_up(running)
+            _PULSE.run(running)
 
     def forget(self, started: Started) -> None:
         """Its outcome is written: it needs no pulse any more."""
@@ -383,10 +383,6 @@ _PULSE = Statement(
     " FOR UPDATE OF record SKIP LOCKED)"
 )
 """Not of those whose answers are being written: the two statements could wait for each other."""
-
-
-def _count_up(running: list[Started]) -> None:
-    _PULSE.run(running)
 
 
 _IF_STILL_OURS = " WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND answered_at IS NULL RETURNING id::text"

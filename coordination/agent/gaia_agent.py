@@ -143,9 +143,8 @@ class Connections:
             raise
         if connection.sock is not None:
             with self._lock:
-                self._idle.append(
-                    (time.time(), connection)
-                )  # the monotonic clock stands while a laptop sleeps
+                # The monotonic clock stands while a laptop sleeps.
+                self._idle.append((time.time(), connection))
         return answer, body
 
     def close(self) -> None:

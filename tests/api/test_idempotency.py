@@ -316,7 +316,7 @@ def test_a_pulse_that_goes_on_is_no_silence(silence):
     watching = idempotency._Patience()
     ends_s = time.monotonic() + 3 * idempotency.SILENT_S
     while time.monotonic() < ends_s:
-        idempotency._count_up([started])
+        idempotency._PULSE.run([started])
         assert idempotency._look(attempt(), watching) is None
 
 

@@ -298,8 +298,7 @@ class Call:
 
 
 def _call_of(request: HotRequest) -> Call | None:
-    value = request.headers.get("idempotency-key")
-    key = read_key({"Idempotency-Key": value}) if value is not None else None
+    key = read_key(request.headers)
     if key is None:
         return None
     # Digested: a header may be longer than the column, and may say anything.
