@@ -67,7 +67,8 @@ def is_sequence_file(path: Path) -> bool:
 
 
 def _open(path: Path) -> TextIO:
-    return gzip.open(path, "rt", encoding="utf-8") if path.suffix == ".gz" else path.open(encoding="utf-8")
+    """Without the byte order mark that Windows puts before a text."""
+    return (gzip.open if path.suffix == ".gz" else open)(path, "rt", encoding="utf-8-sig")
 
 
 @contextmanager

@@ -181,9 +181,9 @@ def test_a_malformed_sequence_is_named_with_its_line(text, words, tmp_path):
         call_command("evaluate_detectors", path, scores=tmp_path / "s.csv")
 
 
-def test_sequences_may_lack_problem_ids_and_end_with_blank_lines(tmp_path):
+def test_sequences_may_begin_as_windows_saves_them_lack_problem_ids_and_end_with_blank_lines(tmp_path):
     path = tmp_path / "few.txt"
-    path.write_text("7\n\n3,3,\n1,0,\n\n\n\n\n")
+    path.write_text("7\n\n3,3,\n1,0,\n\n\n\n\n", encoding="utf-8-sig")
 
     (sequence,) = read_sequences(path)
 

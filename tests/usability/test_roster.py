@@ -334,6 +334,7 @@ def named(row: tuple[str, ...]) -> tuple[str, ...]:
                 st.sampled_from(["", "2020-01-01", "2999-01-01"]),
             ),
             unique_by=lambda row: row[0],
+            min_size=1,
             max_size=4,
         ),
         min_size=1,
@@ -436,7 +437,7 @@ def test_what_was_made_by_hand_and_what_other_schools_have_stays(
     other = {
         name: text.replace("o1", "o2").replace("c1", "k1").replace("c2", "k2") for name, text in BULK.items()
     }
-    other["enrollments"] = BULK["enrollments"].splitlines()[0] + "\n"
+    other["enrollments"] = BULK["enrollments"].splitlines()[0] + "\nf1,,,k1,o2,t1,teacher,,,\n"
 
     run(zipped(other))
     run(zipped(without("enrollments", "e2")))
@@ -568,6 +569,29 @@ def test_columns_in_any_order_a_byte_order_mark_and_unknown_columns_and_files_ar
     assert [row["name"] for row in told["schools"]["added"]] == ["Oak Road School"]
 
 
+def test_version_1_1_has_roles_and_schools_with_its_users(run: Any) -> None:
+    users = (
+        "sourcedId,enabledUser,orgSourcedIds,role,username,givenName,familyName,identifier\n"
+        'u1,true,"o1,d1",student,x11,Amara,Obi,S-001\n'
+        "u2,true,o1,student,x12,Bartek,Wolski,\n"
+        "u3,true,o1,student,chiyo@school.example,Chiyo,Sato,not an id\n"
+        "t1,true,o1,teacher,ms.novak,Nina,Novak,\n"
+        "t2,true,o1,aide,mr.aide,Adam,Ide,\n"
+        "  \n"
+        "u4,true,o1,student,x14,Dara,Quinn,\n"
+        "p1,true,o1,parent,x15,Edda,Quinn,\n"
+    )
+    files = {name: text for name, text in BULK.items() if name != "roles"} | {"users": users}
+    run(zipped(BULK))
+    before = places(), teachers()
+
+    run(zipped(files, manifest=manifest(dict.fromkeys(files, "bulk"), "1.1")))
+
+    assert (places(), teachers()) == before
+    assert Student.objects.filter(school__sourced_id="o1").count() == Student.objects.count() == 4
+    assert Student.objects.get(sourced_id="u4").display_name == "Dara Quinn"
+
+
 def test_files_that_may_be_missing_may_be_missing(run: Any) -> None:
     files = {name: text for name, text in BULK.items() if name != "roles"}
 
@@ -619,10 +643,22 @@ REFUSED = {
         "orgs.csv, line 1: is UTF-16; save it as UTF-8",
     ),
     "an empty file": (BULK | {"orgs": ""}, "orgs.csv, line 1: has no header"),
+    "an export that failed": (
+        BULK | {"enrollments": BULK["enrollments"].splitlines()[0]},
+        "enrollments.csv: has a header and no rows",
+    ),
+    "semicolons": (
+        BULK | {"orgs": BULK["orgs"].replace(",", ";")},
+        "orgs.csv, line 1: has semicolons between its cells",
+    ),
+    "a title above the header": (
+        BULK | {"orgs": "Our schools,,,,\n" + BULK["orgs"]},
+        "orgs.csv, line 1: is no header; the first line names the columns: sourcedId, name, type",
+    ),
     "no manifest": (BULK | {"manifest.txt": "", "manifest": None}, "manifest.csv: is missing"),
     "another version": (
-        BULK | {"manifest": manifest(MODES, "1.1")},
-        "manifest.csv, line 3, column value: oneroster.version is 1.2 here, not '1.1'",
+        BULK | {"manifest": manifest(MODES, "1.0")},
+        "manifest.csv, line 3, column value: oneroster.version is 1.2 or 1.1 here, not '1.0'",
     ),
     "a file that is not there": (
         BULK | {"manifest": manifest(MODES | {"courses": "bulk"})},

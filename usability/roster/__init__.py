@@ -1,1 +1,1 @@
-"""Rosters as OneRoster 1.2 CSV: `parse` reads a zip, `plan` compares it with the database, `apply` writes."""
+"""Rosters as OneRoster CSV: `parse` reads a zip, `plan` compares it with the database, `apply` writes."""

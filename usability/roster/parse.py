@@ -1,9 +1,11 @@
-"""Reading a OneRoster 1.2 CSV zip into typed rows, or into a list of what is wrong and where.
+"""Reading a OneRoster 1.2 or 1.1 CSV zip into typed rows, or into a list of what is wrong and where.
 
 Nothing here knows the database. Source: 1EdTech, "OneRoster 1.2 CSV Binding": a `manifest.csv` that says of
 each file whether it is there in full (`bulk`), holds changes alone (`delta`) or is `absent`. Columns may stand
 in any order, those nobody needs here are passed over, and so are files nobody needs here. `userProfiles`,
 passwords, telephone numbers, demographics and results are never read.
+
+Version 1.1 has no `roles.csv`: there a user has one role and its orgs in `users.csv`.
 """
 
 from __future__ import annotations
@@ -27,11 +29,15 @@ TOTAL_LIMIT_BYTES = 256 * MIB
 ROWS_LIMIT = 1_000_000
 ISSUES_LIMIT = 20
 
-VERSION = "1.2"
+VERSIONS = ("1.2", "1.1")
 MANIFEST = "manifest"
 # Control characters are in no name; NUL would not even be taken by the database.
 CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 WRONG_BOMS = {b"\xff\xfe": "UTF-16", b"\xfe\xff": "UTF-16"}
+# What spreadsheets put between cells in place of the comma.
+WRONG_SEPARATORS = {";": "semicolons", "\t": "tabs"}
+# In full and without a row, each of these would empty every class. The binding permits no such file at all.
+NEVER_EMPTY = frozenset({"classes", "enrollments"})
 
 Mode = Literal["bulk", "delta", "absent"]
 R = TypeVar("R")
@@ -108,7 +114,7 @@ class Class:
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A pupil, a teacher or anybody else."""
+    """A pupil, a teacher or anybody else; `role` is empty where `roles.csv` has it."""
 
     sourced_id: str
     line: int
@@ -119,6 +125,7 @@ class User:
     given_name: str
     family_name: str
     school: str
+    role: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,7 +295,8 @@ def _user(row: _Cells) -> User:
         identifier=row.text("identifier"),
         given_name=row.text("preferredGivenName", limit=100) or row.text("givenName", limit=100),
         family_name=row.text("preferredFamilyName", limit=99) or row.text("familyName", limit=99),
-        school=row.text("primaryOrgSourcedId"),
+        school=row.text("primaryOrgSourcedId") or next(iter(row.names("orgSourcedIds")), ""),
+        role=row.text("role").casefold(),
     )
 
 
@@ -422,8 +430,9 @@ def _manifest(texts: dict[str, str], issues: _Issues) -> dict[str, Mode]:
     }
     issues.stop_if_any()
     line, version = said.get("oneroster.version", (0, ""))
-    if version != VERSION:
-        issues.add(file, line, "value", f"oneroster.version is {VERSION} here, not {_shown(version)}")
+    if version not in VERSIONS:
+        msg = f"oneroster.version is {' or '.join(VERSIONS)} here, not {_shown(version)}"
+        issues.add(file, line, "value", msg)
     return {name: _mode(name, said, texts, issues) for name in READ}
 
 
@@ -452,6 +461,7 @@ def _table(name: str, mode: Mode, texts: dict[str, str], issues: _Issues) -> Tab
     needed = ("sourcedId", *columns, *(("status", "dateLastModified") if mode == "delta" else ()))
     rows: dict[str, object] = {}
     seen: dict[str, int] = {}
+    found_before = issues.found
     for line, cells in _lines(file, texts[name], needed, issues):
         row = _Cells(file, line, mode, cells, issues)
         if row.sourced_id in seen:
@@ -459,6 +469,10 @@ def _table(name: str, mode: Mode, texts: dict[str, str], issues: _Issues) -> Tab
             issues.add(file, line, "sourcedId", msg)
         seen.setdefault(row.sourced_id, line)
         rows[row.sourced_id] = read(row)
+    if mode == "bulk" and name in NEVER_EMPTY and not rows and issues.found == found_before:
+        issues.add(
+            file, 0, "", "has a header and no rows, as an export that failed; it would empty every class"
+        )
     return Table(mode, rows)
 
 
@@ -473,7 +487,7 @@ def _lines(
     try:
         for cells in reader:
             begun, line = line, reader.line_num + 1
-            if not any(cells):
+            if not "".join(cells).strip():
                 continue
             if header is None:
                 header = [cell.strip() for cell in cells]
@@ -495,6 +509,13 @@ def _lines(
 
 def _is_header(file: str, line: int, header: list[str], needed: tuple[str, ...], issues: _Issues) -> bool:
     before = issues.found
+    for separator, called in WRONG_SEPARATORS.items():
+        if len(header) == 1 and separator in header[0]:
+            issues.add(file, line, "", f"has {called} between its cells; save it with commas")
+            return False
+    if not set(needed).intersection(header):
+        issues.add(file, line, "", f"is no header; the first line names the columns: {', '.join(needed)}")
+        return False
     for column in dict.fromkeys(header):
         if header.count(column) > 1:
             issues.add(file, line, column, "is there more than once")

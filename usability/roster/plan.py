@@ -379,7 +379,10 @@ class _Planner:
 
     def _roles(self) -> dict[tuple[str, str], str]:
         """The org of each (user, role) that holds today."""
-        return {
+        of_users = {
+            (key, user.role): user.school for key, user in self.roster.users.rows.items() if user.role
+        }
+        return of_users | {
             (row.user, row.role): row.org
             for row in self.roster.roles.rows.values()
             if not row.is_deleted

@@ -1,4 +1,4 @@
-"""`manage.py import_roster FILE.zip`: a OneRoster 1.2 CSV roster, shown as a diff and applied."""
+"""`manage.py import_roster FILE.zip`: a OneRoster CSV roster, shown as a diff and applied."""
 
 import json
 from argparse import ArgumentParser
@@ -18,12 +18,12 @@ LINES_SHOWN = 20
 
 class Command(BaseCommand):
     help = (
-        "Imports schools, classes, pupils and teachers from a OneRoster 1.2 CSV zip and prints what changes."
+        "Imports schools, classes, pupils and teachers from a OneRoster CSV zip and prints what changes."
         " Nothing is written with --dry-run, or when anything in the file is wrong."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("file", type=Path, help="a OneRoster 1.2 CSV zip, bulk or delta")
+        parser.add_argument("file", type=Path, help="a OneRoster 1.2 or 1.1 CSV zip, bulk or delta")
         parser.add_argument("--dry-run", action="store_true", help="print the diff and write nothing")
         parser.add_argument("--json", action="store_true", help="print the diff as one JSON object")
 
