@@ -8,22 +8,24 @@ from django import forms
 from django.apps import apps
 from django.contrib import admin
 from django.contrib.admin.widgets import AdminSplitDateTime
+from django.contrib.auth.models import User
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.utils import timezone
 
+from gaia_site.account.admin import PersonAdmin
 from gaia_site.keys import issue_key, origins_of, revoke_key
 from gaia_site.models import ApiKey, Scope
-from gaia_site.sign_in import AdminSignInForm
 
 admin.site.site_title = "GAIA admin"
 apps.get_app_config("axes").verbose_name = "Sign-in attempts"
-admin.site.login_form = AdminSignInForm
 admin.site.index_title = "What needs you now"
 # The index and the tabs lead everywhere; a list needs the width for its columns.
 admin.site.enable_nav_sidebar = False
 admin.site.empty_value_display = "–"
+admin.site.unregister(User)
+admin.site.register(User, PersonAdmin)
 
 
 class NamedDateTime(AdminSplitDateTime):

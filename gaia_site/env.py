@@ -196,7 +196,11 @@ class Environment:
 
     # The site
     secret_key: str | None = _variable(
-        "SECRET_KEY", SECRET, None, "Signs cookies and tokens; the same on every web process.", secret=True
+        "SECRET_KEY",
+        SECRET,
+        None,
+        "Signs cookies and tokens, seals second factors; the same on every web process.",
+        secret=True,
     )
     debug: bool = _variable("DEBUG", BOOLEAN, "false", "Django's debug pages. Never in production.")
     allowed_hosts: tuple[str, ...] = _variable(
@@ -219,6 +223,12 @@ class Environment:
         Kind(_networks, "addresses or networks such as 10.0.0.0/24, separated by commas"),
         "",
         "Proxies whose X-Forwarded-For names the client, for the limits on wrong passwords and keys.",
+    )
+    staff_second_factor: bool = _variable(
+        "STAFF_SECOND_FACTOR",
+        BOOLEAN,
+        "false",
+        "Staff without a second factor reach nothing but the page that sets one up.",
     )
     host: str = _variable(
         "HOST",

@@ -37,6 +37,7 @@ from django.utils import timezone
 from rest_framework import authentication
 from rest_framework.request import Request
 
+from gaia_site.account.required import is_confined
 from gaia_site.background import Folded, Readings, in_database
 from gaia_site.models import ApiKey, Scope
 from gaia_site.problems import Problem
@@ -378,6 +379,14 @@ def principal_of_login(session_key: str | None) -> Principal:
     user = get_user(request)
     if not user.is_authenticated:
         raise Problem("not-authenticated", "The browser is not signed in, or no longer.")
+    return _principal_of_browser(user, request.session)
+
+
+def _principal_of_browser(user: Any, session: Any) -> Principal:
+    if is_confined(user, session):
+        raise Problem(
+            "not-authenticated", "Staff need a second factor: set it up at /account/second-factor/."
+        )
     return principal_of_user(user)
 
 
@@ -425,4 +434,4 @@ class BrowserAuthentication(authentication.SessionAuthentication):
     def authenticate(self, request: Request) -> tuple[Any, Principal] | None:
         """DRF's hook."""
         found = super().authenticate(request)
-        return None if found is None else (found[0], principal_of_user(found[0]))
+        return None if found is None else (found[0], _principal_of_browser(found[0], request.session))

@@ -1,4 +1,4 @@
-"""Rows the API itself needs: keys that open it, and the first answers it has given."""
+"""Rows the site itself needs: keys and second factors that open it, and the first answers the API has given."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from django.core.validators import RegexValidator
 from django.db import models
 from django.db.models import Q
 from django.utils import timezone
+from django_otp.models import Device, ThrottlingMixin
 
 
 class Scope(models.TextChoices):
@@ -85,6 +86,28 @@ class ApiKey(models.Model):
         """Neither revoked nor expired at `now`."""
         now = now or timezone.now()
         return self.revoked_at is None and (self.expires_at is None or self.expires_at > now)
+
+
+class SecondFactor(ThrottlingMixin, Device):
+    """A person's authenticator app and recovery codes. django-otp's own rows would keep both in the clear."""
+
+    user = models.OneToOneField(settings.AUTH_USER_MODEL, models.CASCADE, related_name="second_factor")
+    name = confirmed = None  # a person has one, and it is a row only once it is confirmed
+    sealed_secret = models.CharField(max_length=200)
+    last_step = models.BigIntegerField(help_text="Of the last code that opened: none up to it opens again.")
+    recovery_salt = models.CharField(max_length=32)
+    recovery_digests = ArrayField(models.CharField(max_length=64), help_text="Of those that are left.")
+    created_at = models.DateTimeField(auto_now_add=True)
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"of {self.user}"
+
+    def get_throttle_factor(self) -> int:
+        """Seconds to wait after the first wrong code; doubled each time, it allows 25 guesses a year."""
+        return 1
 
 
 class IdempotencyRecord(models.Model):

@@ -23,10 +23,13 @@ from weakref import WeakValueDictionary
 from django.contrib import admin
 from django.contrib.admin.forms import AdminAuthenticationForm
 from django.contrib.auth.forms import AuthenticationForm
+from django.contrib.auth.views import LoginView, redirect_to_login
 from django.core.exceptions import ValidationError
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.shortcuts import redirect
 from django.utils.translation import gettext as _
 
+from gaia_site.account import halfway
 from gaia_site.background import hand_back_connection
 
 BROWSER_COOKIE = "known-browser"
@@ -97,9 +100,38 @@ class AdminSignInForm(SignInForm, AdminAuthenticationForm):
     """The same for the admin."""
 
 
-def admin_sign_in(request: HttpRequest) -> HttpResponse:
-    """The admin's page; the browser is known from then on, as after the teachers'."""
-    answer = admin.site.login(request)
-    if request.method == "POST" and answer.status_code == 302:
-        remember_browser(answer, request, request.user.get_username())
-    return answer
+class PasswordStep(LoginView):
+    """What both pages do with the right password."""
+
+    def form_valid(self, form: SignInForm) -> HttpResponse:
+        """Sign in, and know the browser from now on; or, for somebody with a second factor, neither yet."""
+        user = form.get_user()
+        if not halfway.begin(self.request, user):
+            return redirect_to_login(self.get_success_url(), "account:code")
+        answer = HttpResponseRedirect(self.get_success_url())
+        remember_browser(answer, self.request, user.get_username())
+        return answer
+
+
+class AdminSignIn(PasswordStep):
+    """The admin's page, in place of Django's, which would sign in by the password alone."""
+
+    template_name = "admin/login.html"
+    authentication_form = AdminSignInForm
+    next_page = "admin:index"
+
+    def get(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
+        """Staff who have signed in go on."""
+        if admin.site.has_permission(request):
+            return redirect("admin:index")
+        return super().get(request, *args, **kwargs)
+
+    def get_context_data(self, **kwargs: Any) -> dict[str, Any]:
+        """What Django's template asks for."""
+        own = {
+            "title": _("Log in"),
+            "subtitle": None,
+            "app_path": self.request.get_full_path(),
+            "username": self.request.user.get_username(),
+        }
+        return super().get_context_data(**kwargs) | admin.site.each_context(self.request) | own

@@ -68,6 +68,7 @@ WRONG = {
     "TRUSTED_ORIGINS": "gaia.example",
     "HTTPS_ONLY": "2",
     "TRUSTED_PROXIES": "10.0.0.1/24",
+    "STAFF_SECOND_FACTOR": "required",
     "HOST": "a host",
     "PORT": "80000",
     "LOG_LEVEL": "LOUD",

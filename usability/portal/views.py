@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from typing import Any, ClassVar
 from uuid import UUID
 
-from django.contrib.auth.views import LoginView, LogoutView
+from django.contrib.auth.views import LogoutView
 from django.core.paginator import Paginator
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.http.response import HttpResponseBase
@@ -23,7 +23,7 @@ from django.utils.translation import gettext_lazy, ngettext
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_GET, require_POST
 
-from gaia_site.sign_in import SignInForm, remember_browser
+from gaia_site.sign_in import PasswordStep, SignInForm
 from usability import access, selectors, services
 from usability.errors import UsabilityError
 from usability.models import InterventionKind, TeacherDashboardAlert
@@ -51,7 +51,7 @@ class TeacherSignInForm(SignInForm):
 
 
 @method_decorator(csrf_exempt, name="dispatch")  # the form has its check in LoginView, which is asked second
-class SignIn(LoginView):
+class SignIn(PasswordStep):
     """The sign-in page; a wrong password says so without saying which part was wrong."""
 
     template_name = "portal/sign_in.html"
@@ -62,12 +62,6 @@ class SignIn(LoginView):
         if request.user.is_authenticated:
             return HttpResponseRedirect(self.get_success_url())
         return super().dispatch(request, *args, **kwargs)
-
-    def form_valid(self, form: TeacherSignInForm) -> HttpResponse:
-        """The browser is known from now on."""
-        answer = super().form_valid(form)
-        remember_browser(answer, self.request, form.get_user().get_username())
-        return answer
 
 
 class SignOut(LogoutView):

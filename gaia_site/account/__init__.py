@@ -1,0 +1,1 @@
+"""A person's own login: the second factor, and the pages on which it is looked after."""

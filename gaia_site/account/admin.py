@@ -1,0 +1,52 @@
+"""People in the admin: who has a second factor, and the way out for one who has lost it. Its row has no page."""
+
+from __future__ import annotations
+
+from django.contrib import admin, messages
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.auth.admin import UserAdmin
+from django.contrib.auth.models import User
+from django.db.models import Exists, OuterRef, QuerySet
+from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
+
+from gaia_site.account.factors import remove_factor
+from gaia_site.models import SecondFactor
+
+
+class PersonAdmin(UserAdmin):
+    """Django's own, with the second factor."""
+
+    list_display = (*UserAdmin.list_display, "second_factor_state")
+    actions = ("remove_second_factor",)
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[User]:
+        """Each with whether they have one."""
+        theirs = SecondFactor.objects.filter(user=OuterRef("pk"))
+        return super().get_queryset(request).annotate(has_factor=Exists(theirs))
+
+    @admin.display(description="second factor", ordering="has_factor")
+    def second_factor_state(self, user: User) -> str:
+        """In a word."""
+        return "on" if user.has_factor else "off"
+
+    @admin.action(description="Remove the second factor: for a lost device", permissions=["change"])
+    def remove_second_factor(self, request: HttpRequest, users: QuerySet[User]) -> HttpResponse | None:
+        """Asks first. Never one's own, which would go without password and code."""
+        rows = list(users.filter(has_factor=True).exclude(pk=request.user.pk))
+        if not rows:
+            words = "None of these has a second factor that you can remove. Your own is under Second factor."
+            self.message_user(request, words, messages.WARNING)
+            return None
+        if "confirmed" not in request.POST:
+            context = {
+                **self.admin_site.each_context(request),
+                "opts": self.opts,
+                "title": "Remove the second factor?",
+                "rows": rows,
+                "checkbox_name": ACTION_CHECKBOX_NAME,
+            }
+            return TemplateResponse(request, "admin/gaia_site/remove_second_factor.html", context)
+        count = sum(remove_factor(user, by=request.user) for user in rows)
+        self.message_user(request, f"{count} second factor{'s' if count != 1 else ''} removed.")
+        return None

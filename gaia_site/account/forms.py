@@ -1,0 +1,83 @@
+"""The forms in which somebody shows that a login is theirs."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, ClassVar
+
+from django import forms
+from django.http import HttpRequest
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext
+
+from gaia_site.account import factors
+from gaia_site.sign_in import SignInForm
+
+
+def code_field(hint: str, **attributes: Any) -> forms.CharField:
+    """A field for a code."""
+    attributes |= {"autocomplete": "one-time-code", "autocapitalize": "none", "spellcheck": "false"}
+    return forms.CharField(
+        label=gettext_lazy("Code"), help_text=hint, max_length=40, widget=forms.TextInput(attributes)
+    )
+
+
+def words_for(refused: factors.Refused) -> str:
+    """What to tell somebody whose code did not open."""
+    if not refused.wait_s:
+        return _("This code is wrong, or was used before. Try the next one.")
+    if refused.wait_s < 120:
+        count = refused.wait_s
+        wait = ngettext("Wait %d second, then try again.", "Wait %d seconds, then try again.", count)
+    else:
+        count = math.ceil(refused.wait_s / 60)
+        wait = ngettext("Wait %d minute, then try again.", "Wait %d minutes, then try again.", count)
+    return f"{_('Too many wrong codes.')} {wait % count}"
+
+
+EITHER_KIND = gettext_lazy("The six digits from your authenticator app, or a recovery code.")
+
+
+class CodeForm(forms.Form):
+    """The second step of a sign-in."""
+
+    code = code_field(EITHER_KIND, autofocus=True)
+
+
+class FirstCodeForm(forms.Form):
+    """Shows that an app has the new secret."""
+
+    code = code_field(gettext_lazy("The six digits that the app shows now."), inputmode="numeric")
+
+
+class PasswordAgainForm(SignInForm):
+    """The password of who is signed in. A wrong one counts as at the sign-in: a browser left open is no way round."""
+
+    error_messages: ClassVar = {
+        **SignInForm.error_messages,
+        "invalid_login": gettext_lazy("The password is wrong. Capital letters count."),
+    }
+
+    def __init__(self, request: HttpRequest) -> None:
+        given = request.POST if request.method == "POST" else None
+        super().__init__(request, given, initial={"username": request.user.get_username()})
+        self.fields["username"].disabled = True
+        self.fields["password"].widget.attrs["autofocus"] = True
+
+
+class BothAgainForm(PasswordAgainForm):
+    """The password, and a code where the person has a factor."""
+
+    def __init__(self, request: HttpRequest) -> None:
+        super().__init__(request)
+        if factors.factor_of(request.user) is not None:
+            self.fields["code"] = code_field(EITHER_KIND)
+
+    def clean(self) -> dict[str, Any]:
+        """A code is looked at only after the right password."""
+        given = super().clean()
+        if "code" in given and not self.errors:
+            refused = factors.spend_code(self.request.user, given["code"])
+            if refused is not None:
+                self.add_error("code", words_for(refused))
+        return given

@@ -1,0 +1,18 @@
+"""Addresses of a person's own login. They are there also where the teachers' pages are not."""
+
+from __future__ import annotations
+
+from django.urls import path
+
+from gaia_site.account import views
+
+app_name = "account"
+
+urlpatterns = [
+    path("code/", views.code, name="code"),
+    path("second-factor/", views.overview, name="second-factor"),
+    path("second-factor/set-up/", views.set_up, name="set-up"),
+    path("second-factor/scan/", views.scan, name="scan"),
+    path("second-factor/new-codes/", views.new_codes, name="new-codes"),
+    path("second-factor/turn-off/", views.turn_off, name="turn-off"),
+]

@@ -1,0 +1,151 @@
+"""The pages of the second factor: the step of the sign-in, and those on which it is set up, renewed and turned off."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from django.conf import settings
+from django.contrib.auth.decorators import login_required
+from django.contrib.auth.views import redirect_to_login
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http.request import split_domain_port
+from django.shortcuts import redirect, render
+from django.urls import reverse
+from django.utils.http import url_has_allowed_host_and_scheme
+from django.utils.translation import gettext as _
+from django.views.decorators.cache import never_cache
+from django.views.decorators.debug import sensitive_post_parameters
+
+from gaia_site.account import codes, factors, halfway
+from gaia_site.account.forms import BothAgainForm, CodeForm, FirstCodeForm, words_for
+from gaia_site.account.required import CODE_SHOWN, is_confined, is_required_of
+from gaia_site.sign_in import remember_browser
+
+OFFER = "offered_secret"
+OFFERED_FOR_S = 15 * 60
+
+View = Callable[[HttpRequest], HttpResponse]
+
+
+def own_page(view: View) -> View:
+    """Require a login, and forbid caching."""
+    return never_cache(sensitive_post_parameters()(login_required(view)))
+
+
+@never_cache
+@sensitive_post_parameters()
+def code(request: HttpRequest) -> HttpResponse:
+    """The second step of both sign-in pages."""
+    if request.user.is_authenticated:  # in another tab
+        return HttpResponseRedirect(_onward(request) or _home(request))
+    user = halfway.awaited(request)
+    if user is None:
+        return _page(request, "too_late", sign_in_url=settings.LOGIN_URL)
+    form = CodeForm(_posted(request))
+    if form.is_valid():
+        refused = halfway.finish(request, user, form.cleaned_data["code"])
+        if refused is None:
+            answer = HttpResponseRedirect(_onward(request) or _home(request))
+            remember_browser(answer, request, user.get_username())
+            return answer
+        form.add_error("code", words_for(refused))
+    return _page(request, "code", form=form, name=user.get_username(), sign_in_url=settings.LOGIN_URL)
+
+
+@own_page
+def overview(request: HttpRequest) -> HttpResponse:
+    """Whether there is a factor, and what can be done about it."""
+    return _page(request, "overview", factor=factors.factor_of(request.user))
+
+
+@own_page
+def set_up(request: HttpRequest) -> HttpResponse:
+    """Ask who it is, then offer a secret. A factor that is there holds until the new one is confirmed."""
+    form = BothAgainForm(request)
+    if not form.is_valid():
+        return _page(request, "set_up", form=form)
+    request.session.cycle_key()  # whoever has a copy of the cookie does not get to see the secret
+    request.session[OFFER] = [codes.new_sealed_secret(), time.time()]
+    return redirect_to_login(_onward(request), "account:scan")
+
+
+@own_page
+def scan(request: HttpRequest) -> HttpResponse:
+    """Show the offered secret; its first code makes it the factor."""
+    sealed, offered_s = request.session.get(OFFER, ("", 0))
+    secret = codes.secret_of(sealed)
+    if secret is None or time.time() - offered_s > OFFERED_FOR_S:
+        return redirect("account:second-factor")
+    form = FirstCodeForm(_posted(request))
+    if form.is_valid():
+        step = codes.step_of(form.cleaned_data["code"], sealed=sealed, now_s=time.time())
+        if step is not None:
+            recovery = factors.enrol(
+                request.user, sealed=sealed, step=step, keeping=request.session.session_key
+            )
+            del request.session[OFFER]
+            request.session[CODE_SHOWN] = True
+            request.session.cycle_key()
+            return _page(request, "recovery_codes", recovery=recovery, is_new=True)
+        form.add_error("code", _("This code is wrong. Is the clock of your device right?"))
+    picture = codes.as_picture(secret, name=f"{request.user.get_username()}@{_host(request)}")
+    return _page(request, "scan", form=form, picture=picture, secret=codes.as_text(secret))
+
+
+@own_page
+def new_codes(request: HttpRequest) -> HttpResponse:
+    """New recovery codes. They are in this answer and in no message, cookie or log."""
+    form = BothAgainForm(request)
+    if "code" not in form.fields:
+        return redirect("account:second-factor")
+    if not form.is_valid():
+        return _page(request, "new_codes", form=form)
+    return _page(request, "recovery_codes", recovery=factors.renew_recovery_codes(request.user))
+
+
+@own_page
+def turn_off(request: HttpRequest) -> HttpResponse:
+    """Back to the password alone, for those who may."""
+    form = BothAgainForm(request)
+    if "code" not in form.fields or is_required_of(request.user):
+        return redirect("account:second-factor")
+    if not form.is_valid():
+        return _page(request, "turn_off", form=form)
+    factors.remove_factor(request.user, by=request.user, keeping=request.session.session_key)
+    request.session.pop(CODE_SHOWN, None)
+    request.session.cycle_key()
+    return redirect("account:second-factor")
+
+
+def _page(request: HttpRequest, template: str, **context: Any) -> HttpResponse:
+    shared = {
+        "next": _onward(request),
+        "home": _home(request),
+        "is_required": is_required_of(request.user),
+        "is_confined": is_confined(request.user, request.session),
+    }
+    return render(request, f"account/{template}.html", shared | context)
+
+
+def _posted(request: HttpRequest) -> Any:
+    return request.POST if request.method == "POST" else None
+
+
+def _onward(request: HttpRequest) -> str:
+    """Where the person wanted to go, if that is a page of ours; else empty."""
+    wanted = request.GET.get("next", "")
+    if url_has_allowed_host_and_scheme(wanted, {request.get_host()}, require_https=request.is_secure()):
+        return wanted
+    return ""
+
+
+def _home(request: HttpRequest) -> str:
+    is_teacher = settings.GAIA.teacher_dashboard_enabled and not request.user.is_staff
+    return "/" if is_teacher else reverse("admin:index")
+
+
+def _host(request: HttpRequest) -> str:
+    """Tells two sites apart in an app. Without the port: a colon ends the issuer there."""
+    return split_domain_port(request.get_host())[0]

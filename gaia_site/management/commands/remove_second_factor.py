@@ -1,0 +1,26 @@
+"""`manage.py remove_second_factor`: for somebody who has lost device and recovery codes, where no admin can help."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from typing import Any
+
+from django.contrib.auth.models import User
+from django.core.management.base import BaseCommand, CommandError
+
+from gaia_site.account.factors import remove_factor
+
+
+class Command(BaseCommand):
+    help = "Remove a person's second factor and end their logins. Their password alone signs them in again."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument("username")
+
+    def handle(self, *, username: str, **options: Any) -> None:
+        user = User.objects.filter(username=username).first()
+        if user is None:
+            raise CommandError(f"There is no user {username!r}.")
+        if not remove_factor(user, by=None):
+            raise CommandError(f"{username} has no second factor.")
+        self.stdout.write(f"The second factor of {username} is removed, and they are signed out everywhere.")

@@ -1,0 +1,165 @@
+"""Somebody with a second factor is signed in by password and code, and by nothing less."""
+
+import datetime as dt
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from django.contrib.sessions.models import Session
+from django.db import connections
+from django.db.models import F
+from django.test import Client
+from django.utils import timezone
+
+from gaia_site.account import codes, factors
+from gaia_site.keys import principal_of_login
+from gaia_site.models import SecondFactor
+from gaia_site.problems import Problem
+from gaia_site.sign_in import BROWSER_COOKIE
+from tests.account.phone import CODE, FACTOR, RIGHT, halfway, is_signed_in, signed_in_with
+
+pytestmark = pytest.mark.django_db
+
+both_pages = pytest.mark.parametrize("page", ["/sign-in/", "/admin/login/"])
+
+
+def let_pass(seconds):
+    earlier = F("throttling_failure_timestamp") - dt.timedelta(seconds=seconds)
+    SecondFactor.objects.update(throttling_failure_timestamp=earlier)
+
+
+@both_pages
+def test_the_password_alone_opens_nothing(client, phone, page):
+    answer = client.post(page, RIGHT)
+
+    assert answer["Location"].startswith(CODE)
+    assert BROWSER_COOKIE not in client.cookies
+    assert [client.get(path).status_code for path in ("/", "/admin/", FACTOR)] == [302, 302, 302]
+    assert client.get("/api/v1/tasks").status_code == 401
+    with pytest.raises(Problem):
+        principal_of_login(client.session.session_key)
+
+
+@both_pages
+def test_the_code_signs_in_for_eight_hours_and_leads_where_one_wanted_to_go(client, phone, page):
+    asked = client.post(page, RIGHT | {"next": "/admin/auth/user/?q=a&o=1"})
+    before = client.session.session_key
+
+    answer = client.post(asked["Location"], {"code": phone.code()})
+
+    assert answer["Location"] == "/admin/auth/user/?q=a&o=1"
+    assert client.get("/api/v1/tasks").status_code == 200
+    assert client.session.get_expiry_age() == 8 * 3600
+    assert client.session.session_key != before
+    assert BROWSER_COOKIE in client.cookies
+
+
+@pytest.mark.parametrize("elsewhere", ["https://evil.example/", "//evil.example", "javascript:alert(1)"])
+def test_it_leads_to_no_other_site(phone, elsewhere):
+    answer = halfway().post(f"{CODE}?next={elsewhere}", {"code": phone.code()})
+
+    assert answer["Location"] == "/admin/"
+
+
+def test_the_code_alone_opens_nothing(client, phone):
+    client.post(CODE, {"username": "ada", "code": phone.code()})
+
+    assert not is_signed_in(client)
+
+
+@pytest.mark.parametrize("wrong", ["", "12345", "١٢٣٤٥٦", "aaaa-aaaa-aaaa-aaaa", "\0"])
+def test_a_wrong_code_opens_nothing(phone, wrong):
+    assert not is_signed_in(signed_in_with(wrong))
+
+
+@pytest.mark.parametrize(("now_s", "step"), [(29, 1), (59, 1), (89, 1), (90, None)])
+def test_a_code_holds_one_step_before_and_after_its_own(now_s, step):
+    """The first example of RFC 6238."""
+    sealed = codes._seal().encrypt(b"12345678901234567890").decode()
+
+    assert codes.step_of("287 082", sealed=sealed, now_s=now_s) == step
+
+
+def test_a_code_opens_once(phone):
+    code = phone.code()
+
+    assert is_signed_in(signed_in_with(code))
+    assert not is_signed_in(signed_in_with(code))
+
+
+def test_a_recovery_code_opens_once_however_it_is_typed(phone):
+    assert is_signed_in(signed_in_with(phone.recovery[0].upper().replace("-", " ")))
+    assert is_signed_in(signed_in_with(phone.recovery[1]))
+    assert not is_signed_in(signed_in_with(phone.recovery[0]))
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("is_right", [True, False])
+def test_codes_that_come_together_are_judged_one_after_the_other(ada, phone, is_right):
+    code = phone.code() if is_right else "wrong"
+
+    def spend(_):
+        try:
+            return factors.spend_code(ada, code)
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(6) as pool:
+        answers = list(pool.map(spend, range(6)))
+
+    assert answers.count(None) == is_right
+    assert answers.count(factors.Refused()) < 3
+
+
+def test_each_wrong_code_doubles_the_wait_in_every_browser(phone):
+    for number in range(9):
+        let_pass(2**number)
+        signed_in_with("wrong")
+    client = halfway()
+
+    assert "Wait 5 minutes" in client.post(CODE, {"code": phone.code()}).text
+    assert not is_signed_in(client)
+    let_pass(256)
+    assert client.post(CODE, {"code": phone.code()}).status_code == 302
+
+
+def test_the_code_is_awaited_for_five_minutes(phone):
+    client = halfway()
+    client.post(CODE, {"code": ""})
+    assert Session.objects.get().expire_date <= timezone.now() + dt.timedelta(minutes=5)
+    Session.objects.update(expire_date=timezone.now())
+
+    answer = client.post(f"{CODE}?next=/admin/", {"code": phone.code()})
+
+    assert 'href="/sign-in/?next=/admin/"' in answer.text
+    assert not is_signed_in(client)
+
+
+@pytest.mark.parametrize("change", [{"password": "another"}, {"is_active": False}])
+def test_the_code_is_no_longer_awaited_of_who_was_locked_or_has_another_password(ada, phone, change):
+    client = halfway()
+    type(ada).objects.update(**change)
+
+    assert "This sign-in is over" in client.post(CODE, {"code": phone.code()}).text
+
+
+def test_who_signs_in_where_another_gave_up_stays_for_eight_hours(phone, django_user_model):
+    django_user_model.objects.create_user("bob", password=RIGHT["password"])
+    client = halfway()
+
+    client.post("/sign-in/", RIGHT | {"username": "bob"})
+
+    assert client.session.get_expiry_age() == 8 * 3600
+
+
+def test_a_new_password_from_an_admin_does_not_replace_the_code(admin_client, ada, phone):
+    new = "another-long-password"
+    admin_client.post(f"/admin/auth/user/{ada.pk}/password/", {"password1": new, "password2": new})
+
+    assert Client().post("/sign-in/", RIGHT | {"password": new})["Location"].startswith(CODE)
+
+
+def test_under_another_secret_key_the_recovery_codes_alone_open(phone, settings):
+    settings.SECRET_KEY = "another-key-for-tests-0123456789abcdef"
+
+    assert is_signed_in(signed_in_with(phone.recovery[0]))
+    assert not is_signed_in(signed_in_with(phone.code()))
