@@ -8,6 +8,7 @@ x-environment: &environment
   REDIS_URL: redis://redis:6379/0
   ALLOWED_HOSTS: ${SITE:?}
   HTTPS_ONLY: "true"
+  STAFF_SECOND_FACTOR: "true"
   TRUSTED_PROXIES: 10.0.0.0/8,172.16.0.0/12,192.168.0.0/16 # from which Docker takes its networks
   CLUSTER_ENABLED: "true"
   CLUSTER_DISCOVERY_NODES: node-1=node-1:7400,node-2=node-2:7400,node-3=node-3:7400

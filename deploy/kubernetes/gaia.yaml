@@ -9,6 +9,7 @@ items:
     data:
       ALLOWED_HOSTS: &site gaia.example
       HTTPS_ONLY: "true"
+      STAFF_SECOND_FACTOR: "true"
       TRUSTED_PROXIES: 10.0.0.0/8 # the pods of the ingress controller
       CLUSTER_ENABLED: "true"
       CLUSTER_DISCOVERY_NODES: node-0=node-0.node:7400,node-1=node-1.node:7400,node-2=node-2.node:7400

@@ -113,6 +113,10 @@ def test_every_variable_is_a_setting_with_a_value_that_is_allowed(
             settings.require("METRICS_ADDR")
 
 
+def test_staff_need_a_second_factor(processes: list[Process], tmp_path: Path) -> None:
+    assert all(loaded(one, tmp_path).staff_second_factor for one in processes if one.arguments[0] == "web")
+
+
 def test_each_node_is_one_of_three_founders_and_web_knows_where(
     processes: list[Process], tmp_path: Path
 ) -> None:
