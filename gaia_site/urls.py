@@ -5,6 +5,7 @@ from __future__ import annotations
 from django.conf import settings
 from django.contrib import admin
 from django.urls import include, path, re_path
+from django.views.generic import RedirectView
 
 from coordination.api import agent
 from gaia_site import health, needs_now, sign_in
@@ -17,6 +18,8 @@ urlpatterns = [
     re_path(r"^metrics/?$", health.metrics),
     path("admin/needs-now/", admin.site.admin_view(needs_now.fragment), name="needs-now"),
     path("admin/login/", sign_in.AdminSignIn.as_view()),
+    # Django's own page lets whoever finds a browser open guess at the old password without end.
+    path("admin/password_change/", RedirectView.as_view(pattern_name="account:password")),
     path("admin/", admin.site.urls),
     path("account/", include("gaia_site.account.urls")),
     path("agent/gaia_agent.py", agent.download, name="agent-download"),

@@ -1,1 +1,1 @@
-"""A person's own login: the second factor, and the pages on which it is looked after."""
+"""A person's own login: password and second factor, and the pages on which they are looked after."""

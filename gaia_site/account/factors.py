@@ -1,4 +1,4 @@
-"""What is done with a second factor. Each change stands in the log and in the person's history in the admin."""
+"""What is done with a password or a second factor. Each change stands in the log and in the person's history in the admin."""
 
 from __future__ import annotations
 
@@ -100,6 +100,13 @@ def spend_code(user: User, code: str) -> Refused | None:
         factor.throttle_reset(commit=False)
         factor.save()
         return None
+
+
+def change_password(user: User, password: str) -> None:
+    """Django ends each login that began with the old one when it is next used."""
+    user.set_password(password)
+    user.save(update_fields=["password"])
+    _record("password_changed", user, by=user)
 
 
 def _save_with_new_codes(factor: SecondFactor) -> list[str]:

@@ -6,6 +6,7 @@ import math
 from typing import Any, ClassVar
 
 from django import forms
+from django.contrib.auth.forms import SetPasswordMixin
 from django.http import HttpRequest
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
@@ -81,3 +82,24 @@ class BothAgainForm(PasswordAgainForm):
             if refused is not None:
                 self.add_error("code", words_for(refused))
         return given
+
+
+class NewPasswordForm(SetPasswordMixin, PasswordAgainForm):
+    """The old password, and a new one twice."""
+
+    error_messages: ClassVar = PasswordAgainForm.error_messages | SetPasswordMixin.error_messages
+    new_password1, new_password2 = SetPasswordMixin.create_password_fields(
+        gettext_lazy("New password"), gettext_lazy("New password again")
+    )
+    new_password1.help_text = gettext_lazy("At least 12 characters. A few unrelated words do well.")
+    new_password2.help_text = ""
+
+    def __init__(self, request: HttpRequest) -> None:
+        super().__init__(request)
+        self.fields["password"].label = _("Present password")
+
+    def clean(self) -> dict[str, Any]:
+        """By the rules that hold in the admin."""
+        self.validate_passwords("new_password1", "new_password2")
+        self.validate_password_for_user(self.request.user, "new_password2")
+        return super().clean()

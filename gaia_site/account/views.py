@@ -1,4 +1,4 @@
-"""The pages of the second factor: the step of the sign-in, and those on which it is set up, renewed and turned off."""
+"""The second step of the sign-in, and the pages on which a person changes their second factor and password."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from django.conf import settings
+from django.contrib.auth import update_session_auth_hash
 from django.contrib.auth.decorators import login_required
 from django.contrib.auth.views import redirect_to_login
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
@@ -19,7 +20,7 @@ from django.views.decorators.cache import never_cache
 from django.views.decorators.debug import sensitive_post_parameters
 
 from gaia_site.account import codes, factors, halfway
-from gaia_site.account.forms import BothAgainForm, CodeForm, FirstCodeForm, words_for
+from gaia_site.account.forms import BothAgainForm, CodeForm, FirstCodeForm, NewPasswordForm, words_for
 from gaia_site.account.required import CODE_SHOWN, is_confined, is_required_of
 from gaia_site.sign_in import remember_browser
 
@@ -117,6 +118,17 @@ def turn_off(request: HttpRequest) -> HttpResponse:
     request.session.pop(CODE_SHOWN, None)
     request.session.cycle_key()
     return redirect("account:second-factor")
+
+
+@own_page
+def password(request: HttpRequest) -> HttpResponse:
+    """A new password; this login alone goes on."""
+    form = NewPasswordForm(request)
+    if not form.is_valid():
+        return _page(request, "password", form=form)
+    factors.change_password(request.user, form.cleaned_data["new_password1"])
+    update_session_auth_hash(request, request.user)
+    return _page(request, "password")
 
 
 def _page(request: HttpRequest, template: str, **context: Any) -> HttpResponse:

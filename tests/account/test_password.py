@@ -1,0 +1,57 @@
+"""Everybody changes their own password, and a browser left open is no way to find it out."""
+
+import pytest
+from axes.models import AccessAttempt
+
+from tests.account.phone import PASSWORD, halfway, is_signed_in, signed_in_with
+
+pytestmark = pytest.mark.django_db
+
+PAGE = "/account/password/"
+NEW = "another-long-password"
+CHANGE = {"password": PASSWORD, "new_password1": NEW, "new_password2": NEW}
+
+
+def test_a_teacher_changes_hers_and_stays_signed_in_there_alone(ada, as_ada):
+    type(ada).objects.update(is_staff=False, is_superuser=False)
+    other = halfway()
+
+    assert "is changed" in as_ada.post(PAGE, CHANGE).text
+
+    assert [is_signed_in(one) for one in (as_ada, other, halfway(), halfway(NEW))] == [
+        True,
+        False,
+        False,
+        True,
+    ]
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [{"password": "guess"}, {"new_password2": "typo"}, {"new_password1": "short", "new_password2": "short"}],
+    ids=str,
+)
+def test_it_takes_the_old_one_and_a_good_new_one_twice(as_ada, wrong):
+    assert 'role="alert"' in as_ada.post(PAGE, CHANGE | wrong).text
+    assert is_signed_in(halfway())
+
+
+def test_guesses_at_the_old_one_are_counted_and_the_new_one_is_not_kept_beside_them(as_ada):
+    answers = [as_ada.post(PAGE, CHANGE | {"password": "guess"}).status_code for _ in range(10)]
+
+    assert answers[-1] == 429
+    assert NEW not in AccessAttempt.objects.get().post_data
+
+
+def test_the_admins_own_page_which_counts_none_leads_here(as_ada):
+    assert as_ada.post("/admin/password_change/", {"old_password": "guess"})["Location"] == PAGE
+
+
+@pytest.mark.usefixtures("required")
+def test_the_second_factor_stays(phone):
+    client = signed_in_with(phone.code())
+
+    client.post(PAGE, CHANGE)
+
+    assert is_signed_in(client)
+    assert not is_signed_in(halfway(NEW))
