@@ -16,7 +16,7 @@ import os
 import secrets
 import threading
 from datetime import timedelta
-from ipaddress import IPv6Address
+from ipaddress import IPv6Address, IPv6Network
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -56,7 +56,16 @@ def remember_browser(answer: HttpResponse, request: HttpRequest, name: str) -> N
 
 def place_of(request: HttpRequest) -> str:
     """Where tries are counted (`AXES_CLIENT_IP_CALLABLE`): a known browser's place, or the client's address."""
-    return _known_place(request) or request.META.get("REMOTE_ADDR", "")
+    return _known_place(request) or _network_of(request.META.get("REMOTE_ADDR", ""))
+
+
+def _network_of(address: str) -> str:
+    """Whoever has one IPv6 address has all of its /64 (RFC 6177): the first stands for them."""
+    try:
+        parsed = IPv6Address(address)
+    except ValueError:
+        return address
+    return str(parsed.ipv4_mapped or IPv6Network((int(parsed), 64), strict=False).network_address)
 
 
 def _known_place(request: HttpRequest) -> str:

@@ -78,6 +78,17 @@ def test_nor_an_operator_out_of_the_admin(operator):
     assert theirs.post("/admin/login/", right).status_code == 302
 
 
+@pytest.mark.parametrize(
+    ("addresses", "status"), [("2001:db8::{}", 429), ("2001:db8:{}::1", 200), ("::ffff:192.0.2.{}", 200)]
+)
+def test_the_addresses_of_one_ipv6_network_are_one_place_for_wrong_passwords(alice, addresses, status):
+    guess = {"username": "alice", "password": "guess"}
+
+    answers = [Client(REMOTE_ADDR=addresses.format(number)).post("/sign-in/", guess) for number in range(10)]
+
+    assert answers[-1].status_code == status
+
+
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("page", ["/sign-in/", "/admin/login/"])
 def test_passwords_of_a_name_are_tried_one_after_the_other(alice, monkeypatch, page):
