@@ -1,0 +1,32 @@
+"""Signing in where the teachers' pages are switched off."""
+
+import pytest
+from django.contrib import admin
+from django.urls import include, path
+
+from gaia_site.sign_in import AdminSignIn
+from tests.account.phone import FACTOR, RIGHT
+
+urlpatterns = [
+    path("admin/login/", AdminSignIn.as_view()),
+    path("admin/", admin.site.urls),
+    path("account/", include("gaia_site.account.urls")),
+]
+
+
+@pytest.mark.django_db
+@pytest.mark.urls(__name__)
+def test_the_second_factor_needs_no_portal(client, phone):
+    asked = client.post("/admin/login/", RIGHT | {"next": FACTOR})["Location"]
+
+    assert client.get(asked).status_code == 200
+    assert "recovery codes are left" in client.post(asked, {"code": phone.code()}, follow=True).text
+
+
+@pytest.mark.django_db
+@pytest.mark.urls(__name__)
+def test_nor_does_the_page_for_too_many_tries(client, ada):
+    answers = [client.post("/admin/login/", RIGHT | {"password": "guess"}) for _ in range(10)]
+
+    assert answers[-1].status_code == 429
+    assert 'href="/admin/login/"' in answers[-1].text
