@@ -184,6 +184,8 @@ if GAIA.https_only:
     SECURE_REDIRECT_EXEMPT = ["^healthz$", "^readyz$", "^metrics$"]  # probes come from inside
     SECURE_HSTS_SECONDS = 31_536_000
     SESSION_COOKIE_SECURE = True
+    # By this name no other host of the school's domain can plant a login of its own choice.
+    SESSION_COOKIE_NAME = "__Host-sessionid"
     CSRF_COOKIE_SECURE = True
 
 DATA_UPLOAD_MAX_MEMORY_SIZE = 5 * 1024 * 1024

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import re
+import runpy
 from dataclasses import dataclass
 from pathlib import Path
 from string import Template
@@ -115,6 +116,17 @@ def test_every_variable_is_a_setting_with_a_value_that_is_allowed(
 
 def test_staff_need_a_second_factor(processes: list[Process], tmp_path: Path) -> None:
     assert all(loaded(one, tmp_path).staff_second_factor for one in processes if one.arguments[0] == "web")
+
+
+def test_the_cookie_of_a_login_is_this_hosts_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HTTPS_ONLY", "true")
+
+    found = runpy.run_path(str(ROOT / "gaia_site" / "settings.py"))
+
+    assert found["SESSION_COOKIE_NAME"].startswith("__Host-")
+    # Browsers drop a cookie of that name with anything else.
+    assert found["SESSION_COOKIE_SECURE"]
+    assert not found.keys() & {"SESSION_COOKIE_DOMAIN", "SESSION_COOKIE_PATH"}
 
 
 def test_each_node_is_one_of_three_founders_and_web_knows_where(
