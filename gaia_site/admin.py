@@ -145,4 +145,5 @@ class ApiKeyAdmin(admin.ModelAdmin):
         alive = [key for key in keys if key.revoked_at is None]
         for key in alive:
             revoke_key(key)
+            self.log_change(request, key, "Revoked.")
         self.message_user(request, f"{len(alive)} key{'s' if len(alive) != 1 else ''} revoked.")

@@ -306,6 +306,17 @@ def test_a_key_is_revoked_from_the_list(client, operator, secret_of):
         principal_of(secret)
 
 
+def test_who_revoked_a_key_stands_in_its_history(client, operator, secret_of):
+    secret_of("agent")
+    key = ApiKey.objects.get()
+
+    client.post(
+        reverse("admin:gaia_site_apikey_changelist"), {"action": "revoke", "_selected_action": [str(key.pk)]}
+    )
+
+    assert "Revoked." in client.get(reverse("admin:gaia_site_apikey_history", args=[key.pk])).text
+
+
 def test_only_a_voter_that_does_not_lead_is_offered_the_lead():
     roles = {"a": "leader", "b": "follower", "c": "learner", "d": "joining", "e": "removed"}
     members = [
