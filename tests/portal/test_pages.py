@@ -153,6 +153,13 @@ def test_an_operator_is_signed_in_for_no_longer(client, operator):
     assert client.session.get_expiry_age() == 8 * 3600
 
 
+@pytest.mark.parametrize("page", ["/", "/admin/", "/account/second-factor/"])
+def test_a_page_allows_nothing_inline_or_from_elsewhere_and_stands_in_no_frame(operator, page):
+    policy = set(operator.get(page)["Content-Security-Policy"].split("; "))
+
+    assert {"default-src 'self'", "script-src 'self'", "style-src 'self'", "frame-ancestors 'none'"} <= policy
+
+
 def test_an_english_page_says_so_to_a_browser_that_prefers_german(as_alice, classroom):
     page = as_alice.get("/", headers={"Accept-Language": "de"})
 
