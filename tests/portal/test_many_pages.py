@@ -1,11 +1,15 @@
 """Many open pages: their pictures are drawn in turn, and what has not changed is not drawn again."""
 
+import asyncio
 import datetime as dt
+import math
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from threading import Event
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.contrib.auth.models import AnonymousUser, User
 from django.http import HttpResponse
 from django.template import Context, Template
@@ -70,6 +74,27 @@ def test_a_class_that_takes_long_does_not_hold_up_the_others(pages, monkeypatch)
     pages.keep_busy()
 
     assert pages.ask().result(SOON_S).content == b"beside"
+
+
+@pytest.mark.parametrize(("backlog", "is_first"), [(20, True), (math.inf, False)])
+async def test_the_event_loop_goes_first_but_not_for_ever(rf, monkeypatch, backlog, is_first):
+    monkeypatch.setattr(pacing, "GIVE_WAY_S", SOON_S if is_first else 0.05)
+    request, done = rf.get("/"), []
+    request.user = User()
+
+    async def work():
+        while len(done) < backlog:
+            ends_s = time.monotonic() + 4 * pacing.IDLE_TURN_S
+            while time.monotonic() < ends_s:
+                pass
+            done.append(None)
+            await asyncio.sleep(0)
+
+    working = asyncio.create_task(work())
+    done_before = await sync_to_async(pacing.paced(lambda _: len(done)))(request)
+    working.cancel()
+
+    assert (done_before == backlog) is is_first
 
 
 def test_strangers_take_no_turn(pages):

@@ -2,15 +2,20 @@
 
 Forty pictures at once would have all connections to the database, and would share the interpreter with the one thread that
 takes in metrics and tells of alerts. Who waits here has neither.
+
+That thread goes first. It lets go of the interpreter for each answer that it writes, and has it back from a drawing thread after
+5 ms: while one picture followed the other it answered nearly nobody, and requests for help stood for seconds among the rest.
 """
 
 from __future__ import annotations
 
+import asyncio
 import math
 import threading
 import time
 from functools import wraps
 
+from asgiref.sync import async_to_sync
 from django.http import HttpRequest, HttpResponse
 from prometheus_client import Counter
 
@@ -21,8 +26,19 @@ from usability.portal.doors import View
 TURN_S = 0.3
 # A page gives up after eight seconds.
 WAIT_S = 6.0
+# An event loop that turns within so long has no backlog. One that never does is waited for so long, for each picture.
+IDLE_TURN_S = 0.0005
+GIVE_WAY_S = 0.05
 
 PICTURES = Counter("gaia_portal_pictures_total", "Pictures of a class that open pages asked for", ["outcome"])
+
+
+async def _until_loop_is_idle() -> None:
+    ends_s = time.monotonic() + GIVE_WAY_S
+    while (began_s := time.monotonic()) < ends_s:
+        await asyncio.sleep(0)
+        if time.monotonic() - began_s < IDLE_TURN_S:
+            return
 
 
 class _Line:
@@ -43,6 +59,7 @@ class _Line:
             return None
         try:
             self._done.wait(max(0.0, self._ends_s - time.monotonic()))
+            async_to_sync(_until_loop_is_idle)()
             self._done, self._ends_s = threading.Event(), time.monotonic() + TURN_S
             return self._done
         finally:
