@@ -171,8 +171,8 @@ def _of_students(rows: QuerySet, who: Any) -> QuerySet:
 
 
 def get_classroom(who: Any, classroom_id: Any) -> Classroom:
-    """The classroom, if it is the caller's. Raises `NotFound`."""
-    return _one(visible_classrooms(who), id=_uuid(classroom_id))
+    """The classroom with its school, if it is the caller's. Raises `NotFound`."""
+    return _one(visible_classrooms(who).select_related("school"), id=_uuid(classroom_id))
 
 
 def get_student(who: Any, student_id: str) -> Student:

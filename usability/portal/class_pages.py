@@ -15,7 +15,7 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.views.decorators.http import require_GET, require_http_methods, require_POST
 
-from usability import access, selectors, services
+from usability import selectors, services
 from usability.errors import Conflict, Invalid
 from usability.models import TeacherDashboardAlert
 from usability.portal import trend_charts, words
@@ -43,7 +43,7 @@ def trends(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
         classroom_id, who=request.user, since=period.since(now), until=now, step=period.step
     )
     context = {
-        "classroom": access.get_classroom(request.user, classroom_id),
+        "classroom": request.classroom,
         "found": found,
         "period": period,
         "periods": trend_charts.PERIODS,
@@ -80,14 +80,13 @@ def signals_csv(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     """The class's signals of the period as CSV; whose they are is recorded as looked at."""
     now = timezone.now()
     period = trend_charts.period_of(request.GET.get("period", ""))
-    classroom = access.get_classroom(request.user, classroom_id)
     found = list(
         selectors.exported_signals(classroom_id, who=request.user, since=period.since(now), until=now)
     )
     pupils = sorted({alert.student_id for alert, _name, _seat in found if alert.student_id})
     services.record_looks(request.user, student_ids=pupils, action="export_signals")
     answer = HttpResponse(content_type="text/csv; charset=utf-8")
-    name = re.sub(r"[^A-Za-z0-9]+", "-", classroom.name).strip("-") or "class"
+    name = re.sub(r"[^A-Za-z0-9]+", "-", request.classroom.name).strip("-") or "class"
     answer["Content-Disposition"] = f'attachment; filename="signals-{name}-{timezone.localdate(now)}.csv"'
     answer.write("\ufeff")  # spreadsheets take it for UTF-8
     rows = csv.writer(answer)
@@ -253,7 +252,6 @@ def _saved(found: ClassSettings, part: str) -> str:
 @teacher_page
 def budget_preview(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     """What a budget would have meant in the last two weeks, while it is being typed."""
-    access.get_classroom(request.user, classroom_id)
     form = BudgetForm(request.GET)
     preview = None
     if form.is_valid():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
 from collections.abc import Callable
 from functools import wraps
 from urllib.parse import urlsplit
@@ -25,7 +24,7 @@ LOAD_ANEW = {"HX-Refresh": "true"}
 def teacher_page(view: View) -> View:
     """Require a login, forbid caching, and translate refusals.
 
-    Times on the page are those of the class's school; where it is about no one class, of the teacher's first.
+    A page of one class has it as `request.classroom`, and its school's time; others have that of the teacher's first.
     What is absent or somebody else's is the 404 page; any other refusal is a toast with the refusal's status,
     so that the live page can show it where the teacher tapped. A tap on a page that is no longer the teacher's,
     or after the login is over, makes the browser load the page anew, which says why.
@@ -34,7 +33,12 @@ def teacher_page(view: View) -> View:
     @wraps(view)
     def guarded(request: HttpRequest, *args: object, **kwargs: object) -> HttpResponse:
         try:
-            with timezone.override(_zone(request, kwargs.get("classroom_id"))):
+            if "classroom_id" in kwargs:
+                request.classroom = access.get_classroom(request.user, kwargs["classroom_id"])
+                zone = request.classroom.school.time_zone
+            else:
+                zone = _first_zone(request)
+            with timezone.override(zone_of(zone)):
                 return view(request, *args, **kwargs)
         except NotFound as refusal:
             if request.htmx:
@@ -58,10 +62,6 @@ def teacher_page(view: View) -> View:
     return never_cache(signed_in)
 
 
-def _zone(request: HttpRequest, classroom_id: object) -> dt.tzinfo:
-    classrooms = access.visible_classrooms(request.user)
-    if classroom_id is not None:
-        classrooms = classrooms.filter(pk=classroom_id)
-    return zone_of(
-        classrooms.order_by("name", "id").values_list("school__time_zone", flat=True).first() or "UTC"
-    )
+def _first_zone(request: HttpRequest) -> str:
+    classrooms = access.visible_classrooms(request.user).order_by("name", "id")
+    return classrooms.values_list("school__time_zone", flat=True).first() or "UTC"

@@ -123,7 +123,7 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
     now = timezone.now()
     picture = selectors.live_class(classroom_id, who=request.user, now=now)
     return {
-        "classroom": access.get_classroom(request.user, classroom_id),
+        "classroom": request.classroom,
         "live": picture,
         "cards": cards_of(picture.signals),
         "snoozed": cards_of(picture.snoozed),
@@ -257,7 +257,6 @@ def _student_context(
 ) -> dict[str, Any]:
     now = timezone.now()
     until = min(now, _moment(request.GET.get("until", "")) or now)
-    classroom = access.get_classroom(request.user, classroom_id)
     span = timeline.span_of(request.GET.get("span", ""))
     page = ask(
         student_id,
@@ -270,7 +269,7 @@ def _student_context(
     if classroom_id not in page.classroom_ids:
         raise Http404(student_id)
     return {
-        "classroom": classroom,
+        "classroom": request.classroom,
         "page": page,
         "cards": cards_of(page.signals),
         "span": span,
