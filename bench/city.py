@@ -7,7 +7,8 @@ is sent until the message about that pupil has arrived. Goal: p99 under 2 s for 
 
 With --pages all are in browsers. Each pupil has a session token and a connection and does what gaia.js does: sends every two
 seconds, and asks how a request for help stands, here for a minute. The teachers are signed in, and ask for their picture as
-static/portal/live.js does: a second clock runs until one has arrived that is as new as that message.
+static/portal/live.js does. The message then has the card that the page shows; a second clock runs until a whole picture, with
+seats and counts, has arrived that is as new.
 Run: python -m bench.city [--seconds 600] [--pages]
 """
 
@@ -125,7 +126,7 @@ class City:
         self._teacher = {"Authorization": f"Bearer {demo['keys']['teacher']}"}
         self._classes = classes
         self._has_pages = False
-        self.on_socket, self.on_page = Stopwatch(), Stopwatch()
+        self.on_socket, self.in_picture = Stopwatch(), Stopwatch()
         self.stored = self.pictures = 0
 
     async def sign_in(self, login: dict[str, str]) -> None:
@@ -187,7 +188,8 @@ class City:
     async def watch(self, page: Page) -> None:
         """A teacher's socket, until it is cancelled."""
         url = f"{self._url.replace('http', 'ws', 1)}/ws/classrooms/{page.classroom_id}/"
-        async with self._http.ws_connect(url, headers=self._teacher) as socket:
+        asked = {"html": "1"} if self._has_pages else {}
+        async with self._http.ws_connect(url, params=asked, headers=self._teacher) as socket:
             async for message in socket:
                 heard = json.loads(message.data)
                 page.hear(heard["type"])
@@ -211,7 +213,7 @@ class City:
             page.drawn_s = time.monotonic()
             for student_id in [one for one, cursor in page.hands.items() if cursor <= int(shown)]:
                 del page.hands[student_id]
-                self.on_page.stop(student_id)
+                self.in_picture.stop(student_id)
 
     async def ask_for_help(self, pupils: Iterable[str], ends: float) -> list[asyncio.Future[None]]:
         """One pupil a second; what is done when their teachers have heard."""
@@ -222,7 +224,7 @@ class City:
                 break
             heard.append(self.on_socket.start(student_id))
             if self._has_pages:
-                heard.append(self.on_page.start(student_id))
+                heard.append(self.in_picture.start(student_id))
             wish = {
                 "student_id": student_id,
                 "app_name": APP,
@@ -291,7 +293,10 @@ async def measure(system: Up, demo: dict[str, Any], seconds: float, *, has_pages
             began, city.pictures = time.monotonic(), 0
             await city.run(lessons, seconds)
             lasted_s = time.monotonic() - began
-    for where, took in (("socket", city.on_socket.took), ("page", city.on_page.took)):
+    for where, took in (
+        ("card" if has_pages else "socket", city.on_socket.took),
+        ("picture", city.in_picture.took),
+    ):
         if took:
             about = {"asked": len(took), "worst": round(max(took), 2), "load1": round(os.getloadavg()[0], 1)}
             report("city", f"receipt to {where} p50", [percentile(took, 0.5)], "s")

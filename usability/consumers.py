@@ -3,7 +3,7 @@
 First comes `hello` with the whole state; then each alert that is new or has changed after the socket's
 cursor, in the order of change, then what is new from moment to moment. A client that reconnects with
 `?after=CURSOR` misses nothing and sees nothing twice. Hints make it quick; the rows make it complete.
-Seats are in no order with alerts.
+Seats are in no order with alerts. With `?html=1` an alert that nobody has attended to brings its card.
 
 A client that is not signed in is closed with 4401, one that asks for another's classroom with 4403, a
 malformed cursor with 4400. While rows cannot be read, or too many look on, sockets close with 1013.
@@ -27,14 +27,17 @@ from gaia_site.problems import Problem
 from gaia_site.sockets import INTERNAL_ERROR, NOT_ALLOWED, TRY_AGAIN_LATER, Socket, close_code
 from usability import access, push, selectors, watching
 from usability.errors import NotFound
-from usability.models import Classroom
+from usability.kinds import AlertState
 from usability.policies import zone_of
+from usability.portal.cards import Card
+from usability.portal.words import HELP_KINDS
 from usability.selectors.signals import CHANGES_LIMIT
 
 if TYPE_CHECKING:
     import uuid
     from collections.abc import Sequence
 
+    from usability.models import Classroom
     from usability.selectors.shapes import AlertChange, LiveClass, Seat, Signal
     from usability.selectors.watch import News
 
@@ -155,8 +158,8 @@ class ClassroomConsumer(Socket):
                     "cursor": change.cursor,
                     "alert": alert_json(change.signal),
                 }
-                if self.query("html") == "1":
-                    message["html"] = await in_database(card_html, self._classroom_id, change.signal)
+                if self.query("html") == "1" and _is_unattended(change.signal):
+                    message["html"] = await in_database(card_html, self._classroom, change.signal)
                 await self.say(message)
             self._cursor = change.cursor
 
@@ -188,7 +191,7 @@ class ClassroomConsumer(Socket):
         """Raises `NotFound` where the caller may not look at the classroom."""
         if not self._principal.has_any(Scope.TEACHER, Scope.ADMIN):
             raise NotFound
-        await in_database(access.get_classroom, self._principal, self._classroom_id)
+        self._classroom = await in_database(access.get_classroom, self._principal, self._classroom_id)
 
 
 # ---------------------------------------------------------------- messages
@@ -269,12 +272,22 @@ def snapshot_json(row: Any) -> dict[str, Any]:
     }
 
 
-def card_html(classroom_id: uuid.UUID, signal: Signal) -> str:
-    """The card as the page shows it, in the school's time; without a CSRF token, which the page adds to what it sends."""
-    zone = Classroom.objects.filter(pk=classroom_id).values_list("school__time_zone", flat=True).first()
-    context = {"signal": signal, "classroom": {"id": classroom_id}, "now": timezone.now(), "primary": False}
+def _is_unattended(signal: Signal) -> bool:
+    return signal.state == AlertState.NEW and signal.snoozed_until is None
+
+
+def card_html(classroom: Classroom, signal: Signal) -> str:
+    """The card as the page shows it, in the school's time; the page puts its CSRF token into the forms."""
+    context = {
+        "card": Card(signal),
+        "signal": signal,
+        "classroom": classroom,
+        "now": timezone.now(),
+        "intervention_kinds": HELP_KINDS.items(),
+        "csrf_token": "none",
+    }
     # Plain text: the encoder refuses Django's marked kind of string.
-    with timezone.override(zone_of(zone or "UTC")):
+    with timezone.override(zone_of(classroom.school.time_zone)):
         return render_to_string("portal/_signal.html", context) + ""
 
 

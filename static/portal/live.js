@@ -1,6 +1,7 @@
 // The live class page. The server renders everything; this script keeps the picture fresh and never moves a
-// card under a finger. A socket message is only a hint: it makes the page ask for the current fragment, at most
-// once a second for alerts and every five for seats. Without a socket it asks every five seconds and says so.
+// card under a finger. A socket message makes the page ask for the current fragment, at most once a second for
+// alerts and every five for seats; a new alert brings its card along, which is shown until that picture has come.
+// Without a socket it asks every five seconds and says so.
 "use strict";
 
 const HINT_MS = 1000;
@@ -11,6 +12,7 @@ const PATIENT_MS = 30000; // so long a busy server may put off a picture that no
 const LIVE_AGE_S = 3;
 const ASIDE_MS = 15000; // who has not moved for so long has put the tablet down: the list goes on
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
+const TOKEN = "[name=csrfmiddlewaretoken]";
 
 const root = document.getElementById("live-root");
 const badge = document.getElementById("fresh");
@@ -35,6 +37,7 @@ let lastAnnounced = 0;
 let touching = false;
 let movedAt = 0; // when a finger, the pointer or a key was used last
 let tapped = null; // the card whose button was pressed last: it alone changes while the list is frozen
+const early = new Map(); // by alert: the messages whose cards are shown and in no picture yet
 
 // ---- freshness: the age counts up by itself, so a frozen page shows
 
@@ -118,14 +121,45 @@ const frozen = () => Date.now() - movedAt < ASIDE_MS && (touching || document.ac
   || document.querySelector("#signals :focus-visible, #signals details[open]") !== null);
 const topOf = (id) => document.getElementById(id).getBoundingClientRect().top;
 
+const parsed = (html) => new DOMParser().parseFromString(html, "text/html").body.firstElementChild;
+
 function apply(html, card) {
-  const fresh = new DOMParser().parseFromString(html, "text/html").body.firstElementChild;
-  const isPast = document.getElementById("signals").getBoundingClientRect().bottom < 0;
-  const before = topOf("rest");
-  for (const id of ["archived", "pause", "tally", "snoozed", "map", "rest", "projected"]) swap(id, fresh);
+  const fresh = parsed(html);
   if (cursor !== fresh.dataset.cursor) announce(fresh.dataset.announcement);
   cursor = fresh.dataset.cursor;
   ahead = aheadOf(fresh);
+  for (const [alert, message] of early) if (!addCard(message, fresh)) early.delete(alert);
+  show(fresh, ["archived", "pause", "tally", "snoozed", "map", "rest", "projected"], card);
+}
+
+function showEarly(message) {
+  early.delete(message.alert.id);
+  const fresh = (held ?? root).cloneNode(true);
+  if (!addCard(message, fresh)) return;
+  early.set(message.alert.id, message);
+  show(fresh, [], null);
+}
+
+// In the place that the server will give it; not where the picture is as new, or has as grave a card of that pupil.
+function addCard(message, fresh) {
+  if (!message.html || message.cursor <= Number(cursor)) return false;
+  const card = parsed(message.html);
+  const cards = [...fresh.querySelectorAll("#signals [data-card]")];
+  const lesser = cards.filter((one) => Number(one.dataset.rank) > Number(card.dataset.rank));
+  const theirs = cards.find((one) => one.dataset.card === card.dataset.card);
+  if (theirs && !lesser.includes(theirs)) return false;
+  for (const field of card.querySelectorAll(TOKEN)) field.value = document.querySelector(TOKEN).value;
+  const place = document.createElement("li");
+  place.append(card);
+  fresh.querySelector("#signals").insertBefore(place, lesser[0]?.closest("li") ?? null);
+  (theirs ?? fresh.querySelector("#signals .empty"))?.closest("li").remove();
+  return true;
+}
+
+function show(fresh, parts, card) {
+  const isPast = document.getElementById("signals").getBoundingClientRect().bottom < 0;
+  const before = topOf("rest");
+  for (const id of parts) swap(id, fresh);
   if (card !== null) replaceCard(card, fresh);
   if (frozen()) hold(fresh); else release(fresh);
   showMinutes();
@@ -210,14 +244,14 @@ function announce(sentence) {
 
 function connect() {
   const scheme = location.protocol === "https:" ? "wss" : "ws";
-  socket = new WebSocket(`${scheme}://${location.host}${root.dataset.socket}?after=${encodeURIComponent(cursor)}`);
+  socket = new WebSocket(`${scheme}://${location.host}${root.dataset.socket}?html=1&after=${encodeURIComponent(cursor)}`);
   socket.addEventListener("open", () => { attempts = 0; refreshSoon(); showFreshness(); });
   socket.addEventListener("message", (event) => {
     const message = JSON.parse(event.data);
     pictureAt = Date.now();
     // When a lesson begins all seats of a school change: alerts shall not wait behind their pictures.
     if (message.type === "student") isBehind = true;
-    else if (message.type.startsWith("alert")) refreshSoon();
+    else if (message.type.startsWith("alert")) { showEarly(message); refreshSoon(); }
   });
   socket.addEventListener("close", (event) => {
     socket = null;

@@ -56,6 +56,28 @@ def test_a_help_request_comes_up_without_a_reload_and_within_two_seconds(teacher
     expect(card_of(page, name)).to_contain_text("Asked for help", timeout=4 * SECONDS)
 
 
+def test_a_card_does_not_wait_for_its_picture_and_stays_in_one_that_is_older(
+    teacher: Page, demo: Demo
+) -> None:
+    pictures: list[Route] = []
+    teacher.route("**/fragment/", lambda one: pictures.append(one))  # noqa: PLW0108  a builtin cannot be a handler
+    with teacher.expect_request("**/fragment/"):
+        page = opened(teacher, demo)
+    first = asking(page, demo, demo.student_ids[0])
+    expect(page.locator("#signals > li")).to_have_count(1)
+    older = page.request.get(f"{demo.live_path}fragment/").text()
+    second = asking(page, demo, demo.student_ids[1])
+    names = page.locator("#signals .signal__name")
+    expect(names).to_have_text([first, second])
+
+    pictures[0].fulfill(body=re.sub(r'data-rank="\d+"', 'data-rank="99"', older))
+
+    expect(names).to_have_text([second, first])
+    card_of(page, second).get_by_text("I helped").click()
+    card_of(page, second).get_by_role("button", name="Explained it").click()
+    expect(page.locator("#toasts").get_by_role("button", name="Undo")).to_be_visible()
+
+
 def test_my_classes_follow_without_a_reload_and_an_old_picture_is_not_called_live(
     teacher: Page, demo: Demo
 ) -> None:

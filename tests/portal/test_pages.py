@@ -486,7 +486,7 @@ def test_times_are_those_of_the_school_and_the_page_names_its_zone(as_alice, ali
 
     assert f">{there:%H:%M}</time>" in page
     assert "Times: Pacific/Auckland." in page
-    assert f">{there:%H:%M}</time>" in card_html(classroom.pk, live_signal(alert.pk, who=alice))
+    assert f">{there:%H:%M}</time>" in card_html(classroom, live_signal(alert.pk, who=alice))
 
 
 def test_an_operator_sets_a_schools_zone_from_those_there_are(client, django_user_model, classroom):

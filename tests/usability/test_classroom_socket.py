@@ -350,11 +350,15 @@ async def test_an_alert_for_one_teacher_alone_is_not_told_to_another(room, bob, 
         assert (await socket.next("alert"))["alert"]["id"] == str(shared.pk)
 
 
-async def test_the_rendered_card_comes_where_it_is_asked_for(room, raised, alices_key):
+async def test_the_card_of_an_alert_comes_where_it_is_asked_for_until_somebody_attends_to_it(
+    room, raised, alice, alices_key
+):
     async with Socket(room.pk, alices_key, "?html=1") as socket:
         await socket.next("hello")
         alert = await in_thread(raised)
         message = await socket.next("alert")
+        await in_thread(lambda: services.on_my_way(alert.pk, who=alice))
+        assert "html" not in await socket.next("alert.updated")
 
     assert str(alert.pk) in message["html"]
     assert "Bartek W." in message["html"]

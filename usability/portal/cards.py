@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from usability.kinds import AlertState
 from usability.selectors.shapes import Signal
+from usability.selectors.signals import rank_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +29,11 @@ class Card:
     def version(self) -> str:
         """What a page compares to know whether the card it shows is still this one."""
         return ".".join(str(one.seq) for one in (self.signal, *self.also))
+
+    @property
+    def rank(self) -> int:
+        """By which a page places a card that comes before its picture; smaller first."""
+        return min(map(rank_of, (self.signal, *self.also)))
 
 
 def cards_of(signals: Iterable[Signal]) -> list[Card]:

@@ -136,15 +136,12 @@ def severity_of(alert: TeacherDashboardAlert) -> str:
 
 def in_order(signals: Iterable[Signal]) -> list[Signal]:
     """Asked for help, whole class, then the gravest, then the longest; the id makes it total."""
-    return sorted(
-        signals,
-        key=lambda one: (
-            KIND_RANK[one.kind],
-            -EVENT_SEVERITY_RANK[one.severity],
-            one.since,
-            str(one.alert_id),
-        ),
-    )
+    return sorted(signals, key=lambda one: (rank_of(one), one.since, str(one.alert_id)))
+
+
+def rank_of(signal: Signal) -> int:
+    """Its kind and severity as one number; smaller comes first."""
+    return (KIND_RANK[signal.kind] + 1) * len(EVENT_SEVERITY_RANK) - EVENT_SEVERITY_RANK[signal.severity]
 
 
 def name_of(user: Any) -> str:
