@@ -27,6 +27,8 @@ from django.utils.decorators import sync_only_middleware
 from django.utils.deprecation import MiddlewareMixin
 from psycopg_pool import ConnectionPool, PoolTimeout
 
+from gaia_site.database.watched import Silence
+
 THREADS = 4
 HOLD_S = 0.5
 """How long folded work keeps its connection after the last call: handing it back and taking one that has to be
@@ -250,7 +252,7 @@ class Folded(Generic[Item, Result]):
                 results = await self._call([item for item, _ in part]) if part else []
             except Exception as error:  # noqa: BLE001  the edge: whoever waits gets the error
                 # Where the database is away each would wait for it, one after the other.
-                is_away = isinstance(error.__cause__, PoolTimeout | TimeoutError)
+                is_away = isinstance(error.__cause__, PoolTimeout | Silence | TimeoutError)
                 if is_away or len(part) == 1:
                     for _, promise in group if is_away else part:
                         _settle_open(promise, promise.set_exception, error)

@@ -8,6 +8,7 @@ The slugs are a contract with clients: add, never rename.
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -19,6 +20,8 @@ from django.db import DataError, InterfaceError, OperationalError
 from django.http import Http404, HttpRequest, HttpResponse
 from django.views import csrf, defaults
 from rest_framework import exceptions as drf
+
+from gaia_site.database.watched import Silence
 
 log = logging.getLogger("gaia.api")
 
@@ -177,6 +180,11 @@ def nothing_here() -> Problem:
     return Problem("not-found", "There is nothing at this address. What there is stands at /api/docs.")
 
 
+def _no_database() -> Problem:
+    """Not "nothing was changed": a server that stood still does what it was sent when it goes on."""
+    return Problem("overloaded", "The database is not available. Ask again.")
+
+
 def validation(errors: Sequence[FieldError]) -> Problem:
     """The validation problem that lists `errors`."""
     first = errors[0]
@@ -215,8 +223,9 @@ def from_exception(error: Exception) -> Problem:
             log.warning("value_refused_by_database", exc_info=error)
             return invalid(("body",), "A value cannot be stored.")
         case OperationalError() | InterfaceError():
-            log.error("database_unavailable", exc_info=error)
-            return Problem("overloaded", "The database is not available; nothing was changed.")
+            if not isinstance(error.__cause__, Silence):  # which is logged where it is found
+                log.error("database_unavailable", exc_info=error)
+            return _no_database()
         case _:
             log.error("request_failed", exc_info=error)
             return Problem("internal-error", "The request failed on our side and was logged.")
@@ -261,10 +270,16 @@ def page_not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 
 def server_error(request: HttpRequest) -> HttpResponse:
-    """`handler500`; Django has logged the exception already."""
+    """`handler500`; Django logs the exception. Without the database a page is a 503, as a call is."""
+    is_passing = isinstance(sys.exception(), OperationalError | InterfaceError)
+    problem = _no_database() if is_passing else Problem("internal-error")
     if is_api(request):
-        return response(Problem("internal-error"), request.path)
-    return defaults.server_error(request)
+        return response(problem, request.path)
+    page = defaults.server_error(request)
+    page.status_code = problem.status
+    if problem.retry_after_s is not None:
+        page["Retry-After"] = problem.retry_after_s
+    return page
 
 
 def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:

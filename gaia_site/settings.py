@@ -7,6 +7,7 @@ from csp.constants import NONE, SELF
 from psycopg.conninfo import conninfo_to_dict
 
 from gaia_site import env, telemetry
+from gaia_site.database.watched import WatchedConnection
 
 BASE_DIR = Path(__file__).resolve().parent.parent
 GAIA = env.load(BASE_DIR)
@@ -90,7 +91,13 @@ _NOTICES_SILENCE = {
 }
 # After each failure the pool waits twice as long before it connects again, until it gives up and whoever needs a
 # connection begins anew. With its own five minutes an outage would last twice as long here as there.
-_POOL = {"min_size": 1, "max_size": GAIA.database_pool_max, "timeout": 5, "reconnect_timeout": 5}
+_POOL = {
+    "connection_class": WatchedConnection,
+    "min_size": 1,
+    "max_size": GAIA.database_pool_max,
+    "timeout": 5,
+    "reconnect_timeout": 5,
+}
 # Planning a query of the hot calls takes longer than running it: from its fifth time on a connection has its plan.
 _PREPARED = {"server_side_binding": True, "prepare_threshold": 5 if GAIA.database_prepare else None}
 
@@ -100,7 +107,7 @@ def _database(url: str) -> dict[str, object]:
     parts = conninfo_to_dict(url)
     named = {"dbname": "NAME", "user": "USER", "password": "PASSWORD", "host": "HOST", "port": "PORT"}
     return {
-        "ENGINE": "django.db.backends.postgresql",
+        "ENGINE": "gaia_site.database",
         **{name: str(parts.pop(key, "") or "") for key, name in named.items()},
         "CONN_MAX_AGE": 0,
         "CONN_HEALTH_CHECKS": True,

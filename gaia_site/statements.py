@@ -19,13 +19,16 @@ from django.db import OperationalError, connection
 from psycopg.errors import error_from_result
 from psycopg.generators import execute
 from psycopg.pq import ExecStatus, TransactionStatus
-from psycopg.pq.abc import PGconn, PGresult
+from psycopg.pq.abc import PGresult
 from psycopg.waiting import wait_async
 from psycopg_pool import ConnectionPool
 
 from gaia_site.background import HOLD_S, is_wanted
+from gaia_site.database.watched import WatchedConnection
 
 TIMEOUT_S = 30.0
+"""Of a statement that PostgreSQL works on. One that stands still is noticed sooner."""
+WAKE_EVERY_S = 0.5
 LOOK_EVERY_S = 0.025
 """How long somebody may have to wait for a connection that is lent and not in use."""
 USES_MOST = 1_000
@@ -83,7 +86,7 @@ class _Loan:
         self._taken = threading.Lock()
         self._taken.acquire()
         self._over = threading.Event()
-        self._lent: Future[tuple[psycopg.Connection, ConnectionPool]] = Future()
+        self._lent: Future[tuple[WatchedConnection, ConnectionPool]] = Future()
         self._lent.set_running_or_notify_cancel()  # who gives up waiting does not cancel it
         threading.Thread(target=self._lend, name="gaia-loan", daemon=True).start()
 
@@ -98,12 +101,12 @@ class _Loan:
             if self._uses == lent.prepare_threshold:
                 lent.pgconn.send_prepare(_NAME, self._sql)
                 self._is_prepared = True
-                await _result_of(lent.pgconn)
+                await _result_of(lent)
             if self._is_prepared:
                 lent.pgconn.send_query_prepared(_NAME, [parameter])
             else:
                 lent.pgconn.send_query_params(self._sql, [parameter])
-            result = await _result_of(lent.pgconn)
+            result = await _result_of(lent)
         except BaseException:
             self._over.set()
             raise
@@ -137,9 +140,9 @@ class _Loan:
         connection.close()
 
 
-async def _result_of(pgconn: PGconn) -> PGresult:
+async def _result_of(lent: WatchedConnection) -> PGresult:
     """Of what was sent. A commit that fails is a second result, after the statement's own."""
-    results = await wait_async(execute(pgconn), pgconn.socket, interval=TIMEOUT_S)
+    results = await wait_async(lent.watched(execute(lent.pgconn)), lent.pgconn.socket, interval=WAKE_EVERY_S)
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:
             raise error_from_result(result)

@@ -1,0 +1,30 @@
+"""The backend itself, in the module where Django looks for it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.db.backends.postgresql import base
+from psycopg_pool import PoolTimeout
+
+from gaia_site.database.lookout import lookout_of
+from gaia_site.database.watched import Silence
+
+
+class DatabaseWrapper(base.DatabaseWrapper):
+    """Django's own, but nobody waits for the pool while PostgreSQL is known to be away.
+
+    A request asks several times, and sockets and hot calls queue for a few threads: their waits would add up.
+    """
+
+    def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
+        """One of the pool. Raises psycopg.OperationalError."""
+        lookout = lookout_of(conn_params)
+        if lookout.sight.away_since_s is not None:
+            lookout.look()  # it does so still, unless its thread has failed
+            raise Silence("PostgreSQL does not answer")
+        try:
+            return super().get_new_connection(conn_params)
+        except PoolTimeout:
+            lookout.look()
+            raise

@@ -1,0 +1,113 @@
+"""A PostgreSQL that says nothing is waited for while it works on the statement, and no longer."""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import psycopg
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+
+from gaia_site.database import lookout, watched
+from gaia_site.database.watched import Silence, WatchedConnection
+from tests.api.live import Caller, Web
+from tests.cluster import eventually
+from tests.relay import Relay
+
+BOUND_S = 20
+"""docs/operating.md, "PostgreSQL stands still"."""
+
+
+@pytest.fixture
+def relay(committed_database):
+    with closing(Relay()) as relay:
+        yield relay
+
+
+@pytest.fixture
+def connect(relay, monkeypatch):
+    """Makes a connection through the relay, with little patience."""
+    monkeypatch.setattr(watched, "SILENT_S", 0.1)
+    monkeypatch.setattr(watched, "LOST_S", 0.1)
+    monkeypatch.setattr(lookout, "LOOK_TIMEOUT_S", 2)  # the least that psycopg takes
+    monkeypatch.setattr(WatchedConnection, "patience_s", 0.0)
+    return lambda: closing(WatchedConnection.connect(autocommit=True, **conninfo_to_dict(relay.url)))
+
+
+def sight_of(relay):
+    return lookout.lookout_of(conninfo_to_dict(relay.url)).sight
+
+
+@pytest.mark.parametrize("is_pooler", [False, True])
+def test_a_long_statement_is_not_cut(relay, connect, is_pooler):
+    relay.is_pooler = is_pooler
+
+    with connect() as connection:
+        connection.execute("SELECT pg_sleep(0.8)")
+
+    assert (sight_of(relay).at_work is None) is is_pooler
+
+
+def test_a_server_that_takes_no_more_connections_is_not_away(relay):
+    refused = lookout.Lookout(conninfo_to_dict(relay.url, dbname="there_is_none"))
+
+    refused.look()
+
+    eventually(lambda: refused.sight.began_s > 0)
+    assert refused.sight.away_since_s is None
+
+
+def test_a_connection_that_leads_nowhere_is_given_up_though_new_ones_work(relay, connect):
+    with connect() as connection:
+        relay.lose_connections()
+
+        with pytest.raises(Silence, match="no longer by this connection"):
+            connection.execute("SELECT 1")
+
+        assert connection.broken
+
+
+def test_a_statement_outlasts_a_standstill_for_as_long_as_its_process_has_patience(relay, connect):
+    with connect() as hasty, connect() as patient, ThreadPoolExecutor(1) as pool:
+        patient.patience_s = 60.0
+        relay.flowing.clear()
+        waiting = pool.submit(patient.execute, "SELECT 1")
+
+        with pytest.raises(psycopg.OperationalError), hasty.cursor().copy("COPY (SELECT 1) TO STDOUT"):
+            pass
+        relay.flowing.set()
+
+        assert waiting.result(10).fetchone() == (1,)
+
+
+def test_while_it_stands_still_web_refuses_in_time_what_needs_rows_and_then_goes_on(site, relay, name):
+    session = site.session(name("s"))
+    beat = f"sessions/{session['session_name']}/heartbeat", {"lease_token": session["lease_token"]}
+    _, of_app = site.passing_key("metrics:write", app_name="fractions")
+    with closing(Web(site.cluster, DATABASE_URL=relay.url).start()) as web, ThreadPoolExecutor(40) as pool:
+        admin, writer = Caller(web.url, site.secrets["admin"]), Caller(web.url, of_app)
+        calls = [
+            lambda: admin("GET", "tasks"),
+            lambda: admin("POST", "lessons", {"title": name("lesson")}, key=name("key")),
+            lambda: admin("POST", "tasks", {"idempotency_key": name("task"), "task_type": "any"}),
+            lambda: Caller(web.url)("GET", "/", Cookie=f"sessionid={'a' * 32}"),
+            lambda: admin("GET", "/readyz"),
+            # Many more than there are threads for them.
+            *[lambda: writer("GET", f"usability/help-requests/{session['id']}")] * 24,
+        ]
+        assert all(call().status < 500 for call in calls[:6])
+
+        relay.flowing.clear()
+        began_s = time.monotonic()
+        answers = list(pool.map(lambda call: call(), calls))
+
+        assert time.monotonic() - began_s < BOUND_S
+        assert [answer.status for answer in answers] == [503] * len(calls)
+        assert all("Retry-After" in answer.headers for answer in answers)
+        assert admin("GET", "/readyz", timeout_s=4).json()["missing"] == ["database"]
+        assert admin("POST", *beat).status == 200
+
+        relay.flowing.set()
+        eventually(lambda: all(call().status < 500 for call in calls[:6]), what="answers again")

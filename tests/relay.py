@@ -1,0 +1,65 @@
+"""A way to the tests' PostgreSQL that can stand still. Its sockets stay open, as those of a stopped server do."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from contextlib import suppress
+
+from django.db import connection
+
+KEY_DATA = b"K\0\0\0\x0c"
+"""How the message begins in which a server tells the number of its process."""
+
+
+class Relay:
+    """Passes bytes on while `flowing` is set. With `is_pooler` it tells process numbers of its own, as PgBouncer does."""
+
+    def __init__(self) -> None:
+        self.flowing = threading.Event()
+        self.flowing.set()
+        self.is_pooler = False
+        self._sockets: list[socket.socket] = []
+        self._lost: set[socket.socket] = set()
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._to = parts = connection.settings_dict
+        port = self._listener.getsockname()[1]
+        self.url = f"postgresql://{parts['USER']}:{parts['PASSWORD']}@127.0.0.1:{port}/{parts['NAME']}"
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def lose_connections(self) -> None:
+        """Nothing passes any more by those there are; new ones work."""
+        self._lost.update(self._sockets)
+
+    def close(self) -> None:
+        self.flowing.set()
+        for one in (self._listener, *self._sockets):
+            with suppress(OSError), one:
+                one.shutdown(socket.SHUT_RDWR)
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                ends = self._listener.accept()[0], self._connect()
+                self._sockets += ends
+                for way in (ends, ends[::-1]):
+                    threading.Thread(target=self._pass_on, args=way, daemon=True).start()
+
+    def _connect(self) -> socket.socket:
+        host, port = self._to["HOST"], self._to["PORT"] or 5432
+        if not host.startswith("/"):
+            return socket.create_connection((host, port))
+        server = socket.socket(socket.AF_UNIX)
+        server.connect(f"{host}/.s.PGSQL.{port}")
+        return server
+
+    def _pass_on(self, source: socket.socket, target: socket.socket) -> None:
+        with suppress(OSError):
+            while data := source.recv(65_536):
+                self.flowing.wait()
+                before, mark, after = data.partition(KEY_DATA)
+                if mark and self.is_pooler:
+                    data = before + mark + b"\x7f" + after[1:]
+                if source not in self._lost:
+                    target.sendall(data)
+            target.shutdown(socket.SHUT_WR)
