@@ -21,6 +21,7 @@ import msgspec
 from django.conf import settings
 from django.http import HttpResponse
 from django.http.request import split_domain_port, validate_host
+from django.urls.converters import UUIDConverter
 
 from gaia_site import cors, idempotency, throttling
 from gaia_site.bodies import (
@@ -115,8 +116,9 @@ Handler = Callable[[HotRequest], Awaitable[HotResponse]]
 class Route:
     """One hot call.
 
-    `path` is a template with at most one `{name}`; `policy` the rate limit; `is_open_to_pages`: browsers of
-    other origins may call it, and it takes its key as `?key=` as well (sendBeacon cannot set headers).
+    `path` is a template with at most one `{name}`, and `{id}` is a UUID as Django's addresses take it; `policy` the rate
+    limit; `is_open_to_pages`: browsers of other origins may call it, and it takes its key as `?key=` as well
+    (sendBeacon cannot set headers).
     `yields_to_django`: a browser's login goes to Django's view of the same address, which checks CSRF.
     `keeps_answers`: the first answer to an Idempotency-Key is kept, as Django's views keep it; False where the
     handler knows repetitions itself. `waits`: whether the call with this body can take long; it is then given up when the
@@ -139,7 +141,8 @@ class Route:
     @property
     def pattern(self) -> re.Pattern[str]:
         """The address, with or without a slash at its end."""
-        return re.compile(re.sub(r"\\{(\w+)\\}", r"(?P<\1>.+?)", re.escape(self.path)) + "/?")
+        with_id = re.escape(self.path).replace(r"\{id\}", f"(?P<id>(?i:{UUIDConverter.regex}))")
+        return re.compile(re.sub(r"\\{(\w+)\\}", r"(?P<\1>.+?)", with_id) + "/?")
 
 
 class Hot:
@@ -210,7 +213,7 @@ class Hot:
         try:
             asked = scope["query_string"]
             query = dict(parse_qsl(asked.decode("latin-1"), keep_blank_values=True)) if asked else {}
-            principal = await _authenticate(route, headers, query, scope)
+            principal, is_in_address = await _authenticate(route, headers, query, scope)
             policy = "pupil" if principal.is_pupil else route.policy
             allowance = await throttling.take_async(policy, principal.subject)
             extra |= allowance.headers
@@ -218,6 +221,8 @@ class Hot:
                 cors.check(principal, headers.get("origin"))
                 extra |= cors.headers(principal, headers.get("origin"))
             allowance.check()
+            if is_in_address:
+                _check_fit_for_address(principal)
             principal.demand(*route.scopes)
             body = body or await read_body(scope, receive, headers)
             if principal.is_pupil:
@@ -320,19 +325,24 @@ async def _disconnected(receive: Receive) -> None:
 
 async def _authenticate(
     route: Route, headers: Mapping[str, str], query: Mapping[str, str], scope: Scope
-) -> Principal:
+) -> tuple[Principal, bool]:
+    """The caller, and whether their secret came in the address."""
     try:
         secret, is_in_address = _credential(route, headers, query)
-        principal = await principal_of_async(secret)
+        return await principal_of_async(secret), is_in_address
     except Problem as problem:
         if problem.status == 401:
             address = (scope.get("client") or ("",))[0]
-            (await throttling.take_async("anonymous", f"address:{address}")).check()
+            allowance = await throttling.take_async("anonymous", f"address:{address}")
+            allowance.check()
+            problem.headers |= allowance.headers
         raise
-    # Addresses are kept in histories and logs of proxies: what is in them may give nothing away.
-    if is_in_address and principal.scopes != {KeyScope.METRICS_WRITE}:
+
+
+def _check_fit_for_address(principal: Principal) -> None:
+    """Addresses are kept in histories and logs of proxies: what is in them may give nothing away."""
+    if principal.scopes != {KeyScope.METRICS_WRITE}:
         raise Problem("permission-denied", "?key= takes a key with the scope metrics:write alone.")
-    return principal
 
 
 def _credential(route: Route, headers: Mapping[str, str], query: Mapping[str, str]) -> tuple[str, bool]:

@@ -29,7 +29,7 @@ from gaia_site import cors
 from gaia_site.background import in_database
 from gaia_site.bodies import check_batch, decode_json
 from gaia_site.hot import Handler, HotRequest, HotResponse, Route, decode
-from gaia_site.problems import FieldError, Problem, invalid, nothing_here, validation
+from gaia_site.problems import FieldError, Problem, invalid, validation
 
 Name = Annotated[str, Meta(min_length=1, max_length=255, pattern=r"\A[A-Za-z0-9._:/-]+\Z")]
 Token = Annotated[int, Meta(ge=1, le=2**63 - 1)]
@@ -110,6 +110,19 @@ class _Patient(Struct):
     wait_s: float = 0.0
 
 
+class _ToolArguments(Struct):
+    wait_s: Any = 0  # the SDK takes "5" for 5
+
+
+class _ToolCall(Struct):
+    arguments: _ToolArguments
+
+
+class _Exchange(Struct):
+    params: _ToolCall
+
+
+_exchange = msgspec.json.Decoder(_Exchange)
 _patient = msgspec.json.Decoder(_Patient)
 _acquire = msgspec.json.Decoder(Acquire)
 _claim = msgspec.json.Decoder(Claim)
@@ -338,7 +351,10 @@ def _asks_to_wait(body: bytes) -> bool:
 
 
 def _calls_a_tool_that_waits(body: bytes) -> bool:
-    return b"claim_tasks" in body or b"acquire_lock" in body
+    try:
+        return bool(_exchange.decode(body).params.arguments.wait_s)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return False  # it calls no tool, or the SDK says what is wrong
 
 
 @functools.cache
@@ -407,10 +423,7 @@ def _lock_key(request: HotRequest) -> str:
 
 
 def _task_id(request: HotRequest) -> UUID:
-    try:
-        return UUID(request.path_values["id"])
-    except ValueError as error:
-        raise nothing_here() from error
+    return UUID(request.path_values["id"])
 
 
 def _name_in(part: msgspec.Raw) -> str | None:

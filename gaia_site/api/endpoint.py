@@ -103,13 +103,14 @@ class Endpoint(APIView):
     # DRF's hooks --------------------------------------------------------------------------------
 
     def check_permissions(self, request: Request) -> None:
-        """Demands a scope of this verb. HEAD is a GET without its body."""
+        """Counts the call, refused or not, and demands a scope of this verb. HEAD is a GET without its body."""
         if not isinstance(request.auth, Principal):
             raise Problem("not-authenticated", "Send Authorization: Bearer <api key>, or sign in.")
+        self._count("pupil" if self.caller.is_pupil else "default", self.caller.subject)
         request.auth.demand(*self.scopes["GET" if request.method == "HEAD" else request.method])
 
     def initial(self, request: Request, *args: Any, **kwargs: Any) -> None:
-        """Before the method: caller, scope, rate, page of origin, and whether the answer is known."""
+        """Before the method: caller, rate, scope, page of origin, and whether the answer is known."""
         if request.method not in self.allowed_methods:
             return  # DRF answers 405
         try:
@@ -118,7 +119,6 @@ class Endpoint(APIView):
             if problem.status == 401:
                 self._count("anonymous", f"address:{request.META.get('REMOTE_ADDR', '')}")
             raise
-        self._count("pupil" if self.caller.is_pupil else "default", self.caller.subject)
         if self.is_open_to_pages:
             cors.check(self.caller, request.headers.get("Origin"))
         elif self.caller.is_pupil:

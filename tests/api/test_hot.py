@@ -154,6 +154,7 @@ def test_a_process_that_is_ending_begins_no_wait_and_serves_what_is_quick(site, 
         socket.create_connection(("127.0.0.1", ending.port)),
     )
     try:
+        call_tool(caller, "find_tasks", {})  # the first loads the SDK, for which a drain may be too short
         unfinished.sendall(b"POST /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 1\r\n\r\n")
         eventually(lambda: gauge(ending.url, "gaia_http_requests_open") == 2, what="a request that keeps it")
         ending.process.terminate()
@@ -161,11 +162,28 @@ def test_a_process_that_is_ending_begins_no_wait_and_serves_what_is_quick(site, 
 
         refused = caller("POST", "tasks/claim", body | {"session_name": "nobody", "wait_s": 20})
         served = caller("POST", "tasks/claim", body)
+        tools = [
+            call_tool(caller, "claim_tasks", body | {"wait_s": 20}),
+            call_tool(caller, "claim_tasks", body),
+            call_tool(caller, "acquire_lock", {"lock_key": name("l"), "owner_id": name("o"), "wait_s": 0}),
+        ]
     finally:
         unfinished.close()
         ending.close()
 
     assert (refused.status, served.status) == (503, 200)
+    assert [answer.status for answer in tools] == [503, 200, 200]
+    assert not any(answer.json()["result"]["isError"] for answer in tools[1:])
+
+
+def call_tool(caller, tool, arguments):
+    call = {
+        "jsonrpc": "2.0",
+        "id": 1,
+        "method": "tools/call",
+        "params": {"name": tool, "arguments": arguments},
+    }
+    return caller("POST", "/mcp", call, Accept="application/json, text/event-stream")
 
 
 def wait_for_open(site, count):

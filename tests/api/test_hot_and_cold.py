@@ -12,6 +12,7 @@ from django.db import transaction
 
 from coordination.models import Lesson
 from gaia_site.hot import SHORT_BYTES
+from tests.api.live import Caller
 from tests.locks import beside, until_waited_for
 
 NOBODY = str(uuid.UUID(int=7))
@@ -110,3 +111,29 @@ def test_a_task_of_a_locked_lesson_waits_alone(site, name):
         assert not waiting.done()
 
     assert waiting.result(10)["lesson_id"] == lesson_id
+
+
+@pytest.mark.parametrize(
+    ("spelling", "is_an_id"),
+    [(str.upper, True), (lambda one: one.replace("-", ""), False), ("urn:uuid:{}".format, False)],
+)
+def test_both_ways_take_the_same_spellings_of_an_id(site, name, spelling, is_an_id):
+    path = f"tasks/{spelling(site.task(name('t'))['id'])}/start"
+
+    hot, cold = (site.agent("POST", path, b'{"claim_token": 1}'.ljust(SHORT_BYTES + more)) for more in (0, 1))
+
+    assert (hot.status, hot.json()) == (cold.status, cold.json())
+    assert (hot.status != 404) is is_an_id
+
+
+@pytest.mark.parametrize(
+    ("key", "status", "policies"), [("none", 401, ["anonymous"] * 2), ("reader", 403, ["hot", "default"])]
+)
+def test_both_ways_tell_the_limit_to_whom_they_refuse(site, key, status, policies):
+    caller = Caller(site.url, site.secrets.get(key, key))
+
+    answers = [caller("POST", "tasks", b"{}".ljust(SHORT_BYTES + more)) for more in (0, 1)]
+
+    assert [answer.status for answer in answers] == [status] * 2
+    for header in ("RateLimit", "RateLimit-Policy"):
+        assert [answer.headers[header].split('"')[1] for answer in answers] == policies
