@@ -122,10 +122,31 @@ def _duration(least: str, most: str) -> Kind:
     return Kind(parse, f"a duration from {least} to {most} with its unit (150ms, 30s, 10m, 2h, 7d)")
 
 
+def split_address(address: str) -> tuple[str, int]:
+    """Host and port of HOST:PORT; an IPv6 host comes without its brackets, as sockets take it. Raises ValueError."""
+    host, _, port = address.rpartition(":")
+    if not (_is_host(host) and re.fullmatch(r"[0-9]{1,5}", port) and 0 < int(port) < 65_536):
+        raise ValueError(f"expected HOST:PORT, found {address!r}")
+    return host.strip("[]"), int(port)
+
+
+def _is_host(host: str) -> bool:
+    """A name of labels that a resolver takes (RFC 1123), an IPv4 address, or an IPv6 address.
+
+    That may lack its brackets: a unit of systemd writes `${HOST}:7611`.
+    """
+    if ":" not in host:
+        labels = re.fullmatch(r"[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?", host)
+        return len(host) <= 253 and labels is not None
+    try:
+        ipaddress.IPv6Address(host[1:-1] if host.startswith("[") and host.endswith("]") else host)
+    except ValueError:
+        return False
+    return True
+
+
 def _address(text: str) -> str:
-    host, colon, port = text.rpartition(":")
-    if not (host and colon and port.isdecimal() and 0 < int(port) < 65_536) or re.search(r"[\s/=,]", host):
-        raise ValueError(text)
+    split_address(text)
     return text
 
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from prometheus_client import Gauge
 
 from gaia_site import telemetry
-from gaia_site.env import WrongSetting
+from gaia_site.env import WrongSetting, split_address
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -62,9 +62,8 @@ def serve(address: str | None, *pulses: Pulse) -> ThreadingTCPServer | None:
     """
     if address is None:
         return None
-    host, _, port = address.rpartition(":")
     try:
-        server = _Server(host.strip("[]"), int(port), pulses)
+        server = _Server(*split_address(address), pulses)
     except OSError as error:
         raise WrongSetting(
             f"METRICS_ADDR is {address}, where this process cannot listen ({error.strerror}). "

@@ -31,6 +31,7 @@ from coordination.log.handshake import (
     Refused,
     Session,
 )
+from gaia_site.env import split_address
 
 log = logging.getLogger(__name__)
 
@@ -96,14 +97,6 @@ class _Dial:
     is_late: bool
     wait_s: float = FIRST_RETRY_S
     resolving: "Future[tuple[int, object]] | None" = None
-
-
-def split_address(address: str) -> tuple[str, int]:
-    """`host:port`, with an IPv6 host in brackets. Raises ValueError."""
-    host, _, port = address.rpartition(":")
-    if not host or not (port.isascii() and port.isdigit() and 0 < int(port) < 65_536):
-        raise ValueError(f"expected host:port, found {address!r}")
-    return host.strip("[]"), int(port)
 
 
 def resolve(address: str) -> tuple[int, object]:

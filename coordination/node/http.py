@@ -18,7 +18,6 @@ from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
 from coordination.log.contract import BUSY, Answer, Committed, NotApplied, Outcome
 from coordination.log.raft import Member
-from coordination.log.transport import split_address
 from coordination.machine.commands import LockAcquire, TaskClaim
 from coordination.machine.outcomes import Accepted, Rejected
 from coordination.machine.scoring import explain
@@ -28,6 +27,7 @@ from coordination.node.proposer import Proposer
 from coordination.node.replica import Replica
 from coordination.node.server import Request, Response, Server
 from coordination.node.waiters import WaitingClaims, WaitingLocks
+from gaia_site.env import split_address
 
 log = logging.getLogger("gaia.node")
 

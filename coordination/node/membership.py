@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 
 from coordination.log.contract import Peer
-from gaia_site.env import DiscoveryType, Environment
+from gaia_site.env import DiscoveryType, Environment, split_address
 
 DNS_TIMEOUT_S = 5.0
 DNS_WAIT_S = 120.0
@@ -72,18 +72,14 @@ def _by_dns(names: Sequence[str], node_id: str) -> tuple[Peer, ...]:
     """Members by the SRV records of a name (id = first label of the target) or else by its addresses (id =
     the address); asked again until this node, or without an id any node, is among them.
     """
+    asked = [split_address(entry.rpartition("=")[2]) for entry in names]
     ends_s = time.monotonic() + DNS_WAIT_S
     while True:
-        members = tuple(peer for name in names for peer in resolve(*_split(name)))
+        members = tuple(peer for name, port in asked for peer in resolve(name, port))
         is_there = any(member.node_id == node_id for member in members) if node_id else bool(members)
         if is_there or time.monotonic() > ends_s:
             return members
         time.sleep(DNS_PAUSE_S)
-
-
-def _split(entry: str) -> tuple[str, int]:
-    host, _, port = entry.rpartition("=")[2].rpartition(":")
-    return host, int(port)
 
 
 def resolve(name: str, port: int) -> list[Peer]:

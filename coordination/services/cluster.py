@@ -1,6 +1,5 @@
 """The cluster: what its nodes believe, and the little an operator may change."""
 
-import ipaddress
 import re
 import time
 import uuid
@@ -14,6 +13,7 @@ from django.db import Error as DatabaseError
 from coordination.errors import InvalidError, NotAvailable
 from coordination.log.client import node_client
 from coordination.selectors import projected_revision
+from gaia_site.env import split_address
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,21 +127,12 @@ def _check_seat(node_id: str, address: str) -> None:
     """Refuses what no node could be called or listen at: the log would keep it, and every member would dial it."""
     if re.fullmatch(r"[A-Za-z0-9._-]{1,64}", node_id) is None:
         raise InvalidError("id", "must be 1 to 64 of A-Z a-z 0-9 . _ -")
-    host, _, port = address.rpartition(":")
-    if not (_is_host(host) and re.fullmatch(r"[0-9]{1,5}", port) and 0 < int(port) < 65_536):
-        raise InvalidError("address", "must be HOST:PORT")
-
-
-def _is_host(host: str) -> bool:
-    """A name of labels that a resolver takes (RFC 1123), an IPv4 address, or an IPv6 address in brackets."""
-    if host.startswith("[") and host.endswith("]"):
-        try:
-            return bool(ipaddress.IPv6Address(host[1:-1]))
-        except ValueError:
-            return False
-    return (
-        len(host) <= 253 and re.fullmatch(r"[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?", host) is not None
-    )
+    try:
+        host, _ = split_address(address)
+    except ValueError as error:
+        raise InvalidError("address", "must be HOST:PORT") from error
+    if ":" in host and not address.startswith("["):  # it may as well be an address whose port was forgotten
+        raise InvalidError("address", "must be HOST:PORT, an IPv6 host in brackets")
 
 
 def remove_member(node_id: str) -> ClusterStatus:

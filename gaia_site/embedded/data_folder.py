@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from gaia_site.embedded import processes
-from gaia_site.env import WrongSetting
+from gaia_site.env import WrongSetting, split_address
 
 START_TIME_TOLERANCE_S = 1.0
 NODE_PORTS = range(20_000, 30_000)
@@ -128,7 +128,7 @@ class DataFolder:
         """Addresses for nodes 1 to `count`: those of the last start, unless somebody else took a port meanwhile."""
         remembered = self.read("nodes.json").get("nodes", [])
         nodes = [NodeAddresses(**entry) for entry in remembered]
-        taken = {int(address.rpartition(":")[2]) for node in nodes for address in (node.raft, node.http)}
+        taken = {split_address(address)[1] for node in nodes for address in (node.raft, node.http)}
         for index in range(max(count, len(nodes))):
             if index < len(nodes) and all(map(_is_free, (nodes[index].raft, nodes[index].http))):
                 continue
@@ -143,7 +143,7 @@ class DataFolder:
         """
         remembered = self.read("metrics.json")
         of_nodes = {address for node in nodes for address in (node.raft, node.http)}
-        taken = {int(address.rpartition(":")[2]) for address in (*of_nodes, *remembered.values())}
+        taken = {split_address(address)[1] for address in (*of_nodes, *remembered.values())}
         for name in names:
             if name not in remembered or remembered[name] in of_nodes or not _is_free(remembered[name]):
                 remembered[name] = _free_address(taken)
@@ -188,11 +188,11 @@ def _free_address(taken: set[int]) -> str:
 
 
 def _is_free(address: str) -> bool:
-    host, _, port = address.rpartition(":")
-    with socket.socket() as probe:
+    host, port = split_address(address)
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind((host, int(port)))
+            probe.bind((host, port))
         except OSError:
             return False
     return True

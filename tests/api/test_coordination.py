@@ -825,6 +825,7 @@ def test_a_change_of_members_is_refused_with_its_reason(site):
         ("n9", "127.0.0.1:65536", "address"),
         ("n9", "[::1:7400", "address"),
         ("n9", "[::x]:7400", "address"),
+        ("n9", "fd00::1:7400", "address"),
         ("n9", ":7400", "address"),
         ("two words", "127.0.0.1:9", "id"),
         ("n" * 65, "127.0.0.1:9", "id"),

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gaia_site import env
-from gaia_site.env import WrongSetting, load, variables
+from gaia_site.env import WrongSetting, load, split_address, variables
 
 SPECIFIED = (
     *(
@@ -163,6 +163,31 @@ def test_lists_are_separated_by_commas(folder: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.setenv("CLUSTER_DISCOVERY_NODES", "node-1=10.0.0.1:7400, node-2=10.0.0.2:7400,")
 
     assert load(folder).cluster_discovery_nodes == ("node-1=10.0.0.1:7400", "node-2=10.0.0.2:7400")
+
+
+@pytest.mark.parametrize(
+    ("address", "parts"),
+    [
+        ("10.0.0.1:7400", ("10.0.0.1", 7400)),
+        ("node_2.example.:1", ("node_2.example.", 1)),
+        ("[fd00::1]:65535", ("fd00::1", 65_535)),
+        (":::7611", ("::", 7611)),
+    ],
+)
+def test_an_address_is_a_host_without_brackets_and_a_port(address: str, parts: tuple[str, int]) -> None:
+    assert split_address(address) == parts
+
+
+@pytest.mark.parametrize(
+    "address", ["::1", "[::1]", "[::1:7400", "[]:7400", "[a]:7400", "a..b:7400", "a:٧٤", "a:0"]
+)
+def test_a_setting_takes_no_address_that_a_member_could_not_have(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, address: str
+) -> None:
+    monkeypatch.setenv("CLUSTER_BIND_ADDR", address)
+
+    with pytest.raises(WrongSetting, match="HOST:PORT"):
+        load(folder)
 
 
 def test_an_election_must_be_slower_than_two_heartbeats(
