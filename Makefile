@@ -56,6 +56,7 @@ $(INSTALLED): requirements.txt requirements-dev.txt .ci/servers
 # Pins every dependency with its hashes, from the direct ones in *.in.
 lock: venv
 	@$(LOCK) --output-file=requirements.txt requirements.in
+	@$(LOCK) --output-file=requirements-tracing.txt requirements-tracing.in
 	@$(LOCK) --output-file=requirements-dev.txt requirements-dev.in
 
 clean:

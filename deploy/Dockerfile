@@ -2,8 +2,8 @@
 FROM python:3.11-slim-bookworm
 
 WORKDIR /app
-COPY requirements.txt .
-RUN pip install --no-cache-dir --require-hashes -r requirements.txt
+COPY requirements.txt requirements-tracing.txt ./
+RUN pip install --no-cache-dir --require-hashes -r requirements.txt -r requirements-tracing.txt
 
 COPY . .
 # Each process has /metrics and /healthz at port 7500: a node by the one address, web and worker by the other.
