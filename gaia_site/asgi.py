@@ -75,10 +75,15 @@ if settings.GAIA.teacher_dashboard_enabled:
 websocket_urlpatterns.append(re_path("", _no_such_socket))
 
 ending = asyncio.Event()
+http: hot.Application = hot.Hot(django_application, hot_routes(), ending)
+if settings.GAIA.otlp_endpoint:
+    from gaia_site.tracing import traced
+
+    http = traced(http)
 application = Drain(
     ProtocolTypeRouter(
         {
-            "http": hot.Hot(django_application, hot_routes(), ending),
+            "http": http,
             "websocket": _checked_host(
                 _checked_origin(AuthMiddlewareStack(URLRouter(websocket_urlpatterns)))
             ),

@@ -219,6 +219,7 @@ class Folded(Generic[Item, Result]):
         self._call: Callable[[list[Item]], Any] = (
             function if iscoroutinefunction(function) else partial(_HoldingThread().result_of, function)
         )
+        self.name: str = getattr(function, "func", function).__name__.lstrip("_")  # a partial has none
         self._limit = limit
         self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _Gathering[Item, Result]] = (
             WeakKeyDictionary()

@@ -277,6 +277,12 @@ class Environment:
         None,
         "Where this web process or worker answers /metrics and /healthz by itself, on a private network.",
     )
+    otlp_endpoint: str | None = _variable(
+        "OTEL_EXPORTER_OTLP_ENDPOINT",
+        Kind(_url_with_scheme("http", "https"), "http://HOST:PORT or https://…"),
+        None,
+        "The OpenTelemetry collector to which web sends traces; without it there are none.",
+    )
 
     # Servers
     database_url: str | None = _variable(

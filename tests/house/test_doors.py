@@ -123,6 +123,7 @@ ALLOWED_ALL_THE_SAME = frozenset(
 )
 ONLY_THERE = [
     ("pysyncobj", ("coordination.log",), "pysyncobj is known to coordination.log alone"),
+    ("opentelemetry", ("gaia_site.tracing",), "OpenTelemetry may be missing, and is known to tracing alone"),
     (
         "channels.layers",
         ("coordination.push", "usability.push"),

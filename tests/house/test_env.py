@@ -74,6 +74,7 @@ WRONG = {
     "LOG_LEVEL": "LOUD",
     "LOG_FORMAT": "xml",
     "METRICS_ADDR": "9100",
+    "OTEL_EXPORTER_OTLP_ENDPOINT": "collector:4318",
     "STATIC_HASHED": "perhaps",
     "DATABASE_URL": "mysql://root@localhost/gaia",
     "DATABASE_POOL_MAX": "1",

@@ -1,0 +1,43 @@
+"""How spans leave: in batches, by a thread of the SDK, which reads the standard OTEL_* variables itself."""
+
+from __future__ import annotations
+
+import atexit
+import threading
+
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import SERVICE_NAME, Resource
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor
+from opentelemetry.trace import Tracer
+
+LAST_SPANS_S = 1.0
+"""How long a process that ends waits for its collector. The SDK would for half a minute."""
+
+
+def start() -> Tracer:
+    """Our tracer. Its provider is not the global one: libraries would add spans of their own, with whatever they like."""
+    resource = Resource.create()
+    if str(resource.attributes[SERVICE_NAME]).startswith("unknown_service"):
+        resource = resource.merge(Resource({SERVICE_NAME: "gaia-web"}))
+    provider = TracerProvider(resource=resource, shutdown_on_exit=False)
+    provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
+    _shut_down_at_exit(provider)
+    return provider.get_tracer("gaia")
+
+
+def _shut_down_at_exit(provider: TracerProvider) -> None:
+    """By a thread that can be left behind. It begins now: Python 3.12 begins none at its end."""
+    ending = threading.Event()
+
+    def shut_down() -> None:
+        ending.wait()
+        provider.shutdown()
+
+    def end() -> None:
+        ending.set()
+        thread.join(LAST_SPANS_S)
+
+    thread = threading.Thread(target=shut_down, name="gaia-last-spans", daemon=True)
+    thread.start()
+    atexit.register(end)

@@ -1,0 +1,94 @@
+"""One span a request, hot or not, named by its route.
+
+Not OpenTelemetry's ASGI middleware, which notes the whole address, the client and exceptions' messages.
+"""
+
+from __future__ import annotations
+
+import re
+from contextvars import ContextVar
+from http import HTTPMethod
+from typing import Any
+
+from django.urls import Resolver404, resolve
+from opentelemetry.context import Context
+from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, format_trace_id, set_span_in_context
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from gaia_site.hot import Application, Receive, Scope, Send
+from gaia_site.telemetry import OF_REQUEST
+
+_request: ContextVar[tuple[Tracer, Span] | None] = ContextVar("traced_request", default=None)
+_VARIABLE = re.compile(r"\(\?P<(\w+)>[^)]*\)|<(?:\w+:)?(\w+)>")
+
+
+class Traced:
+    """ASGI application in front of another, for HTTP; behind `Drain`, whose request id it notes."""
+
+    def __init__(self, application: Application, tracer: Tracer) -> None:
+        self._application = application
+        self._tracer = tracer
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serves one request."""
+        method = scope["method"] if scope["method"] in HTTPMethod.__members__ else "_OTHER"
+        span = self._tracer.start_span(method, _parent(scope), SpanKind.SERVER)
+        _request.set((self._tracer, span))
+        if not span.is_recording():
+            await self._application(scope, receive, send)
+            return
+        of_request = OF_REQUEST.get()
+        of_request["trace_id"] = format_trace_id(span.get_span_context().trace_id)
+        span.set_attributes({"http.request.method": method, "gaia.request_id": of_request["request_id"]})
+        if (route := _route_of(scope["path"])) is not None:
+            span.update_name(f"{method} {route}")
+            span.set_attribute("http.route", route)
+
+        async def noting_status(message: dict[str, Any]) -> None:
+            if message["type"] == "http.response.start":
+                span.set_attribute("http.response.status_code", message["status"])
+                if message["status"] >= 500:
+                    span.set_status(StatusCode.ERROR)
+            await send(message)
+
+        failure = None
+        try:
+            await self._application(scope, receive, noting_status)
+        except Exception as error:
+            failure = error
+            raise
+        finally:
+            end(span, failure)
+
+
+def begin_child(name: str) -> Span | None:
+    """A span within the running request; None where there is none, or it is over or not sampled."""
+    request = _request.get()
+    if request is None or not request[1].is_recording():
+        return None
+    tracer, parent = request
+    return tracer.start_span(name, set_span_in_context(parent), SpanKind.CLIENT)
+
+
+def end(span: Span, failure: BaseException | None) -> None:
+    """Of a failure it tells the class alone."""
+    if failure is not None:
+        span.set_attribute("error.type", type(failure).__name__)
+        span.set_status(StatusCode.ERROR)
+    span.end()
+
+
+def _parent(scope: Scope) -> Context:
+    """By `traceparent` alone: `tracestate` is free text, and would be exported."""
+    said = dict(scope["headers"]).get(b"traceparent", b"").decode("latin-1")
+    return TraceContextTextMapPropagator().extract({"traceparent": said})
+
+
+def _route_of(path: str) -> str | None:
+    """Such as `/api/v1/tasks/{task_id}`. Django knows the hot addresses too, so both ways have one name."""
+    try:
+        route = resolve(path).route
+    except Resolver404:
+        return None
+    plain = route.removeprefix("^").removesuffix("$").removesuffix("/?")
+    return "/" + _VARIABLE.sub(lambda found: f"{{{found[1] or found[2]}}}", plain)

@@ -1,0 +1,112 @@
+"""Spans for what a request waits for: statements, folded work, a node.
+
+They are put round the calls from outside, as OpenTelemetry's instrumentations are, so that those have no line for them.
+What many requests share is one span in each of them, as long as that one waited.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from django.apps import apps
+from django.db.backends.utils import CursorWrapper
+from opentelemetry.trace import INVALID_SPAN, Span
+
+from coordination.log.client import AsyncNodeClient, NodeClient, Outcomes
+from gaia_site.background import Folded
+from gaia_site.tracing.server import begin_child, end
+
+VERBS = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "WITH", "SET", "SAVEPOINT", "RELEASE", "ROLLBACK"})
+_WORD = re.compile(r"\w+")
+
+
+def instrument() -> None:
+    """Once a process."""
+    CursorWrapper.execute = _statement(CursorWrapper.execute)
+    CursorWrapper.executemany = _statement(CursorWrapper.executemany)
+    Folded.__call__ = _folded(Folded.__call__)
+    NodeClient.submit = _submit(NodeClient.submit)
+    AsyncNodeClient.submit = _submit_async(AsyncNodeClient.submit)
+
+
+@contextmanager
+def _child(name: str) -> Iterator[Span]:
+    span, failure = begin_child(name) or INVALID_SPAN, None
+    try:
+        yield span
+    except Exception as error:
+        failure = error
+        raise
+    finally:
+        end(span, failure)
+
+
+def _statement(execute: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(execute)
+    def traced(cursor: CursorWrapper, sql: Any, *args: Any, **kwargs: Any) -> Any:
+        with _child("SQL") as span:
+            if span.is_recording():
+                span.update_name(_summary(str(sql)))
+                span.set_attribute("db.system.name", "postgresql")
+            return execute(cursor, sql, *args, **kwargs)
+
+    return traced
+
+
+def _summary(sql: str) -> str:
+    """Its verb and the first table it names. Never its text, into which a value may have been written."""
+    words = (found[0] for found in _WORD.finditer(sql))
+    verb = next(words, "").upper()
+    table = next((word for word in words if word in _tables()), "")
+    return f"{verb if verb in VERBS else 'SQL'} {table}".rstrip()
+
+
+@functools.cache
+def _tables() -> frozenset[str]:
+    return frozenset(model._meta.db_table for model in apps.get_models(include_auto_created=True))  # noqa: SLF001  Django's public API
+
+
+def _folded(call: Callable[..., asyncio.Future[Any]]) -> Callable[..., asyncio.Future[Any]]:
+    @functools.wraps(call)
+    def traced(folded: Folded[Any, Any], item: Any) -> asyncio.Future[Any]:
+        promise = call(folded, item)
+        if (span := begin_child(f"database {folded.name}")) is not None:
+            span.set_attribute("db.system.name", "postgresql")
+            promise.add_done_callback(lambda done: end(span, None if done.cancelled() else done.exception()))
+        return promise
+
+    return traced
+
+
+def _submit(submit: Callable[..., Outcomes]) -> Callable[..., Outcomes]:
+    @functools.wraps(submit)
+    def traced(client: NodeClient, commands: Sequence[Any], **options: Any) -> Outcomes:
+        with _child(_name_of(commands)) as span:
+            return _noted(span, submit(client, commands, **options))
+
+    return traced
+
+
+def _submit_async(submit: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(submit)
+    async def traced(client: AsyncNodeClient, commands: Sequence[Any], **options: Any) -> Outcomes:
+        with _child(_name_of(commands)) as span:
+            return _noted(span, await submit(client, commands, **options))
+
+    return traced
+
+
+def _name_of(commands: Sequence[Any]) -> str:
+    return f"node {type(commands[0]).__name__}" if commands else "node"
+
+
+def _noted(span: Span, outcomes: Outcomes) -> Outcomes:
+    """With the number that X-Raft-Index tells the client."""
+    newest = max((outcome.revision for outcome in outcomes), default=0)
+    span.set_attributes({"gaia.commands": len(outcomes), "gaia.raft_index": newest})
+    return outcomes
