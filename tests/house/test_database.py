@@ -56,8 +56,8 @@ def test_an_outage_does_not_last_longer_here_than_there(servers: Servers, own: A
     servers.stop()
     # The pool's own pauses double: after a try at some 15 s the next would come at some 31.
     outage_ends_s = time.monotonic() + 20
-    while time.monotonic() < outage_ends_s:
-        assert not answers(own)
+    wait_for(lambda: answers(own) or time.monotonic() >= outage_ends_s, "the outage to end", 40)
+    assert not answers(own)
 
     servers.start()
     back_s = time.monotonic()
