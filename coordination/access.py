@@ -1,10 +1,13 @@
 """Who may see and change which rows of coordination: the one place that decides.
 
-Agents share one fleet: whoever may use coordination at all reads all of it. What a session may change is
-decided by tokens (lease, claim, fencing), not by ownership; operators need `admin`.
+Agents share one fleet: whoever may use coordination at all reads all of it. A live session and its claims are
+changed by their owner, with their tokens, and by operators, who need `admin`. Rows lag, so here it is only said who asks:
+the node holds that against its state (`node.owners`).
 """
 
 from typing import Protocol
+
+from django.contrib.auth.base_user import AbstractBaseUser
 
 from coordination.models import (
     ClaudeSession,
@@ -31,6 +34,11 @@ class Asker(Protocol):
         """What the key or login may do."""
         ...
 
+    @property
+    def user(self) -> AbstractBaseUser | None:
+        """Whom it acts for."""
+        ...
+
 
 def may_use(asker: Asker) -> bool:
     """Whether sessions, tasks and locks may be read and asked for at all."""
@@ -40,6 +48,14 @@ def may_use(asker: Asker) -> bool:
 def may_operate(asker: Asker) -> bool:
     """Whether others' sessions, tasks and locks may be changed without their tokens."""
     return ADMIN in asker.scopes
+
+
+def owner(asker: Asker) -> str:
+    """Whose sessions and claims the asker may change, as the machine names users; "" for everybody's."""
+    if may_operate(asker):
+        return ""
+    assert asker.user is not None, "whoever may use coordination acts for a user"
+    return str(asker.user.pk)
 
 
 def sessions(asker: Asker) -> ClaudeSessionQuerySet:

@@ -14,7 +14,7 @@ from rest_framework.permissions import SAFE_METHODS
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from coordination import selectors
+from coordination import access, selectors
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
 from coordination.errors import NotAvailable, OutcomeUnknown
 from gaia_site.api.endpoint import Endpoint
@@ -31,6 +31,11 @@ Row = TypeVar("Row")
 
 class CoordinationEndpoint(Endpoint):
     """An address of the coordination half."""
+
+    @property
+    def owner(self) -> str:
+        """Whose sessions and claims the caller may change."""
+        return access.owner(self.caller)
 
     def handle_exception(self, exc: Exception) -> HttpResponseBase:
         """Coordination's own errors become problems first. What only reads has nothing to repeat with a key."""

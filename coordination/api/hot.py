@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Meta, Struct
 from rest_framework.serializers import Serializer
 
-from coordination import selectors, services
+from coordination import access, selectors, services
 from coordination.api import locks, sessions, tasks
 from coordination.api.endpoint import AGENTS
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
@@ -161,7 +161,7 @@ async def register(request: HotRequest) -> HotResponse:
     if wish.get("lesson_id") and not await selectors.is_lesson(wish["lesson_id"]):
         raise sessions.no_such_lesson(("body", "lesson_id"))
     grant = await services.register_session_async(
-        sessions.new_session(wish, request.principal), **_by(request)
+        sessions.new_session(wish, request.principal), **_by_owner(request)
     )
     return await _answer(sessions.granted(wish, grant), grant.revision, 201)
 
@@ -188,7 +188,7 @@ async def claim(request: HotRequest) -> HotResponse:
         max_tasks=wish.max,
         task_types=tuple(wish.task_types),
         wait_s=wish.wait_s,
-        **_by(request),
+        **_by_owner(request),
     )
     return await _answer(tasks.claim_answer(claimed), claimed.revision)
 
@@ -197,7 +197,7 @@ async def claim(request: HotRequest) -> HotResponse:
 async def start(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/start`."""
     task_id, wish = _task_id(request), _validated(request, tasks.TokenSerializer)
-    done = await services.start.from_loop(task_id, **wish, **_by(request))
+    done = await services.start.from_loop(task_id, **wish, **_by_owner(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
@@ -206,7 +206,7 @@ async def renew(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/renew`."""
     task_id, wish = _task_id(request), _validated(request, tasks.RenewTaskSerializer)
     progress = wish.get("progress") or {}
-    done = await services.renew.from_loop(task_id, wish["claim_token"], **progress, **_by(request))
+    done = await services.renew.from_loop(task_id, wish["claim_token"], **progress, **_by_owner(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
@@ -214,7 +214,7 @@ async def renew(request: HotRequest) -> HotResponse:
 async def fail(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/fail`."""
     task_id, wish = _task_id(request), _validated(request, tasks.FailSerializer)
-    done = await services.fail.from_loop(task_id, **wish, **_by(request))
+    done = await services.fail.from_loop(task_id, **wish, **_by_owner(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
@@ -222,7 +222,7 @@ async def fail(request: HotRequest) -> HotResponse:
 async def complete(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/complete`."""
     task_id, wish = _task_id(request), _decoded(request, _complete)
-    done = await services.complete_async(task_id, wish.claim_token, wish.result, **_by(request))
+    done = await services.complete_async(task_id, wish.claim_token, wish.result, **_by_owner(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
@@ -232,7 +232,7 @@ async def complete_many(request: HotRequest) -> HotResponse:
     parts = _decoded(request, _completions).completions
     good, bad = _each(parts, _completion_of, ("body", "completions"))
     wishes = [services.Completion(one.id, one.claim_token, one.result) for one in good.values()]
-    answers = await services.complete_many_async(wishes, actor=request.principal.actor) if wishes else []
+    answers = await services.complete_many_async(wishes, **_as_owner(request)) if wishes else []
     lines = dict(zip(good, tasks.completion_lines(wishes, answers), strict=True))
     lines |= {place: item(problem) for place, problem in bad.items()}
     newest = max((getattr(answer, "revision", 0) for answer in answers), default=0)
@@ -244,7 +244,7 @@ async def heartbeat(request: HotRequest) -> HotResponse:
     """`POST sessions/{name}/heartbeat`."""
     wish = _decoded(request, _heartbeat)
     beat = _beat(request.path_values["name"], wish)
-    (done,) = await services.record_heartbeats_async([beat], actor=request.principal.actor)
+    (done,) = await services.record_heartbeats_async([beat], **_as_owner(request))
     if isinstance(done, CoordinationError):
         raise done
     return await _answer(sessions.heartbeat_answer(done), done.revision)
@@ -256,7 +256,7 @@ async def heartbeats(request: HotRequest) -> HotResponse:
     parts = _decoded(request, _heartbeats).heartbeats
     good, bad = _each(parts, lambda part: decode(part, _named_heartbeat), ("body", "heartbeats"))
     beats = [_beat(one.session_name, one) for one in good.values()]
-    done = await services.record_heartbeats_async(beats, actor=request.principal.actor) if beats else []
+    done = await services.record_heartbeats_async(beats, **_as_owner(request)) if beats else []
     answer = sessions.heartbeats_answer(beats, done)
     answer["rejected"] += [
         {"session_name": _name_in(parts[place]), "type": problem.slug, "detail": problem.detail}
@@ -414,6 +414,14 @@ def _beat(name: str, wish: Heartbeat) -> services.Heartbeat:
 
 def _by(request: HotRequest) -> dict[str, Any]:
     return {"actor": request.principal.actor, "request_id": request.command_id}
+
+
+def _as_owner(request: HotRequest) -> dict[str, Any]:
+    return {"actor": request.principal.actor, "owner": access.owner(request.principal)}
+
+
+def _by_owner(request: HotRequest) -> dict[str, Any]:
+    return _as_owner(request) | {"request_id": request.command_id}
 
 
 def _lock_key(request: HotRequest) -> str:

@@ -293,7 +293,10 @@ class Sessions(CoordinationEndpoint):
         wish = self.body(NewSessionSerializer)
         check_lesson(wish.get("lesson_id"))
         grant = services.register_session(
-            new_session(wish, self.caller), actor=self.caller.actor, request_id=self.command_id
+            new_session(wish, self.caller),
+            actor=self.caller.actor,
+            owner=self.owner,
+            request_id=self.command_id,
         )
         return self.answer(granted(wish, grant), revision=grant.revision, status=201)
 
@@ -309,6 +312,7 @@ class Sessions(CoordinationEndpoint):
             services.register_sessions(
                 [new_session(wish, self.caller) for wish in good.values()],
                 actor=self.caller.actor,
+                owner=self.owner,
                 request_id=self.command_id,
             )
             if good
@@ -327,9 +331,9 @@ class OneSession(CoordinationEndpoint):
     """A call about one session."""
 
     def check_own(self, session: ClaudeSession, lease_token: int | None) -> None:
-        """Raises unless the caller is the session itself or operates the system.
+        """Raises unless the caller shows the session's lease, is its owner, or operates the system.
 
-        The session itself shows its lease, or calls with a key of the person it was registered by.
+        By the rows, which lag. Whose the lease is the node decides.
         """
         if lease_token is not None and not selectors.is_lease_of(session, lease_token):
             raise Problem("lease-expired", "This lease_token is not the session's.")
@@ -337,7 +341,7 @@ class OneSession(CoordinationEndpoint):
         is_own = lease_token is not None or (owner_id is not None and owner_id == session.user_id)
         if not is_own and not access.may_operate(self.caller):
             raise Problem(
-                "permission-denied", "Send the session's lease_token, or use a key with the scope admin."
+                "permission-denied", "Use a key of the session's owner, or one with the scope admin."
             )
 
 
@@ -381,7 +385,9 @@ class Session(OneSession):
         for listed in ("time_windows", "capabilities"):
             if listed in change:
                 change[listed] = tuple(change[listed])
-        grant = services.update_session(name, actor=self.caller.actor, request_id=self.command_id, **change)
+        grant = services.update_session(
+            name, actor=self.caller.actor, owner=self.owner, request_id=self.command_id, **change
+        )
         session = self.as_written(grant.revision, lambda: selectors.session(name))
         shown = (
             SessionSerializer(session).data
@@ -412,6 +418,7 @@ class Session(OneSession):
         released = services.deregister_session(
             name,
             actor=self.caller.actor,
+            owner=self.owner,
             lease_token=wish.get("lease_token") or 0,
             reason=wish["reason"],
             request_id=self.command_id,
@@ -439,7 +446,7 @@ class Heartbeat(Step):
         self.only()
         wish = self.body(HeartbeatSerializer)
         done = services.record_heartbeat(
-            heartbeat_of(name, wish), actor=self.caller.actor, request_id=self.command_id
+            heartbeat_of(name, wish), actor=self.caller.actor, owner=self.owner, request_id=self.command_id
         )
         return self.answer(heartbeat_answer(done), revision=done.revision)
 
@@ -463,7 +470,7 @@ class Heartbeats(CoordinationEndpoint):
         check_batch(items)
         good, bad = self.check_items(items, NamedHeartbeatSerializer)
         wishes = [heartbeat_of(wish["session_name"], wish) for wish in good.values()]
-        done = services.record_heartbeats(wishes, actor=self.caller.actor) if wishes else []
+        done = services.record_heartbeats(wishes, actor=self.caller.actor, owner=self.owner) if wishes else []
         answer = heartbeats_answer(wishes, done)
         answer["rejected"] += [
             {"session_name": _name_in(items[place]), "type": one["type"], "detail": one["detail"]}
@@ -489,7 +496,12 @@ class _Transition(OneSession, Step):
         """The session after the change."""
         wish = self.wish(name)
         grant = services.set_session_status(
-            name, to, actor=self.caller.actor, reason=wish["reason"], request_id=self.command_id
+            name,
+            to,
+            actor=self.caller.actor,
+            owner=self.owner,
+            reason=wish["reason"],
+            request_id=self.command_id,
         )
         session = self.as_written(grant.revision, lambda: selectors.session(name))
         shown = SessionSerializer(session).data | {
@@ -555,7 +567,7 @@ class Fail(_Transition):
         """What became of its tasks."""
         wish = self.wish(name)
         released = services.fail_session(
-            name, wish["reason"], actor=self.caller.actor, request_id=self.command_id
+            name, wish["reason"], actor=self.caller.actor, owner=self.owner, request_id=self.command_id
         )
         return self.answer(_released(released, "failed"), revision=released.revision)
 

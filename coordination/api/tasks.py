@@ -486,6 +486,7 @@ class Claim(CoordinationEndpoint):
             wish["session_name"],
             wish["lease_token"],
             actor=self.caller.actor,
+            owner=self.owner,
             max_tasks=wish["max"],
             task_types=tuple(wish["task_types"]),
             wait_s=wish["wait_s"],
@@ -512,7 +513,11 @@ class Start(CoordinationEndpoint):
         self.only()
         wish = self.body(TokenSerializer)
         done = services.start(
-            task_id, wish["claim_token"], actor=self.caller.actor, request_id=self.command_id
+            task_id,
+            wish["claim_token"],
+            actor=self.caller.actor,
+            owner=self.owner,
+            request_id=self.command_id,
         )
         return self.answer(task_change(done), revision=done.revision)
 
@@ -539,6 +544,7 @@ class Renew(CoordinationEndpoint):
             task_id,
             wish["claim_token"],
             actor=self.caller.actor,
+            owner=self.owner,
             percent=progress.get("percent"),
             note=progress.get("note", ""),
             request_id=self.command_id,
@@ -565,7 +571,12 @@ class Complete(CoordinationEndpoint):
         self.only()
         wish = self.body(CompleteSerializer)
         done = services.complete(
-            task_id, wish["claim_token"], wish["result"], actor=self.caller.actor, request_id=self.command_id
+            task_id,
+            wish["claim_token"],
+            wish["result"],
+            actor=self.caller.actor,
+            owner=self.owner,
+            request_id=self.command_id,
         )
         return self.answer(task_change(done), revision=done.revision)
 
@@ -591,7 +602,7 @@ class Completions(CoordinationEndpoint):
         wishes = [
             services.Completion(wish["id"], wish["claim_token"], wish["result"]) for wish in good.values()
         ]
-        answers = services.complete_many(wishes, actor=self.caller.actor) if wishes else []
+        answers = services.complete_many(wishes, actor=self.caller.actor, owner=self.owner) if wishes else []
         lines = completion_lines(wishes, answers)
         done = dict(zip(good, lines, strict=True))
         return self.answer(in_order(done, bad), revision=_last(answers))
@@ -620,6 +631,7 @@ class Fail(CoordinationEndpoint):
             wish["claim_token"],
             wish["error_message"],
             actor=self.caller.actor,
+            owner=self.owner,
             retryable=wish["retryable"],
             request_id=self.command_id,
         )

@@ -87,8 +87,8 @@ class _Signer:
         return clock_ms is not None
 
 
-def _body_of(commands: Sequence[AnyCommand], wait_s: float) -> bytes:
-    return protocol.encode(protocol.Submit(list(commands), round(wait_s * 1000)))
+def _body_of(commands: Sequence[AnyCommand], owners: list[str], wait_s: float) -> bytes:
+    return protocol.encode(protocol.Submit(list(commands), round(wait_s * 1000), owners))
 
 
 def _may_repeat(commands: Sequence[AnyCommand]) -> bool:
@@ -107,16 +107,21 @@ class NodeClient:
         self._pool = urllib3.PoolManager(maxsize=CONNECTIONS_MAX, block=False, retries=False)
 
     def submit(
-        self, commands: Sequence[AnyCommand], *, wait_s: float = 0.0, deadline_s: float = DEADLINE_S
+        self,
+        commands: Sequence[AnyCommand],
+        *,
+        owner: str = "",
+        wait_s: float = 0.0,
+        deadline_s: float = DEADLINE_S,
     ) -> Outcomes:
         """One outcome a command, in order.
 
-        `wait_s` lets a single claim or lock request wait for its turn. Raises NotAvailable (certainly not
-        applied) or OutcomeUnknown (may have been, or may still be).
+        With an `owner` they touch no session or claim of another user. `wait_s` lets a single claim or lock request wait
+        for its turn. Raises NotAvailable (certainly not applied) or OutcomeUnknown (may have been, or may still be).
         """
         if not commands:
             return []
-        body = _body_of(commands, wait_s)
+        body = _body_of(commands, [owner] * len(commands), wait_s)
         may_repeat = _may_repeat(commands)
         answer = self._ask(
             "POST",
@@ -321,7 +326,8 @@ def _checked(status: int, body: bytes) -> bytes:
     raise OutcomeUnknown(f"the node answered {status}: {text}")
 
 
-_Unit = tuple[Sequence[AnyCommand], "asyncio.Future[Outcomes]"]
+_Unit = tuple[Sequence[AnyCommand], str, "asyncio.Future[Outcomes]"]
+"""Commands, their owner, and where the answer goes."""
 
 
 class _Lane:
@@ -366,20 +372,25 @@ class AsyncNodeClient:
         self._links.close()
 
     async def submit(
-        self, commands: Sequence[AnyCommand], *, wait_s: float = 0.0, deadline_s: float = DEADLINE_S
+        self,
+        commands: Sequence[AnyCommand],
+        *,
+        owner: str = "",
+        wait_s: float = 0.0,
+        deadline_s: float = DEADLINE_S,
     ) -> Outcomes:
         """As `NodeClient.submit`."""
         if not commands:
             return []
         if wait_s > 0:
-            body = _body_of(commands, wait_s)
+            body = _body_of(commands, [owner] * len(commands), wait_s)
             return await self._post(commands, body, wait_s=wait_s, deadline_s=deadline_s)
         if self._waiting + len(commands) > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{self._waiting} commands wait already")
         answer: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
         # A node gathers heartbeats for a while: other commands must not wait behind their post.
         lane = self._lanes[all(isinstance(command, SessionHeartbeat) for command in commands)]
-        lane.units.append((commands, answer))
+        lane.units.append((commands, owner, answer))
         self._waiting += len(commands)
         try:
             self._start_post(lane)
@@ -412,25 +423,26 @@ class AsyncNodeClient:
             lane.posts -= 1
 
     async def _answer(self, units: "list[_Unit]") -> None:
-        commands = [command for unit, _ in units for command in unit]
+        commands = [command for unit, _, _ in units for command in unit]
+        owners = [owner for unit, owner, _ in units for _ in unit]
         try:
-            body = _body_of(commands, wait_s=0.0)
+            body = _body_of(commands, owners, wait_s=0.0)
             if len(body) > protocol.BODY_BYTES_MAX and (half := len(units) // 2):
                 await self._answer(units[:half])
                 await self._answer(units[half:])
                 return
             outcomes = iter(await self._post(commands, body, wait_s=0.0, deadline_s=DEADLINE_S))
         except Exception as failure:  # noqa: BLE001  whatever it is: those who wait would wait for ever
-            for _, answer in units:
+            for _, _, answer in units:
                 if not answer.done():
                     answer.set_exception(failure)
             return
         except asyncio.CancelledError:
-            for _, answer in units:
+            for _, _, answer in units:
                 if not answer.done():
                     answer.set_exception(OutcomeUnknown("the client was closed"))
             raise
-        for unit, answer in units:
+        for unit, _, answer in units:
             taken = [next(outcomes) for _ in unit]
             if not answer.done():
                 answer.set_result(taken)

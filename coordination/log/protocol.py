@@ -73,10 +73,12 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
     """Commands to be applied, in order, as one unit of the caller; at most COMMANDS_MAX.
 
     `wait_ms`: how long an empty claim or a held lock may wait for its turn; 0 answers at once.
+    `owners`: for each command the user whose sessions and claims it may touch, "" for all; see `node.owners`.
     """
 
     commands: list[AnyCommand]
     wait_ms: int = 0
+    owners: list[str] = []
 
 
 def weight_of(commands: Sequence[AnyCommand]) -> int:

@@ -8,6 +8,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 from urllib.parse import unquote
 
@@ -18,11 +19,12 @@ from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
 from coordination.log.contract import BUSY, Answer, Committed, NotApplied, Outcome
 from coordination.log.raft import Member
-from coordination.machine.commands import LockAcquire, TaskClaim
+from coordination.machine.commands import AnyCommand, LockAcquire, TaskClaim
 from coordination.machine.outcomes import Accepted, Rejected
 from coordination.machine.scoring import explain
 from coordination.machine.state import State
 from coordination.node import meters
+from coordination.node.owners import admitted, has_any_to_check, has_any_without_token
 from coordination.node.proposer import Proposer
 from coordination.node.replica import Replica
 from coordination.node.server import Request, Response, Server
@@ -136,13 +138,24 @@ class NodeInterface:
 
     async def _outcomes(self, asked: protocol.Submit) -> list[Accepted | Rejected]:
         wait_ms = min(asked.wait_ms, protocol.WAIT_MS_MAX)
-        match asked.commands:
+        match await self._admitted(asked):
             case [TaskClaim() as claim] if wait_ms > 0:
                 return [await self._claims.claim(claim, wait_ms)]
             case [LockAcquire() as acquire] if acquire.wait_ms > 0 and acquire.request_id:
                 return [await self._locks.acquire(acquire)]
             case commands:
                 return await self._proposer.submit(commands)
+
+    async def _admitted(self, asked: protocol.Submit) -> list[AnyCommand]:
+        """The commands as their owners may give them. Nothing is made void before this node has caught up."""
+        commands, owners = asked.commands, asked.owners or [""] * len(asked.commands)
+        if not has_any_to_check(commands, owners):
+            return commands
+        question = partial(admitted, commands=commands, owners=owners)
+        if not has_any_without_token(commands) and self._replica.read(question) == commands:
+            return commands
+        await self._committed(self._member.read_index)
+        return self._replica.read(question)
 
     async def _status(self, rest: str, body: bytes) -> Response:
         seen = self._replica.read(_machine_view)

@@ -6,6 +6,7 @@ InvalidError (an argument is out of bounds), NotFound, NotAvailable (not applied
 applied: repeat with the same `request_id`).
 
 `actor` is who wishes it, for the history; `request_id` is 16 bytes, the same for every repetition of a request.
+With an `owner` (`access.owner`) another user's session or claim is refused as if its token were wrong.
 """
 
 from coordination.services.affinities import (

@@ -115,23 +115,29 @@ class Released:
     revision: int
 
 
-def register_session(session: NewSession, *, actor: str, request_id: bytes = b"") -> SessionGrant:
+def register_session(
+    session: NewSession, *, actor: str, owner: str = "", request_id: bytes = b""
+) -> SessionGrant:
     """Grant a lease on a name. Raises RejectedError `conflict` where the name lives and no token resumes it."""
-    (outcome,) = submit([_register_command(session, _known_ids([session]), actor, id_or_fresh(request_id))])
+    (outcome,) = submit(
+        [_register_command(session, _known_ids([session]), actor, id_or_fresh(request_id))], owner=owner
+    )
     return _grant(outcome)
 
 
-async def register_session_async(session: NewSession, *, actor: str, request_id: bytes = b"") -> SessionGrant:
+async def register_session_async(
+    session: NewSession, *, actor: str, owner: str = "", request_id: bytes = b""
+) -> SessionGrant:
     """As `register_session`, from an event loop."""
     known = await _known_ids_together(session.session_name)
     (outcome,) = await async_node_client().submit(
-        [_register_command(session, known, actor, id_or_fresh(request_id))]
+        [_register_command(session, known, actor, id_or_fresh(request_id))], owner=owner
     )
     return _grant(outcome)
 
 
 def register_sessions(
-    sessions: Sequence[NewSession], *, actor: str, request_id: bytes = b""
+    sessions: Sequence[NewSession], *, actor: str, owner: str = "", request_id: bytes = b""
 ) -> list[SessionGrant | RejectedError]:
     """Register a batch: a grant or the refusal for each, in order."""
     known, request = _known_ids(sessions), id_or_fresh(request_id)
@@ -139,7 +145,7 @@ def register_sessions(
         _register_command(session, known, actor, sub_id(request, part))
         for part, session in enumerate(sessions)
     ]
-    return [_grant_or_refusal(outcome) for outcome in submit(wishes)]
+    return [_grant_or_refusal(outcome) for outcome in submit(wishes, owner=owner)]
 
 
 _KNOWN_IDS = Statement(
@@ -220,26 +226,32 @@ def _grant_or_refusal(outcome: Outcome) -> SessionGrant | RejectedError:
     return refusal(outcome) if isinstance(outcome, Rejected) else _grant(outcome)
 
 
-def record_heartbeat(heartbeat: Heartbeat, *, actor: str, request_id: bytes = b"") -> HeartbeatDone:
+def record_heartbeat(
+    heartbeat: Heartbeat, *, actor: str, owner: str = "", request_id: bytes = b""
+) -> HeartbeatDone:
     """Renew a lease. Raises RejectedError `lease-expired` for a token that is not the current one."""
-    (outcome,) = submit([_heartbeat_command(heartbeat, actor, request_id)])
+    (outcome,) = submit([_heartbeat_command(heartbeat, actor, request_id)], owner=owner)
     return _heartbeat_done(outcome)
 
 
-def record_heartbeats(heartbeats: Sequence[Heartbeat], *, actor: str) -> list[HeartbeatDone | RejectedError]:
+def record_heartbeats(
+    heartbeats: Sequence[Heartbeat], *, actor: str, owner: str = ""
+) -> list[HeartbeatDone | RejectedError]:
     """Renew many leases; a result or the refusal for each, in order."""
     return [
         _heartbeat_or_refusal(outcome)
-        for outcome in submit([_heartbeat_command(heartbeat, actor) for heartbeat in heartbeats])
+        for outcome in submit([_heartbeat_command(heartbeat, actor) for heartbeat in heartbeats], owner=owner)
     ]
 
 
 async def record_heartbeats_async(
-    heartbeats: Sequence[Heartbeat], *, actor: str
+    heartbeats: Sequence[Heartbeat], *, actor: str, owner: str = ""
 ) -> list[HeartbeatDone | RejectedError]:
     """As `record_heartbeats`, from an event loop; what arrives together shares one request to the node."""
     wishes = [_heartbeat_command(heartbeat, actor) for heartbeat in heartbeats]
-    return [_heartbeat_or_refusal(outcome) for outcome in await async_node_client().submit(wishes)]
+    return [
+        _heartbeat_or_refusal(outcome) for outcome in await async_node_client().submit(wishes, owner=owner)
+    ]
 
 
 def _heartbeat_command(
@@ -282,7 +294,8 @@ def _heartbeat_or_refusal(outcome: Outcome) -> HeartbeatDone | RejectedError:
 def _directive(directive: Directive) -> dict[str, Any]:
     told: dict[str, Any] = {"kind": directive.kind.value}
     if directive.task_id:
-        told |= {"task_id": directive.task_id, "claim_token": directive.claim_token}
+        # A token that the node made void comes back with its minus.
+        told |= {"task_id": directive.task_id, "claim_token": abs(directive.claim_token)}
     if directive.reason:
         told["reason"] = directive.reason
     if directive.kind is DirectiveKind.ASSIGNED and directive.grant is not None:
@@ -298,6 +311,7 @@ def update_session(
     session_name: str,
     *,
     actor: str,
+    owner: str = "",
     max_concurrent_tasks: int | None = None,
     lesson_id: uuid.UUID | str | None = None,
     time_windows: tuple[TimeWindow, ...] | None = None,
@@ -318,7 +332,7 @@ def update_session(
         metadata=None if metadata is None else metadata_text(metadata),
         accepts_push=accepts_push,
     )
-    return _grant(submit([command])[0])
+    return _grant(submit([command], owner=owner)[0])
 
 
 def set_session_health(
@@ -335,7 +349,7 @@ def set_session_health(
 
 
 def set_session_status(
-    session_name: str, to: str, *, actor: str, reason: str = "", request_id: bytes = b""
+    session_name: str, to: str, *, actor: str, owner: str = "", reason: str = "", request_id: bytes = b""
 ) -> SessionGrant:
     """Pause (`paused`), drain (`draining`) or resume (`idle`); other transitions are refused."""
     command = commands.SessionTransition(
@@ -345,7 +359,7 @@ def set_session_status(
         to=_kind(SessionStatus, to, "status"),
         reason=reason,
     )
-    return _grant(submit([command])[0])
+    return _grant(submit([command], owner=owner)[0])
 
 
 def pause_session(session_name: str, *, actor: str) -> SessionGrant:
@@ -363,12 +377,14 @@ def drain_session(session_name: str, *, actor: str) -> SessionGrant:
     return set_session_status(session_name, "draining", actor=actor)
 
 
-def fail_session(session_name: str, reason: str, *, actor: str, request_id: bytes = b"") -> Released:
+def fail_session(
+    session_name: str, reason: str, *, actor: str, owner: str = "", request_id: bytes = b""
+) -> Released:
     """Fail a session: its claims are requeued with the retry counted, its locks freed."""
     command = commands.SessionFailure(
         request_id=id_or_fresh(request_id), actor=actor, session_name=session_name, reason=reason
     )
-    answer, revision = submit_one(command, ReleaseAnswer)
+    answer, revision = submit_one(command, ReleaseAnswer, owner=owner)
     return Released(session_name, answer.requeued, answer.failed, revision)
 
 
@@ -384,9 +400,15 @@ def requeue_session_tasks(session_id: uuid.UUID, *, actor: str, request_id: byte
 
 
 def deregister_session(
-    session_name: str, *, actor: str, lease_token: int = 0, reason: str = "", request_id: bytes = b""
+    session_name: str,
+    *,
+    actor: str,
+    owner: str = "",
+    lease_token: int = 0,
+    reason: str = "",
+    request_id: bytes = b"",
 ) -> Released:
-    """Orderly goodbye: claims go back to the queue, locks are freed. `lease_token` 0 is an operator's."""
+    """Orderly goodbye: claims go back to the queue, locks are freed. `lease_token` 0 ends whichever lease it has."""
     command = commands.SessionDeregister(
         request_id=id_or_fresh(request_id),
         actor=actor,
@@ -394,5 +416,5 @@ def deregister_session(
         lease_token=lease_token,
         reason=reason,
     )
-    answer, revision = submit_one(command, ReleaseAnswer)
+    answer, revision = submit_one(command, ReleaseAnswer, owner=owner)
     return Released(session_name, answer.requeued, answer.failed, revision)

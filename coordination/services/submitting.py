@@ -7,7 +7,7 @@ import re
 import secrets
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Generic, ParamSpec, TypeVar
+from typing import Generic, NamedTuple, ParamSpec, TypeVar
 
 from coordination.errors import RejectedError
 from coordination.log.client import async_node_client, node_client
@@ -21,30 +21,47 @@ Outcome = Accepted | Rejected
 _encode = json.JSONEncoder(separators=(",", ":"), sort_keys=True, allow_nan=False, ensure_ascii=False).encode
 _NUL = re.compile(r"(?<!\\)(?:\\\\)*\\u0000")
 """The escape of a NUL character; after an escaped backslash the same letters are text."""
+_VOID = re.compile(r"(?<=\Atoken )-")
+"""The minus by which a node made a token void: the caller is told of the one it sent."""
+
+
+class Owned(NamedTuple):
+    """A command that may touch only what is this owner's."""
+
+    command: AnyCommand
+    owner: str
 
 
 class Verb(Generic[Arguments, Value]):
     """A service that is one command and nothing else. A thread calls it, an event loop awaits `from_loop`."""
 
-    def __init__(self, command_of: Callable[Arguments, AnyCommand], read: Callable[[Outcome], Value]) -> None:
+    def __init__(
+        self, command_of: Callable[Arguments, AnyCommand | Owned], read: Callable[[Outcome], Value]
+    ) -> None:
         functools.update_wrapper(self, command_of)
         self._command_of = command_of
         self._read = read
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         """What the log answered."""
-        (outcome,) = submit([self._command_of(*args, **kwargs)])
+        command, owner = _owned(self._command_of(*args, **kwargs))
+        (outcome,) = submit([command], owner=owner)
         return self._read(outcome)
 
     async def from_loop(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         """The same; commands that come together share a post."""
-        (outcome,) = await async_node_client().submit([self._command_of(*args, **kwargs)])
+        command, owner = _owned(self._command_of(*args, **kwargs))
+        (outcome,) = await async_node_client().submit([command], owner=owner)
         return self._read(outcome)
+
+
+def _owned(wish: AnyCommand | Owned) -> tuple[AnyCommand, str]:
+    return wish if isinstance(wish, Owned) else (wish, "")
 
 
 def verb(
     answers: Callable[[Outcome], Value],
-) -> Callable[[Callable[Arguments, AnyCommand]], Verb[Arguments, Value]]:
+) -> Callable[[Callable[Arguments, AnyCommand | Owned]], Verb[Arguments, Value]]:
     """Makes of a function that builds a command one that submits it, and returns what `answers` reads in the outcome."""
     return lambda command_of: Verb(command_of, answers)
 
@@ -59,14 +76,16 @@ def id_or_fresh(request_id: bytes) -> bytes:
     return request_id or secrets.token_bytes(16)
 
 
-def submit(commands: Sequence[AnyCommand], *, wait_s: float = 0.0) -> list[Outcome]:
+def submit(commands: Sequence[AnyCommand], *, owner: str = "", wait_s: float = 0.0) -> list[Outcome]:
     """The outcomes of commands, in order; see `NodeClient.submit`."""
-    return node_client().submit(commands, wait_s=wait_s)
+    return node_client().submit(commands, owner=owner, wait_s=wait_s)
 
 
-def submit_one(command: AnyCommand, expected: type[Value], *, wait_s: float = 0.0) -> tuple[Value, int]:
+def submit_one(
+    command: AnyCommand, expected: type[Value], *, owner: str = "", wait_s: float = 0.0
+) -> tuple[Value, int]:
     """The value and revision of an accepted command. Raises RejectedError."""
-    (outcome,) = submit([command], wait_s=wait_s)
+    (outcome,) = submit([command], owner=owner, wait_s=wait_s)
     return accepted(outcome, expected)
 
 
@@ -86,7 +105,7 @@ def refusal(outcome: Rejected) -> RejectedError:
         )
         for name, value in outcome.data.items()
     }
-    return RejectedError(outcome.code, outcome.detail, data, outcome.revision)
+    return RejectedError(outcome.code, _VOID.sub("", outcome.detail), data, outcome.revision)
 
 
 def in_ms(milliseconds: int) -> datetime:

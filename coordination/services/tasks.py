@@ -29,6 +29,7 @@ from coordination.selectors import projected_revision, wait_until_projected
 from coordination.services.enqueueing import sessions_named
 from coordination.services.submitting import (
     Outcome,
+    Owned,
     accepted,
     as_json_text,
     id_or_fresh,
@@ -213,6 +214,7 @@ def claim(
     lease_token: int,
     *,
     actor: str,
+    owner: str = "",
     max_tasks: int = 1,
     task_types: tuple[str, ...] = (),
     wait_s: float = 0.0,
@@ -223,7 +225,7 @@ def claim(
     Raises RejectedError `lease-expired` for a lease that is over or held with another token.
     """
     command = _claim_command(session_name, lease_token, max_tasks, task_types, actor, request_id)
-    answer, revision = submit_one(command, ClaimAnswer, wait_s=wait_s)
+    answer, revision = submit_one(command, ClaimAnswer, owner=owner, wait_s=wait_s)
     payloads = _payloads([grant.task_id for grant in answer.grants])
     lost = _cancellations_of_lost(answer, payloads)
     if lost:
@@ -236,6 +238,7 @@ async def claim_async(
     lease_token: int,
     *,
     actor: str,
+    owner: str = "",
     max_tasks: int = 1,
     task_types: tuple[str, ...] = (),
     wait_s: float = 0.0,
@@ -243,7 +246,7 @@ async def claim_async(
 ) -> ClaimedTasks:
     """As `claim`, from an event loop."""
     command = _claim_command(session_name, lease_token, max_tasks, task_types, actor, request_id)
-    (outcome,) = await async_node_client().submit([command], wait_s=wait_s)
+    (outcome,) = await async_node_client().submit([command], owner=owner, wait_s=wait_s)
     answer, revision = accepted(outcome, ClaimAnswer)
     if not answer.grants:
         return ClaimedTasks((), answer.reason, revision)
@@ -332,11 +335,14 @@ def _claimed(grant: Grant, payloads: Payloads) -> ClaimedTask:
 
 
 @verb(answers=_change)
-def start(task_id: uuid.UUID, claim_token: int, *, actor: str, request_id: bytes = b"") -> commands.TaskStart:
+def start(
+    task_id: uuid.UUID, claim_token: int, *, actor: str, owner: str = "", request_id: bytes = b""
+) -> Owned:
     """Assigned → in_progress. Raises RejectedError `stale-token`."""
-    return commands.TaskStart(
+    command = commands.TaskStart(
         request_id=id_or_fresh(request_id), actor=actor, task_id=str(task_id), claim_token=claim_token
     )
+    return Owned(command, owner)
 
 
 @verb(answers=_change)
@@ -345,12 +351,13 @@ def renew(
     claim_token: int,
     *,
     actor: str,
+    owner: str = "",
     percent: int | None = None,
     note: str = "",
     request_id: bytes = b"",
-) -> commands.TaskRenew:
+) -> Owned:
     """Prolong a live claim, with progress if it is told. Raises RejectedError `stale-token`."""
-    return commands.TaskRenew(
+    command = commands.TaskRenew(
         request_id=id_or_fresh(request_id),
         actor=actor,
         task_id=str(task_id),
@@ -358,6 +365,7 @@ def renew(
         percent=-1 if percent is None else percent,
         note=note,
     )
+    return Owned(command, owner)
 
 
 def complete(
@@ -366,6 +374,7 @@ def complete(
     result: Any = None,
     *,
     actor: str,
+    owner: str = "",
     request_id: bytes = b"",
 ) -> TaskChange:
     """Hand in the result of a claimed task. The same again is answered as the first time.
@@ -374,13 +383,15 @@ def complete(
     """
     completion = Completion(task_id, claim_token, result)
     _store_results([completion])
-    return _change(submit([_complete_command(completion, actor, request_id)])[0])
+    return _change(submit([_complete_command(completion, actor, request_id)], owner=owner)[0])
 
 
-def complete_many(completions: Sequence[Completion], *, actor: str) -> list[TaskChange | CoordinationError]:
+def complete_many(
+    completions: Sequence[Completion], *, actor: str, owner: str = ""
+) -> list[TaskChange | CoordinationError]:
     """Hand in many: the change or the refusal for each, in order."""
     _store_results(completions)
-    outcomes = submit(_complete_commands(completions, actor))
+    outcomes = submit(_complete_commands(completions, actor), owner=owner)
     return _completed(completions, outcomes)
 
 
@@ -390,21 +401,24 @@ async def complete_async(
     result: Any = None,
     *,
     actor: str,
+    owner: str = "",
     request_id: bytes = b"",
 ) -> TaskChange:
     """As `complete`, from an event loop."""
     completion = Completion(task_id, claim_token, result)
     await _store_results_async([completion])
-    (outcome,) = await async_node_client().submit([_complete_command(completion, actor, request_id)])
+    (outcome,) = await async_node_client().submit(
+        [_complete_command(completion, actor, request_id)], owner=owner
+    )
     return _change(outcome)
 
 
 async def complete_many_async(
-    completions: Sequence[Completion], *, actor: str
+    completions: Sequence[Completion], *, actor: str, owner: str = ""
 ) -> list[TaskChange | CoordinationError]:
     """As `complete_many`, from an event loop."""
     await _store_results_async(completions)
-    outcomes = await async_node_client().submit(_complete_commands(completions, actor))
+    outcomes = await async_node_client().submit(_complete_commands(completions, actor), owner=owner)
     return _completed(completions, outcomes)
 
 
@@ -518,11 +532,12 @@ def fail(
     error_message: str,
     *,
     actor: str,
+    owner: str = "",
     retryable: bool = True,
     request_id: bytes = b"",
-) -> commands.TaskFail:
+) -> Owned:
     """Report that an attempt failed: pending again after a back-off, or failed for good."""
-    return commands.TaskFail(
+    command = commands.TaskFail(
         request_id=id_or_fresh(request_id),
         actor=actor,
         task_id=str(task_id),
@@ -530,3 +545,4 @@ def fail(
         error=error_message[:ERROR_MESSAGE_MAX].replace("\0", "�"),
         retryable=retryable,
     )
+    return Owned(command, owner)

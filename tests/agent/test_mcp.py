@@ -389,3 +389,15 @@ def test_what_cannot_be_stored_is_refused_with_the_reason(site, value, reason):
 
     assert answer["isError"]
     assert reason in answer["content"][0]["text"]
+
+
+def test_an_assistant_of_another_owner_is_refused_a_session_whose_token_it_knows(site, name):
+    session = site.session(name("own"))
+    lease = {"session_name": session["session_name"], "lease_token": session["lease_token"]}
+
+    async def conversation(call, client):
+        return await call.refusal("claim_tasks", **lease), await call.refusal("leave", **lease)
+
+    refusals = converse(site, conversation, key=site.key_of_another("agent"))
+
+    assert all("lease-expired" in refusal for refusal in refusals)

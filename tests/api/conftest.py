@@ -150,6 +150,11 @@ class Site:
         owner = ApiKey.objects.select_related("owner").get(prefix=self.secrets["agent"].split("_")[1]).owner
         return issue_key(name="passing", owner=owner, scopes=scopes, **more)
 
+    def key_of_another(self, scope: str) -> str:
+        """A key of a person who has no other, named as the site's own key of that scope is."""
+        person = get_user_model().objects.create_user(f"another-{next(_numbers)}")
+        return issue_key(name=scope, owner=person, scopes=[scope])[1]
+
     def signed_in(self) -> Client:
         """The browser of somebody on the staff."""
         person = get_user_model().objects.create_user(f"staff-{next(_numbers)}", is_staff=True)

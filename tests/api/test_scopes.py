@@ -105,9 +105,7 @@ def test_the_matrix_knows_every_call(site):
     ) == len(CALLS)
 
 
-def test_an_agent_changes_a_session_with_its_lease_or_its_owners_key_only(
-    site, name, secrets, django_db_blocker
-):
+def test_an_agent_changes_a_session_with_its_owners_key_only(site, name, secrets, django_db_blocker):
     session = site.session(name("s"))
     stranger = get_user_model().objects.create_user(name("stranger"))
     _, secret = issue_key(name="stranger", owner=stranger, scopes=["agent"])
@@ -122,7 +120,7 @@ def test_an_agent_changes_a_session_with_its_lease_or_its_owners_key_only(
     assert without.status == 403
     assert (wrong.status, wrong.json()["type"]) == (409, "lease-expired")
     assert leaving.status == 403
-    assert right.status == 200, right.body
+    assert (right.status, right.json()["type"]) == (409, "lease-expired")
     stranger.delete()
 
 

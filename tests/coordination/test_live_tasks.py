@@ -405,9 +405,9 @@ def test_many_completions_may_be_sent_twice_without_an_answer_that_is_remembered
     tasks = [claimed(session) for _ in range(2)]
     submit, sent = services.tasks.submit, []
 
-    def submit_twice(asked):
+    def submit_twice(asked, owner):
         sent.extend(asked)
-        first, again = submit(asked), submit(asked)
+        first, again = submit(asked, owner=owner), submit(asked, owner=owner)
         assert [outcome.value for outcome in first] == [outcome.value for outcome in again]
         return again
 

@@ -1,0 +1,169 @@
+"""A live session and its claims answer to their owner's keys and to admins, though everybody can know their tokens."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+
+from coordination.models import ClaudeSession
+from gaia_site.keys import principal_of
+from tests.api.conftest import Api
+from tests.api.live import Caller
+from tests.cluster import projected
+
+DONE = "done"
+
+
+@dataclass(frozen=True)
+class Work:
+    """A session of the site's agent, with one claim."""
+
+    name: str
+    lease_token: int
+    task_id: str
+    claim_token: int
+
+    @property
+    def lease(self) -> dict:
+        return {"lease_token": self.lease_token}
+
+    @property
+    def claim(self) -> dict:
+        return {"claim_token": self.claim_token}
+
+    @property
+    def wish(self) -> dict:
+        return {"session_name": self.name, "tier": "worker", "provider": "claude"}
+
+
+def work_of(site, own: str) -> Work:
+    site.task(own)
+    session = site.session(own)
+    task = site.claimed(session, own)
+    return Work(own, session["lease_token"], task["id"], task["claim_token"])
+
+
+def caller(site, who: str, way: str):
+    """The hot way is the web process, which leaves to Django what it must; this process has Django alone."""
+    secret = {
+        "own key": lambda: site.secrets["agent"],
+        "other key of the owner": lambda: site.passing_key("agent")[1],
+        "admin": lambda: site.key_of_another("admin"),
+        "stranger": lambda: site.key_of_another("agent"),
+    }[who]()
+    return Caller(site.url, secret) if way == "hot" else Api(secret)
+
+
+def told(answer) -> str:
+    """`done`, or status and type of the refusal; of a batch, those of its one line."""
+    body = answer.json()
+    if isinstance(body, list):
+        (body,) = body
+    if body.get("rejected"):
+        return body["rejected"][0]["type"]
+    return f"{body['status']} {body['type'].rpartition('/')[2]}" if "type" in body else DONE
+
+
+def calls(work: Work) -> dict[str, tuple[str, str, object, str]]:
+    """Method, path, body, and what a stranger is told; those that end something come last."""
+    session, task = f"sessions/{work.name}", f"tasks/{work.task_id}"
+    named, completion = {"session_name": work.name} | work.lease, {"id": work.task_id} | work.claim
+    lease, claim, taken = "409 lease-expired", "412 stale-token", "409 conflict"
+    return {
+        "register": ("POST", "sessions", work.wish | work.lease, taken),
+        "register many": ("POST", "sessions", [work.wish | work.lease], taken),
+        "heartbeat": ("POST", f"{session}/heartbeat", work.lease, lease),
+        "heartbeats": ("POST", "heartbeats", {"heartbeats": [named]}, "lease-expired"),
+        "claim": ("POST", "tasks/claim", named | {"task_types": ["none"]}, lease),
+        "wait": ("POST", "tasks/claim", named | {"task_types": ["none"], "wait_s": 0.001}, lease),
+        "start": ("POST", f"{task}/start", work.claim, claim),
+        "renew": ("POST", f"{task}/renew", work.claim, claim),
+        "change": ("PATCH", session, work.lease | {"capabilities": ["x"]}, lease),
+        "pause": ("POST", f"{session}/pause", work.lease, lease),
+        "resume": ("POST", f"{session}/resume", work.lease, lease),
+        "drain": ("POST", f"{session}/drain", work.lease, lease),
+        "drain without a token": ("POST", f"{session}/drain", {}, "403 permission-denied"),
+        "complete": ("POST", f"{task}/complete", work.claim, claim),
+        "complete many": ("POST", "tasks/complete", {"completions": [completion]}, claim),
+        "fail task": ("POST", f"{task}/fail", work.claim | {"error_message": "no"}, claim),
+        "fail": ("POST", f"{session}/fail", work.lease, lease),
+        "leave": ("DELETE", session, work.lease, lease),
+        "leave without a token": ("DELETE", session, {}, "403 permission-denied"),
+    }
+
+
+NEED_NEW_WORK = ("complete many", "fail task", "leave without a token")
+
+
+@pytest.mark.parametrize("way", ["hot", "django"])
+@pytest.mark.parametrize("who", ["own key", "other key of the owner", "admin"])
+def test_every_call_is_done_for_the_owner_and_for_admins(site, name, who, way):
+    call, work, answers = caller(site, who, way), work_of(site, name("own")), {}
+
+    for what in calls(work):
+        work = work_of(site, name("own")) if what in NEED_NEW_WORK else work
+        answers[what] = told(call(*calls(work)[what][:3]))
+
+    assert answers == dict.fromkeys(answers, DONE)
+
+
+@pytest.mark.parametrize("way", ["hot", "django"])
+def test_every_call_of_a_stranger_is_refused_and_changes_nothing(site, name, way):
+    call, work = caller(site, "stranger", way), work_of(site, name("own"))
+
+    answers = {what: told(call(*asked)) for what, (*asked, _) in calls(work).items()}
+
+    assert answers == {what: refusal for what, (*_, refusal) in calls(work).items()}
+    assert site.agent("GET", f"tasks/{work.task_id}?consistency=linearizable").json()["status"] == "assigned"
+    assert call("GET", f"sessions/{work.name}").json()["status"] == "busy"
+
+
+@pytest.mark.parametrize("way", ["hot", "django"])
+def test_a_stranger_reports_no_progress_through_a_session_of_their_own(site, name, way):
+    call, work, own = caller(site, "stranger", way), work_of(site, name("own")), name("stranger")
+    lease_token = call("POST", "sessions", work.wish | {"session_name": own}).json()["lease_token"]
+    progress = [{"task_id": work.task_id, "percent": 50} | work.claim]
+
+    answer = call("POST", f"sessions/{own}/heartbeat", {"lease_token": lease_token, "progress": progress})
+
+    (directive,) = answer.json()["directives"]
+    assert (directive["kind"], directive["claim_token"]) == ("cancel_task", work.claim_token)
+    assert site.agent("GET", f"tasks/{work.task_id}?consistency=linearizable").json()["progress"] == 0
+
+
+def test_a_refusal_names_the_token_that_was_sent(site, name):
+    work = work_of(site, name("own"))
+
+    answer = caller(site, "stranger", "hot")("POST", f"tasks/{work.task_id}/start", work.claim)
+
+    assert answer.json()["detail"].startswith(f"Token {work.claim_token} is not")
+
+
+def test_a_session_that_an_admin_resumes_stays_its_owners(site, name):
+    work = work_of(site, name("own"))
+
+    caller(site, "admin", "hot")("POST", "sessions", work.wish | work.lease)
+
+    assert told(site.agent("POST", f"sessions/{work.name}/heartbeat", work.lease)) == DONE
+
+
+def test_a_name_whose_lease_is_over_is_anybodys_and_then_theirs_alone(site, name):
+    call, work = caller(site, "stranger", "hot"), work_of(site, name("own"))
+    site.agent("DELETE", f"sessions/{work.name}")
+
+    lease = {"lease_token": call("POST", "sessions", work.wish).json()["lease_token"]}
+
+    assert told(call("POST", f"sessions/{work.name}/heartbeat", lease)) == DONE
+    assert told(site.agent("POST", f"sessions/{work.name}/heartbeat", lease)) == "409 lease-expired"
+
+
+@pytest.mark.parametrize(("method", "step"), [("PATCH", ""), ("POST", "/fail"), ("DELETE", "")])
+def test_rows_that_still_show_an_earlier_owner_give_them_nothing(site, name, method, step):
+    earlier, work = site.key_of_another("agent"), work_of(site, name("own"))
+    projected(site.cluster.client())
+    ClaudeSession.objects.filter(session_name=work.name).update(user=principal_of(earlier).user)
+
+    answer = Api(earlier)(method, f"sessions/{work.name}{step}", {})
+
+    assert told(answer) == "409 lease-expired"
