@@ -635,11 +635,15 @@ class DistributedTask(Stamped):
 
 
 class TaskResult(models.Model):
-    """What a holder of a claim handed in, stored before the log is asked whether the claim still counts."""
+    """What a holder of a claim handed in, stored before the log is asked whether the claim still counts.
 
-    pk = models.CompositePrimaryKey("task_id", "claim_token")
+    `owner` is the id of the user who did, empty for an admin.
+    """
+
+    pk = models.CompositePrimaryKey("task_id", "claim_token", "owner")
     task = models.ForeignKey(DistributedTask, on_delete=models.CASCADE, related_name="+", db_index=False)
     claim_token = models.BigIntegerField()
+    owner = models.TextField(blank=True, default="", db_default="")
     result = models.JSONField(null=True, blank=True)
     created_at = models.DateTimeField(default=timezone.now, editable=False, db_default=Now())
 

@@ -7,7 +7,13 @@ from datetime import datetime
 from django.db import connection, transaction
 from django.db.backends.utils import CursorWrapper
 
-from coordination.machine.events import LessonDeleted, Recorded, RevisionRaised, TermStarted
+from coordination.machine.events import (
+    LessonDeleted,
+    Recorded,
+    RevisionRaised,
+    SessionRegistered,
+    TermStarted,
+)
 from coordination.machine.state import State
 from coordination.projection import tables
 from coordination.projection.changes import Changes, changes_of, fold, history_of, is_uuid, json_text, text
@@ -131,7 +137,7 @@ def _write_in_parts(cursor: CursorWrapper, events: Iterable[Recorded]) -> None:
     """Write up to each event that touches rows by a condition, then that one, then go on."""
     changes = Changes()
     for recorded in events:
-        if isinstance(recorded.event, TermStarted | LessonDeleted):
+        if isinstance(recorded.event, TermStarted | LessonDeleted) or _hides_an_owner(recorded, changes):
             _write(cursor, changes)
             changes = Changes()
         if isinstance(recorded.event, TermStarted):
@@ -141,6 +147,17 @@ def _write_in_parts(cursor: CursorWrapper, events: Iterable[Recorded]) -> None:
             _write(cursor, changes)
             changes = Changes()
     _write(cursor, changes)
+
+
+def _hides_an_owner(recorded: Recorded, changes: Changes) -> bool:
+    """Whether a name may pass to another user while results wait that are taken by who had it."""
+    event = recorded.event
+    return (
+        type(event) is SessionRegistered
+        and event.how != "resumed"
+        and event.session_name in changes.sessions
+        and bool(changes.completed)
+    )
 
 
 def _extend_deadlines(cursor: CursorWrapper, extended_ms: int) -> None:
@@ -190,14 +207,21 @@ _BOTH_EXIST = (
 
 
 def _take_results(cursor: CursorWrapper, task_ids: Iterable[str]) -> None:
-    """The result handed in under the token that completed the task becomes the task's; others go."""
+    """The first result that its session's owner or an admin handed in under the token that completed the task becomes the
+    task's; others go. Anybody's counts where no owner is known: the session has none, or the claim fell into a gap.
+    """
     wanted = sorted(task_ids)
     if wanted:
         cursor.execute(
             "WITH handed_in AS (DELETE FROM coordination_taskresult AS r USING unnest(%s::uuid[]) AS v (id)"
-            " WHERE r.task_id = v.id RETURNING r.task_id, r.claim_token, r.result)"
-            " UPDATE coordination_distributedtask AS t SET result = handed_in.result FROM handed_in"
-            " WHERE t.id = handed_in.task_id AND t.claim_token = handed_in.claim_token",
+            " WHERE r.task_id = v.id RETURNING r.*),"
+            " own AS (SELECT DISTINCT ON (task_id, claim_token) task_id, claim_token, result FROM handed_in AS h"
+            " WHERE owner = '' OR owner = coalesce((SELECT s.user_id::text FROM coordination_taskattempt AS a"
+            " JOIN coordination_claudesession AS s ON s.id = a.session_id"
+            " WHERE a.task_id = h.task_id AND a.claim_token = h.claim_token), owner)"
+            " ORDER BY task_id, claim_token, created_at)"
+            " UPDATE coordination_distributedtask AS t SET result = own.result FROM own"
+            " WHERE t.id = own.task_id AND t.claim_token = own.claim_token",
             [tables.array_of("uuid", wanted)],
         )
 

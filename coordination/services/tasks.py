@@ -382,7 +382,7 @@ def complete(
     Raises RejectedError `stale-token` where the claim is not the current one: nothing changes.
     """
     completion = Completion(task_id, claim_token, result)
-    _store_results([completion])
+    _store_results([completion], owner)
     return _change(submit([_complete_command(completion, actor, request_id)], owner=owner)[0])
 
 
@@ -390,7 +390,7 @@ def complete_many(
     completions: Sequence[Completion], *, actor: str, owner: str = ""
 ) -> list[TaskChange | CoordinationError]:
     """Hand in many: the change or the refusal for each, in order."""
-    _store_results(completions)
+    _store_results(completions, owner)
     outcomes = submit(_complete_commands(completions, actor), owner=owner)
     return _completed(completions, outcomes)
 
@@ -406,7 +406,7 @@ async def complete_async(
 ) -> TaskChange:
     """As `complete`, from an event loop."""
     completion = Completion(task_id, claim_token, result)
-    await _store_results_async([completion])
+    await _store_results_async([completion], owner)
     (outcome,) = await async_node_client().submit(
         [_complete_command(completion, actor, request_id)], owner=owner
     )
@@ -417,7 +417,7 @@ async def complete_many_async(
     completions: Sequence[Completion], *, actor: str, owner: str = ""
 ) -> list[TaskChange | CoordinationError]:
     """As `complete_many`, from an event loop."""
-    await _store_results_async(completions)
+    await _store_results_async(completions, owner)
     outcomes = await async_node_client().submit(_complete_commands(completions, actor), owner=owner)
     return _completed(completions, outcomes)
 
@@ -471,17 +471,19 @@ def _completed(
 
 
 _STORE_RESULTS = Statement(
-    "INSERT INTO coordination_taskresult (task_id, claim_token, result, created_at)"
-    " SELECT task.id, (one->>1)::bigint, one->2, now()"
+    "INSERT INTO coordination_taskresult (task_id, claim_token, owner, result, created_at)"
+    " SELECT task.id, (one->>1)::bigint, one->>2, one->3, now()"
     " FROM given JOIN coordination_distributedtask AS task ON task.id = (one->>0)::uuid"
     " ON CONFLICT DO NOTHING"
 )
-"""Before the log is asked. The first of a claim wins, and the projection takes that of the claim that completed."""
+"""Before the log is asked, so a stranger's is stored too, beside the owner's. The first of each stays, and the projection
+takes that of the claim that completed, from who may complete it.
+"""
 
-_ResultRow = tuple[uuid.UUID, int, msgspec.Raw]
+_ResultRow = tuple[uuid.UUID, int, str, msgspec.Raw]
 
 
-def _result_rows(completions: Sequence[Completion]) -> list[_ResultRow]:
+def _result_rows(completions: Sequence[Completion], owner: str) -> list[_ResultRow]:
     rows = []
     for completion in completions:
         if completion.result is None:
@@ -492,13 +494,13 @@ def _result_rows(completions: Sequence[Completion]) -> list[_ResultRow]:
             raise InvalidError("result", str(error)) from error
         if len(text.encode()) > RESULT_BYTES_MAX:
             raise InvalidError("result", f"longer than {RESULT_BYTES_MAX} bytes")
-        rows.append((completion.task_id, completion.claim_token, msgspec.Raw(text)))
+        rows.append((completion.task_id, completion.claim_token, owner, msgspec.Raw(text)))
     return rows
 
 
-def _store_results(completions: Sequence[Completion]) -> None:
+def _store_results(completions: Sequence[Completion], owner: str) -> None:
     try:
-        if rows := _result_rows(completions):
+        if rows := _result_rows(completions, owner):
             _STORE_RESULTS.run(rows)
     except DatabaseError as error:
         connection.close()
@@ -513,9 +515,9 @@ async def _store_results_of_many(groups: list[list[_ResultRow]]) -> list[None]:
 _results_together = Folded(_store_results_of_many)
 
 
-async def _store_results_async(completions: Sequence[Completion]) -> None:
+async def _store_results_async(completions: Sequence[Completion], owner: str) -> None:
     try:
-        if rows := _result_rows(completions):
+        if rows := _result_rows(completions, owner):
             await _results_together(rows)
     except DatabaseError as error:
         raise _not_stored(error) from error

@@ -167,3 +167,18 @@ def test_rows_that_still_show_an_earlier_owner_give_them_nothing(site, name, met
     answer = Api(earlier)(method, f"sessions/{work.name}{step}", {})
 
     assert told(answer) == "409 lease-expired"
+
+
+@pytest.mark.parametrize("way", ["hot", "django"])
+@pytest.mark.parametrize(("who", "result"), [("own key", "right"), ("own key", None), ("admin", "right")])
+def test_a_strangers_result_never_becomes_the_tasks(site, name, way, who, result):
+    """Results are stored before the log is asked, and the first of a claim once won."""
+    stranger, work = caller(site, "stranger", way), work_of(site, name("own"))
+    forged = work.claim | {"result": "forged"}
+    stranger("POST", f"tasks/{work.task_id}/complete", forged)
+    stranger("POST", "tasks/complete", {"completions": [forged | {"id": work.task_id}]})
+
+    caller(site, who, way)("POST", f"tasks/{work.task_id}/complete", work.claim | {"result": result})
+
+    task = site.agent("GET", f"tasks/{work.task_id}?consistency=linearizable").json()
+    assert (task["status"], task["result"]) == ("completed", result)

@@ -14,6 +14,7 @@ from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import (
     LockAcquire,
     RevisionRaise,
+    SessionDeregister,
     SessionRegister,
     TaskClaim,
     TaskComplete,
@@ -336,6 +337,31 @@ def test_the_result_handed_in_under_the_winning_token_becomes_the_tasks():
 
     assert DistributedTask.objects.get(pk=TASKS[0]).result == "right"
     assert not TaskResult.objects.exists()
+
+
+@pytest.mark.parametrize("is_reconciled", [False, True])
+def test_a_result_is_that_of_who_had_the_session_though_another_has_its_name_by_now(
+    django_user_model, is_reconciled
+):
+    base_rows()
+    alice, bob = (str(django_user_model.objects.create_user(name).pk) for name in ("alice", "bob"))
+    history = History()
+    history.wish(SessionRegister(session_id="s", session_name="ann", user=alice))
+    history.wish(TaskEnqueue(task_id=TASKS[0], spec=TaskSpec(task_type="t")))
+    history.wish(TaskClaim(session_name="ann", lease_token=history.lease_of("ann")))
+    project(history.events, US)
+    token = history.token_of(TASKS[0])
+    for owner, result in ((bob, "forged"), (alice, "right")):
+        TaskResult.objects.create(task_id=TASKS[0], claim_token=token, owner=owner, result=result)
+    history.wish(TaskComplete(task_id=TASKS[0], claim_token=token), SessionDeregister(session_name="ann"))
+    history.wish(SessionRegister(session_id="s", session_name="ann", user=bob))
+
+    if is_reconciled:
+        reconcile(history.state, US)
+    else:
+        project(history.events, US)
+
+    assert DistributedTask.objects.get(pk=TASKS[0]).result == "right"
 
 
 def test_no_text_can_stop_the_projection():
