@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import socket
 import threading
 import time
 from collections.abc import Mapping
@@ -67,17 +68,16 @@ class Lookout:
 
     def _seen(self) -> Sight:
         began_s = time.monotonic()
-        try:
-            return Sight(began_s, at_work=self._at_work())
-        except psycopg.Error as error:
-            return Sight(began_s, None if _is_refusal(error) else self.sight.away_since_s or began_s)
-
-    def _at_work(self) -> frozenset[int] | None:
         parameters = {**self._parameters, "connect_timeout": LOOK_TIMEOUT_S}
-        with closing(_Brief.connect(autocommit=True, **parameters)) as connection:
-            ((own_pid, pids),) = connection.execute(_AT_WORK)
-            # A pooler tells its clients numbers of its own making.
-            return frozenset(pids) if own_pid == connection.info.backend_pid else None
+        try:
+            socket.socket().close()  # libpq would not say that we have no file to spare
+            connection = _Brief.connect(autocommit=True, **parameters)
+        except (psycopg.Error, OSError) as error:
+            if _is_ours(error):
+                return Sight(began_s, self.sight.away_since_s)
+            return Sight(began_s, None if _is_refusal(error) else self.sight.away_since_s or began_s)
+        with closing(connection):
+            return Sight(began_s, at_work=_at_work(connection))
 
 
 class _Brief(psycopg.Connection):
@@ -85,12 +85,29 @@ class _Brief(psycopg.Connection):
         return super().wait(gen, timeout=LOOK_TIMEOUT_S)
 
 
-def _is_refusal(error: psycopg.Error) -> bool:
+def _at_work(connection: _Brief) -> frozenset[int] | None:
+    try:
+        ((own_pid, pids),) = connection.execute(_AT_WORK)
+    except psycopg.Error:
+        # A full pooler lets it wait. Each statement given up for that would leave a process behind, waiting for its lock.
+        return None
+    # A pooler tells its clients numbers of its own making.
+    return frozenset(pids) if own_pid == connection.info.backend_pid else None
+
+
+def _is_ours(error: Exception) -> bool:
+    """Whether the server was not even asked, for want of its address or of a socket: connections that are there work."""
+    if not isinstance(error, psycopg.Error):
+        return True
+    return error.pgconn is None and not isinstance(error, psycopg.errors.ConnectionTimeout)
+
+
+def _is_refusal(error: Exception) -> bool:
     """Whether it is the server's own word, such as "too many clients": then it is there.
 
     A connection that failed has no SQLSTATE. But libpq puts two blanks after a server's severity, in any language.
     """
-    return error.sqlstate is not None or ":  " in str(error)
+    return ":  " in str(error)
 
 
 def lookout_of(parameters: Mapping[str, Any]) -> Lookout:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import errno
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -57,6 +60,34 @@ def test_a_server_that_takes_no_more_connections_is_not_away(relay):
 
     eventually(lambda: refused.sight.began_s > 0)
     assert refused.sight.away_since_s is None
+
+
+def test_nor_is_one_that_lets_the_question_wait_as_a_full_pooler_does(relay, monkeypatch):
+    monkeypatch.setattr(lookout, "_AT_WORK", "SELECT pg_sleep(1.5)")
+    monkeypatch.setattr(lookout, "LOOK_TIMEOUT_S", 1)
+    waiting = lookout.Lookout(conninfo_to_dict(relay.url))
+
+    waiting.look()
+
+    eventually(lambda: waiting.sight.began_s > 0)
+    assert waiting.sight.away_since_s is None
+
+
+@pytest.mark.parametrize(
+    ("what", "failure"),
+    [
+        ("socket.getaddrinfo", socket.gaierror(socket.EAI_AGAIN, "no name server")),
+        ("socket.socket", OSError(errno.EMFILE, "too many open files")),
+    ],
+)
+def test_nor_is_one_that_this_process_cannot_ask(monkeypatch, what, failure):
+    unable = lookout.Lookout({"host": "localhost", "port": "1"})
+    monkeypatch.setattr(what, Mock(side_effect=failure))
+
+    unable.look()
+
+    eventually(lambda: unable.sight.began_s > 0)
+    assert unable.sight.away_since_s is None
 
 
 def test_a_connection_that_leads_nowhere_is_given_up_though_new_ones_work(relay, connect):
