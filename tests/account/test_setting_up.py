@@ -11,7 +11,7 @@ from django.contrib.sessions.models import Session
 from django.core.management import CommandError, call_command
 from django.test import Client
 
-from gaia_site.account import views
+from gaia_site.account import codes, factors, views
 from gaia_site.models import SecondFactor
 from tests.account.phone import (
     FACTOR,
@@ -88,6 +88,21 @@ def test_it_ends_the_other_logins_and_copies_of_this_one_and_nobody_elses(as_ada
     set_up(as_ada)
 
     assert [is_signed_in(one) for one in (other, copy, as_ada, admin_client)] == [False, False, True, True]
+
+
+@pytest.mark.parametrize("page", [f"{FACTOR}set-up/", "/account/password/"])
+def test_also_one_whose_password_is_being_looked_at_just_then(ada, as_ada, monkeypatch, page):
+    def enrolled_meanwhile(user, password):
+        factors.enrol(ada, sealed=codes.new_sealed_secret(), step=0)
+        return True
+
+    monkeypatch.setattr(type(ada), "check_password", enrolled_meanwhile)
+    new = dict.fromkeys(("new_password1", "new_password2"), "another-long-password")
+
+    as_ada.post(page, {"password": PASSWORD} | new)
+
+    assert not is_signed_in(as_ada)
+    assert type(ada).objects.get().password == ada.password
 
 
 def test_no_row_holds_the_secret_or_a_recovery_code(as_ada):
