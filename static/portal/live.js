@@ -37,7 +37,7 @@ let lastAnnounced = 0;
 let touching = false;
 let movedAt = 0; // when a finger, the pointer or a key was used last
 let tapped = null; // the card whose button was pressed last: it alone changes while the list is frozen
-const early = new Map(); // by alert: the messages whose cards are shown and in no picture yet
+const early = new Map(); // by alert: its last message, until a picture knows of it
 
 // ---- freshness: the age counts up by itself, so a frozen page shows
 
@@ -133,11 +133,9 @@ function apply(html, card) {
 }
 
 function showEarly(message) {
-  early.delete(message.alert.id);
-  const fresh = (held ?? root).cloneNode(true);
-  if (!addCard(message, fresh)) return;
   early.set(message.alert.id, message);
-  show(fresh, [], null);
+  const fresh = (held ?? root).cloneNode(true);
+  if (addCard(message, fresh)) show(fresh, [], null);
 }
 
 // In the place that the server will give it; not where the picture is as new, or has as grave a card of that pupil.
@@ -148,6 +146,7 @@ function addCard(message, fresh) {
   const lesser = cards.filter((one) => Number(one.dataset.rank) > Number(card.dataset.rank));
   const theirs = cards.find((one) => one.dataset.card === card.dataset.card);
   if (theirs && !lesser.includes(theirs)) return false;
+  if (theirs?.matches(".signal-helping") && message.alert.kind !== "help") return false; // as in cards.py
   for (const field of card.querySelectorAll(TOKEN)) field.value = document.querySelector(TOKEN).value;
   const place = document.createElement("li");
   place.append(card);

@@ -78,6 +78,46 @@ def test_a_card_does_not_wait_for_its_picture_and_stays_in_one_that_is_older(
     expect(page.locator("#toasts").get_by_role("button", name="Undo")).to_be_visible()
 
 
+def told(page: Page, card: Locator, *, cursor: int, rank: int) -> None:
+    """The socket brings a card like this one, of a pupil's alert that is in no picture yet."""
+    page.evaluate(
+        """([html, cursor, rank]) => {
+          const card = parsed(html);
+          Object.assign(card.dataset, { rank, version: cursor });
+          card.className = "signal";
+          showEarly({ cursor, alert: { id: "new", kind: "student" }, html: card.outerHTML });
+        }""",
+        [card.evaluate("(one) => one.outerHTML"), cursor, rank],
+    )
+
+
+def test_a_card_stays_in_an_older_picture_though_its_alert_has_changed_again(
+    teacher: Page, demo: Demo
+) -> None:
+    page = opened(teacher, demo)
+    older = page.request.get(f"{demo.live_path}fragment/").text()
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    page.route("**/fragment/", lambda one: one.abort())
+    told(page, card, cursor=1000, rank=-1)
+    told(page, card, cursor=1001, rank=-1)
+
+    page.evaluate("(html) => apply(html, null)", older)
+
+    expect(card).to_be_visible()
+
+
+def test_a_graver_card_does_not_hide_that_somebody_is_on_the_way(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    card.locator("[data-verb=on-my-way]").dispatch_event("click")
+    expect(card).to_contain_class("signal-helping")
+    page.route("**/fragment/", lambda one: one.abort())
+
+    told(page, card, cursor=1000, rank=-1)
+
+    expect(card).to_contain_class("signal-helping")
+
+
 def test_my_classes_follow_without_a_reload_and_an_old_picture_is_not_called_live(
     teacher: Page, demo: Demo
 ) -> None:
