@@ -91,6 +91,7 @@ PROJECT_PERIOD_S = 0.1
 PROJECT_AT_ONCE_EVENTS = 20
 PROJECT_AT_ONCE_RATE = 200.0
 FORGET_PAUSE_S = 2.0
+FORGET_REST_S = 60.0
 FORGET_TASKS_MOST = 500
 """Of one step: 15,000 a minute, more than one machine finishes, while the projection waits for a tenth of a second."""
 FORGET_SESSIONS_MOST = 200
@@ -517,14 +518,18 @@ class ForgetDuty:
         self._replica = replica
         self._status = status
         self._kept = kept
+        self.pause_s = FORGET_PAUSE_S
 
     def step(self) -> bool:
-        """Delete some of each. Never True: however many wait, the next go after a pause."""
+        """Delete some of each. Never True: however many wait, the next go after `pause_s`, which is long if none did."""
         if leads(self._status()):
             before = database_now() - self._kept
-            delete_old_tasks(before, FORGET_TASKS_MOST)
-            delete_old_sessions(before, FORGET_SESSIONS_MOST, self._forgotten)
-            delete_old_events(before, FORGET_EVENTS_MOST)
+            deleted = (
+                delete_old_tasks(before, FORGET_TASKS_MOST)
+                + delete_old_sessions(before, FORGET_SESSIONS_MOST, self._forgotten)
+                + delete_old_events(before, FORGET_EVENTS_MOST)
+            )
+            self.pause_s = FORGET_PAUSE_S if deleted else FORGET_REST_S
         return False
 
     def _forgotten(self, session_names: Sequence[str]) -> list[str]:

@@ -28,7 +28,6 @@ from coordination.machine.policy import Policy
 from coordination.node.backlog import Backlog
 from coordination.node.duties import (
     FEED_PAUSE_S,
-    FORGET_PAUSE_S,
     TICK_COUNTED_MS_MAX,
     TICK_MS,
     BeginDuty,
@@ -212,7 +211,7 @@ class Node:
             self._start("feed", FeedDuty(member.belief, self._submit).step, lambda: self._pause(FEED_PAUSE_S))
             self._start("project", projection.step, lambda: self._await_events(backlog, projection))
             forget = ForgetDuty(replica, member.belief, self._settings.kept)
-            self._start("forget", forget.step, lambda: self._pause(FORGET_PAUSE_S))
+            self._start("forget", forget.step, lambda: self._pause(forget.pause_s))
 
     def _start(self, name: str, step: Callable[[], bool], pause: Callable[[], object]) -> None:
         thread = threading.Thread(

@@ -702,6 +702,18 @@ def test_the_leader_alone_deletes_what_is_no_longer_kept():
 
 
 @pytest.mark.django_db
+def test_deleting_goes_on_soon_where_there_was_something_and_rests_where_not():
+    ended_before(days=91)
+    duty = ForgetDuty(Log().replica, status, timedelta(days=90))
+
+    duty.step()
+    after_some = duty.pause_s
+    duty.step()
+
+    assert 10 * after_some < duty.pause_s
+
+
+@pytest.mark.django_db
 def test_a_node_whose_clock_is_a_year_ahead_deletes_nothing(monkeypatch):
     ended_before(days=1)
     next_year = timezone.now() + timedelta(days=365)
