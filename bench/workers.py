@@ -17,6 +17,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -74,21 +75,28 @@ async def at_once(city: City, pupils: Iterator[str]) -> Heard:
     ]
 
 
-async def waits(city: City, when: str, asking: Awaitable[Heard]) -> None:
+async def waits(city: City, bench: str, when: str, asking: Awaitable[Heard]) -> None:
     """Print how long the teachers waited."""
     took = city.on_socket.took = []
     heard = await asking
     await asyncio.wait(heard, timeout=4 * LATEST_S)
     assert len(took) == len(heard), f"{len(took)} of {len(heard)} requests for help arrived {when}"
     p50 = round(percentile(took, 0.5), 2)
-    report("workers", f"longest wait of another class, {when}", [max(took)], "s", p50=p50, asked=len(heard))
+    report(bench, f"longest wait of another class, {when}", [max(took)], "s", p50=p50, asked=len(heard))
 
 
-def another_worker(*, like: int) -> subprocess.Popen[bytes]:
+@contextmanager
+def another_worker(*, like: int) -> Iterator[None]:
+    """It works within the block, and is killed at its end."""
     settings = dict(one.split("=", 1) for one in Path(f"/proc/{like}/environ").read_text().split("\0") if one)
-    return subprocess.Popen(
-        [sys.executable, "manage.py", "usability_worker"], cwd=ROOT, env=settings, stdout=sys.stderr
-    )
+    del settings["METRICS_ADDR"]
+    command = [sys.executable, "manage.py", "usability_worker"]
+    with subprocess.Popen(command, cwd=ROOT, env=settings, stdout=sys.stderr) as worker:
+        try:
+            yield
+            assert worker.poll() is None, "the second worker has ended by itself"
+        finally:
+            worker.kill()
 
 
 async def measure(system: Up, demo: dict[str, Any], count: int, senders: int) -> None:
@@ -101,18 +109,15 @@ async def measure(system: Up, demo: dict[str, Any], count: int, senders: int) ->
     async with aiohttp.ClientSession(timeout=TIMEOUT) as http:
         city = City(http, demo, classes)
         async with city.watched():
-            await waits(city, "at rest", in_turn(city, pupils))
+            await waits(city, "workers", "at rest", in_turn(city, pupils))
             flooding = asyncio.ensure_future(flood(demo, flooding_pupils, count))
-            await waits(city, "during the flood", in_turn(city, pupils, flooding))
+            await waits(city, "workers", "during the flood", in_turn(city, pupils, flooding))
             await flooding
-            second = another_worker(like=first)
-            try:
-                await waits(city, "while a second worker takes its share", in_turn(city, pupils))
-                second.kill()
-                await waits(city, "after kill -9 of the second", at_once(city, islice(pupils, len(others))))
-            finally:
-                second.kill()
-                second.wait(LATEST_S)
+            with another_worker(like=first):
+                await waits(city, "workers", "while a second worker takes its share", in_turn(city, pupils))
+            await waits(
+                city, "workers", "after kill -9 of the second", at_once(city, islice(pupils, len(others)))
+            )
 
 
 def main() -> None:
