@@ -31,6 +31,7 @@ SHORTER = {
     "backtest": ("--metrics", "300000", "--runs", "1"),
     "city": ("--seconds", "60"),
     "commands": ("--runs", "1"),
+    "district": ("--classes", "1000"),
     "failover": ("--trials", "10", "--busy-s", "10"),
     "fleet": ("--seconds", "20"),
     "ingest": ("--seconds", "6"),

@@ -198,7 +198,8 @@ class StoredStream:
         streamed = self._reader.read(block_ms)
         at_s = self._monotonic_s()
         self._floods.pass_time(at_s)
-        wanted = {one.bytes for one in classroom_ids} if streamed else ()
+        named = {row.classroom_id for row in streamed}
+        wanted = {key for key in named if key is not None and uuid.UUID(bytes=key) in classroom_ids}
         rows = self._fresh(row for row in streamed if row.classroom_id in wanted)
         READ.labels("stream").inc(len(rows))
         if self._reader.has_gap or at_s - self._swept_at_s >= SWEEP_EVERY_S:

@@ -13,6 +13,8 @@ No class stalls the others. A step folds a bounded slice of what waits, shared o
 are renewed in time whatever the backlog. A room that is far behind leaves the stream and reads its rows page by page,
 beside the others. A flood from one pupil is passed over (usability.floods), and an observation that a detector cannot
 take is left out alone.
+
+Most classes of a city have no lesson at any one time. Such a room's clock is moved now and then, and nothing is read for it.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ import time
 import uuid
 from bisect import bisect_right
 from dataclasses import dataclass, field
+from functools import cache
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
@@ -53,7 +56,11 @@ log = logging.getLogger("gaia.detection")
 LAG = dt.timedelta(milliseconds=200)
 STEP_EVERY_S = 0.1
 POLICIES_EVERY_S = 1.0
+# Rooms that had something to fold within so long have their policies read together.
+LATELY_S = 10.0
 CHECKPOINT_EVERY_S = 20.0
+# Of a room in which nothing happens; well within REBUILD.
+QUIET_CHECKPOINT_EVERY_S = 600.0
 CURSOR_EVERY_S = 2.0
 # How far back a room without a checkpoint is read.
 REBUILD = dt.timedelta(hours=2)
@@ -72,8 +79,9 @@ BUSY_ROWS = 50_000
 FAR_BEHIND_ROWS = 5_000
 # With so many waiting all the same, nothing more is read: the stream and the rows keep them meanwhile.
 WAITING_MAX = 250_000
-# The longest that one step brings rooms into memory.
+# The longest that one step brings rooms into memory, and how many at most.
 SET_UP_S = 0.5
+SET_UP_ROOMS = 100
 # A room whose state could not be folded at all is built again from its rows, but not at once.
 BROKEN_FOR_S = 30.0
 # A room whose row is locked rests for as long as it has been so: a tap has it for a moment, an import for a minute.
@@ -107,20 +115,28 @@ class Room:
     `repeated_before`: up to there the predecessor had judged, while the room has not caught up with it.
     `unread_after`: the id after which its next page begins; None while it follows the stream.
     `has_followed`: it did so before, and has had all that the stream has handed on.
+    `due_ms`: when time alone next changes its state. `worked_s`: when it last had anything to fold.
     """
 
     classroom_id: uuid.UUID
     partition: int
     state: ClassroomState
     policy: RoomPolicy
+    policy_read_s: float
+    worked_s: float
+    checkpoint_due_s: float
+    due_ms: float
     waiting: list[StreamRow] = field(default_factory=list)
-    checkpoint_due_s: float = 0.0
     repeated_before: dt.datetime | None = None
     unread_after: uuid.UUID | None = None
     has_followed: bool = False
     paged_s: float = float("-inf")
     locked_since_s: float | None = None
     rests_until_s: float = float("-inf")
+
+    def has_work(self, until_ms: int) -> bool:
+        """Whether a fold up to then would do more than move its clock."""
+        return bool(self.waiting) or self.unread_after is not None or self.due_ms <= until_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +174,7 @@ class Worker:
         self._monotonic_s = monotonic_s
         self._block_ms = block_ms
         self._stream = StoredStream(redis_url, monotonic_s)
-        self._renewed_s = self._stepped_s = self._policies_s = self._cursor_s = float("-inf")
+        self._renewed_s = self._stepped_s = self._cursor_s = float("-inf")
 
     def step(self) -> bool:
         """Do what is due; whether there was work. Raises django.db.Error after forgetting all state."""
@@ -183,12 +199,19 @@ class Worker:
 
     def stop(self) -> None:
         """Save where it stands and let everything go. A room that has another owner by now is saved by that one."""
+        soon_s = self._monotonic_s() + CHECKPOINT_EVERY_S
         for room in self.rooms.values():
-            with contextlib.suppress(Fenced):
-                self._save(room)
+            if room.checkpoint_due_s <= soon_s:  # in the others nothing has happened since they were saved
+                with contextlib.suppress(Fenced):
+                    self._save(room)
         ownership.release(self.name)
         self.forget()
         self._stream.close()
+
+    def classrooms_at_work(self, within_s: float) -> list[uuid.UUID]:
+        """Those that had anything to fold within so long. Any thread may ask."""
+        since_s = self._monotonic_s() - within_s
+        return [one for one, room in self.rooms.copy().items() if room.worked_s >= since_s]
 
     def _step(self) -> bool:
         now = self._clock()
@@ -197,8 +220,6 @@ class Worker:
         self._set_up_next(now)
         self._catch_up(now)
         rows = self._read(now)
-        if self._is_due("_policies_s", POLICIES_EVERY_S):
-            self._refresh_policies(self._clock())
         is_behind = sum(len(room.waiting) for room in self._awake()) >= STEP_ROWS
         if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
@@ -221,10 +242,10 @@ class Worker:
         held = ownership.renew(self.name, self.held.keys(), now=now)
         gained = [one for number, one in held.items() if self._epoch(number) != one.epoch]
         kept = {number: one for number, one in held.items() if self._epoch(number) == one.epoch}
-        there = Classroom.objects.filter(is_archived=False).values_list("pk", flat=True)
-        wanted = {one for one in there if _partition(one) in held}
+        there = dict(Classroom.objects.order_by().values_list("pk", "is_archived"))
+        wanted = {one for one, is_archived in there.items() if not is_archived and _partition(one) in held}
         for room in list(self.rooms.values()):
-            is_over = room.classroom_id not in wanted and not room.state.desks
+            is_over = room.classroom_id not in (there if room.state.desks else wanted)
             if room.partition not in kept or is_over:
                 del self.rooms[room.classroom_id]
         self.held = held
@@ -241,14 +262,20 @@ class Worker:
         return holding.epoch if holding else None
 
     def _set_up_next(self, now: dt.datetime) -> None:
-        """Bring rooms that are ours into memory, as many as a step has time and room for."""
+        """Bring rooms that are ours into memory, as many as a step has time and room for.
+
+        Those first that were saved last: they are in a lesson.
+        """
         at_s = self._monotonic_s()
         due = [one for one, after_s in self._to_set_up.items() if after_s <= at_s]
         if not due:
             return
+        saved = dict(RoomCheckpoint.objects.filter(classroom__in=due).values_list("classroom_id", "clock_ms"))
+        due = sorted(due, key=lambda one: -saved.get(one, 0))[:SET_UP_ROOMS]
         policies = room_policies(due, now)
+        ends_s = self._monotonic_s() + SET_UP_S
         for classroom_id in due:
-            if self._waiting() >= WAITING_MAX or self._monotonic_s() - at_s > SET_UP_S:
+            if self._waiting() >= WAITING_MAX or self._monotonic_s() > ends_s:
                 return
             del self._to_set_up[classroom_id]
             holding = self.held.get(_partition(classroom_id))
@@ -270,11 +297,16 @@ class Worker:
         else:
             REBUILDS.labels("checkpoint").inc()
             since = from_ms(state.clock_ms) - SETTLE
+        at_s = self._monotonic_s()
         room = self.rooms[classroom_id] = Room(
             classroom_id,
             holding.partition,
             state,
             policy,
+            policy_read_s=at_s,
+            worked_s=at_s if state.desks else float("-inf"),
+            checkpoint_due_s=at_s + QUIET_CHECKPOINT_EVERY_S,
+            due_ms=room_fold.next_due_ms(state),
             repeated_before=holding.judged_until,
             unread_after=least_id(since),
         )
@@ -331,10 +363,9 @@ class Worker:
         following = {one: room for one, room in self.rooms.items() if room.unread_after is None}
         has_work = any(room.waiting for room in self._awake())
         rows = self._stream.read(following, now, block_ms=0 if has_work else self._block_ms)
-        if rows:
-            queues = {one.bytes: room.waiting for one, room in following.items()}
-            for row in rows:
-                queues[row.classroom_id].append(row)
+        queues = {key: following[uuid.UUID(bytes=key)].waiting for key in {row.classroom_id for row in rows}}
+        for row in rows:
+            queues[row.classroom_id].append(row)
         if waiting + len(rows) >= BUSY_ROWS:
             for room in following.values():
                 if len(room.waiting) >= FAR_BEHIND_ROWS:
@@ -342,11 +373,20 @@ class Worker:
                     log.warning("room_far_behind", extra={"classroom": str(room.classroom_id)})
         return rows
 
-    def _refresh_policies(self, now: dt.datetime) -> None:
-        policies = room_policies(self.rooms.keys(), now)
-        for classroom_id, room in list(self.rooms.items()):
+    def _prepare(self, working: list[Room], now: dt.datetime) -> None:
+        """These are about to be folded: by a policy that is fresh, and to be saved soon."""
+        at_s = self._monotonic_s()
+        for room in working:
+            room.worked_s = at_s
+            room.checkpoint_due_s = min(room.checkpoint_due_s, at_s + CHECKPOINT_EVERY_S)
+        if all(at_s - room.policy_read_s < POLICIES_EVERY_S for room in working):
+            return
+        lately = self.classrooms_at_work(LATELY_S)
+        policies = room_policies(lately, now)
+        for classroom_id in lately:
             if classroom_id in policies:
-                room.policy = policies[classroom_id]
+                room = self.rooms[classroom_id]
+                room.policy, room.policy_read_s = policies[classroom_id], at_s
             else:
                 del self.rooms[classroom_id]
 
@@ -357,17 +397,20 @@ class Worker:
 
         A room takes its new state only after the commit. One that could not be written folds the same slice again.
         """
-        awake = self._awake()
-        busy = sum(1 for room in awake if room.waiting)
-        most = max(SLICE_AT_LEAST, STEP_ROWS // max(1, busy))
         until_ms = to_ms((self._unread_since or now) - LAG)  # no clock passes what has not been read
-        folded = [one for room in awake if (one := self._fold_room(room, until_ms, most))]
+        awake = self._awake()
+        working = [room for room in awake if room.has_work(until_ms)]
+        self._prepare(working, now)
         is_cursor_due = self._is_due("_cursor_s", CURSOR_EVERY_S)
+        rooms = [room for room in (awake if is_cursor_due else working) if room.classroom_id in self.rooms]
+        most = max(SLICE_AT_LEAST, STEP_ROWS // max(1, sum(1 for room in working if room.waiting)))
+        folded = [one for room in rooms if (one := self._fold_room(room, until_ms, most))]
         partitions = {one.room.partition for one in folded if one.decisions or is_cursor_due}
         if partitions:
             folded = self._write(folded, partitions, now)
         for one in folded:
             one.room.state, one.room.waiting, one.room.locked_since_s = one.state, one.waiting, None
+            one.room.due_ms = room_fold.next_due_ms(one.state)
             for left_out in one.left_out:
                 _tell_left_out(one.room, left_out)
             if not one.waiting and one.room.unread_after is None:
@@ -425,14 +468,10 @@ class Worker:
     def _checkpoint(self) -> None:
         """Save one room whose turn it is: one a step spreads the work."""
         at_s = self._monotonic_s()
-        due = min(self.rooms.values(), key=lambda room: room.checkpoint_due_s, default=None)
-        if due is None or due.checkpoint_due_s > at_s:
-            return
-        if due.checkpoint_due_s == 0.0 and not due.state.desks:
-            due.checkpoint_due_s = at_s + CHECKPOINT_EVERY_S
-            return
-        due.checkpoint_due_s = at_s + CHECKPOINT_EVERY_S
-        self._save(due)
+        due = min(self.rooms.values(), key=attrgetter("checkpoint_due_s"), default=None)
+        if due is not None and due.checkpoint_due_s <= at_s:
+            due.checkpoint_due_s = at_s + QUIET_CHECKPOINT_EVERY_S
+            self._save(due)
 
     def _save(self, room: Room) -> None:
         row = RoomCheckpoint(
@@ -529,5 +568,6 @@ def _decoded(checkpoint: RoomCheckpoint | None, now: dt.datetime) -> ClassroomSt
         return None
 
 
+@cache  # asked of every class once a second
 def _partition(classroom_id: uuid.UUID) -> int:
     return partition_of(classroom_id=str(classroom_id), student_id="")

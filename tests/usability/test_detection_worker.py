@@ -220,9 +220,13 @@ def test_an_archived_class_leaves_the_worker_once_its_lesson_is_over(room, other
 
 
 def test_a_worker_that_lost_a_partition_saves_the_others_as_it_ends(room, other_room):
-    clock = Clock(timezone.now())
+    clock = Clock(begin_of_lesson())
+    for classroom, student_id in ((room, "p1"), (other_room, "q0")):
+        lesson = Lesson(classroom, clock.now)
+        lesson.does(1, student_id, "focus")
+        lesson.store()
     worker = worker_at(clock)
-    worker.step()
+    run_until(worker, clock, lesson.at(5))
     lost = worker.rooms[room.pk].partition
     ours = {key for key, one in worker.rooms.items() if one.partition != lost}
     StreamPartition.objects.filter(partition=lost).update(owner="successor", epoch=F("epoch") + 1)

@@ -12,6 +12,7 @@ into steps, and `rebuild` from stored rows gives the undisturbed state. A worker
 passes the receipt stamp of the last entry it has read as `now_ms`.
 """
 
+import math
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping
 from heapq import heapify, heappop, heappush
@@ -223,6 +224,11 @@ def rebuild(
         app_profiles=app_profiles,
         controls=controls,
     )
+
+
+def next_due_ms(state: ClassroomState) -> float:
+    """Until then a `step` without observations moves the clock and nothing else, whatever it is told; may be infinite."""
+    return min((desk.due_ms for desk in state.desks.values()), default=math.inf)
 
 
 def open_episodes(state: ClassroomState) -> list[Episode]:

@@ -21,7 +21,7 @@ from django.utils import timezone
 
 from gaia_site import monitor
 from gaia_site.runtime import spare_the_collector
-from usability.duties import UPKEEP_EVERY, Duties, forget_batch_ids, forget_old_rows, upkeep
+from usability.duties import SNAPSHOTS_FOR_S, UPKEEP_EVERY, Duties, forget_batch_ids, forget_old_rows, upkeep
 from usability.worker import Worker
 
 log = logging.getLogger("gaia.detection")
@@ -112,8 +112,10 @@ def _do_duties(worker: Worker, pulse: monitor.Pulse, stopping: threading.Event) 
     duties = Duties(timezone.now())
 
     def step() -> bool:
-        # Copies, each made at one stroke: the other thread goes on changing both.
-        return duties.step(held=worker.held.copy(), classroom_ids=worker.rooms.copy(), now=timezone.now())
+        held = worker.held.copy()  # at one stroke: the other thread goes on changing it
+        return duties.step(
+            held=held, classroom_ids=worker.classrooms_at_work(SNAPSHOTS_FOR_S), now=timezone.now()
+        )
 
     try:
         _repeat(step, worker.name, pulse, stopping, rest_s=DUTIES_REST_S)

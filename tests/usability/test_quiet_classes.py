@@ -1,0 +1,105 @@
+"""Most classes of a city have no lesson at any one time: they cost a worker little, and lose nothing by that."""
+
+from __future__ import annotations
+
+import datetime as dt
+
+import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
+from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
+
+from usability import worker as workers
+from usability.duties import SNAPSHOTS_FOR_S
+from usability.models import Classroom, RoomCheckpoint, TeacherDashboardAlert
+
+pytestmark = pytest.mark.usefixtures("days")
+
+
+@pytest.fixture
+def lesson(room) -> Lesson:
+    return Lesson(room, (timezone.now() - dt.timedelta(minutes=40)).replace(microsecond=0))
+
+
+def test_nothing_is_read_or_saved_of_a_class_in_which_nothing_happens(lesson):
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(5))
+
+    with CaptureQueriesContext(connection) as asked:
+        run_until(worker, clock, lesson.at(60))
+        worker.stop()
+
+    assert not [one for one in asked if "usability_enrollment" in one["sql"]]
+    assert not RoomCheckpoint.objects.exists()
+
+
+def test_a_class_that_begins_is_judged_by_what_was_chosen_while_it_was_quiet(room, lesson):
+    lesson.answers("p1", "++------", begin_s=60, item="8")
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(30))
+    Classroom.objects.filter(pk=room.pk).update(paused_until=lesson.at(600))
+
+    run_until(worker, clock, lesson.at(200), before_step=arriving(lesson.rows))
+
+    assert not TeacherDashboardAlert.objects.get(alert_type="accuracy").is_interrupting
+
+
+def test_timers_run_without_a_metric_and_between_two_moves_of_all_clocks(lesson, monkeypatch):
+    monkeypatch.setattr(workers, "CURSOR_EVERY_S", 3600.0)
+    lesson.answers("p1", "++-----", every_s=2, item="8")
+    clock = Clock(lesson.begin)
+
+    run_until(worker_at(clock), clock, lesson.at(120), before_step=arriving(lesson.rows))
+
+    assert TeacherDashboardAlert.objects.filter(alert_type="accuracy").exists()
+
+
+def test_snapshots_are_taken_of_classes_that_were_at_work(room, other_room, lesson):
+    lesson.answers("p1", "++")
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock)
+
+    run_until(worker, clock, lesson.at(60), before_step=arriving(lesson.rows))
+
+    assert len(worker.rooms) == 2
+    assert worker.classrooms_at_work(SNAPSHOTS_FOR_S) == [room.pk]
+
+
+def test_a_class_that_is_deleted_after_its_lesson_is_let_go(room, lesson):
+    lesson.answers("p1", "++")
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(60), before_step=arriving(lesson.rows))
+    room.enrollments.all().delete()
+    room.delete()
+
+    run_until(worker, clock, lesson.at(65))
+
+    assert not worker.rooms
+
+
+def test_a_successor_takes_the_classes_in_a_lesson_first_however_slowly_policies_are_read(
+    room, lesson, monkeypatch
+):
+    Classroom.objects.bulk_create(Classroom(school=room.school, name=f"quiet {n}") for n in range(20))
+    Classroom.objects.create(pk=0, school=room.school, name="the first by its id")
+    lesson.answers("p1", "++")
+    clock = Clock(lesson.begin)
+    first = worker_at(clock)
+    run_until(first, clock, lesson.at(60), before_step=arriving(lesson.rows))
+    first.stop()
+    read = workers.room_policies
+
+    def slowly(*args):
+        clock.now += dt.timedelta(seconds=2 * workers.SET_UP_S)
+        return read(*args)
+
+    monkeypatch.setattr(workers, "room_policies", slowly)
+    monkeypatch.setattr(workers, "SET_UP_ROOMS", 1)
+    second = worker_at(clock, "w2")
+    second.step()
+
+    assert list(second.rooms) == [room.pk]
