@@ -36,7 +36,7 @@ from prometheus_client import Counter, Gauge, Histogram
 
 from usability import decisions, ownership
 from usability.detection import classroom as room_fold
-from usability.ingest.rows import SETTLE, least_id, next_rows_of_class
+from usability.ingest.rows import SETTLE, classrooms_heard, least_id, next_rows_of_class
 from usability.ingest.stream import StreamRow, observation_of
 from usability.models import Classroom, DetectionWorker, RoomCheckpoint
 from usability.ownership import Fenced, Holding
@@ -82,6 +82,8 @@ WAITING_MAX = 250_000
 # The longest that one step brings rooms into memory, and how many at most.
 SET_UP_S = 0.5
 SET_UP_ROOMS = 100
+# A class counts as in a lesson for so long after it has sent; longer than a take-over.
+IN_A_LESSON = dt.timedelta(seconds=15)
 # A room whose state could not be folded at all is built again from its rows, but not at once.
 BROKEN_FOR_S = 30.0
 # A room whose row is locked rests for as long as it has been so: a tap has it for a moment, an import for a minute.
@@ -264,14 +266,15 @@ class Worker:
     def _set_up_next(self, now: dt.datetime) -> None:
         """Bring rooms that are ours into memory, as many as a step has time and room for.
 
-        Those first that were saved last: they are in a lesson.
+        Of many, those first that are in a lesson.
         """
         at_s = self._monotonic_s()
         due = [one for one, after_s in self._to_set_up.items() if after_s <= at_s]
         if not due:
             return
-        saved = dict(RoomCheckpoint.objects.filter(classroom__in=due).values_list("classroom_id", "clock_ms"))
-        due = sorted(due, key=lambda one: -saved.get(one, 0))[:SET_UP_ROOMS]
+        if len(due) > SET_UP_ROOMS:
+            heard = classrooms_heard(since=now - IN_A_LESSON)
+            due = sorted(due, key=lambda one: one not in heard)[:SET_UP_ROOMS]
         policies = room_policies(due, now)
         ends_s = self._monotonic_s() + SET_UP_S
         for classroom_id in due:

@@ -86,11 +86,9 @@ def test_a_successor_takes_the_classes_in_a_lesson_first_however_slowly_policies
 ):
     Classroom.objects.bulk_create(Classroom(school=room.school, name=f"quiet {n}") for n in range(20))
     Classroom.objects.create(pk=0, school=room.school, name="the first by its id")
-    lesson.answers("p1", "++")
-    clock = Clock(lesson.begin)
-    first = worker_at(clock)
-    run_until(first, clock, lesson.at(60), before_step=arriving(lesson.rows))
-    first.stop()
+    lesson.does(55, "p1", "help_request")
+    lesson.store()
+    clock = Clock(lesson.at(60))
     read = workers.room_policies
 
     def slowly(*args):
@@ -99,7 +97,7 @@ def test_a_successor_takes_the_classes_in_a_lesson_first_however_slowly_policies
 
     monkeypatch.setattr(workers, "room_policies", slowly)
     monkeypatch.setattr(workers, "SET_UP_ROOMS", 1)
-    second = worker_at(clock, "w2")
-    second.step()
+    worker = worker_at(clock)
+    worker.step()
 
-    assert list(second.rooms) == [room.pk]
+    assert list(worker.rooms) == [room.pk]

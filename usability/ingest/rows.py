@@ -18,7 +18,7 @@ import msgspec
 from django.db import connection
 
 from usability.ingest.stream import StreamRow
-from usability.querysets import CLOCKS_APART, TIMESTAMP_AFTER_RECEIPT, moment_of
+from usability.querysets import CLOCKS_APART, OLDEST_THAT_COUNTS, TIMESTAMP_AFTER_RECEIPT, moment_of
 
 # Longer than any commit may take (usability.ingest.buffer, WAIT_TIMEOUT_S).
 SETTLE = dt.timedelta(seconds=15)
@@ -124,6 +124,16 @@ def next_rows_of_class(
 def least_id(moment: dt.datetime) -> uuid.UUID:
     """An id below those of all rows received from that moment on."""
     return uuid.UUID(int=int(moment.timestamp() * 1000) << 80)
+
+
+def classrooms_heard(*, since: dt.datetime) -> set[uuid.UUID]:
+    """Those of which a metric that can count was received from that moment on."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            'SELECT DISTINCT classroom_id FROM usability_metrics WHERE received_at >= %s AND "timestamp" >= %s',
+            [since, since - OLDEST_THAT_COUNTS],
+        )
+        return {classroom_id for (classroom_id,) in cursor.fetchall()}
 
 
 def ids_received(
