@@ -5,7 +5,7 @@ import itertools
 import random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from coordination.log.disk import DirectoryInUse, DiskFailed, DiskFull, Folder
@@ -223,13 +223,15 @@ STEPS = st.lists(
 
 @settings(max_examples=150, deadline=None)
 @given(steps=STEPS, crash_in=st.integers(1, 30), seed=st.integers(0, 10**6))
+@example(steps=[("reset", 2)], crash_in=1, seed=122216)  # it is on the disk, and has not returned
 def test_whenever_the_power_goes_what_comes_back_was_synced_or_was_being_synced(
     steps: list[tuple[str, int]], crash_in: int, seed: int
 ) -> None:
     disk = new_disk(seed)
-    journal = Journal(disk, segment_bytes=400)
-    journal.add(b"\x01", 1, 0)
-    journal.sync()
+    journal, undisturbed = Journal(disk, segment_bytes=400), Journal(new_disk(seed))
+    for one in (journal, undisturbed):
+        one.add(b"\x01", 1, 0)
+        one.sync()
     synced = state(journal)
     disk.crash_in = crash_in
     try:
@@ -238,12 +240,13 @@ def test_whenever_the_power_goes_what_comes_back_was_synced_or_was_being_synced(
                 journal.sync()
                 synced = state(journal)
             if kind != "sync":
-                getattr(_Step, kind)(journal, amount)
+                for one in (undisturbed, journal):
+                    getattr(_Step, kind)(one, amount)
             if kind in ("drop", "reset"):  # durable when they return
                 synced = state(journal)
     except PowerLost:
         pass
-    attempted = state(journal)
+    attempted = state(undisturbed)
     disk.crash_in = None
     disk.lose_power()
 
