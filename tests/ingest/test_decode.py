@@ -69,7 +69,7 @@ def test_a_metric_alone_in_a_list_in_an_envelope_and_on_a_line_is_one_metric(bod
         (b"null", ("body",)),
         (b"\xff\xfe", ("body",)),
         (b"[" * 100_000, ("body",)),
-        (b'[{"student_id":' + b"[" * 50_000 + b"]" * 50_000 + b"}]", ("body",)),
+        (b'[{"student_id":' + b"[" * 140_000 + b"]" * 140_000 + b"}]", ("body",)),
         ({"metrics": 5}, ("body", "metrics")),
         ({"metrics": [], "colour": 1}, ("body", "colour")),
         ({"metrics": [], "batch_id": 5}, ("body", "batch_id")),
