@@ -176,7 +176,7 @@ class Worker:
         self._monotonic_s = monotonic_s
         self._block_ms = block_ms
         self._stream = StoredStream(redis_url, monotonic_s)
-        self._renewed_s = self._stepped_s = self._cursor_s = float("-inf")
+        self._renewed_s = self._stepped_s = self._policies_s = self._cursor_s = float("-inf")
 
     def step(self) -> bool:
         """Do what is due; whether there was work. Raises django.db.Error after forgetting all state."""
@@ -382,11 +382,14 @@ class Worker:
         for room in working:
             room.worked_s = at_s
             room.checkpoint_due_s = min(room.checkpoint_due_s, at_s + CHECKPOINT_EVERY_S)
-        if all(at_s - room.policy_read_s < POLICIES_EVERY_S for room in working):
+        stale = [room.classroom_id for room in working if at_s - room.policy_read_s >= POLICIES_EVERY_S]
+        if not stale:
             return
-        lately = self.classrooms_at_work(LATELY_S)
-        policies = room_policies(lately, now)
-        for classroom_id in lately:
+        # Between two readings for all, one that wakes is read alone: when lessons begin, each step has such a one.
+        if self._is_due("_policies_s", POLICIES_EVERY_S):
+            stale = self.classrooms_at_work(LATELY_S)
+        policies = room_policies(stale, now)
+        for classroom_id in stale:
             if classroom_id in policies:
                 room = self.rooms[classroom_id]
                 room.policy, room.policy_read_s = policies[classroom_id], at_s

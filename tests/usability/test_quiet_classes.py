@@ -101,3 +101,20 @@ def test_a_successor_takes_the_classes_in_a_lesson_first_however_slowly_policies
     worker.step()
 
     assert list(worker.rooms) == [room.pk]
+
+
+def test_a_class_that_begins_does_not_have_the_policies_of_all_at_work_read_again(
+    room, other_room, lesson, monkeypatch
+):
+    """When a city's lesson begins, each step has such a class."""
+    other = Lesson(other_room, lesson.begin)
+    lesson.does(10, "p1", "click")
+    other.does(10.4, "q0", "click")
+    clock, read, asked = Clock(lesson.begin), workers.room_policies, []
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(5))
+    monkeypatch.setattr(workers, "room_policies", lambda ids, now: asked.append(ids) or read(ids, now))
+
+    run_until(worker, clock, lesson.at(10.9), step_s=0.3, before_step=arriving(lesson.rows + other.rows))
+
+    assert asked == [[room.pk], [other_room.pk]]
