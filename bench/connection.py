@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from urllib.parse import urlsplit
 
 TIMEOUT_S = 60.0
 """Twice the longest long poll."""
+
+KEPT_S = 60.0
+"""An idle connection is left before the server ends it, which a request could meet."""
 
 
 class Connection:
@@ -24,6 +28,7 @@ class Connection:
 
     async def open(self) -> Connection:
         self._reader, self._writer = await asyncio.open_connection(self._host, self._port)
+        self._used_s = time.monotonic()
         return self
 
     def close(self) -> None:
@@ -32,8 +37,10 @@ class Connection:
     async def post(self, path: str, body: bytes, *, key: str | None = None) -> tuple[int, bytes]:
         """Status and body of the answer; `key` is an Idempotency-Key of the caller's choice."""
         async with asyncio.timeout(TIMEOUT_S):
-            if self._reader.at_eof():  # the server keeps an idle connection for a minute
+            if self._reader.at_eof() or time.monotonic() - self._used_s > KEPT_S:
+                self.close()
                 await self.open()
+            self._used_s = time.monotonic()
             key = key or (os.urandom(16).hex() if self._is_keyed else None)
             more = f"\r\nIdempotency-Key: {key}" if key else ""
             self._writer.write(f"POST {path}{self._head}{len(body)}{more}\r\n\r\n".encode() + body)

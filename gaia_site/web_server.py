@@ -33,8 +33,14 @@ HEAD_BYTES_MAX = 32 * 1024
 REQUEST_TIMEOUT_S = 60.0
 """For a whole request to arrive, and for the first one of a connection to begin."""
 
-IDLE_TIMEOUT_S = 60.0
-"""How long a connection is kept between two requests, and while nothing of an answer is read."""
+KEEP_ALIVE_S = 130
+"""How long a connection is kept between two requests. A request that meets its end is lost, so a proxy shall end it first:
+unless told otherwise nginx does after 60 s, Traefik after 90, Caddy after 120."""
+
+LAST_LOOK_S = 0.05
+
+UNREAD_TIMEOUT_S = 60.0
+"""How long a connection is kept while nothing of an answer is read."""
 
 LINGER_S = 5.0
 """How long the rest of a body nobody wants is read, so that the client reads the refusal before the end."""
@@ -128,6 +134,10 @@ class Http(HttpToolsProtocol):
             self._end_in(LINGER_S)
         super().on_response_complete()
 
+    def timeout_keep_alive_handler(self) -> None:
+        """No request was seen in time. One may have come while the process stood still: the sockets are read once more."""
+        self.timeout_keep_alive_task = self.loop.call_later(LAST_LOOK_S, super().timeout_keep_alive_handler)
+
     def pause_writing(self) -> None:
         """More of an answer waits than the client reads at once. Whoever makes it waits too, with a thread and a
         connection of the database perhaps: for one that reads slowly, but not for one that reads nothing.
@@ -190,7 +200,7 @@ class Http(HttpToolsProtocol):
             else:
                 self.transport.abort()  # to close it would wait for the client as well
 
-        self._reading = self.loop.call_later(IDLE_TIMEOUT_S, look)
+        self._reading = self.loop.call_later(UNREAD_TIMEOUT_S, look)
 
     def _expect_nothing(self) -> None:
         if self._reading is not None:
@@ -332,7 +342,7 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
             log_config=None,
             access_log=False,
             proxy_headers=False,
-            timeout_keep_alive=round(IDLE_TIMEOUT_S),
+            timeout_keep_alive=KEEP_ALIVE_S,
         )
         config.load()
         self._tell_date()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import os
 import resource
+import signal
 import socket
 import subprocess
 import sys
@@ -24,6 +25,7 @@ from tests.running import free_port, status_of, wait_for
 ROOT = Path(__file__).resolve().parents[2]
 SERVER = """
     import asyncio
+    import os
     import socket
     import sys
     import time
@@ -35,7 +37,7 @@ SERVER = """
     from gaia_site import web_server
 
     web_server.REQUEST_TIMEOUT_S = 1.0
-    web_server.IDLE_TIMEOUT_S = 2.0
+    web_server.KEEP_ALIVE_S = web_server.UNREAD_TIMEOUT_S = 2
     web_server.LINGER_S = 0.5
     left = turns = 0
 
@@ -74,6 +76,8 @@ SERVER = """
                 turns += 1
                 await asyncio.sleep(0)
             return
+        if scope["path"] == "/pid":
+            body = str(os.getpid()).encode()
         if scope["path"] == "/turns":
             body = str(turns).encode()
         if scope["path"] == "/large":
@@ -237,6 +241,26 @@ def test_a_connection_whose_body_came_after_its_answer_is_not_kept_for_ever(port
 
         with suppress(ConnectionResetError):  # where the byte was later than LINGER_S
             assert client.recv(1024) == b""
+
+
+def test_a_request_that_came_in_time_is_answered_though_the_server_stood_until_that_time_was_over(
+    port: int,
+) -> None:
+    client = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
+    client.request("GET", "/pid")
+    pid = int(client.getresponse().read())
+    time.sleep(0.1)  # the server waits for its sockets again
+
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        time.sleep(0.1)
+        client.request("GET", "/any")
+        time.sleep(2.0)  # the fault itself: as long as an idle connection is kept
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+    assert client.getresponse().status == 200
+    client.close()
 
 
 def test_requests_sent_together_are_answered_in_order(port: int) -> None:
