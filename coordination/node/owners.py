@@ -37,8 +37,10 @@ def admitted(state: State, commands: Sequence[AnyCommand], owners: Sequence[str]
 
 
 def has_any_to_check(commands: Sequence[AnyCommand], owners: Sequence[str]) -> bool:
-    """Whether `admitted` could change anything."""
-    return any(owners) or c.SessionRegister in map(type, commands)
+    """Whether `admitted` could change anything. Locks and new tasks have owners too, and need not wait for the state."""
+    if any(owners):
+        return not _ADMIT.keys().isdisjoint(map(type, commands))
+    return c.SessionRegister in map(type, commands)
 
 
 def has_any_without_token(commands: Sequence[AnyCommand]) -> bool:

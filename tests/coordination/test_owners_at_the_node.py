@@ -94,6 +94,14 @@ async def test_the_owners_work_waits_for_no_other_node(node):
     assert (told, node.reads) == (["done"] * 3, 0)
 
 
+async def test_an_owners_lock_and_new_task_do_not_wait_for_the_state(node, monkeypatch):
+    lock = c.LockAcquire(lock_key="k", owner_id="a", ttl_ms=60_000)
+    task, _ = claim_of("t")
+    monkeypatch.setattr(node.replica, "read", None)
+
+    assert await node.told((ALICE, lock), (ALICE, task)) == ["done", "done"]
+
+
 @pytest.mark.parametrize(("owner", "expected"), [(ALICE, "done"), (BOB, "lease-expired")])
 async def test_a_node_that_lags_catches_up_before_it_judges_a_token(node, owner, expected):
     node.committed = [register(ALICE)]
