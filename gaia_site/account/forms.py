@@ -7,12 +7,17 @@ from typing import Any, ClassVar
 
 from django import forms
 from django.contrib.auth.forms import SetPasswordMixin
-from django.http import HttpRequest
+from django.http import HttpRequest, QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from gaia_site.account import factors
 from gaia_site.sign_in import SignInForm
+
+
+def posted(request: HttpRequest) -> QueryDict | None:
+    """What a form is bound to; None while its page is only shown."""
+    return request.POST if request.method == "POST" else None
 
 
 def code_field(hint: str, **attributes: Any) -> forms.CharField:
@@ -60,8 +65,7 @@ class PasswordAgainForm(SignInForm):
     }
 
     def __init__(self, request: HttpRequest) -> None:
-        given = request.POST if request.method == "POST" else None
-        super().__init__(request, given, initial={"username": request.user.get_username()})
+        super().__init__(request, posted(request), initial={"username": request.user.get_username()})
         self.fields["username"].disabled = True
         self.fields["password"].widget.attrs["autofocus"] = True
 

@@ -22,7 +22,7 @@ from django.views.decorators.cache import never_cache
 from django.views.decorators.debug import sensitive_post_parameters
 
 from gaia_site.account import codes, factors, halfway
-from gaia_site.account.forms import BothAgainForm, CodeForm, FirstCodeForm, NewPasswordForm, words_for
+from gaia_site.account.forms import BothAgainForm, CodeForm, FirstCodeForm, NewPasswordForm, posted, words_for
 from gaia_site.account.required import CODE_SHOWN, is_confined, is_required_of
 from gaia_site.sign_in import remember_browser
 
@@ -46,7 +46,7 @@ def code(request: HttpRequest) -> HttpResponse:
     user = halfway.awaited(request)
     if user is None:
         return _page(request, "too_late", sign_in_url=settings.LOGIN_URL)
-    form = CodeForm(_posted(request))
+    form = CodeForm(posted(request))
     if form.is_valid():
         refused = halfway.finish(request, user, form.cleaned_data["code"])
         if refused is None:
@@ -82,7 +82,7 @@ def scan(request: HttpRequest) -> HttpResponse:
     secret = codes.secret_of(sealed)
     if secret is None or time.time() - offered_s > OFFERED_FOR_S:
         return redirect("account:second-factor")
-    form = FirstCodeForm(_posted(request))
+    form = FirstCodeForm(posted(request))
     if form.is_valid():
         step = codes.step_of(form.cleaned_data["code"], sealed=sealed, now_s=time.time())
         if step is not None:
@@ -154,10 +154,6 @@ def _page(request: HttpRequest, template: str, **context: Any) -> HttpResponse:
         "is_confined": is_confined(request.user, request.session),
     }
     return render(request, f"account/{template}.html", shared | context)
-
-
-def _posted(request: HttpRequest) -> Any:
-    return request.POST if request.method == "POST" else None
 
 
 def _onward(request: HttpRequest) -> str:
