@@ -7,6 +7,7 @@ the node holds that against its state (`node.owners`).
 
 from typing import Protocol
 
+import msgspec
 from django.contrib.auth.base_user import AbstractBaseUser
 
 from coordination.models import (
@@ -30,6 +31,11 @@ class Asker(Protocol):
     """Whoever asks: the site's Principal."""
 
     @property
+    def actor(self) -> str:
+        """How the history names it."""
+        ...
+
+    @property
     def scopes(self) -> frozenset[str]:
         """What the key or login may do."""
         ...
@@ -38,6 +44,19 @@ class Asker(Protocol):
     def user(self) -> AbstractBaseUser | None:
         """Whom it acts for."""
         ...
+
+
+class Caller(msgspec.Struct, frozen=True, kw_only=True):
+    """For whom a service acts; made by `caller_of` or `caller_in_admin`.
+
+    `actor` is its name in the history. `owner` is whose sessions and claims it may change, as the machine names users;
+    "" for everybody's. `request_id` is 16 bytes, the same for every repetition of a request: with one it is good for one
+    call of a service, for a second would be taken for a repetition.
+    """
+
+    actor: str
+    owner: str
+    request_id: bytes = b""
 
 
 def may_use(asker: Asker) -> bool:
@@ -50,12 +69,17 @@ def may_operate(asker: Asker) -> bool:
     return ADMIN in asker.scopes
 
 
-def owner(asker: Asker) -> str:
-    """Whose sessions and claims the asker may change, as the machine names users; "" for everybody's."""
+def caller_of(asker: Asker, request_id: bytes = b"") -> Caller:
+    """The caller behind a request to the API."""
     if may_operate(asker):
-        return ""
+        return Caller(actor=asker.actor, owner="", request_id=request_id)
     assert asker.user is not None, "whoever may use coordination acts for a user"
-    return str(asker.user.pk)
+    return Caller(actor=asker.actor, owner=str(asker.user.pk), request_id=request_id)
+
+
+def caller_in_admin(user: AbstractBaseUser) -> Caller:
+    """The operator behind an action of the admin, which has checked their permission."""
+    return Caller(actor=f"admin:{user.get_username()}", owner="")
 
 
 def sessions(asker: Asker) -> ClaudeSessionQuerySet:

@@ -9,7 +9,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import services
-from coordination.admin.window import Window, actor_of, badge
+from coordination.admin.window import Window, badge
 from coordination.models import Lesson, Project, SessionAffinity
 
 
@@ -51,19 +51,17 @@ class LessonAdmin(Window):
     @admin.action(description="Archive", permissions=["operate"])
     def archive(self, request: HttpRequest, lessons: QuerySet[Lesson]) -> None:
         """Archive each."""
-        actor = actor_of(request)
         self.perform(
-            request, lessons, lambda row: services.archive_lesson(row.pk, actor=actor), done="archived"
+            request, lessons, lambda row, by: services.archive_lesson(row.pk, by=by), done="archived"
         )
 
     @admin.action(description="Open again", permissions=["operate"])
     def open_again(self, request: HttpRequest, lessons: QuerySet[Lesson]) -> None:
         """Take each out of the archive."""
-        actor = actor_of(request)
         self.perform(
             request,
             lessons,
-            lambda row: services.archive_lesson(row.pk, actor=actor, archived=False),
+            lambda row, by: services.archive_lesson(row.pk, by=by, archived=False),
             done="opened again",
         )
 
@@ -107,7 +105,6 @@ class AffinityAdmin(Window):
     @admin.action(description="Forget", permissions=["operate"])
     def forget(self, request: HttpRequest, affinities: QuerySet[SessionAffinity]) -> None:
         """Delete each."""
-        actor = actor_of(request)
         self.perform(
-            request, affinities, lambda row: services.delete_affinity(row.pk, actor=actor), done="forgotten"
+            request, affinities, lambda row, by: services.delete_affinity(row.pk, by=by), done="forgotten"
         )

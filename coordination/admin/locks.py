@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from coordination import services
 from coordination.admin.sessions import left
-from coordination.admin.window import Window, actor_of
+from coordination.admin.window import Window
 from coordination.models import DistributedLock
 
 
@@ -44,11 +44,10 @@ class LockAdmin(Window):
         )
         if isinstance(reason, HttpResponse):
             return reason
-        actor = actor_of(request)
         self.perform(
             request,
             locks,
-            lambda row: services.force_release_lock(row.lock_key, reason, actor=actor),
+            lambda row, by: services.force_release_lock(row.lock_key, reason, by=by),
             done="freed",
         )
         return None

@@ -17,7 +17,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import selectors, services
-from coordination.admin.window import Window, actor_of, badge
+from coordination.admin.window import Window, badge
 from coordination.models import ClaudeSession, SessionAffinity, SessionStatus, TaskAttempt
 
 ORDER = ("failed", "draining", "paused", "busy", "idle", "offline")
@@ -235,33 +235,30 @@ class SessionAdmin(Window):
     @admin.action(description="Pause: keep tasks, take no more", permissions=["operate"])
     def pause(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
         """Pause each."""
-        actor = actor_of(request)
         self.perform(
             request,
             sessions,
-            lambda row: services.pause_session(row.session_name, actor=actor),
+            lambda row, by: services.pause_session(row.session_name, by=by),
             done="paused",
         )
 
     @admin.action(description="Resume: take tasks again", permissions=["operate"])
     def resume(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
         """Resume each."""
-        actor = actor_of(request)
         self.perform(
             request,
             sessions,
-            lambda row: services.resume_session(row.session_name, actor=actor),
+            lambda row, by: services.resume_session(row.session_name, by=by),
             done="resumed",
         )
 
     @admin.action(description="Drain: finish tasks, take no more", permissions=["operate"])
     def drain(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
         """Drain each."""
-        actor = actor_of(request)
         self.perform(
             request,
             sessions,
-            lambda row: services.drain_session(row.session_name, actor=actor),
+            lambda row, by: services.drain_session(row.session_name, by=by),
             done="told to drain",
         )
 
@@ -279,11 +276,10 @@ class SessionAdmin(Window):
         )
         if isinstance(reason, HttpResponse):
             return reason
-        actor = actor_of(request)
         self.perform(
             request,
             sessions,
-            lambda row: services.fail_session(row.session_name, reason, actor=actor),
+            lambda row, by: services.fail_session(row.session_name, reason, by=by),
             done="marked as failed",
         )
         return None

@@ -16,7 +16,7 @@ from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 
 from coordination import selectors, services
-from coordination.admin.window import Window, actor_of, badge
+from coordination.admin.window import Window, badge
 from coordination.errors import NotAvailable, NotFound
 from coordination.models import DistributedTask, TaskAttempt
 from gaia_site.window import StepFilter
@@ -189,12 +189,11 @@ class TaskAdmin(Window):
     @admin.action(description="Requeue: try again, retries counted anew", permissions=["operate"])
     def requeue(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> None:
         """Retry each; one that a session holds is told how to get free."""
-        actor = actor_of(request)
         held = list(tasks.filter(claimed_by__isnull=False).select_related("claimed_by"))
         for task in held:
             messages.warning(request, f"Task {task.idempotency_key} is with {task.claimed_by}. {WAY_OUT}")
         tasks = tasks.exclude(pk__in=[task.pk for task in held])
-        self.perform(request, tasks, lambda row: services.retry(row.pk, actor=actor), done="requeued")
+        self.perform(request, tasks, lambda row, by: services.retry(row.pk, by=by), done="requeued")
 
     @admin.action(description="Cancel", permissions=["operate"])
     def cancel(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> HttpResponse | None:
@@ -210,9 +209,8 @@ class TaskAdmin(Window):
         )
         if isinstance(reason, HttpResponse):
             return reason
-        actor = actor_of(request)
         self.perform(
-            request, tasks, lambda row: services.cancel(row.pk, actor=actor, reason=reason), done="cancelled"
+            request, tasks, lambda row, by: services.cancel(row.pk, by=by, reason=reason), done="cancelled"
         )
         return None
 

@@ -13,6 +13,7 @@ from django.template.response import TemplateResponse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
+from coordination.access import Caller, caller_in_admin
 from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown, RejectedError
 from gaia_site import window
 from gaia_site.icons import icon
@@ -54,11 +55,6 @@ def badge(state: str) -> SafeString:
     return format_html('<span class="badge {}">{}{}</span>', kind, icon(shape), state.replace("_", " "))
 
 
-def actor_of(request: HttpRequest) -> str:
-    """How the history names an operator who acts here."""
-    return f"admin:{request.user.get_username()}"
-
-
 class Window(window.Window):
     """Read-only, with verbs."""
 
@@ -67,16 +63,16 @@ class Window(window.Window):
         return request.user.has_perm(f"{self.opts.app_label}.change_{self.opts.model_name}")
 
     def perform(
-        self, request: HttpRequest, rows: Sequence[Model], verb: Callable[[Any], object], *, done: str
+        self, request: HttpRequest, rows: Sequence[Model], verb: Callable[[Any, Caller], object], *, done: str
     ) -> None:
-        """`verb` for each row; says how many were `done` ("paused") and why others were not.
+        """`verb` for each row and the operator; says how many were `done` ("paused") and why others were not.
 
         Stops at the first failure of the log itself: the others would wait for it one by one.
         """
-        changed = 0
+        by, changed = caller_in_admin(request.user), 0
         for row in rows:
             try:
-                verb(row)
+                verb(row, by)
                 changed += 1
             except (NotAvailable, OutcomeUnknown) as error:
                 known = (

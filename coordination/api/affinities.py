@@ -129,10 +129,9 @@ class Affinities(CoordinationEndpoint):
             wish["session_name"],
             shown["lesson_id"],
             shown["affinity_score"],
-            actor=self.caller.actor,
+            by=self.by,
             time_window_start=shown["time_window_start"],
             time_window_end=shown["time_window_end"],
-            request_id=self.command_id,
         )
         # A pair that was set a moment before keeps the id of then, which only its row tells.
         kept_id = self.as_written(
@@ -176,11 +175,7 @@ class Affinity(CoordinationEndpoint):
         start = change.get("time_window_start", row.time_window_start)
         end = change.get("time_window_end", row.time_window_end)
         _, revision = services.update_affinity(
-            affinity_id,
-            actor=self.caller.actor,
-            affinity_score=change.get("affinity_score"),
-            time_window=(start, end),
-            request_id=self.command_id,
+            affinity_id, by=self.by, affinity_score=change.get("affinity_score"), time_window=(start, end)
         )
         shown = self.as_written(revision, lambda: selectors.affinity(affinity_id))
         return self.answer(AffinitySerializer(shown).data | change, revision=revision)
@@ -196,5 +191,5 @@ class Affinity(CoordinationEndpoint):
         """Nothing."""
         self.only()
         selectors.affinity(affinity_id)
-        revision = services.delete_affinity(affinity_id, actor=self.caller.actor, request_id=self.command_id)
+        revision = services.delete_affinity(affinity_id, by=self.by)
         return self.answer(None, revision=revision, status=204)

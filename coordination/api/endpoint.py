@@ -33,9 +33,9 @@ class CoordinationEndpoint(Endpoint):
     """An address of the coordination half."""
 
     @property
-    def owner(self) -> str:
-        """Whose sessions and claims the caller may change."""
-        return access.owner(self.caller)
+    def by(self) -> access.Caller:
+        """For whom a service acts in this request."""
+        return access.caller_of(self.caller, self.command_id)
 
     def handle_exception(self, exc: Exception) -> HttpResponseBase:
         """Coordination's own errors become problems first. What only reads has nothing to repeat with a key."""

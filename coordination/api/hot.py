@@ -161,7 +161,7 @@ async def register(request: HotRequest) -> HotResponse:
     if wish.get("lesson_id") and not await selectors.is_lesson(wish["lesson_id"]):
         raise sessions.no_such_lesson(("body", "lesson_id"))
     grant = await services.register_session_async(
-        sessions.new_session(wish, request.principal), **_by_owner(request)
+        sessions.new_session(wish, request.principal), by=_caller(request)
     )
     return await _answer(sessions.granted(wish, grant), grant.revision, 201)
 
@@ -171,7 +171,7 @@ async def enqueue(request: HotRequest) -> HotResponse:
     """`POST tasks`."""
     wish = _validated(request, tasks.NewTaskSerializer)
     try:
-        done = await services.enqueue_async(tasks.new_task(wish), **_by(request))
+        done = await services.enqueue_async(tasks.new_task(wish), by=_caller(request))
     except NotFound as error:
         raise tasks.missing(error, ("body",)) from error
     shown = _the(tasks.TaskSerializer).to_representation(done.task)
@@ -188,7 +188,7 @@ async def claim(request: HotRequest) -> HotResponse:
         max_tasks=wish.max,
         task_types=tuple(wish.task_types),
         wait_s=wish.wait_s,
-        **_by_owner(request),
+        by=_caller(request),
     )
     return await _answer(tasks.claim_answer(claimed), claimed.revision)
 
@@ -197,7 +197,7 @@ async def claim(request: HotRequest) -> HotResponse:
 async def start(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/start`."""
     task_id, wish = _task_id(request), _validated(request, tasks.TokenSerializer)
-    done = await services.start.from_loop(task_id, **wish, **_by_owner(request))
+    done = await services.start.from_loop(task_id, **wish, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
@@ -206,7 +206,7 @@ async def renew(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/renew`."""
     task_id, wish = _task_id(request), _validated(request, tasks.RenewTaskSerializer)
     progress = wish.get("progress") or {}
-    done = await services.renew.from_loop(task_id, wish["claim_token"], **progress, **_by_owner(request))
+    done = await services.renew.from_loop(task_id, wish["claim_token"], **progress, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
@@ -214,7 +214,7 @@ async def renew(request: HotRequest) -> HotResponse:
 async def fail(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/fail`."""
     task_id, wish = _task_id(request), _validated(request, tasks.FailSerializer)
-    done = await services.fail.from_loop(task_id, **wish, **_by_owner(request))
+    done = await services.fail.from_loop(task_id, **wish, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
@@ -222,7 +222,7 @@ async def fail(request: HotRequest) -> HotResponse:
 async def complete(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/complete`."""
     task_id, wish = _task_id(request), _decoded(request, _complete)
-    done = await services.complete_async(task_id, wish.claim_token, wish.result, **_by_owner(request))
+    done = await services.complete_async(task_id, wish.claim_token, wish.result, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
@@ -232,7 +232,8 @@ async def complete_many(request: HotRequest) -> HotResponse:
     parts = _decoded(request, _completions).completions
     good, bad = _each(parts, _completion_of, ("body", "completions"))
     wishes = [services.Completion(one.id, one.claim_token, one.result) for one in good.values()]
-    answers = await services.complete_many_async(wishes, **_as_owner(request)) if wishes else []
+    by = access.caller_of(request.principal)
+    answers = await services.complete_many_async(wishes, by=by) if wishes else []
     lines = dict(zip(good, tasks.completion_lines(wishes, answers), strict=True))
     lines |= {place: item(problem) for place, problem in bad.items()}
     newest = max((getattr(answer, "revision", 0) for answer in answers), default=0)
@@ -244,7 +245,7 @@ async def heartbeat(request: HotRequest) -> HotResponse:
     """`POST sessions/{name}/heartbeat`."""
     wish = _decoded(request, _heartbeat)
     beat = _beat(request.path_values["name"], wish)
-    (done,) = await services.record_heartbeats_async([beat], **_as_owner(request))
+    (done,) = await services.record_heartbeats_async([beat], by=access.caller_of(request.principal))
     if isinstance(done, CoordinationError):
         raise done
     return await _answer(sessions.heartbeat_answer(done), done.revision)
@@ -256,7 +257,8 @@ async def heartbeats(request: HotRequest) -> HotResponse:
     parts = _decoded(request, _heartbeats).heartbeats
     good, bad = _each(parts, lambda part: decode(part, _named_heartbeat), ("body", "heartbeats"))
     beats = [_beat(one.session_name, one) for one in good.values()]
-    done = await services.record_heartbeats_async(beats, **_as_owner(request)) if beats else []
+    by = access.caller_of(request.principal)
+    done = await services.record_heartbeats_async(beats, by=by) if beats else []
     answer = sessions.heartbeats_answer(beats, done)
     answer["rejected"] += [
         {"session_name": _name_in(parts[place]), "type": problem.slug, "detail": problem.detail}
@@ -275,7 +277,7 @@ async def acquire(request: HotRequest) -> HotResponse:
         ttl_s=wish.ttl_s,
         wait_s=wish.wait_s,
         metadata=None if wish.metadata is msgspec.UNSET else wish.metadata,
-        **_by(request),
+        by=_caller(request),
     )
     return await _answer(locks.shown(held), held.revision)
 
@@ -285,7 +287,7 @@ async def renew_lock(request: HotRequest) -> HotResponse:
     """`POST locks/{key}/renew`."""
     key, wish = _lock_key(request), _validated(request, locks.RenewLockSerializer)
     held = await services.renew_lock.from_loop(
-        key, wish["owner_id"], wish["fencing_token"], ttl_s=wish.get("ttl_s") or 0.0, **_by(request)
+        key, wish["owner_id"], wish["fencing_token"], ttl_s=wish.get("ttl_s") or 0.0, by=_caller(request)
     )
     return await _answer(locks.shown(held), held.revision)
 
@@ -294,7 +296,7 @@ async def renew_lock(request: HotRequest) -> HotResponse:
 async def release(request: HotRequest) -> HotResponse:
     """`POST locks/{key}/release`."""
     key, wish = _lock_key(request), _validated(request, locks.HolderSerializer)
-    revision = await services.release_lock.from_loop(key, **wish, **_by(request))
+    revision = await services.release_lock.from_loop(key, **wish, by=_caller(request))
     return await _answer({"lock_key": key, "released": True}, revision)
 
 
@@ -412,16 +414,8 @@ def _beat(name: str, wish: Heartbeat) -> services.Heartbeat:
     )
 
 
-def _by(request: HotRequest) -> dict[str, Any]:
-    return {"actor": request.principal.actor, "request_id": request.command_id}
-
-
-def _as_owner(request: HotRequest) -> dict[str, Any]:
-    return {"actor": request.principal.actor, "owner": access.owner(request.principal)}
-
-
-def _by_owner(request: HotRequest) -> dict[str, Any]:
-    return _as_owner(request) | {"request_id": request.command_id}
+def _caller(request: HotRequest) -> access.Caller:
+    return access.caller_of(request.principal, request.command_id)
 
 
 def _lock_key(request: HotRequest) -> str:

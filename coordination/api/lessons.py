@@ -184,9 +184,7 @@ class OneLesson(CoordinationEndpoint):
         lesson = _with_known_project(services.update_lesson, lesson_id, **change)
         shown, revision = LessonSerializer(lesson).data, self.index_of_rows()
         if archived is not None:
-            status, revision = services.archive_lesson(
-                lesson_id, actor=self.caller.actor, archived=archived, request_id=self.command_id
-            )
+            status, revision = services.archive_lesson(lesson_id, by=self.by, archived=archived)
             shown["status"] = status
         return self.answer(shown, revision=revision)
 
@@ -201,7 +199,7 @@ class OneLesson(CoordinationEndpoint):
     def delete(self, request: Request, lesson_id: uuid.UUID) -> Response:
         """Nothing."""
         self.only()
-        revision = services.delete_lesson(lesson_id, actor=self.caller.actor, request_id=self.command_id)
+        revision = services.delete_lesson(lesson_id, by=self.by)
         return self.answer(None, revision=revision, status=204)
 
 

@@ -174,8 +174,7 @@ class Acquire(Step):
             ttl_s=wish["ttl_s"],
             wait_s=wish["wait_s"],
             metadata=wish.get("metadata"),
-            actor=self.caller.actor,
-            request_id=self.command_id,
+            by=self.by,
         )
         return self.answer(shown(held), revision=held.revision)
 
@@ -201,12 +200,7 @@ class Renew(Step):
         check_key(key)
         wish = self.body(RenewLockSerializer)
         held = services.renew_lock(
-            key,
-            wish["owner_id"],
-            wish["fencing_token"],
-            ttl_s=wish.get("ttl_s") or 0.0,
-            actor=self.caller.actor,
-            request_id=self.command_id,
+            key, wish["owner_id"], wish["fencing_token"], ttl_s=wish.get("ttl_s") or 0.0, by=self.by
         )
         return self.answer(shown(held), revision=held.revision)
 
@@ -231,9 +225,7 @@ class Release(Step):
         self.only()
         check_key(key)
         wish = self.body(HolderSerializer)
-        revision = services.release_lock(
-            key, wish["owner_id"], wish["fencing_token"], actor=self.caller.actor, request_id=self.command_id
-        )
+        revision = services.release_lock(key, wish["owner_id"], wish["fencing_token"], by=self.by)
         return self.answer({"lock_key": key, "released": True}, revision=revision)
 
 

@@ -292,12 +292,7 @@ class Sessions(CoordinationEndpoint):
             return self._post_many(items)
         wish = self.body(NewSessionSerializer)
         check_lesson(wish.get("lesson_id"))
-        grant = services.register_session(
-            new_session(wish, self.caller),
-            actor=self.caller.actor,
-            owner=self.owner,
-            request_id=self.command_id,
-        )
+        grant = services.register_session(new_session(wish, self.caller), by=self.by)
         return self.answer(granted(wish, grant), revision=grant.revision, status=201)
 
     def _post_many(self, items: list[Any]) -> Response:
@@ -309,12 +304,7 @@ class Sessions(CoordinationEndpoint):
             bad[place] = item(no_such_lesson(("body", place, "lesson_id")))
             del good[place]
         answers = (
-            services.register_sessions(
-                [new_session(wish, self.caller) for wish in good.values()],
-                actor=self.caller.actor,
-                owner=self.owner,
-                request_id=self.command_id,
-            )
+            services.register_sessions([new_session(wish, self.caller) for wish in good.values()], by=self.by)
             if good
             else []
         )
@@ -385,9 +375,7 @@ class Session(OneSession):
         for listed in ("time_windows", "capabilities"):
             if listed in change:
                 change[listed] = tuple(change[listed])
-        grant = services.update_session(
-            name, actor=self.caller.actor, owner=self.owner, request_id=self.command_id, **change
-        )
+        grant = services.update_session(name, by=self.by, **change)
         session = self.as_written(grant.revision, lambda: selectors.session(name))
         shown = (
             SessionSerializer(session).data
@@ -416,12 +404,7 @@ class Session(OneSession):
         wish = self.body(ReasonSerializer)
         self.check_own(selectors.session(name), wish.get("lease_token"))
         released = services.deregister_session(
-            name,
-            actor=self.caller.actor,
-            owner=self.owner,
-            lease_token=wish.get("lease_token") or 0,
-            reason=wish["reason"],
-            request_id=self.command_id,
+            name, by=self.by, lease_token=wish.get("lease_token") or 0, reason=wish["reason"]
         )
         return self.answer(_released(released, "offline"), revision=released.revision)
 
@@ -445,9 +428,7 @@ class Heartbeat(Step):
         """The renewed lease."""
         self.only()
         wish = self.body(HeartbeatSerializer)
-        done = services.record_heartbeat(
-            heartbeat_of(name, wish), actor=self.caller.actor, owner=self.owner, request_id=self.command_id
-        )
+        done = services.record_heartbeat(heartbeat_of(name, wish), by=self.by)
         return self.answer(heartbeat_answer(done), revision=done.revision)
 
 
@@ -470,7 +451,7 @@ class Heartbeats(CoordinationEndpoint):
         check_batch(items)
         good, bad = self.check_items(items, NamedHeartbeatSerializer)
         wishes = [heartbeat_of(wish["session_name"], wish) for wish in good.values()]
-        done = services.record_heartbeats(wishes, actor=self.caller.actor, owner=self.owner) if wishes else []
+        done = services.record_heartbeats(wishes, by=self.by) if wishes else []
         answer = heartbeats_answer(wishes, done)
         answer["rejected"] += [
             {"session_name": _name_in(items[place]), "type": one["type"], "detail": one["detail"]}
@@ -495,14 +476,7 @@ class _Transition(OneSession, Step):
     def changed(self, name: str, to: str) -> Response:
         """The session after the change."""
         wish = self.wish(name)
-        grant = services.set_session_status(
-            name,
-            to,
-            actor=self.caller.actor,
-            owner=self.owner,
-            reason=wish["reason"],
-            request_id=self.command_id,
-        )
+        grant = services.set_session_status(name, to, by=self.by, reason=wish["reason"])
         session = self.as_written(grant.revision, lambda: selectors.session(name))
         shown = SessionSerializer(session).data | {
             "status": grant.status,
@@ -566,9 +540,7 @@ class Fail(_Transition):
     def post(self, request: Request, name: str) -> Response:
         """What became of its tasks."""
         wish = self.wish(name)
-        released = services.fail_session(
-            name, wish["reason"], actor=self.caller.actor, owner=self.owner, request_id=self.command_id
-        )
+        released = services.fail_session(name, wish["reason"], by=self.by)
         return self.answer(_released(released, "failed"), revision=released.revision)
 
 

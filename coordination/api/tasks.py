@@ -380,7 +380,7 @@ class Tasks(CoordinationEndpoint):
             return self._post_many(items)
         wish = self.body(NewTaskSerializer)
         try:
-            enqueued = services.enqueue(new_task(wish), actor=self.caller.actor, request_id=self.command_id)
+            enqueued = services.enqueue(new_task(wish), by=self.by)
         except NotFound as error:
             raise missing(error, ("body",)) from error
         status = 201 if enqueued.is_new else 200
@@ -389,13 +389,7 @@ class Tasks(CoordinationEndpoint):
     def _post_many(self, items: list[Any]) -> Response:
         good, bad = self.check_items(items, NewTaskSerializer)
         answers = (
-            services.enqueue_many(
-                [new_task(wish) for wish in good.values()],
-                actor=self.caller.actor,
-                request_id=self.command_id,
-            )
-            if good
-            else []
+            services.enqueue_many([new_task(wish) for wish in good.values()], by=self.by) if good else []
         )
         shown = TaskSerializer()
         done = {place: _line(place, answer, shown) for place, answer in zip(good, answers, strict=True)}
@@ -442,9 +436,7 @@ class Task(CoordinationEndpoint):
             change["target_session"] = ""
         selectors.task(task_id)
         try:
-            done = services.update_task(
-                task_id, actor=self.caller.actor, request_id=self.command_id, **change
-            )
+            done = services.update_task(task_id, by=self.by, **change)
         except NotFound as error:
             raise missing(error, ("body",)) from error
         return self.answer(task_change(done), revision=done.revision)
@@ -460,7 +452,7 @@ class Task(CoordinationEndpoint):
         """Nothing."""
         self.only()
         selectors.task(task_id)
-        revision = services.delete_task(task_id, actor=self.caller.actor, request_id=self.command_id)
+        revision = services.delete_task(task_id, by=self.by)
         return self.answer(None, revision=revision or self.index_of_rows(), status=204)
 
 
@@ -485,12 +477,10 @@ class Claim(CoordinationEndpoint):
         claimed = services.claim(
             wish["session_name"],
             wish["lease_token"],
-            actor=self.caller.actor,
-            owner=self.owner,
+            by=self.by,
             max_tasks=wish["max"],
             task_types=tuple(wish["task_types"]),
             wait_s=wish["wait_s"],
-            request_id=self.command_id,
         )
         return self.answer(claim_answer(claimed), revision=claimed.revision)
 
@@ -512,13 +502,7 @@ class Start(CoordinationEndpoint):
         """The task."""
         self.only()
         wish = self.body(TokenSerializer)
-        done = services.start(
-            task_id,
-            wish["claim_token"],
-            actor=self.caller.actor,
-            owner=self.owner,
-            request_id=self.command_id,
-        )
+        done = services.start(task_id, wish["claim_token"], by=self.by)
         return self.answer(task_change(done), revision=done.revision)
 
 
@@ -543,11 +527,9 @@ class Renew(CoordinationEndpoint):
         done = services.renew(
             task_id,
             wish["claim_token"],
-            actor=self.caller.actor,
-            owner=self.owner,
+            by=self.by,
             percent=progress.get("percent"),
             note=progress.get("note", ""),
-            request_id=self.command_id,
         )
         return self.answer(task_change(done), revision=done.revision)
 
@@ -570,14 +552,7 @@ class Complete(CoordinationEndpoint):
         """The task."""
         self.only()
         wish = self.body(CompleteSerializer)
-        done = services.complete(
-            task_id,
-            wish["claim_token"],
-            wish["result"],
-            actor=self.caller.actor,
-            owner=self.owner,
-            request_id=self.command_id,
-        )
+        done = services.complete(task_id, wish["claim_token"], wish["result"], by=self.by)
         return self.answer(task_change(done), revision=done.revision)
 
 
@@ -602,7 +577,7 @@ class Completions(CoordinationEndpoint):
         wishes = [
             services.Completion(wish["id"], wish["claim_token"], wish["result"]) for wish in good.values()
         ]
-        answers = services.complete_many(wishes, actor=self.caller.actor, owner=self.owner) if wishes else []
+        answers = services.complete_many(wishes, by=self.by) if wishes else []
         lines = completion_lines(wishes, answers)
         done = dict(zip(good, lines, strict=True))
         return self.answer(in_order(done, bad), revision=_last(answers))
@@ -627,13 +602,7 @@ class Fail(CoordinationEndpoint):
         self.only()
         wish = self.body(FailSerializer)
         done = services.fail(
-            task_id,
-            wish["claim_token"],
-            wish["error_message"],
-            actor=self.caller.actor,
-            owner=self.owner,
-            retryable=wish["retryable"],
-            request_id=self.command_id,
+            task_id, wish["claim_token"], wish["error_message"], by=self.by, retryable=wish["retryable"]
         )
         return self.answer(task_change(done), revision=done.revision)
 
@@ -656,7 +625,7 @@ class Cancel(CoordinationEndpoint):
         """The task."""
         self.only()
         reason = self.body(TaskReasonSerializer)["reason"]
-        done = services.cancel(task_id, actor=self.caller.actor, reason=reason, request_id=self.command_id)
+        done = services.cancel(task_id, by=self.by, reason=reason)
         return self.answer(task_change(done), revision=done.revision)
 
 
@@ -678,7 +647,7 @@ class Retry(CoordinationEndpoint):
         """The task."""
         self.only()
         self.body(TaskReasonSerializer)
-        done = services.retry(task_id, actor=self.caller.actor, request_id=self.command_id)
+        done = services.retry(task_id, by=self.by)
         return self.answer(task_change(done), revision=done.revision)
 
 

@@ -5,8 +5,7 @@ Each takes plain arguments, sends commands to the log, and returns what the log 
 InvalidError (an argument is out of bounds), NotFound, NotAvailable (not applied), OutcomeUnknown (perhaps
 applied: repeat with the same `request_id`).
 
-`actor` is who wishes it, for the history; `request_id` is 16 bytes, the same for every repetition of a request.
-With an `owner` (`access.owner`) another user's session or claim is refused as if its token were wrong.
+`by` is for whom it is done (`access.Caller`): another user's session or claim is refused as if its token were wrong.
 """
 
 from coordination.services.affinities import (

@@ -4,6 +4,7 @@ import uuid
 from datetime import datetime
 
 from coordination import selectors
+from coordination.access import Caller
 from coordination.errors import InvalidError, NotFound, RejectedError
 from coordination.machine import commands
 from coordination.machine.kinds import RejectionCode
@@ -17,10 +18,9 @@ def set_affinity(
     lesson_id: uuid.UUID | None,
     affinity_score: float = 1.0,
     *,
-    actor: str,
+    by: Caller,
     time_window_start: datetime | None = None,
     time_window_end: datetime | None = None,
-    request_id: bytes = b"",
 ) -> tuple[uuid.UUID, int]:
     """Insert the affinity of a session for a lesson, or change the one there is: its id and the revision.
 
@@ -33,8 +33,8 @@ def set_affinity(
         raise InvalidError("time_window_end", "must be after time_window_start")
     affinity_id = selectors.affinity_id(session_name, lesson_id) or new_id()
     command = commands.AffinitySet(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         affinity_id=str(affinity_id),
         session_name=session_name,
         lesson_id=str(lesson_id or ""),
@@ -43,7 +43,7 @@ def set_affinity(
         window_end_ms=unix_ms(time_window_end),
     )
     try:
-        _, revision = submit_one(command, Done)
+        _, revision = submit_one(command, by, Done)
     except RejectedError as refused:
         if refused.code != RejectionCode.OVERLOADED:
             raise
@@ -58,10 +58,9 @@ def set_affinity(
 def update_affinity(
     affinity_id: uuid.UUID,
     *,
-    actor: str,
+    by: Caller,
     affinity_score: float | None = None,
     time_window: tuple[datetime | None, datetime | None] | None = None,
-    request_id: bytes = b"",
 ) -> tuple[uuid.UUID, int]:
     """Change the score, the window, or both: its id and the revision. Raises NotFound."""
     row = _row_of(affinity_id)
@@ -70,30 +69,27 @@ def update_affinity(
         row.session.session_name,
         row.lesson_id,
         row.affinity_score if affinity_score is None else affinity_score,
-        actor=actor,
+        by=by,
         time_window_start=start,
         time_window_end=end,
-        request_id=request_id,
     )
 
 
-def mark_affinity_used(
-    affinity_id: uuid.UUID, *, actor: str, request_id: bytes = b""
-) -> tuple[uuid.UUID, int]:
+def mark_affinity_used(affinity_id: uuid.UUID, *, by: Caller) -> tuple[uuid.UUID, int]:
     """Note that it was used now, which each assignment does by itself. Raises NotFound."""
-    return update_affinity(affinity_id, actor=actor, request_id=request_id)
+    return update_affinity(affinity_id, by=by)
 
 
-def delete_affinity(affinity_id: uuid.UUID, *, actor: str, request_id: bytes = b"") -> int:
+def delete_affinity(affinity_id: uuid.UUID, *, by: Caller) -> int:
     """Delete one; the revision. Raises NotFound."""
     row = _row_of(affinity_id)
     command = commands.AffinityDelete(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         session_name=row.session.session_name,
         lesson_id=str(row.lesson_id or ""),
     )
-    return submit_one(command, Done)[1]
+    return submit_one(command, by, Done)[1]
 
 
 def _row_of(affinity_id: uuid.UUID) -> SessionAffinity:

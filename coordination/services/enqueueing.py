@@ -12,6 +12,7 @@ from django.db import IntegrityError, transaction
 from django.utils import timezone
 from psycopg.errors import ForeignKeyViolation
 
+from coordination.access import Caller
 from coordination.errors import (
     CoordinationError,
     InvalidError,
@@ -21,7 +22,7 @@ from coordination.errors import (
     RejectedError,
     Stored,
 )
-from coordination.log.client import async_node_client, node_client
+from coordination.log.client import node_client
 from coordination.machine.kinds import DependencyPolicy, RejectionCode, Tier
 from coordination.machine.outcomes import Rejected
 from coordination.models import TASK_DATA_BYTES_MAX, ClaudeSession, DistributedTask, Lesson
@@ -33,6 +34,7 @@ from coordination.services.submitting import (
     refusal,
     sub_id,
     submit,
+    submit_async,
 )
 from gaia_site.background import Folded, in_database_aside
 from gaia_site.statements import Statement
@@ -95,36 +97,36 @@ class Enqueued:
     revision: int
 
 
-def enqueue(task: NewTask, *, actor: str, request_id: bytes = b"") -> Enqueued:
+def enqueue(task: NewTask, *, by: Caller) -> Enqueued:
     """Store a task and queue it; a known key with the same body answers the task it has.
 
     Raises RejectedError `conflict` for a known key with another body, InvalidError, NotFound for a lesson,
     session or dependency that does not exist, Stored where the row waits for the log.
     """
-    (answer,) = enqueue_many([task], actor=actor, request_id=request_id)
+    (answer,) = enqueue_many([task], by=by)
     if isinstance(answer, CoordinationError):
         raise answer
     return answer
 
 
-async def enqueue_async(task: NewTask, *, actor: str, request_id: bytes = b"") -> Enqueued:
+async def enqueue_async(task: NewTask, *, by: Caller) -> Enqueued:
     """As `enqueue`, from an event loop, for a task that names no session and no other task.
 
     Those that come together share a commit.
     """
     assert not (task.target_session or task.depends_on), "these are looked up by `enqueue`"  # noqa: PT018
-    row = _row(task, {}, actor)
+    row = _row(task, {}, by.actor)
     is_new = await _insert_together(row)
     if not is_new:
-        (stored,) = await in_database_aside(_store, [task], actor)
+        (stored,) = await in_database_aside(_store, [task], by.actor)
         if isinstance(stored, CoordinationError):
             raise stored
         row, is_new = stored
     if not _waits_for_offer(row):
         return Enqueued(row, is_new, row.enqueued_revision or 0)
-    offer = offer_of(row, (), request_id=sub_id(id_or_fresh(request_id), 0), actor=actor)
+    offer = offer_of(row, (), request_id=sub_id(id_or_fresh(by.request_id), 0), actor=by.actor)
     try:
-        (outcome,) = await async_node_client().submit([offer])
+        (outcome,) = await submit_async([offer], by)
     except (NotAvailable, OutcomeUnknown) as failure:
         raise Stored(failure, [row.pk]) from failure
     if isinstance(outcome, Rejected) and outcome.code not in LATER:
@@ -132,17 +134,15 @@ async def enqueue_async(task: NewTask, *, actor: str, request_id: bytes = b"") -
     return Enqueued(row, is_new, outcome.revision)
 
 
-def enqueue_many(
-    tasks: Sequence[NewTask], *, actor: str, request_id: bytes = b""
-) -> list[Enqueued | CoordinationError]:
+def enqueue_many(tasks: Sequence[NewTask], *, by: Caller) -> list[Enqueued | CoordinationError]:
     """Store and queue a batch: the task or what is wrong for each, in order. One failure spoils no other.
 
     Raises Stored where the log does not answer: the rows are there, the leader's feeder queues them, and the same
     call again answers them.
     """
-    stored = _store(tasks, actor)
+    stored = _store(tasks, by.actor)
     rows = [one[0] for one in stored if not isinstance(one, CoordinationError)]
-    revisions = iter(_offered(rows, actor, id_or_fresh(request_id)))
+    revisions = iter(_offered(rows, by))
     answers: list[Enqueued | CoordinationError] = []
     for one in stored:
         if isinstance(one, CoordinationError):
@@ -317,18 +317,18 @@ def _store_dependencies(new: Iterable[tuple[DistributedTask, NewTask]]) -> None:
         through.objects.bulk_create(links, ignore_conflicts=True)
 
 
-def _offered(rows: Sequence[DistributedTask], actor: str, request: bytes) -> list[int | RejectedError]:
+def _offered(rows: Sequence[DistributedTask], by: Caller) -> list[int | RejectedError]:
     """Offer to the machine the rows it does not have; the revision of each, or the refusal."""
     waiting = [row for row in rows if _waits_for_offer(row)]
     if not waiting:
         return [row.enqueued_revision or 0 for row in rows]
-    dependencies = dependencies_of({row.pk for row in waiting})
+    dependencies, request = dependencies_of({row.pk for row in waiting}), id_or_fresh(by.request_id)
     offers = [
-        offer_of(row, dependencies[row.pk], request_id=sub_id(request, part), actor=actor)
+        offer_of(row, dependencies[row.pk], request_id=sub_id(request, part), actor=by.actor)
         for part, row in enumerate(waiting)
     ]
     try:
-        outcomes = submit(offers)
+        outcomes = submit(offers, by)
     except (NotAvailable, OutcomeUnknown) as failure:
         raise Stored(failure, [row.pk for row in waiting]) from failure
     found: dict[uuid.UUID, int | RejectedError] = {}

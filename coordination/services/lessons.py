@@ -7,6 +7,7 @@ from typing import Any
 from django.db import transaction
 from django.utils import timezone
 
+from coordination.access import Caller
 from coordination.errors import InvalidError, NotFound
 from coordination.machine import commands
 from coordination.machine.outcomes import Done, LessonAnswer
@@ -57,23 +58,23 @@ def update_lesson(lesson_id: uuid.UUID, **changes: Any) -> Lesson:
     return _row_of(lesson_id)
 
 
-def archive_lesson(
-    lesson_id: uuid.UUID, *, actor: str, archived: bool = True, request_id: bytes = b""
-) -> tuple[str, int]:
+def archive_lesson(lesson_id: uuid.UUID, *, by: Caller, archived: bool = True) -> tuple[str, int]:
     """Archive a lesson or open it again: its status and the revision. Its tasks go on."""
     _row_of(lesson_id)
     command = commands.LessonArchive(
-        request_id=id_or_fresh(request_id), actor=actor, lesson_id=str(lesson_id), archived=archived
+        request_id=id_or_fresh(by.request_id), actor=by.actor, lesson_id=str(lesson_id), archived=archived
     )
-    answer, revision = submit_one(command, LessonAnswer)
+    answer, revision = submit_one(command, by, LessonAnswer)
     return answer.status, revision
 
 
-def delete_lesson(lesson_id: uuid.UUID, *, actor: str, request_id: bytes = b"") -> int:
+def delete_lesson(lesson_id: uuid.UUID, *, by: Caller) -> int:
     """Delete a lesson; its tasks stay, without lesson. The revision. Raises NotFound."""
     lesson = _row_of(lesson_id)
-    command = commands.LessonDelete(request_id=id_or_fresh(request_id), actor=actor, lesson_id=str(lesson_id))
-    _, revision = submit_one(command, Done)
+    command = commands.LessonDelete(
+        request_id=id_or_fresh(by.request_id), actor=by.actor, lesson_id=str(lesson_id)
+    )
+    _, revision = submit_one(command, by, Done)
     with transaction.atomic():
         # The projection writes the rows of this lesson's tasks and sessions too, in an order of its own: take turns.
         ProjectionState.objects.select_for_update().filter(pk=1).first()

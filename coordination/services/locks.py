@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from coordination.log.client import async_node_client
+from coordination.access import Caller
 from coordination.machine import commands
 from coordination.machine.outcomes import LockAnswer
 from coordination.services.sessions import metadata_text
-from coordination.services.submitting import Outcome, accepted, id_or_fresh, in_ms, submit, verb
+from coordination.services.submitting import Outcome, accepted, id_or_fresh, in_ms, submit, submit_async, verb
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,18 +45,17 @@ def acquire_lock(
     owner_id: str,
     *,
     ttl_s: float,
-    actor: str,
+    by: Caller,
     wait_s: float = 0.0,
     metadata: Mapping[str, Any] | None = None,
-    request_id: bytes = b"",
 ) -> HeldLock:
     """Take a lock, renew it where the owner has it, or wait in its queue for up to `wait_s`.
 
     A renewal without metadata leaves what the lock has.
     Raises RejectedError `conflict` with `owner_id` and `expires_at` where somebody else holds it.
     """
-    command = _acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, actor, request_id)
-    (outcome,) = submit([command], wait_s=wait_s)
+    command = _acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)
+    (outcome,) = submit([command], by, wait_s=wait_s)
     return _held(outcome)
 
 
@@ -65,29 +64,22 @@ async def acquire_lock_async(
     owner_id: str,
     *,
     ttl_s: float,
-    actor: str,
+    by: Caller,
     wait_s: float = 0.0,
     metadata: Mapping[str, Any] | None = None,
-    request_id: bytes = b"",
 ) -> HeldLock:
     """As `acquire_lock`, from an event loop; cancelled, it leaves the queue."""
-    command = _acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, actor, request_id)
-    (outcome,) = await async_node_client().submit([command], wait_s=wait_s)
+    command = _acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)
+    (outcome,) = await submit_async([command], by, wait_s=wait_s)
     return _held(outcome)
 
 
 def _acquire_command(
-    lock_key: str,
-    owner_id: str,
-    ttl_s: float,
-    wait_s: float,
-    metadata: Mapping[str, Any] | None,
-    actor: str,
-    request_id: bytes,
+    lock_key: str, owner_id: str, ttl_s: float, wait_s: float, metadata: Mapping[str, Any] | None, by: Caller
 ) -> commands.LockAcquire:
     return commands.LockAcquire(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         lock_key=lock_key,
         owner_id=owner_id,
         ttl_ms=round(ttl_s * 1000),
@@ -98,18 +90,12 @@ def _acquire_command(
 
 @verb(answers=_held)
 def renew_lock(
-    lock_key: str,
-    owner_id: str,
-    fencing_token: int,
-    *,
-    actor: str,
-    ttl_s: float = 0.0,
-    request_id: bytes = b"",
+    lock_key: str, owner_id: str, fencing_token: int, *, by: Caller, ttl_s: float = 0.0
 ) -> commands.LockRenew:
     """Prolong a lock; `ttl_s` 0 means the time it was acquired with. Raises RejectedError `stale-token`."""
     return commands.LockRenew(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         lock_key=lock_key,
         owner_id=owner_id,
         fencing_token=fencing_token,
@@ -118,13 +104,11 @@ def renew_lock(
 
 
 @verb(answers=_revision)
-def release_lock(
-    lock_key: str, owner_id: str, fencing_token: int, *, actor: str, request_id: bytes = b""
-) -> commands.LockRelease:
+def release_lock(lock_key: str, owner_id: str, fencing_token: int, *, by: Caller) -> commands.LockRelease:
     """Give a lock back; the revision. Raises RejectedError `stale-token` where it is not the holder's."""
     return commands.LockRelease(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         lock_key=lock_key,
         owner_id=owner_id,
         fencing_token=fencing_token,
@@ -132,10 +116,8 @@ def release_lock(
 
 
 @verb(answers=_revision)
-def force_release_lock(
-    lock_key: str, reason: str, *, actor: str, request_id: bytes = b""
-) -> commands.LockRelease:
+def force_release_lock(lock_key: str, reason: str, *, by: Caller) -> commands.LockRelease:
     """Free a lock whoever holds it; the revision. For operators, with the reason for the history."""
     return commands.LockRelease(
-        request_id=id_or_fresh(request_id), actor=actor, lock_key=lock_key, force=True, reason=reason
+        request_id=id_or_fresh(by.request_id), actor=by.actor, lock_key=lock_key, force=True, reason=reason
     )

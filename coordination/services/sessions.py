@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
+from coordination.access import Caller
 from coordination.errors import InvalidError, NotFound, RejectedError
-from coordination.log.client import async_node_client
 from coordination.machine import commands
 from coordination.machine.commands import TimeWindow
 from coordination.machine.kinds import DirectiveKind, Health, Provider, SessionStatus, Tier
@@ -28,6 +28,7 @@ from coordination.services.submitting import (
     refusal,
     sub_id,
     submit,
+    submit_async,
     submit_one,
 )
 from gaia_site.background import Folded
@@ -115,37 +116,31 @@ class Released:
     revision: int
 
 
-def register_session(
-    session: NewSession, *, actor: str, owner: str = "", request_id: bytes = b""
-) -> SessionGrant:
+def register_session(session: NewSession, *, by: Caller) -> SessionGrant:
     """Grant a lease on a name. Raises RejectedError `conflict` where the name lives and no token resumes it."""
     (outcome,) = submit(
-        [_register_command(session, _known_ids([session]), actor, id_or_fresh(request_id))], owner=owner
+        [_register_command(session, _known_ids([session]), by.actor, id_or_fresh(by.request_id))], by
     )
     return _grant(outcome)
 
 
-async def register_session_async(
-    session: NewSession, *, actor: str, owner: str = "", request_id: bytes = b""
-) -> SessionGrant:
+async def register_session_async(session: NewSession, *, by: Caller) -> SessionGrant:
     """As `register_session`, from an event loop."""
     known = await _known_ids_together(session.session_name)
-    (outcome,) = await async_node_client().submit(
-        [_register_command(session, known, actor, id_or_fresh(request_id))], owner=owner
+    (outcome,) = await submit_async(
+        [_register_command(session, known, by.actor, id_or_fresh(by.request_id))], by
     )
     return _grant(outcome)
 
 
-def register_sessions(
-    sessions: Sequence[NewSession], *, actor: str, owner: str = "", request_id: bytes = b""
-) -> list[SessionGrant | RejectedError]:
+def register_sessions(sessions: Sequence[NewSession], *, by: Caller) -> list[SessionGrant | RejectedError]:
     """Register a batch: a grant or the refusal for each, in order."""
-    known, request = _known_ids(sessions), id_or_fresh(request_id)
+    known, request = _known_ids(sessions), id_or_fresh(by.request_id)
     wishes = [
-        _register_command(session, known, actor, sub_id(request, part))
+        _register_command(session, known, by.actor, sub_id(request, part))
         for part, session in enumerate(sessions)
     ]
-    return [_grant_or_refusal(outcome) for outcome in submit(wishes, owner=owner)]
+    return [_grant_or_refusal(outcome) for outcome in submit(wishes, by)]
 
 
 _KNOWN_IDS = Statement(
@@ -226,32 +221,26 @@ def _grant_or_refusal(outcome: Outcome) -> SessionGrant | RejectedError:
     return refusal(outcome) if isinstance(outcome, Rejected) else _grant(outcome)
 
 
-def record_heartbeat(
-    heartbeat: Heartbeat, *, actor: str, owner: str = "", request_id: bytes = b""
-) -> HeartbeatDone:
+def record_heartbeat(heartbeat: Heartbeat, *, by: Caller) -> HeartbeatDone:
     """Renew a lease. Raises RejectedError `lease-expired` for a token that is not the current one."""
-    (outcome,) = submit([_heartbeat_command(heartbeat, actor, request_id)], owner=owner)
+    (outcome,) = submit([_heartbeat_command(heartbeat, by.actor, by.request_id)], by)
     return _heartbeat_done(outcome)
 
 
-def record_heartbeats(
-    heartbeats: Sequence[Heartbeat], *, actor: str, owner: str = ""
-) -> list[HeartbeatDone | RejectedError]:
-    """Renew many leases; a result or the refusal for each, in order."""
+def record_heartbeats(heartbeats: Sequence[Heartbeat], *, by: Caller) -> list[HeartbeatDone | RejectedError]:
+    """Renew many leases; a result or the refusal for each, in order. The request's id is not used."""
     return [
         _heartbeat_or_refusal(outcome)
-        for outcome in submit([_heartbeat_command(heartbeat, actor) for heartbeat in heartbeats], owner=owner)
+        for outcome in submit([_heartbeat_command(heartbeat, by.actor) for heartbeat in heartbeats], by)
     ]
 
 
 async def record_heartbeats_async(
-    heartbeats: Sequence[Heartbeat], *, actor: str, owner: str = ""
+    heartbeats: Sequence[Heartbeat], *, by: Caller
 ) -> list[HeartbeatDone | RejectedError]:
     """As `record_heartbeats`, from an event loop; what arrives together shares one request to the node."""
-    wishes = [_heartbeat_command(heartbeat, actor) for heartbeat in heartbeats]
-    return [
-        _heartbeat_or_refusal(outcome) for outcome in await async_node_client().submit(wishes, owner=owner)
-    ]
+    wishes = [_heartbeat_command(heartbeat, by.actor) for heartbeat in heartbeats]
+    return [_heartbeat_or_refusal(outcome) for outcome in await submit_async(wishes, by)]
 
 
 def _heartbeat_command(
@@ -310,20 +299,18 @@ def _directive(directive: Directive) -> dict[str, Any]:
 def update_session(
     session_name: str,
     *,
-    actor: str,
-    owner: str = "",
+    by: Caller,
     max_concurrent_tasks: int | None = None,
     lesson_id: uuid.UUID | str | None = None,
     time_windows: tuple[TimeWindow, ...] | None = None,
     capabilities: tuple[str, ...] | None = None,
     metadata: Mapping[str, Any] | None = None,
     accepts_push: bool | None = None,
-    request_id: bytes = b"",
 ) -> SessionGrant:
     """Change the named fields that are not None; `lesson_id=""` leaves the lesson."""
     command = commands.SessionUpdate(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         session_name=session_name,
         max_concurrent_tasks=max_concurrent_tasks,
         lesson_id=None if lesson_id is None else str(lesson_id),
@@ -332,63 +319,57 @@ def update_session(
         metadata=None if metadata is None else metadata_text(metadata),
         accepts_push=accepts_push,
     )
-    return _grant(submit([command], owner=owner)[0])
+    return _grant(submit([command], by)[0])
 
 
-def set_session_health(
-    session_name: str, health: str, *, actor: str, request_id: bytes = b""
-) -> SessionGrant:
+def set_session_health(session_name: str, health: str, *, by: Caller) -> SessionGrant:
     """Set a session's health by hand; healthy sets its failures in a row to 0."""
     command = commands.SessionUpdate(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         session_name=session_name,
         health=_kind(Health, health, "health_status"),
     )
-    return _grant(submit([command])[0])
+    return _grant(submit([command], by)[0])
 
 
-def set_session_status(
-    session_name: str, to: str, *, actor: str, owner: str = "", reason: str = "", request_id: bytes = b""
-) -> SessionGrant:
+def set_session_status(session_name: str, to: str, *, by: Caller, reason: str = "") -> SessionGrant:
     """Pause (`paused`), drain (`draining`) or resume (`idle`); other transitions are refused."""
     command = commands.SessionTransition(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         session_name=session_name,
         to=_kind(SessionStatus, to, "status"),
         reason=reason,
     )
-    return _grant(submit([command], owner=owner)[0])
+    return _grant(submit([command], by)[0])
 
 
-def pause_session(session_name: str, *, actor: str) -> SessionGrant:
+def pause_session(session_name: str, *, by: Caller) -> SessionGrant:
     """It keeps its tasks and takes no more until resumed."""
-    return set_session_status(session_name, "paused", actor=actor)
+    return set_session_status(session_name, "paused", by=by)
 
 
-def resume_session(session_name: str, *, actor: str) -> SessionGrant:
+def resume_session(session_name: str, *, by: Caller) -> SessionGrant:
     """It takes tasks again, also after it was failed."""
-    return set_session_status(session_name, "idle", actor=actor)
+    return set_session_status(session_name, "idle", by=by)
 
 
-def drain_session(session_name: str, *, actor: str) -> SessionGrant:
+def drain_session(session_name: str, *, by: Caller) -> SessionGrant:
     """It finishes what it has and takes no more."""
-    return set_session_status(session_name, "draining", actor=actor)
+    return set_session_status(session_name, "draining", by=by)
 
 
-def fail_session(
-    session_name: str, reason: str, *, actor: str, owner: str = "", request_id: bytes = b""
-) -> Released:
+def fail_session(session_name: str, reason: str, *, by: Caller) -> Released:
     """Fail a session: its claims are requeued with the retry counted, its locks freed."""
     command = commands.SessionFailure(
-        request_id=id_or_fresh(request_id), actor=actor, session_name=session_name, reason=reason
+        request_id=id_or_fresh(by.request_id), actor=by.actor, session_name=session_name, reason=reason
     )
-    answer, revision = submit_one(command, ReleaseAnswer, owner=owner)
+    answer, revision = submit_one(command, by, ReleaseAnswer)
     return Released(session_name, answer.requeued, answer.failed, revision)
 
 
-def requeue_session_tasks(session_id: uuid.UUID, *, actor: str, request_id: bytes = b"") -> int:
+def requeue_session_tasks(session_id: uuid.UUID, *, by: Caller) -> int:
     """Put a failed session's live claims back into the queue, retries counted, tokens void; how many.
 
     A session whose tasks are taken away has failed, so this fails it; 0 where it had failed before.
@@ -396,25 +377,17 @@ def requeue_session_tasks(session_id: uuid.UUID, *, actor: str, request_id: byte
     name = ClaudeSession.objects.filter(pk=session_id).values_list("session_name", flat=True).first()
     if name is None:
         raise NotFound("session", session_id)
-    return fail_session(name, "tasks requeued", actor=actor, request_id=request_id).requeued
+    return fail_session(name, "tasks requeued", by=by).requeued
 
 
-def deregister_session(
-    session_name: str,
-    *,
-    actor: str,
-    owner: str = "",
-    lease_token: int = 0,
-    reason: str = "",
-    request_id: bytes = b"",
-) -> Released:
+def deregister_session(session_name: str, *, by: Caller, lease_token: int = 0, reason: str = "") -> Released:
     """Orderly goodbye: claims go back to the queue, locks are freed. `lease_token` 0 ends whichever lease it has."""
     command = commands.SessionDeregister(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         session_name=session_name,
         lease_token=lease_token,
         reason=reason,
     )
-    answer, revision = submit_one(command, ReleaseAnswer, owner=owner)
+    answer, revision = submit_one(command, by, ReleaseAnswer)
     return Released(session_name, answer.requeued, answer.failed, revision)

@@ -5,10 +5,11 @@ import hashlib
 import json
 import re
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Generic, NamedTuple, ParamSpec, TypeVar
+from typing import Generic, ParamSpec, TypeVar, cast
 
+from coordination.access import Caller
 from coordination.errors import RejectedError
 from coordination.log.client import async_node_client, node_client
 from coordination.machine.commands import AnyCommand
@@ -25,43 +26,28 @@ _VOID = re.compile(r"(?<=\Atoken )-")
 """The minus by which a node made a token void: the caller is told of the one it sent."""
 
 
-class Owned(NamedTuple):
-    """A command that may touch only what is this owner's."""
-
-    command: AnyCommand
-    owner: str
-
-
 class Verb(Generic[Arguments, Value]):
-    """A service that is one command and nothing else. A thread calls it, an event loop awaits `from_loop`."""
+    """A service that is one command for its argument `by`. A thread calls it, an event loop awaits `from_loop`."""
 
-    def __init__(
-        self, command_of: Callable[Arguments, AnyCommand | Owned], read: Callable[[Outcome], Value]
-    ) -> None:
+    def __init__(self, command_of: Callable[Arguments, AnyCommand], read: Callable[[Outcome], Value]) -> None:
         functools.update_wrapper(self, command_of)
         self._command_of = command_of
         self._read = read
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         """What the log answered."""
-        command, owner = _owned(self._command_of(*args, **kwargs))
-        (outcome,) = submit([command], owner=owner)
+        (outcome,) = submit([self._command_of(*args, **kwargs)], cast("Caller", kwargs["by"]))
         return self._read(outcome)
 
     async def from_loop(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         """The same; commands that come together share a post."""
-        command, owner = _owned(self._command_of(*args, **kwargs))
-        (outcome,) = await async_node_client().submit([command], owner=owner)
+        (outcome,) = await submit_async([self._command_of(*args, **kwargs)], cast("Caller", kwargs["by"]))
         return self._read(outcome)
-
-
-def _owned(wish: AnyCommand | Owned) -> tuple[AnyCommand, str]:
-    return wish if isinstance(wish, Owned) else (wish, "")
 
 
 def verb(
     answers: Callable[[Outcome], Value],
-) -> Callable[[Callable[Arguments, AnyCommand | Owned]], Verb[Arguments, Value]]:
+) -> Callable[[Callable[Arguments, AnyCommand]], Verb[Arguments, Value]]:
     """Makes of a function that builds a command one that submits it, and returns what `answers` reads in the outcome."""
     return lambda command_of: Verb(command_of, answers)
 
@@ -76,16 +62,23 @@ def id_or_fresh(request_id: bytes) -> bytes:
     return request_id or secrets.token_bytes(16)
 
 
-def submit(commands: Sequence[AnyCommand], *, owner: str = "", wait_s: float = 0.0) -> list[Outcome]:
-    """The outcomes of commands, in order; see `NodeClient.submit`."""
-    return node_client().submit(commands, owner=owner, wait_s=wait_s)
+def submit(commands: Sequence[AnyCommand], by: Caller, *, wait_s: float = 0.0) -> list[Outcome]:
+    """The outcomes of commands, in order; see `NodeClient.submit`. Which of them mind their owner the node knows."""
+    return node_client().submit(commands, owner=by.owner, wait_s=wait_s)
+
+
+def submit_async(
+    commands: Sequence[AnyCommand], by: Caller, *, wait_s: float = 0.0
+) -> Awaitable[list[Outcome]]:
+    """As `submit`, from an event loop."""
+    return async_node_client().submit(commands, owner=by.owner, wait_s=wait_s)
 
 
 def submit_one(
-    command: AnyCommand, expected: type[Value], *, owner: str = "", wait_s: float = 0.0
+    command: AnyCommand, by: Caller, expected: type[Value], *, wait_s: float = 0.0
 ) -> tuple[Value, int]:
     """The value and revision of an accepted command. Raises RejectedError."""
-    (outcome,) = submit([command], owner=owner, wait_s=wait_s)
+    (outcome,) = submit([command], by, wait_s=wait_s)
     return accepted(outcome, expected)
 
 

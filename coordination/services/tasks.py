@@ -12,6 +12,7 @@ from django.db import Error as DatabaseError
 from django.db import connection
 from django.utils import timezone
 
+from coordination.access import Caller
 from coordination.errors import (
     CoordinationError,
     InvalidError,
@@ -19,7 +20,6 @@ from coordination.errors import (
     NotFound,
     RejectedError,
 )
-from coordination.log.client import async_node_client
 from coordination.machine import commands
 from coordination.machine.kinds import RejectionCode, TaskStatus
 from coordination.machine.outcomes import ClaimAnswer, CompletedAnswer, Grant, Rejected, TaskAnswer
@@ -29,7 +29,6 @@ from coordination.selectors import projected_revision, wait_until_projected
 from coordination.services.enqueueing import sessions_named
 from coordination.services.submitting import (
     Outcome,
-    Owned,
     accepted,
     as_json_text,
     id_or_fresh,
@@ -37,6 +36,7 @@ from coordination.services.submitting import (
     ms_until,
     refusal,
     submit,
+    submit_async,
     submit_one,
     verb,
 )
@@ -115,12 +115,11 @@ def _change(outcome: Outcome) -> TaskChange:
 def update_task(
     task_id: uuid.UUID,
     *,
-    actor: str,
+    by: Caller,
     priority: int | None = None,
     target_session: str | None = None,
     max_retries: int | None = None,
     run_after: datetime | None = None,
-    request_id: bytes = b"",
 ) -> TaskChange:
     """Change the named fields, only while the task is pending; `target_session=""` means any.
 
@@ -129,29 +128,29 @@ def update_task(
     if target_session and target_session not in sessions_named({target_session}):
         raise NotFound("session", target_session)
     command = commands.TaskUpdate(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         task_id=str(task_id),
         priority=priority,
         target_session=target_session,
         max_retries=max_retries,
         delay_ms=None if run_after is None else ms_until(run_after),
     )
-    return _change(submit([command])[0])
+    return _change(submit([command], by)[0])
 
 
-def delete_task(task_id: uuid.UUID, *, actor: str, request_id: bytes = b"") -> int:
+def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
     """Delete a pending or final task; the revision. Raises RejectedError `conflict` while it is claimed."""
     task = _row_of(task_id)
     command = commands.TaskDelete(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         task_id=str(task_id),
         row_status=TaskStatus(task.status),
         lesson_id=str(task.lesson_id or ""),
     )
     try:
-        _, revision = submit_one(command, TaskAnswer)
+        _, revision = submit_one(command, by, TaskAnswer)
     except RejectedError as refused:
         # The row may not show yet that the machine has the task, so only the machine can say that it has not.
         if refused.code == RejectionCode.NOT_FOUND and _delete_unknown(task_id):
@@ -171,31 +170,29 @@ def _delete_unknown(task_id: uuid.UUID) -> bool:
     return deleted > 0
 
 
-def retry(task_id: uuid.UUID, *, actor: str, request_id: bytes = b"") -> TaskChange:
+def retry(task_id: uuid.UUID, *, by: Caller) -> TaskChange:
     """Queue a failed or cancelled task again, its retries counted anew."""
     # An old one may be about to be deleted: changed now, it is old no more.
     DistributedTask.objects.filter(pk=task_id).update(updated_at=timezone.now())
     seen_revision = projected_revision()  # before the row is read
     task = _row_of(task_id)
     command = commands.TaskRetry(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         task_id=str(task_id),
         spec=spec_of(task),
         row_status=TaskStatus(task.status),
         seen_revision=seen_revision,
         attempts=task.attempts.count(),
     )
-    return _change(submit([command])[0])
+    return _change(submit([command], by)[0])
 
 
 @verb(answers=_change)
-def cancel(
-    task_id: uuid.UUID, *, actor: str, reason: str = "", request_id: bytes = b""
-) -> commands.TaskCancel:
+def cancel(task_id: uuid.UUID, *, by: Caller, reason: str = "") -> commands.TaskCancel:
     """End a pending or claimed task; its holder is told with the next heartbeat, its token is void."""
     return commands.TaskCancel(
-        request_id=id_or_fresh(request_id), actor=actor, task_id=str(task_id), reason=reason
+        request_id=id_or_fresh(by.request_id), actor=by.actor, task_id=str(task_id), reason=reason
     )
 
 
@@ -213,23 +210,21 @@ def claim(
     session_name: str,
     lease_token: int,
     *,
-    actor: str,
-    owner: str = "",
+    by: Caller,
     max_tasks: int = 1,
     task_types: tuple[str, ...] = (),
     wait_s: float = 0.0,
-    request_id: bytes = b"",
 ) -> ClaimedTasks:
     """Take the best tasks for a session; none when `wait_s` has passed without one.
 
     Raises RejectedError `lease-expired` for a lease that is over or held with another token.
     """
-    command = _claim_command(session_name, lease_token, max_tasks, task_types, actor, request_id)
-    answer, revision = submit_one(command, ClaimAnswer, owner=owner, wait_s=wait_s)
+    command = _claim_command(session_name, lease_token, max_tasks, task_types, by)
+    answer, revision = submit_one(command, by, ClaimAnswer, wait_s=wait_s)
     payloads = _payloads([grant.task_id for grant in answer.grants])
     lost = _cancellations_of_lost(answer, payloads)
     if lost:
-        submit(lost)
+        submit(lost, by)
     return _claimed_tasks(answer, payloads, revision)
 
 
@@ -237,37 +232,30 @@ async def claim_async(
     session_name: str,
     lease_token: int,
     *,
-    actor: str,
-    owner: str = "",
+    by: Caller,
     max_tasks: int = 1,
     task_types: tuple[str, ...] = (),
     wait_s: float = 0.0,
-    request_id: bytes = b"",
 ) -> ClaimedTasks:
     """As `claim`, from an event loop."""
-    command = _claim_command(session_name, lease_token, max_tasks, task_types, actor, request_id)
-    (outcome,) = await async_node_client().submit([command], owner=owner, wait_s=wait_s)
+    command = _claim_command(session_name, lease_token, max_tasks, task_types, by)
+    (outcome,) = await submit_async([command], by, wait_s=wait_s)
     answer, revision = accepted(outcome, ClaimAnswer)
     if not answer.grants:
         return ClaimedTasks((), answer.reason, revision)
     payloads = await _payloads_together([grant.task_id for grant in answer.grants])
     lost = _cancellations_of_lost(answer, payloads)
     if lost:
-        await async_node_client().submit(lost)
+        await submit_async(lost, by)
     return _claimed_tasks(answer, payloads, revision)
 
 
 def _claim_command(
-    session_name: str,
-    lease_token: int,
-    max_tasks: int,
-    task_types: tuple[str, ...],
-    actor: str,
-    request_id: bytes,
+    session_name: str, lease_token: int, max_tasks: int, task_types: tuple[str, ...], by: Caller
 ) -> commands.TaskClaim:
     return commands.TaskClaim(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         session_name=session_name,
         lease_token=lease_token,
         max_tasks=max_tasks,
@@ -335,97 +323,68 @@ def _claimed(grant: Grant, payloads: Payloads) -> ClaimedTask:
 
 
 @verb(answers=_change)
-def start(
-    task_id: uuid.UUID, claim_token: int, *, actor: str, owner: str = "", request_id: bytes = b""
-) -> Owned:
+def start(task_id: uuid.UUID, claim_token: int, *, by: Caller) -> commands.TaskStart:
     """Assigned → in_progress. Raises RejectedError `stale-token`."""
-    command = commands.TaskStart(
-        request_id=id_or_fresh(request_id), actor=actor, task_id=str(task_id), claim_token=claim_token
+    return commands.TaskStart(
+        request_id=id_or_fresh(by.request_id), actor=by.actor, task_id=str(task_id), claim_token=claim_token
     )
-    return Owned(command, owner)
 
 
 @verb(answers=_change)
 def renew(
-    task_id: uuid.UUID,
-    claim_token: int,
-    *,
-    actor: str,
-    owner: str = "",
-    percent: int | None = None,
-    note: str = "",
-    request_id: bytes = b"",
-) -> Owned:
+    task_id: uuid.UUID, claim_token: int, *, by: Caller, percent: int | None = None, note: str = ""
+) -> commands.TaskRenew:
     """Prolong a live claim, with progress if it is told. Raises RejectedError `stale-token`."""
-    command = commands.TaskRenew(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+    return commands.TaskRenew(
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         task_id=str(task_id),
         claim_token=claim_token,
         percent=-1 if percent is None else percent,
         note=note,
     )
-    return Owned(command, owner)
 
 
-def complete(
-    task_id: uuid.UUID,
-    claim_token: int,
-    result: Any = None,
-    *,
-    actor: str,
-    owner: str = "",
-    request_id: bytes = b"",
-) -> TaskChange:
+def complete(task_id: uuid.UUID, claim_token: int, result: Any = None, *, by: Caller) -> TaskChange:
     """Hand in the result of a claimed task. The same again is answered as the first time.
 
     Raises RejectedError `stale-token` where the claim is not the current one: nothing changes.
     """
     completion = Completion(task_id, claim_token, result)
-    _store_results([completion], owner)
-    return _change(submit([_complete_command(completion, actor, request_id)], owner=owner)[0])
+    _store_results([completion], by.owner)
+    return _change(submit([_complete_command(completion, by)], by)[0])
 
 
-def complete_many(
-    completions: Sequence[Completion], *, actor: str, owner: str = ""
-) -> list[TaskChange | CoordinationError]:
+def complete_many(completions: Sequence[Completion], *, by: Caller) -> list[TaskChange | CoordinationError]:
     """Hand in many: the change or the refusal for each, in order."""
-    _store_results(completions, owner)
-    outcomes = submit(_complete_commands(completions, actor), owner=owner)
+    _store_results(completions, by.owner)
+    outcomes = submit(_complete_commands(completions, by.actor), by)
     return _completed(completions, outcomes)
 
 
 async def complete_async(
-    task_id: uuid.UUID,
-    claim_token: int,
-    result: Any = None,
-    *,
-    actor: str,
-    owner: str = "",
-    request_id: bytes = b"",
+    task_id: uuid.UUID, claim_token: int, result: Any = None, *, by: Caller
 ) -> TaskChange:
     """As `complete`, from an event loop."""
     completion = Completion(task_id, claim_token, result)
-    await _store_results_async([completion], owner)
-    (outcome,) = await async_node_client().submit(
-        [_complete_command(completion, actor, request_id)], owner=owner
-    )
+    await _store_results_async([completion], by.owner)
+    (outcome,) = await submit_async([_complete_command(completion, by)], by)
     return _change(outcome)
 
 
 async def complete_many_async(
-    completions: Sequence[Completion], *, actor: str, owner: str = ""
+    completions: Sequence[Completion], *, by: Caller
 ) -> list[TaskChange | CoordinationError]:
     """As `complete_many`, from an event loop."""
-    await _store_results_async(completions, owner)
-    outcomes = await async_node_client().submit(_complete_commands(completions, actor), owner=owner)
+    await _store_results_async(completions, by.owner)
+    outcomes = await submit_async(_complete_commands(completions, by.actor), by)
     return _completed(completions, outcomes)
 
 
-def _complete_command(completion: Completion, actor: str, request_id: bytes) -> commands.TaskComplete:
+def _complete_command(completion: Completion, by: Caller) -> commands.TaskComplete:
     return commands.TaskComplete(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         task_id=str(completion.task_id),
         claim_token=completion.claim_token,
     )
@@ -529,22 +488,14 @@ def _not_stored(error: DatabaseError) -> NotAvailable:
 
 @verb(answers=_change)
 def fail(
-    task_id: uuid.UUID,
-    claim_token: int,
-    error_message: str,
-    *,
-    actor: str,
-    owner: str = "",
-    retryable: bool = True,
-    request_id: bytes = b"",
-) -> Owned:
+    task_id: uuid.UUID, claim_token: int, error_message: str, *, by: Caller, retryable: bool = True
+) -> commands.TaskFail:
     """Report that an attempt failed: pending again after a back-off, or failed for good."""
-    command = commands.TaskFail(
-        request_id=id_or_fresh(request_id),
-        actor=actor,
+    return commands.TaskFail(
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
         task_id=str(task_id),
         claim_token=claim_token,
         error=error_message[:ERROR_MESSAGE_MAX].replace("\0", "�"),
         retryable=retryable,
     )
-    return Owned(command, owner)

@@ -9,10 +9,11 @@ from typing import Any
 from django.db import connections
 
 from coordination import selectors, services
+from coordination.access import Caller
 from coordination.models import ClaudeSession, DistributedTask
 from coordination.services import ClaimedTask, NewSession, NewTask, SessionGrant
 
-ACTOR = "key:test"
+CALLER = Caller(actor="key:test", owner="")
 _numbers = itertools.count(1)
 
 
@@ -23,13 +24,13 @@ def fresh(kind: str) -> str:
 
 def registered(**values: Any) -> SessionGrant:
     """A session with a lease."""
-    return services.register_session(NewSession(**{"session_name": fresh("session")} | values), actor=ACTOR)
+    return services.register_session(NewSession(**{"session_name": fresh("session")} | values), by=CALLER)
 
 
 def enqueued(**values: Any) -> DistributedTask:
     """A task in the queue."""
     new = NewTask(**{"idempotency_key": fresh("key"), "task_type": "review"} | values)
-    return services.enqueue(new, actor=ACTOR).task
+    return services.enqueue(new, by=CALLER).task
 
 
 def claimed(session: SessionGrant, **values: Any) -> ClaimedTask:
@@ -41,7 +42,7 @@ def claimed(session: SessionGrant, **values: Any) -> ClaimedTask:
 
 def claim(session: SessionGrant, **values: Any) -> ClaimedTask:
     """The one task a claim gets."""
-    found = services.claim(session.session_name, session.lease_token, actor=ACTOR, **values)
+    found = services.claim(session.session_name, session.lease_token, by=CALLER, **values)
     assert len(found.tasks) == 1, found.reason
     return found.tasks[0]
 

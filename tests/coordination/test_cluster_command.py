@@ -20,7 +20,7 @@ from coordination.machine.codec import decode_snapshot
 from coordination.machine.machine import Machine
 from coordination.node.archive import packed, save
 from tests.cluster import ROOT, Cluster
-from tests.coordination.fleet import ACTOR, claimed, registered
+from tests.coordination.fleet import CALLER, claimed, registered
 
 
 def said(*arguments: str) -> list[dict]:
@@ -56,7 +56,7 @@ def test_the_cluster_is_told_of_without_postgresql(monkeypatch, failure):
 def test_a_backup_restored_into_empty_directories_is_the_same_cluster_again(tmp_path):
     session = registered()
     task = claimed(session)
-    services.acquire_lock("precious", "me", ttl_s=600, actor=ACTOR)
+    services.acquire_lock("precious", "me", ttl_s=600, by=CALLER)
     file = tmp_path / "backup"
     said("backup", str(file))
     assert file.stat().st_mode & 0o777 == 0o600

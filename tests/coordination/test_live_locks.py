@@ -7,6 +7,7 @@ import pytest
 from django.db import connection, transaction
 
 from coordination import selectors, services
+from coordination.access import Caller
 from coordination.errors import InvalidError, NotFound, RejectedError
 from coordination.machine.policy import Policy
 from coordination.models import (
@@ -20,7 +21,7 @@ from coordination.models import (
 from coordination.services import NewTask
 from tests.cluster import eventually
 from tests.coordination.fleet import (
-    ACTOR,
+    CALLER,
     claimed,
     enqueued,
     fresh,
@@ -38,10 +39,10 @@ pytestmark = pytest.mark.usefixtures("live_node")
 def test_acquire_takes_renews_or_is_refused():
     key = fresh("lock")
 
-    held = services.acquire_lock(key, "a", ttl_s=60, metadata={"why": "test"}, actor=ACTOR)
-    renewed = services.acquire_lock(key, "a", ttl_s=60, actor=ACTOR)
+    held = services.acquire_lock(key, "a", ttl_s=60, metadata={"why": "test"}, by=CALLER)
+    renewed = services.acquire_lock(key, "a", ttl_s=60, by=CALLER)
     with pytest.raises(RejectedError) as refused:
-        services.acquire_lock(key, "b", ttl_s=60, actor=ACTOR)
+        services.acquire_lock(key, "b", ttl_s=60, by=CALLER)
 
     selectors.wait_until_projected(renewed.revision)
     row = DistributedLock.objects.get(pk=key)
@@ -57,7 +58,7 @@ def test_an_impossible_lock_is_refused(values):
     wish = {"lock_key": fresh("lock"), "owner_id": "a", "ttl_s": 60} | values
 
     with pytest.raises(RejectedError) as refused:
-        services.acquire_lock(wish["lock_key"], wish["owner_id"], ttl_s=wish["ttl_s"], actor=ACTOR)
+        services.acquire_lock(wish["lock_key"], wish["owner_id"], ttl_s=wish["ttl_s"], by=CALLER)
 
     assert refused.value.code == "validation-error"
 
@@ -65,41 +66,41 @@ def test_an_impossible_lock_is_refused(values):
 @pytest.mark.operation(41)
 def test_release_is_the_holders_alone_and_the_next_token_is_greater():
     key = fresh("lock")
-    held = services.acquire_lock(key, "a", ttl_s=60, actor=ACTOR)
+    held = services.acquire_lock(key, "a", ttl_s=60, by=CALLER)
 
     for owner, token in [("b", held.fencing_token), ("a", held.fencing_token - 1)]:
         with pytest.raises(RejectedError) as refused:
-            services.release_lock(key, owner, token, actor=ACTOR)
+            services.release_lock(key, owner, token, by=CALLER)
         assert refused.value.code == "stale-token"
-    revision = services.release_lock(key, "a", held.fencing_token, actor=ACTOR)
+    revision = services.release_lock(key, "a", held.fencing_token, by=CALLER)
 
     selectors.wait_until_projected(revision)
     assert not DistributedLock.objects.filter(pk=key).exists()
-    assert services.acquire_lock(key, "b", ttl_s=60, actor=ACTOR).fencing_token > held.fencing_token
+    assert services.acquire_lock(key, "b", ttl_s=60, by=CALLER).fencing_token > held.fencing_token
 
 
 @pytest.mark.operation(83)
 def test_renew_keeps_the_token_and_the_beginning():
     key = fresh("lock")
-    held = services.acquire_lock(key, "a", ttl_s=5, actor=ACTOR)
+    held = services.acquire_lock(key, "a", ttl_s=5, by=CALLER)
     selectors.wait_until_projected(held.revision)
     began = DistributedLock.objects.get(pk=key).acquired_at
 
-    renewed = services.renew_lock(key, "a", held.fencing_token, ttl_s=60, actor=ACTOR)
+    renewed = services.renew_lock(key, "a", held.fencing_token, ttl_s=60, by=CALLER)
 
     selectors.wait_until_projected(renewed.revision)
     row = DistributedLock.objects.get(pk=key)
     assert (row.acquired_at, row.fencing_token, row.renewed_count) == (began, held.fencing_token, 1)
     assert renewed.expires_at > held.expires_at
     with pytest.raises(RejectedError):
-        services.renew_lock(key, "a", held.fencing_token + 1, actor=ACTOR)
+        services.renew_lock(key, "a", held.fencing_token + 1, by=CALLER)
 
 
 def test_a_lock_ends_by_itself_and_the_waiter_is_given_it():
     key = fresh("lock")
-    first = services.acquire_lock(key, "a", ttl_s=0.5, actor=ACTOR)
+    first = services.acquire_lock(key, "a", ttl_s=0.5, by=CALLER)
 
-    second = services.acquire_lock(key, "b", ttl_s=60, wait_s=20, actor=ACTOR)
+    second = services.acquire_lock(key, "b", ttl_s=60, wait_s=20, by=CALLER)
 
     assert second.owner_id == "b"
     assert second.fencing_token > first.fencing_token
@@ -107,19 +108,19 @@ def test_a_lock_ends_by_itself_and_the_waiter_is_given_it():
 
 def test_waiters_are_served_in_order():
     key = fresh("lock")
-    held = services.acquire_lock(key, "holder", ttl_s=60, actor=ACTOR)
+    held = services.acquire_lock(key, "holder", ttl_s=60, by=CALLER)
     order: list[str] = []
 
     def wait_for_it(owner: str) -> None:
-        got = services.acquire_lock(key, owner, ttl_s=60, wait_s=20, actor=ACTOR)
+        got = services.acquire_lock(key, owner, ttl_s=60, wait_s=20, by=CALLER)
         order.append(owner)
-        services.release_lock(key, owner, got.fencing_token, actor=ACTOR)
+        services.release_lock(key, owner, got.fencing_token, by=CALLER)
 
     threads = []
     for place, owner in enumerate(("first", "second", "third")):
         threads.append(in_thread(wait_for_it, owner))
         eventually(lambda place=place: waiters(key) == place + 1, what="a waiter")
-    services.release_lock(key, "holder", held.fencing_token, actor=ACTOR)
+    services.release_lock(key, "holder", held.fencing_token, by=CALLER)
     for thread in threads:
         thread.join(20)
 
@@ -137,10 +138,10 @@ def waiters(key: str) -> int:
 
 def test_waiting_in_vain_names_the_holder():
     key = fresh("lock")
-    services.acquire_lock(key, "a", ttl_s=60, actor=ACTOR)
+    services.acquire_lock(key, "a", ttl_s=60, by=CALLER)
 
     with pytest.raises(RejectedError) as refused:
-        services.acquire_lock(key, "b", ttl_s=60, wait_s=0.3, actor=ACTOR)
+        services.acquire_lock(key, "b", ttl_s=60, wait_s=0.3, by=CALLER)
 
     assert (refused.value.code, refused.value.data["owner_id"]) == ("conflict", "a")
     assert waiters(key) == 0
@@ -148,11 +149,11 @@ def test_waiting_in_vain_names_the_holder():
 
 def test_a_forced_release_needs_a_reason_and_is_recorded():
     key = fresh("lock")
-    services.acquire_lock(key, "a", ttl_s=60, actor=ACTOR)
+    services.acquire_lock(key, "a", ttl_s=60, by=CALLER)
 
     with pytest.raises(RejectedError):
-        services.force_release_lock(key, "", actor="user:admin")
-    revision = services.force_release_lock(key, "owner is gone", actor="user:admin")
+        services.force_release_lock(key, "", by=Caller(actor="user:admin", owner=""))
+    revision = services.force_release_lock(key, "owner is gone", by=Caller(actor="user:admin", owner=""))
 
     selectors.wait_until_projected(revision)
     event = CoordinationEvent.objects.get(subject=key, kind="lock_released")
@@ -200,13 +201,13 @@ def test_deleting_a_lesson_keeps_its_tasks():
     session_row(session.session_name, session.revision)
     task = enqueued(lesson_id=lesson.pk)
 
-    revision = services.delete_lesson(lesson.pk, actor=ACTOR)
+    revision = services.delete_lesson(lesson.pk, by=CALLER)
 
     assert task_row(task.pk, revision).lesson is None
     assert session_row(session.session_name).lesson is None
     assert not Lesson.objects.filter(pk=lesson.pk).exists()
     with pytest.raises(NotFound):
-        services.delete_lesson(lesson.pk, actor=ACTOR)
+        services.delete_lesson(lesson.pk, by=CALLER)
 
 
 def test_lessons_are_deleted_while_the_projection_writes_their_tasks():
@@ -215,9 +216,9 @@ def test_lessons_are_deleted_while_the_projection_writes_their_tasks():
     revisions = []
     for lesson in lessons:
         tasks = [NewTask(idempotency_key=fresh("key"), task_type="x", lesson_id=lesson.pk) for _ in range(40)]
-        services.enqueue_many(tasks, actor=ACTOR)
+        services.enqueue_many(tasks, by=CALLER)
 
-        revisions.append(services.delete_lesson(lesson.pk, actor=ACTOR))
+        revisions.append(services.delete_lesson(lesson.pk, by=CALLER))
 
     selectors.wait_until_projected(revisions[-1])
     assert not Lesson.objects.filter(pk__in=[lesson.pk for lesson in lessons]).exists()
@@ -228,7 +229,7 @@ def test_a_lesson_is_deleted_while_a_task_for_it_is_being_stored():
     with transaction.atomic(), connection.cursor() as cursor:
         task = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type="x", lesson=lesson)
         cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")  # as its commit does, and then waits for the disk
-        deleting = beside(services.delete_lesson, lesson.pk, actor=ACTOR)
+        deleting = beside(services.delete_lesson, lesson.pk, by=CALLER)
         until_waited_for()
 
     deleting.result()
@@ -251,9 +252,9 @@ def test_a_lesson_that_is_deleted_while_it_is_changed_is_not_found():
 def test_an_archived_lesson_stays_archived_while_its_tasks_go_on():
     lesson = services.create_lesson("Parser")
 
-    status, _ = services.archive_lesson(lesson.pk, actor=ACTOR)
+    status, _ = services.archive_lesson(lesson.pk, by=CALLER)
     task = claimed(registered(), lesson_id=lesson.pk)
-    done = services.complete(task.id, task.claim_token, actor=ACTOR)
+    done = services.complete(task.id, task.claim_token, by=CALLER)
 
     selectors.wait_until_projected(done.revision)
     lesson.refresh_from_db()
@@ -268,9 +269,9 @@ def test_an_affinity_is_inserted_or_changed():
     lesson, session = services.create_lesson("Parser"), registered()
     session_row(session.session_name, session.revision)
 
-    affinity_id, first = services.set_affinity(session.session_name, lesson.pk, 0.4, actor=ACTOR)
+    affinity_id, first = services.set_affinity(session.session_name, lesson.pk, 0.4, by=CALLER)
     selectors.wait_until_projected(first)
-    again, revision = services.set_affinity(session.session_name, lesson.pk, 0.9, actor=ACTOR)
+    again, revision = services.set_affinity(session.session_name, lesson.pk, 0.9, by=CALLER)
 
     selectors.wait_until_projected(revision)
     row = SessionAffinity.objects.get(session__session_name=session.session_name)
@@ -278,7 +279,7 @@ def test_an_affinity_is_inserted_or_changed():
     now = datetime.now(UTC)
     for wrong in ({"affinity_score": 1.5}, {"time_window_start": now, "time_window_end": now}):
         with pytest.raises(InvalidError):
-            services.set_affinity(session.session_name, lesson.pk, actor=ACTOR, **wrong)
+            services.set_affinity(session.session_name, lesson.pk, by=CALLER, **wrong)
 
 
 def test_more_affinities_than_a_session_can_have_are_a_conflict():
@@ -286,10 +287,10 @@ def test_more_affinities_than_a_session_can_have_are_a_conflict():
     name = registered().session_name
     lessons = [services.create_lesson("Parser").pk for _ in range(Policy().max_affinities + 1)]
     for lesson_id in lessons[1:]:
-        services.set_affinity(name, lesson_id, actor=ACTOR)
+        services.set_affinity(name, lesson_id, by=CALLER)
 
     with pytest.raises(RejectedError) as refused:
-        services.set_affinity(name, lessons[0], actor=ACTOR)
+        services.set_affinity(name, lessons[0], by=CALLER)
 
     assert refused.value.code == "conflict"
 
@@ -300,7 +301,7 @@ def test_an_affinitys_score_and_window_can_be_changed():
     start = datetime.now(UTC).replace(microsecond=0)
 
     _, revision = services.update_affinity(
-        affinity_id, affinity_score=0.25, time_window=(start, start + timedelta(hours=1)), actor=ACTOR
+        affinity_id, affinity_score=0.25, time_window=(start, start + timedelta(hours=1)), by=CALLER
     )
 
     selectors.wait_until_projected(revision)
@@ -312,17 +313,17 @@ def test_an_affinitys_score_and_window_can_be_changed():
 def test_an_affinity_can_be_deleted_once():
     affinity_id, _, _ = an_affinity()
 
-    selectors.wait_until_projected(services.delete_affinity(affinity_id, actor=ACTOR))
+    selectors.wait_until_projected(services.delete_affinity(affinity_id, by=CALLER))
 
     with pytest.raises(NotFound):
-        services.delete_affinity(affinity_id, actor=ACTOR)
+        services.delete_affinity(affinity_id, by=CALLER)
 
 
 @pytest.mark.operation(52)
 def test_each_assignment_marks_the_affinity_as_used():
     affinity_id, session, lesson = an_affinity()
     before = SessionAffinity.objects.get(pk=affinity_id).last_used
-    _, revision = services.mark_affinity_used(affinity_id, actor=ACTOR)
+    _, revision = services.mark_affinity_used(affinity_id, by=CALLER)
     selectors.wait_until_projected(revision)
     marked = SessionAffinity.objects.get(pk=affinity_id).last_used
 
@@ -337,7 +338,7 @@ def test_each_assignment_marks_the_affinity_as_used():
 def an_affinity():
     lesson, session = services.create_lesson("Parser"), registered()
     session_row(session.session_name, session.revision)
-    affinity_id, revision = services.set_affinity(session.session_name, lesson.pk, 0.5, actor=ACTOR)
+    affinity_id, revision = services.set_affinity(session.session_name, lesson.pk, 0.5, by=CALLER)
     selectors.wait_until_projected(revision)
     return affinity_id, session, lesson
 
@@ -357,7 +358,7 @@ def test_the_history_is_in_order_and_can_be_followed():
     before = services.cluster_status().revision
     session = registered()
     task = claimed(session)
-    done = services.complete(task.id, task.claim_token, actor=ACTOR)
+    done = services.complete(task.id, task.claim_token, by=CALLER)
     selectors.wait_until_projected(done.revision)
 
     events = list(selectors.events_after(before))

@@ -7,12 +7,13 @@ import pytest
 from django.contrib.auth import get_user_model
 
 from coordination import selectors, services
+from coordination.access import Caller
 from coordination.errors import InvalidError, NotFound, RejectedError
 from coordination.machine.commands import TimeWindow
 from coordination.models import ClaudeSession, CoordinationEvent, DistributedLock, TaskAttempt
 from coordination.services import Heartbeat, NewSession, Progress
 from gaia_site.background import in_database
-from tests.coordination.fleet import ACTOR, claimed, fresh, registered, session_row, task_row
+from tests.coordination.fleet import CALLER, claimed, fresh, registered, session_row, task_row
 
 pytestmark = pytest.mark.usefixtures("live_node")
 
@@ -52,7 +53,7 @@ def test_a_live_name_is_refused_without_its_token_and_resumed_with_it():
 
 def test_a_name_whose_session_left_can_be_taken_over_and_keeps_its_id():
     grant = registered()
-    services.deregister_session(grant.session_name, actor=ACTOR)
+    services.deregister_session(grant.session_name, by=CALLER)
 
     again = registered(session_name=grant.session_name)
 
@@ -61,11 +62,11 @@ def test_a_name_whose_session_left_can_be_taken_over_and_keeps_its_id():
 
 
 def test_the_same_request_is_answered_with_the_first_answer():
-    request_id = secrets.token_bytes(16)
+    by = Caller(actor="key:test", owner="", request_id=secrets.token_bytes(16))
     wish = NewSession(session_name=fresh("session"))
 
-    first = services.register_session(wish, actor=ACTOR, request_id=request_id)
-    second = services.register_session(wish, actor=ACTOR, request_id=request_id)
+    first = services.register_session(wish, by=by)
+    second = services.register_session(wish, by=by)
 
     assert (second.lease_token, second.revision, second.how) == (first.lease_token, first.revision, "new")
 
@@ -74,7 +75,7 @@ def test_a_batch_is_answered_one_by_one():
     taken = registered()
     wishes = [NewSession(session_name=fresh("session")), NewSession(session_name=taken.session_name)]
 
-    good, bad = services.register_sessions(wishes, actor=ACTOR)
+    good, bad = services.register_sessions(wishes, by=CALLER)
 
     assert good.how == "new"
     assert isinstance(bad, RejectedError)
@@ -110,12 +111,12 @@ def test_what_cannot_be_registered_is_named(values, field):
 def test_updating_changes_the_named_fields_only():
     grant = registered(capabilities=("python",), metadata={"a": 1})
 
-    changed = services.update_session(grant.session_name, actor=ACTOR, max_concurrent_tasks=7)
+    changed = services.update_session(grant.session_name, by=CALLER, max_concurrent_tasks=7)
 
     row = session_row(grant.session_name, changed.revision)
     assert (row.max_concurrent_tasks, row.capabilities, row.metadata) == (7, ["python"], {"a": 1})
     with pytest.raises(RejectedError) as unknown:
-        services.update_session("nobody-at-all", actor=ACTOR, max_concurrent_tasks=7)
+        services.update_session("nobody-at-all", by=CALLER, max_concurrent_tasks=7)
     assert unknown.value.code == "not-found"
 
 
@@ -123,9 +124,9 @@ def test_updating_changes_the_named_fields_only():
 def test_an_orderly_goodbye_gives_tasks_and_locks_back():
     grant = registered()
     task = claimed(grant)
-    services.acquire_lock(key := fresh("lock"), grant.session_name, ttl_s=60, actor=ACTOR)
+    services.acquire_lock(key := fresh("lock"), grant.session_name, ttl_s=60, by=CALLER)
 
-    left = services.deregister_session(grant.session_name, actor=ACTOR, lease_token=grant.lease_token)
+    left = services.deregister_session(grant.session_name, by=CALLER, lease_token=grant.lease_token)
 
     row = session_row(grant.session_name, left.revision)
     assert (left.requeued, row.status, row.current_task_count) == (1, "offline", 0)
@@ -137,28 +138,28 @@ def test_an_orderly_goodbye_gives_tasks_and_locks_back():
 def test_status_changes_go_the_allowed_ways_only():
     grant = registered()
 
-    paused = services.pause_session(grant.session_name, actor=ACTOR)
+    paused = services.pause_session(grant.session_name, by=CALLER)
     assert session_row(grant.session_name, paused.revision).status == "paused"
-    resumed = services.resume_session(grant.session_name, actor=ACTOR)
+    resumed = services.resume_session(grant.session_name, by=CALLER)
     assert session_row(grant.session_name, resumed.revision).status == "idle"
-    drained = services.drain_session(grant.session_name, actor=ACTOR)
+    drained = services.drain_session(grant.session_name, by=CALLER)
     assert session_row(grant.session_name, drained.revision).status == "draining"
 
     with pytest.raises(RejectedError):
-        services.set_session_status(grant.session_name, "busy", actor=ACTOR)
+        services.set_session_status(grant.session_name, "busy", by=CALLER)
     with pytest.raises(InvalidError):
-        services.set_session_status(grant.session_name, "asleep", actor=ACTOR)
+        services.set_session_status(grant.session_name, "asleep", by=CALLER)
 
 
 @pytest.mark.operation(10)
 def test_health_set_to_healthy_forgets_failures_in_a_row():
     grant = registered()
     task = claimed(grant)
-    failed = services.fail(task.id, task.claim_token, "no", actor=ACTOR)
+    failed = services.fail(task.id, task.claim_token, "no", by=CALLER)
     assert session_row(grant.session_name, failed.revision).consecutive_failures == 1
-    services.set_session_health(grant.session_name, "degraded", actor=ACTOR)
+    services.set_session_health(grant.session_name, "degraded", by=CALLER)
 
-    healed = services.set_session_health(grant.session_name, "healthy", actor=ACTOR)
+    healed = services.set_session_health(grant.session_name, "healthy", by=CALLER)
 
     row = session_row(grant.session_name, healed.revision)
     assert (row.health_status, row.consecutive_failures) == ("healthy", 0)
@@ -168,16 +169,16 @@ def test_health_set_to_healthy_forgets_failures_in_a_row():
 def test_a_heartbeat_renews_the_lease_and_leaves_the_status_alone():
     """Heartbeats once set every session idle, also paused and failed ones."""
     grant = registered()
-    services.pause_session(grant.session_name, actor=ACTOR)
+    services.pause_session(grant.session_name, by=CALLER)
 
-    beat = services.record_heartbeat(Heartbeat(grant.session_name, grant.lease_token, load=0.5), actor=ACTOR)
+    beat = services.record_heartbeat(Heartbeat(grant.session_name, grant.lease_token, load=0.5), by=CALLER)
 
     row = session_row(grant.session_name, beat.revision)
     assert (row.status, row.load, row.health_status) == ("paused", 0.5, "healthy")
     assert row.lease_expires_at >= grant.lease_expires_at
     assert [directive["kind"] for directive in beat.directives] == ["pause"]
     with pytest.raises(RejectedError) as foreign:
-        services.record_heartbeat(Heartbeat(grant.session_name, grant.lease_token + 1), actor=ACTOR)
+        services.record_heartbeat(Heartbeat(grant.session_name, grant.lease_token + 1), by=CALLER)
     assert foreign.value.code == "lease-expired"
 
 
@@ -190,7 +191,7 @@ def test_progress_in_a_heartbeat_renews_the_claim():
         Heartbeat(
             grant.session_name, grant.lease_token, progress=(Progress(task.id, task.claim_token, 40, "half"),)
         ),
-        actor=ACTOR,
+        by=CALLER,
     )
 
     row = task_row(task.id, beat.revision)
@@ -203,7 +204,7 @@ async def test_heartbeats_that_arrive_together_are_answered_each(async_client):
     beats = [Heartbeat(grant.session_name, grant.lease_token) for grant in grants]
     beats.append(Heartbeat("nobody-at-all", 1))
 
-    *good, unknown = await services.record_heartbeats_async(beats, actor=ACTOR)
+    *good, unknown = await services.record_heartbeats_async(beats, by=CALLER)
 
     assert [beat.session_id for beat in good] == [grant.id for grant in grants]
     assert isinstance(unknown, RejectedError)
@@ -213,9 +214,9 @@ async def test_heartbeats_that_arrive_together_are_answered_each(async_client):
 def test_failing_a_session_requeues_its_tasks_with_the_retry_counted_and_frees_its_locks():
     grant = registered()
     task = claimed(grant)
-    services.acquire_lock(key := fresh("lock"), grant.session_name, ttl_s=60, actor=ACTOR)
+    services.acquire_lock(key := fresh("lock"), grant.session_name, ttl_s=60, by=CALLER)
 
-    released = services.fail_session(grant.session_name, "stuck", actor=ACTOR)
+    released = services.fail_session(grant.session_name, "stuck", by=CALLER)
 
     row = task_row(task.id, released.revision)
     assert (released.requeued, row.status, row.retry_count) == (1, "pending", 1)
@@ -225,7 +226,31 @@ def test_failing_a_session_requeues_its_tasks_with_the_retry_counted_and_frees_i
     assert (attempt.outcome, attempt.session_id) == ("session_lost", grant.id)
     events = CoordinationEvent.objects.filter(subject=grant.session_name, kind="session_failed")
     assert events.count() == 1
-    assert events.get().actor == ACTOR
+    assert events.get().actor == CALLER.actor
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda grant, by: services.pause_session(grant.session_name, by=by),
+        lambda grant, by: services.resume_session(grant.session_name, by=by),
+        lambda grant, by: services.drain_session(grant.session_name, by=by),
+        lambda grant, by: services.set_session_health(grant.session_name, "degraded", by=by),
+        lambda grant, by: services.requeue_session_tasks(grant.id, by=by),
+    ],
+    ids=["pause", "resume", "drain", "health", "requeue"],
+)
+def test_what_operators_do_to_a_session_is_refused_to_a_stranger(change, request):
+    user = get_user_model().objects.create_user(fresh("user"))
+    request.addfinalizer(user.delete)
+    grant = registered(user_id=user.pk)
+    session_row(grant.session_name, grant.revision)
+
+    with pytest.raises(RejectedError) as refused:
+        change(grant, Caller(actor="key:stranger", owner=str(user.pk + 1)))
+
+    assert refused.value.code == "lease-expired"
+    assert change(grant, Caller(actor="key:own", owner=str(user.pk))) is not None
 
 
 @pytest.mark.operation(39)
@@ -234,25 +259,25 @@ def test_requeueing_a_sessions_tasks_voids_their_tokens():
     task = claimed(grant)
     session_row(grant.session_name, grant.revision)
 
-    assert services.requeue_session_tasks(grant.id, actor=ACTOR) == 1
+    assert services.requeue_session_tasks(grant.id, by=CALLER) == 1
 
     with pytest.raises(RejectedError) as stale:
-        services.complete(task.id, task.claim_token, actor=ACTOR)
+        services.complete(task.id, task.claim_token, by=CALLER)
     assert stale.value.code == "stale-token"
     with pytest.raises(NotFound):
-        services.requeue_session_tasks(uuid.uuid4(), actor=ACTOR)
+        services.requeue_session_tasks(uuid.uuid4(), by=CALLER)
 
 
 def test_three_failures_in_a_row_stop_a_session_until_it_is_resumed():
     grant = registered()
     for _ in range(3):
         task = claimed(grant)
-        change = services.fail(task.id, task.claim_token, "no", actor=ACTOR)
+        change = services.fail(task.id, task.claim_token, "no", by=CALLER)
 
     assert session_row(grant.session_name, change.revision).status == "failed"
-    found = services.claim(grant.session_name, grant.lease_token, actor=ACTOR)
+    found = services.claim(grant.session_name, grant.lease_token, by=CALLER)
     assert (found.tasks, found.reason) == ((), "failed")
-    resumed = services.resume_session(grant.session_name, actor=ACTOR)
+    resumed = services.resume_session(grant.session_name, by=CALLER)
     assert session_row(grant.session_name, resumed.revision).can_take_task()
 
 

@@ -24,7 +24,7 @@ from coordination.services import Completion, NewTask
 from gaia_site.background import in_database
 from tests.cluster import eventually
 from tests.coordination.fleet import (
-    ACTOR,
+    CALLER,
     claim,
     claimed,
     enqueued,
@@ -46,10 +46,10 @@ def test_a_known_key_answers_its_task_or_conflicts():
     key = fresh("key")
     wish = NewTask(key, "review", {"file": "a.py"}, priority=2)
 
-    first = services.enqueue(wish, actor=ACTOR)
-    again = services.enqueue(wish, actor=ACTOR)
+    first = services.enqueue(wish, by=CALLER)
+    again = services.enqueue(wish, by=CALLER)
     with pytest.raises(RejectedError) as other:
-        services.enqueue(NewTask(key, "review", {"file": "b.py"}, priority=2), actor=ACTOR)
+        services.enqueue(NewTask(key, "review", {"file": "b.py"}, priority=2), by=CALLER)
 
     assert (first.is_new, again.is_new) == (True, False)
     assert again.task.pk == first.task.pk
@@ -67,7 +67,7 @@ def test_a_batch_is_stored_and_answered_one_by_one():
         NewTask(fresh("key"), "review"),
     ]
 
-    one, same, conflict, unknown, last = services.enqueue_many(wishes, actor=ACTOR)
+    one, same, conflict, unknown, last = services.enqueue_many(wishes, by=CALLER)
 
     assert (one.is_new, same.is_new, same.task.pk) == (True, False, one.task.pk)
     assert isinstance(conflict, RejectedError)
@@ -90,7 +90,7 @@ def test_batches_with_the_same_keys_in_another_order_do_not_wait_for_each_other(
     low, high = sorted((fresh("key"), fresh("key")))
     with transaction.atomic():
         DistributedTask.objects.create(idempotency_key=low, task_type="review")
-        other = beside(services.enqueue_many, [NewTask(high, "review"), NewTask(low, "review")], actor=ACTOR)
+        other = beside(services.enqueue_many, [NewTask(high, "review"), NewTask(low, "review")], by=CALLER)
         until_waited_for()
 
         DistributedTask.objects.create(idempotency_key=high, task_type="review")
@@ -108,7 +108,7 @@ def test_a_lesson_that_is_deleted_under_way_spoils_only_its_own_tasks():
             NewTask(fresh("key"), "x", lesson_id=lesson.pk),
             NewTask(fresh("key"), "x"),
         ]
-        answers = beside(services.enqueue_many, wishes, actor=ACTOR)
+        answers = beside(services.enqueue_many, wishes, by=CALLER)
         until_waited_for()
 
         Lesson.objects.filter(pk=lesson.pk).delete()
@@ -141,7 +141,7 @@ def test_what_a_rule_refuses_leaves_no_row():
     key = fresh("key")
 
     with pytest.raises(RejectedError):
-        services.enqueue(NewTask(key, "review", max_retries=10_000), actor=ACTOR)
+        services.enqueue(NewTask(key, "review", max_retries=10_000), by=CALLER)
 
     assert not DistributedTask.objects.filter(idempotency_key=key).exists()
 
@@ -155,7 +155,7 @@ def test_one_of_many_claims_wins():
 
     def take(session):
         found.append(
-            services.claim(session.session_name, session.lease_token, actor=ACTOR, task_types=(task_type,))
+            services.claim(session.session_name, session.lease_token, by=CALLER, task_types=(task_type,))
         )
 
     for thread in [in_thread(take, session) for session in sessions]:
@@ -180,10 +180,10 @@ def test_a_session_without_room_or_lease_claims_nothing():
     claimed(full)
     enqueued(task_type=(task_type := fresh("type")))
 
-    found = services.claim(full.session_name, full.lease_token, actor=ACTOR, task_types=(task_type,))
+    found = services.claim(full.session_name, full.lease_token, by=CALLER, task_types=(task_type,))
     assert (found.tasks, found.reason) == ((), "no_room")
     with pytest.raises(RejectedError) as foreign:
-        services.claim(full.session_name, full.lease_token + 1, actor=ACTOR)
+        services.claim(full.session_name, full.lease_token + 1, by=CALLER)
     assert foreign.value.code == "lease-expired"
 
 
@@ -195,13 +195,11 @@ def test_a_target_and_its_capabilities_are_hard_filters():
     enqueued(task_type=task_type, target_session=wanted.session_name)
     enqueued(task_type=task_type, required_capabilities=("gpu",))
 
-    assert not services.claim(
-        other.session_name, other.lease_token, actor=ACTOR, task_types=(task_type,)
-    ).tasks
+    assert not services.claim(other.session_name, other.lease_token, by=CALLER, task_types=(task_type,)).tasks
     assert (
         len(
             services.claim(
-                wanted.session_name, wanted.lease_token, actor=ACTOR, max_tasks=5, task_types=(task_type,)
+                wanted.session_name, wanted.lease_token, by=CALLER, max_tasks=5, task_types=(task_type,)
             ).tasks
         )
         == 2
@@ -215,7 +213,7 @@ def test_a_task_that_a_restore_of_postgresql_took_away_is_given_to_nobody():
     DistributedTask.objects.filter(pk=lost.pk).delete()
 
     found = services.claim(
-        session.session_name, session.lease_token, actor=ACTOR, task_types=(task_type,), max_tasks=2
+        session.session_name, session.lease_token, by=CALLER, task_types=(task_type,), max_tasks=2
     )
 
     assert found.tasks == ()
@@ -229,7 +227,7 @@ def test_a_waiting_claim_is_given_the_task_that_comes():
     waiting = in_thread(
         lambda: found.append(
             services.claim(
-                session.session_name, session.lease_token, actor=ACTOR, wait_s=15, task_types=(task_type,)
+                session.session_name, session.lease_token, by=CALLER, wait_s=15, task_types=(task_type,)
             )
         )
     )
@@ -247,7 +245,7 @@ def test_a_waiting_claim_is_empty_when_its_time_is_over():
     session = registered()
 
     found = services.claim(
-        session.session_name, session.lease_token, actor=ACTOR, wait_s=0.2, task_types=(fresh("type"),)
+        session.session_name, session.lease_token, by=CALLER, wait_s=0.2, task_types=(fresh("type"),)
     )
 
     assert (found.tasks, found.reason) == ((), "nothing_pending")
@@ -261,7 +259,7 @@ def test_waiting_claims_are_served_in_order():
 
     def wait_for_one(place, session):
         result = services.claim(
-            session.session_name, session.lease_token, actor=ACTOR, wait_s=10, task_types=(task_type,)
+            session.session_name, session.lease_token, by=CALLER, wait_s=10, task_types=(task_type,)
         )
         found[place] = [grant.id for grant in result.tasks]
 
@@ -293,12 +291,12 @@ def claims_waiting() -> int:
 def test_start_makes_a_claim_in_progress():
     task = claimed(registered())
 
-    started = services.start(task.id, task.claim_token, actor=ACTOR)
+    started = services.start(task.id, task.claim_token, by=CALLER)
 
     assert started.status == "in_progress"
     assert task_row(task.id, started.revision).status == "in_progress"
     with pytest.raises(RejectedError) as stale:
-        services.start(task.id, task.claim_token - 1, actor=ACTOR)
+        services.start(task.id, task.claim_token - 1, by=CALLER)
     assert stale.value.code == "stale-token"
 
 
@@ -306,13 +304,13 @@ def test_start_makes_a_claim_in_progress():
 def test_renew_extends_a_live_claim_only():
     task = claimed(registered(), claim_ttl_s=30.0)
 
-    renewed = services.renew(task.id, task.claim_token, percent=50, note="half", actor=ACTOR)
+    renewed = services.renew(task.id, task.claim_token, percent=50, note="half", by=CALLER)
 
     row = task_row(task.id, renewed.revision)
     assert renewed.claim_expires_at >= task.claim_expires_at
     assert (row.progress, row.progress_note) == (50.0, "half")
     with pytest.raises(RejectedError):
-        services.renew(task.id, task.claim_token + 1, actor=ACTOR)
+        services.renew(task.id, task.claim_token + 1, by=CALLER)
 
 
 @pytest.mark.operation(34)
@@ -321,10 +319,10 @@ def test_completion_takes_the_current_token_and_answers_the_same_twice():
     session = registered()
     task = claimed(session, lesson_id=lesson.pk)
 
-    done = services.complete(task.id, task.claim_token, {"lines": 3}, actor=ACTOR)
-    again = services.complete(task.id, task.claim_token, {"lines": 3}, actor=ACTOR)
+    done = services.complete(task.id, task.claim_token, {"lines": 3}, by=CALLER)
+    again = services.complete(task.id, task.claim_token, {"lines": 3}, by=CALLER)
     with pytest.raises(RejectedError) as stale:
-        services.complete(task.id, task.claim_token - 1, {"lines": 99}, actor=ACTOR)
+        services.complete(task.id, task.claim_token - 1, {"lines": 99}, by=CALLER)
 
     row = task_row(task.id, done.revision)
     assert (row.status, row.result, row.claimed_by_id, row.claim_expires_at) == (
@@ -344,14 +342,14 @@ def test_a_result_under_a_stale_token_never_becomes_the_tasks():
     """A late worker's result once won over the right one."""
     session = registered()
     late = claimed(session)
-    services.fail_session(session.session_name, "gone", actor=ACTOR)
+    services.fail_session(session.session_name, "gone", by=CALLER)
     row = task_row(late.id)
     other = registered()
     eventually(
         lambda: (
             (
                 found := services.claim(
-                    other.session_name, other.lease_token, actor=ACTOR, task_types=(row.task_type,)
+                    other.session_name, other.lease_token, by=CALLER, task_types=(row.task_type,)
                 ).tasks
             )
             and found
@@ -361,9 +359,9 @@ def test_a_result_under_a_stale_token_never_becomes_the_tasks():
     token = DistributedTask.objects.get(pk=late.id)
 
     with pytest.raises(RejectedError):
-        services.complete(late.id, late.claim_token, "late", actor=ACTOR)
+        services.complete(late.id, late.claim_token, "late", by=CALLER)
     token = task_row(late.id, services.cluster_status().revision).claim_token
-    done = services.complete(late.id, token, "right", actor=ACTOR)
+    done = services.complete(late.id, token, "right", by=CALLER)
 
     assert task_row(late.id, done.revision).result == "right"
     assert not TaskResult.objects.filter(task_id=late.id).exists()
@@ -379,7 +377,7 @@ def test_a_batch_of_completions_is_answered_one_by_one():
             Completion(tasks[1].id, tasks[1].claim_token - 1, 2),
             Completion(tasks[1].id, tasks[1].claim_token, 3),
         ],
-        actor=ACTOR,
+        by=CALLER,
     )
 
     assert isinstance(stale, RejectedError)
@@ -393,7 +391,7 @@ def test_completions_of_several_commands_are_answered_in_their_order(monkeypatch
     tasks = [claimed(session) for _ in range(5)]
 
     answers = services.complete_many(
-        [Completion(task.id, task.claim_token - (task is tasks[3])) for task in tasks], actor=ACTOR
+        [Completion(task.id, task.claim_token - (task is tasks[3])) for task in tasks], by=CALLER
     )
 
     assert isinstance(answers.pop(3), RejectedError)
@@ -405,14 +403,14 @@ def test_many_completions_may_be_sent_twice_without_an_answer_that_is_remembered
     tasks = [claimed(session) for _ in range(2)]
     submit, sent = services.tasks.submit, []
 
-    def submit_twice(asked, owner):
+    def submit_twice(asked, by):
         sent.extend(asked)
-        first, again = submit(asked, owner=owner), submit(asked, owner=owner)
+        first, again = submit(asked, by), submit(asked, by)
         assert [outcome.value for outcome in first] == [outcome.value for outcome in again]
         return again
 
     monkeypatch.setattr(services.tasks, "submit", submit_twice)
-    answers = services.complete_many([Completion(task.id, task.claim_token) for task in tasks], actor=ACTOR)
+    answers = services.complete_many([Completion(task.id, task.claim_token) for task in tasks], by=CALLER)
 
     assert [answer.status for answer in answers] == ["completed", "completed"]
     assert [command.request_id for command in sent] == [b""]
@@ -424,9 +422,9 @@ async def test_the_hot_paths_work_from_an_event_loop(async_client):
     task = await in_database(enqueued, task_type=task_type, task_data={"n": 1})
 
     found = await services.claim_async(
-        session.session_name, session.lease_token, actor=ACTOR, task_types=(task_type,)
+        session.session_name, session.lease_token, by=CALLER, task_types=(task_type,)
     )
-    done = await services.complete_async(task.pk, found.tasks[0].claim_token, [1, 2], actor=ACTOR)
+    done = await services.complete_async(task.pk, found.tasks[0].claim_token, [1, 2], by=CALLER)
 
     row = await in_database(task_row, task.pk, done.revision)
     assert (found.tasks[0].task_data, row.result) == ({"n": 1}, [1, 2])
@@ -438,7 +436,7 @@ async def test_a_lost_task_is_given_to_nobody_from_an_event_loop(async_client):
     await in_database(DistributedTask.objects.filter(pk=lost.pk).delete)
 
     found = await services.claim_async(
-        session.session_name, session.lease_token, actor=ACTOR, task_types=(task_type,)
+        session.session_name, session.lease_token, by=CALLER, task_types=(task_type,)
     )
 
     assert found.tasks == ()
@@ -450,14 +448,14 @@ def test_failing_retries_until_the_last_and_then_ends():
     session = registered()
     task = claimed(session, max_retries=1)
 
-    again = services.fail(task.id, task.claim_token, "first", actor=ACTOR)
+    again = services.fail(task.id, task.claim_token, "first", by=CALLER)
     assert (again.status, again.retry_count) == ("pending", 1)
     assert again.run_after is not None
     row = task_row(task.id, again.revision)
     assert (row.status, row.claimed_by_id, row.claim_expires_at) == ("pending", None, None)
-    services.update_task(task.id, run_after=datetime.now(UTC), actor=ACTOR)
+    services.update_task(task.id, run_after=datetime.now(UTC), by=CALLER)
     second = claim(session, task_types=(row.task_type,))
-    ended = services.fail(second.id, second.claim_token, "second", actor=ACTOR)
+    ended = services.fail(second.id, second.claim_token, "second", by=CALLER)
 
     row = task_row(task.id, ended.revision)
     assert (ended.status, row.status, row.error_message) == ("failed", "failed", "second")
@@ -467,7 +465,7 @@ def test_failing_retries_until_the_last_and_then_ends():
 def test_an_old_task_that_is_tried_again_is_not_deleted_meanwhile(monkeypatch):
     """It would run again without its payload."""
     task = claimed(registered())
-    ended = services.fail(task.id, task.claim_token, "broken", retryable=False, actor=ACTOR)
+    ended = services.fail(task.id, task.claim_token, "broken", retryable=False, by=CALLER)
     task_row(task.id, ended.revision)
     now = timezone.now()
     # Old for the deletion below, and not yet for the one that the running node does by itself.
@@ -475,12 +473,12 @@ def test_an_old_task_that_is_tried_again_is_not_deleted_meanwhile(monkeypatch):
     DistributedTask.objects.filter(pk=task.id).update(completed_at=long_ago, updated_at=long_ago)
     submit = services.tasks.submit
 
-    def submit_after_the_deletion(commands):
+    def submit_after_the_deletion(commands, by):
         delete_old_tasks(now - timedelta(days=9), 100)
-        return submit(commands)
+        return submit(commands, by)
 
     monkeypatch.setattr(services.tasks, "submit", submit_after_the_deletion)
-    retried = services.retry(task.id, actor=ACTOR)
+    retried = services.retry(task.id, by=CALLER)
 
     assert task_row(task.id, retried.revision).status == "pending"
 
@@ -488,28 +486,28 @@ def test_an_old_task_that_is_tried_again_is_not_deleted_meanwhile(monkeypatch):
 def test_a_failure_that_is_not_retryable_ends_at_once():
     task = claimed(registered())
 
-    ended = services.fail(task.id, task.claim_token, "broken", retryable=False, actor=ACTOR)
+    ended = services.fail(task.id, task.claim_token, "broken", retryable=False, by=CALLER)
 
     assert ended.status == "failed"
     with pytest.raises(RejectedError):
-        services.fail(task.id, task.claim_token - 1, "again", actor=ACTOR)
+        services.fail(task.id, task.claim_token - 1, "again", by=CALLER)
 
 
 @pytest.mark.operation(36)
 def test_retrying_a_failed_task_counts_anew_and_keeps_the_error_in_the_attempt():
     task = claimed(registered())
-    ended = services.fail(task.id, task.claim_token, "broken", retryable=False, actor=ACTOR)
+    ended = services.fail(task.id, task.claim_token, "broken", retryable=False, by=CALLER)
     task_row(task.id, ended.revision)
 
-    retried = services.retry(task.id, actor=ACTOR)
+    retried = services.retry(task.id, by=CALLER)
 
     row = task_row(task.id, retried.revision)
     assert (row.status, row.retry_count, row.error_message, row.completed_at) == ("pending", 0, "", None)
     assert [attempt.error for attempt in selectors.task(task.id).attempts.all()] == ["broken"]
     with pytest.raises(RejectedError):
-        services.retry(task.id, actor=ACTOR)
+        services.retry(task.id, by=CALLER)
     with pytest.raises(NotFound):
-        services.retry(uuid.uuid4(), actor=ACTOR)
+        services.retry(uuid.uuid4(), by=CALLER)
 
 
 @pytest.mark.operation(82)
@@ -517,15 +515,13 @@ def test_cancelling_voids_the_token_and_tells_the_session():
     session = registered()
     task = claimed(session)
 
-    cancelled = services.cancel(task.id, reason="not needed", actor=ACTOR)
+    cancelled = services.cancel(task.id, reason="not needed", by=CALLER)
 
     assert task_row(task.id, cancelled.revision).status == "cancelled"
-    beat = services.record_heartbeat(
-        services.Heartbeat(session.session_name, session.lease_token), actor=ACTOR
-    )
+    beat = services.record_heartbeat(services.Heartbeat(session.session_name, session.lease_token), by=CALLER)
     assert [(told["kind"], told["task_id"]) for told in beat.directives] == [("cancel_task", str(task.id))]
     with pytest.raises(RejectedError):
-        services.complete(task.id, task.claim_token, actor=ACTOR)
+        services.complete(task.id, task.claim_token, by=CALLER)
 
 
 @pytest.mark.operation(31)
@@ -534,15 +530,15 @@ def test_updating_is_for_pending_tasks_and_named_fields():
     task = enqueued(task_type=(task_type := fresh("type")))
     later = datetime.now(UTC) + timedelta(hours=1)
 
-    changed = services.update_task(task.pk, priority=9, max_retries=5, run_after=later, actor=ACTOR)
+    changed = services.update_task(task.pk, priority=9, max_retries=5, run_after=later, by=CALLER)
 
     row = task_row(task.pk, changed.revision)
     assert (row.priority, row.max_retries) == (9, 5)
     assert abs((row.run_after - later).total_seconds()) < 2
-    services.update_task(task.pk, run_after=datetime.now(UTC), actor=ACTOR)
+    services.update_task(task.pk, run_after=datetime.now(UTC), by=CALLER)
     claim(session, task_types=(task_type,))
     with pytest.raises(RejectedError):
-        services.update_task(task.pk, priority=1, actor=ACTOR)
+        services.update_task(task.pk, priority=1, by=CALLER)
 
 
 @pytest.mark.operation(32)
@@ -551,27 +547,27 @@ def test_deleting_is_for_pending_and_final_tasks():
     pending = enqueued()
     held = claimed(session)
 
-    gone = services.delete_task(pending.pk, actor=ACTOR)
+    gone = services.delete_task(pending.pk, by=CALLER)
 
     selectors.wait_until_projected(gone)
     assert not DistributedTask.objects.filter(pk=pending.pk).exists()
     with pytest.raises(RejectedError):
-        services.delete_task(held.id, actor=ACTOR)
-    done = services.complete(held.id, held.claim_token, actor=ACTOR)
+        services.delete_task(held.id, by=CALLER)
+    done = services.complete(held.id, held.claim_token, by=CALLER)
     task_row(held.id, done.revision)
-    selectors.wait_until_projected(services.delete_task(held.id, actor=ACTOR))
+    selectors.wait_until_projected(services.delete_task(held.id, by=CALLER))
     assert not TaskAttempt.objects.filter(task_id=held.id).exists()
     with pytest.raises(NotFound):
-        services.delete_task(uuid.uuid4(), actor=ACTOR)
+        services.delete_task(uuid.uuid4(), by=CALLER)
 
 
 def test_the_key_of_a_deleted_task_is_free_at_once():
     """While the old row was still there the new task was taken for it, and went with it."""
     for _ in range(20):
         wish = NewTask(fresh("key"), "review")
-        services.delete_task(services.enqueue(wish, actor=ACTOR).task.pk, actor=ACTOR)
+        services.delete_task(services.enqueue(wish, by=CALLER).task.pk, by=CALLER)
 
-        again = services.enqueue(wish, actor=ACTOR)
+        again = services.enqueue(wish, by=CALLER)
 
         assert again.is_new
         assert task_row(again.task.pk, again.revision).status == "pending"
@@ -586,7 +582,7 @@ def test_a_claimed_task_is_not_deleted_while_its_row_lags_behind():
     )
 
     with pytest.raises(RejectedError):
-        services.delete_task(held.id, actor=ACTOR)
+        services.delete_task(held.id, by=CALLER)
 
     assert DistributedTask.objects.filter(pk=held.id).exists()
 
@@ -596,7 +592,7 @@ def test_a_row_the_machine_never_had_can_be_deleted():
         idempotency_key=fresh("key"), task_type="review", max_retries=10_000
     )
 
-    services.delete_task(waiting.pk, actor=ACTOR)
+    services.delete_task(waiting.pk, by=CALLER)
 
     assert not DistributedTask.objects.filter(pk=waiting.pk).exists()
 
@@ -609,7 +605,7 @@ def test_a_task_waits_for_the_tasks_it_depends_on():
 
     one = claim(session, task_types=(task_type,), max_tasks=5)
     assert one.id == first.pk
-    services.complete(one.id, one.claim_token, actor=ACTOR)
+    services.complete(one.id, one.claim_token, by=CALLER)
     assert claim(session, task_types=(task_type,)).id == second.pk
     with pytest.raises(NotFound):
         enqueued(depends_on=(uuid.uuid4(),))
@@ -622,7 +618,7 @@ def test_a_row_that_was_never_offered_is_fed_to_the_machine():
     row = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type=task_type)
 
     found = services.claim(
-        session.session_name, session.lease_token, actor=ACTOR, wait_s=20, task_types=(task_type,)
+        session.session_name, session.lease_token, by=CALLER, wait_s=20, task_types=(task_type,)
     )
 
     assert [grant.id for grant in found.tasks] == [row.pk]
@@ -634,7 +630,7 @@ def test_a_task_that_is_deleted_while_it_is_fed_is_not_handed_out():
 
     def submit(commands):
         if DistributedTask.objects.filter(pk=row.pk).exists():
-            services.delete_task(row.pk, actor=ACTOR)
+            services.delete_task(row.pk, by=CALLER)
         return node_client().submit(commands)
 
     duty = FeedDuty(lambda: SimpleNamespace(role=LEADER), submit)
@@ -658,17 +654,17 @@ def test_a_task_that_the_log_did_not_take_is_stored_and_queued_later_as_is_said(
         patch.setitem(NodeClient.submit.__kwdefaults__, "deadline_s", 0.3)
         patch.setattr(settings, "GAIA", nobody)
         with pytest.raises(Stored) as refused:
-            services.enqueue_many([wish, *invalid], actor=ACTOR)
+            services.enqueue_many([wish, *invalid], by=CALLER)
 
     (task_id,) = refused.value.task_ids
     said = problem_of(refused.value).as_json()
     assert (said["status"], said["outcome"], said["task_ids"]) == (503, "stored", [str(task_id)])
     assert "is stored" in said["detail"]
     assert task_row(task_id).status == "pending"  # what GET shows
-    again = services.enqueue(wish, actor=ACTOR)
+    again = services.enqueue(wish, by=CALLER)
     assert (again.is_new, again.task.pk) == (False, task_id)
     found = services.claim(
-        session.session_name, session.lease_token, actor=ACTOR, wait_s=20, task_types=(task_type,)
+        session.session_name, session.lease_token, by=CALLER, wait_s=20, task_types=(task_type,)
     )
     assert [grant.id for grant in found.tasks] == [task_id]
 
@@ -679,7 +675,7 @@ def test_a_task_is_pushed_to_a_session_that_takes_pushed_ones():
 
     def told():
         beat = services.record_heartbeat(
-            services.Heartbeat(session.session_name, session.lease_token), actor=ACTOR
+            services.Heartbeat(session.session_name, session.lease_token), by=CALLER
         )
         return [directive for directive in beat.directives if directive["kind"] == "assigned"]
 
