@@ -2,6 +2,8 @@
 
 The machine has no such rule, so members of two versions decide alike and old logs replay. Instead a token that is not the
 caller's to use is made void, by a minus, and the machine refuses it as it refuses every wrong one, in batches too.
+The services take the minus off where they word the answer: a repetition may be answered with one from the machine's memory
+though nothing was made void this time, so a node would have to search every outcome.
 
 What is seen here still holds when the command is applied. A token is the revision that granted it: one that this state has
 reached is held now or never again, and by the same owner as long as it lasts. One that it has not reached is void, whoever
