@@ -250,6 +250,37 @@ def test_classmates_wait_for_no_stored_flood_and_it_buries_no_request_for_help(r
     assert told(student_id="p2")
 
 
+def metrics_read() -> int:
+    """By this transaction, in any way."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_xact_user_tables"
+            " JOIN pg_inherits ON inhrelid = relid WHERE inhparent = 'usability_metrics'::regclass"
+        )
+        return cursor.fetchone()[0]
+
+
+def test_a_day_that_is_all_one_pupils_is_not_read_for_another_class(room, other_room):
+    lesson = Lesson(room, begin_of_lesson())
+    keys(lesson, "p0", 5_000, begin_s=30)
+    lesson.store()
+    with connection.cursor() as cursor:
+        cursor.execute("ANALYZE usability_metrics")  # from now on the planner takes any pupil for that one
+    before = metrics_read()
+
+    rows = stored_rows.next_rows_of_class(
+        other_room.pk,
+        ["q0", "q1", "q2"],
+        after=stored_rows.least_id(lesson.begin),
+        until=lesson.at(60),
+        late=dt.timedelta(minutes=1),
+        limit=worker_module.FIRST_PAGE_ROWS,
+    )
+
+    assert rows == []
+    assert metrics_read() - before < 100
+
+
 @pytest.mark.parametrize("begins_s", [0, 60], ids=["as it comes", "found at the start"])
 def test_a_class_that_is_far_behind_keeps_no_other_waiting_and_loses_nothing(
     room, other_room, monkeypatch, begins_s
