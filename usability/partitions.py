@@ -32,9 +32,10 @@ SUMMARY_LOCK_TIMEOUT = "200ms"
 
 def is_timescale_ready(db: BaseDatabaseWrapper = connection) -> bool:
     """Whether CREATE EXTENSION timescaledb would work: its files are there *and* it is preloaded."""
+    # Only a superuser may read shared_preload_libraries. Everybody sees the settings that a loaded library brings.
     with db.cursor() as cursor:
         cursor.execute(
-            "SELECT current_setting('shared_preload_libraries') LIKE '%timescaledb%'"
+            "SELECT EXISTS (SELECT FROM pg_settings WHERE name = 'timescaledb.disable_load')"
             " AND EXISTS (SELECT FROM pg_available_extensions WHERE name = 'timescaledb')"
         )
         return cursor.fetchone()[0]

@@ -121,6 +121,15 @@ def test_a_hypertable_is_made_by_the_same_migration_where_timescaledb_is_ready()
     assert "by_range('timestamp', INTERVAL '1 day')" in statements[2]
 
 
+def test_who_migrates_need_not_be_a_superuser_to_learn_whether_timescaledb_is_ready() -> None:
+    is_ready = partitions.is_timescale_ready()
+
+    with connection.cursor() as cursor:
+        cursor.execute("SET LOCAL ROLE pg_database_owner")
+
+    assert partitions.is_timescale_ready() is is_ready
+
+
 def test_days_are_compressed_and_dropped_by_policies_where_the_licence_allows_them() -> None:
     statements = partitions.policy_statements("timescale")
 
