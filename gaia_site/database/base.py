@@ -28,3 +28,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
         except PoolTimeout:
             lookout.look()
             raise
+
+    def chunked_cursor(self) -> Any:
+        """The cursor of `iterator()`, and so of every form's choices: at the server only within a transaction.
+
+        Behind a pooler the next transaction has another connection, which does not know it.
+        """
+        return super().chunked_cursor() if self.in_atomic_block else self.cursor()

@@ -8,7 +8,8 @@ import threading
 import uuid
 
 import pytest
-from django.db import DataError, IntegrityError, OperationalError, connection
+from django.contrib.auth.models import Group
+from django.db import DataError, IntegrityError, OperationalError, connection, transaction
 
 from gaia_site import statements
 from gaia_site.statements import Statement
@@ -120,3 +121,18 @@ async def test_a_connection_that_is_not_in_use_goes_to_who_waits(monkeypatch):
         patch.setattr(statements, "HOLD_S", 60)
         for _ in range(connection.pool.max_size + 1):
             assert await Statement(SLEEP).run_async([0])
+
+
+def test_no_cursor_outlives_a_transaction_for_a_pooler_would_lose_it() -> None:
+    def cursors_while_reading() -> int:
+        rows = Group.objects.iterator(chunk_size=1)
+        next(rows)
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT count(*) FROM pg_cursors WHERE name <> ''")
+            return cursor.fetchone()[0]
+
+    Group.objects.create(name="teachers")
+
+    assert cursors_while_reading() == 0
+    with transaction.atomic():
+        assert cursors_while_reading() == 1

@@ -112,6 +112,14 @@ def test_the_export_has_every_row_about_that_pupil_and_none_about_another(kept):
     assert next(line for line in lines if line["record"] == "student")["display_name"] == "Amara Obi"
 
 
+def test_the_export_is_the_same_in_however_small_parts_it_is_read(kept, monkeypatch):
+    UsabilityMetric.objects.update(timestamp=UsabilityMetric.objects.latest("timestamp").timestamp)
+    whole = [line for line in exported("p0") if line["record"] != "look"]
+    monkeypatch.setattr("usability.services.pupil_data.ROWS_A_READ", 1)
+
+    assert [line for line in exported("p0") if line["record"] != "look"] == whole
+
+
 def test_the_export_goes_into_a_new_file_that_only_its_owner_reads(kept, tmp_path):
     path = tmp_path / "p0.jsonl"
 

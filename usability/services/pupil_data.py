@@ -50,7 +50,7 @@ DAY = dt.timedelta(days=1)
 def export_pupil(student_id: str, *, who: Any) -> Generator[bytes, None, None]:
     """JSON lines, each `{"record": "metric", …}` with one row as it is stored; the look is recorded. Raises NotFound.
 
-    Read row by row: a pupil's year takes no more memory than a day.
+    Read in parts: a pupil's year takes no more memory than a day.
     """
     if not is_known(student_id):
         raise NotFound
@@ -116,8 +116,18 @@ def _kept(student_id: str) -> list[tuple[str, QuerySet[Any]]]:
 def _lines(student_id: str) -> Generator[bytes, None, None]:
     looks = StudentAccess.objects.filter(student_id=student_id).order_by("at", "id")
     for kind, rows in [*_kept(student_id), ("look", looks)]:
-        for row in rows.iterator(chunk_size=ROWS_A_READ):
+        for row in _in_parts(rows):
             yield msgspec.json.encode({"record": kind, **_plain(row)}) + b"\n"
+
+
+def _in_parts(rows: QuerySet[Any]) -> Iterator[Model]:
+    """By their first order and their key. A cursor would need a transaction that is open while the client reads."""
+    by = str(next(iter(rows.query.order_by), "pk"))
+    rows = left = rows.order_by(by, "pk")
+    while part := list(left[:ROWS_A_READ]):
+        yield from part
+        reached = getattr(part[-1], by)
+        left = rows.filter(**{f"{by}__gte": reached}).exclude(**{by: reached, "pk__lte": part[-1].pk})
 
 
 def _plain(row: Model) -> dict[str, Any]:
