@@ -185,3 +185,9 @@ def test_a_class_that_is_renamed_while_an_alert_is_raised_goes_on_numbering(oper
 
     assert renaming.result().status_code == 302
     assert raised().seq == first.seq + 1
+
+
+def test_a_new_school_is_not_put_into_the_first_zone_of_the_alphabet(admin_client) -> None:
+    page = admin_client.get("/admin/usability/school/add/")
+
+    assert '<option value="UTC" selected>' in page.text

@@ -61,7 +61,8 @@ class SchoolForm(forms.ModelForm):
     """A school, with the zones there are to choose from."""
 
     time_zone = forms.ChoiceField(
-        help_text="Its days, quiet hours and the times on its teachers' pages are counted in it."
+        initial="UTC",
+        help_text="Its days, quiet hours and the times on its teachers' pages are counted in it.",
     )
 
     class Meta:
