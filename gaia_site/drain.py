@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
 import time
 from functools import cache
 from http import HTTPMethod
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
     Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 DRAIN_MOST_S = 10.0
+EXIT_MOST_S = 3.0
+"""From the stop of the server to the end of the process; the last spans take one second of it."""
 POLL_S = 0.05
 PROBE = "/readyz"
 """Who asks it several times a second is told what is missing; the log need not say it too."""
@@ -121,6 +124,10 @@ class Drain:
             # Their threads wait for the event loop, and Python at its end would wait for them for ever.
             log.warning("cut_off", open_requests=self._open)
             reactor.addSystemEventTrigger("after", "shutdown", _leave)
+        # So would that of a request which comes after the count, or of a socket.
+        leaving = threading.Timer(EXIT_MOST_S, _leave)
+        leaving.daemon = True
+        leaving.start()
         reactor.stop()
 
 

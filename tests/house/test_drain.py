@@ -21,6 +21,7 @@ from tests.running import status_of, wait_for
 ROOT = Path(__file__).resolve().parents[2]
 APPLICATION = """
     import asyncio
+    import threading
     from pathlib import Path
     from gaia_site.drain import Drain
 
@@ -34,6 +35,9 @@ APPLICATION = """
             if scope["path"] == "/in-a-thread":  # which waits for this loop, as Django's middleware does
                 there = asyncio.run_coroutine_threadsafe(answer, asyncio.get_running_loop())
                 answer = asyncio.to_thread(there.result)
+            if scope["path"] == "/thread-left-behind":  # as by a request that came while the server stopped
+                there = asyncio.run_coroutine_threadsafe(asyncio.sleep(60), asyncio.get_running_loop())
+                threading.Thread(target=there.result).start()
             await answer
             await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"4")]})
             await send({"type": "http.response.body", "body": b"done"})
@@ -110,6 +114,18 @@ def test_with_nothing_open_it_ends_at_once(web: tuple[subprocess.Popen[bytes], s
 
     assert process.wait(10) == 0
     assert time.monotonic() - began < 5
+
+
+@pytest.mark.parametrize("web", ["our server"], indirect=True)
+def test_a_thread_that_waits_for_the_stopped_loop_does_not_keep_it(
+    web: tuple[subprocess.Popen[bytes], str],
+) -> None:
+    process, url = web
+    urllib3.request("GET", f"{url}/thread-left-behind", timeout=10.0)
+
+    process.send_signal(signal.SIGTERM)
+
+    assert process.wait(8) == 0
 
 
 @pytest.mark.parametrize("path", ["/", "/in-a-thread"])
