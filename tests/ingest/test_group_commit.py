@@ -7,6 +7,7 @@ import contextlib
 import datetime as dt
 import time
 from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
@@ -18,6 +19,7 @@ from uuid_utils.compat import uuid7
 
 from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, request, sent
+from tests.relay import Relay
 from usability import partitions
 from usability.ingest import buffer
 from usability.ingest.copy import Encoder, ids_from
@@ -102,6 +104,19 @@ async def test_its_connections_are_made_with_all_that_the_database_url_says(
     async with await commits._connect() as made:
         assert said.items() <= made.info.get_parameters().items()
         assert await (await made.execute("SHOW search_path")).fetchone() == ("gaia",)
+
+
+@pytest.mark.parametrize(("is_pooler", "limit"), [(False, "8s"), (True, "0")])
+async def test_a_pooler_is_sent_no_options_and_left_no_time_limit_for_its_other_clients(
+    stored: None, is_pooler: bool, limit: str
+) -> None:
+    with closing(Relay()) as relay:
+        relay.is_pooler = is_pooler
+        commits = buffer.GroupCommit(relay.url, lambda batches: None)
+
+        async with await commits._connect() as made:
+            assert "options" not in made.info.get_parameters()
+            assert await (await made.execute("SHOW statement_timeout")).fetchone() == (limit,)
 
 
 async def test_nothing_is_acknowledged_before_it_is_committed(ingest: Ingest) -> None:

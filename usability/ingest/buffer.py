@@ -27,7 +27,6 @@ from django.conf import settings
 from django.db import Error as DatabaseError
 from prometheus_client import Counter as Total
 from prometheus_client import Gauge, Histogram
-from psycopg.conninfo import conninfo_to_dict
 
 from gaia_site.background import in_database
 from usability import partitions
@@ -319,17 +318,26 @@ class GroupCommit:
     # ------------------------------------------------------------ one transaction
 
     async def _connect(self) -> psycopg.AsyncConnection:
-        given = conninfo_to_dict(self._conninfo).get("options", "")
         connection = await psycopg.AsyncConnection.connect(
             self._conninfo,
             autocommit=True,
             connect_timeout=CONNECT_TIMEOUT_S,
-            options=f"{given} -c statement_timeout={int(COMMIT_TIMEOUT_S * 1000)} -c timezone=UTC",
             application_name="gaia-ingest",
             prepare_threshold=settings.DATABASES["default"]["OPTIONS"]["prepare_threshold"],
         )
         with socket.socket(fileno=os.dup(connection.fileno())) as wire:
             wire.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
+        try:
+            # Not as `options`, which PgBouncer refuses. It keeps a time zone for each client, but would hand the time
+            # limit on to others; it is known by a process id that is not the server's.
+            await connection.execute(
+                "SELECT set_config('timezone', 'UTC', false),"
+                " CASE WHEN pg_backend_pid() = %s THEN set_config('statement_timeout', %s, false) END",
+                [connection.info.backend_pid, str(int(COMMIT_TIMEOUT_S * 1000))],
+            )
+        except BaseException:
+            await connection.close()
+            raise
         return connection
 
     async def _commit(
