@@ -77,9 +77,9 @@ def of_systemd() -> list[Process]:
     given = dotenv_values(DEPLOY / "systemd" / "gaia.env.example") | SECRETS
     found = []
     for unit in (DEPLOY / "systemd").glob("*.service"):
-        text = Template(unit.read_text().replace("%i", "1")).substitute(given)
+        text = Template(unit.read_text().replace("%i", "1")).substitute(given, MAINPID=1)
         own = pairs(" ".join(re.findall(r"^Environment=(.*)", text, re.MULTILINE)).split())
-        for command in re.findall(r"^ExecStart\w*=(.*)", text, re.MULTILINE):
+        for command in re.findall(r"^ExecStart(?:Pre)?=(.*)", text, re.MULTILINE):
             before, _, arguments = command.partition(" manage.py ")
             found.append(Process(arguments.split(), own | given | pairs(before.split())))
     return found
