@@ -11,9 +11,9 @@
     gaia-agent mcp                            GAIA's tools for an assistant that starts its MCP servers itself
 
 Where and who: GAIA_URL and GAIA_KEY (a key with the scope agent), or --url and --key; a proxy is taken from
-HTTPS_PROXY and NO_PROXY. The session's name is --name, else GAIA_SESSION, else this host's. What must be known
-at the next call (lease and claim tokens) is kept in GAIA_STATE_DIR, by default ~/.local/state/gaia-agent,
-readable by its owner only.
+HTTPS_PROXY and NO_PROXY, a private authority's certificate from SSL_CERT_FILE. The session's name is --name,
+else GAIA_SESSION, else this host's. What must be known at the next call (lease and claim tokens) is kept in
+GAIA_STATE_DIR, by default ~/.local/state/gaia-agent, readable by its owner only.
 
 `run` gives CMD the task as JSON on its standard input, and in its environment GAIA_TASK_ID, GAIA_TASK_TYPE,
 GAIA_TASK_ATTEMPT, GAIA_CLAIM_TOKEN, GAIA_LESSON_ID, GAIA_SESSION and GAIA_PROGRESS_FILE, to which it may write
