@@ -1,9 +1,9 @@
 """A web process that ends without cutting anybody off, and tells how long its answers took.
 
-daphne stops at once on SIGTERM: whoever is being answered gets an empty reply. Here the signal first makes
-`/readyz` answer 503, so that a balancer sends nobody new, then waits for open requests, then stops daphne.
-Before the wait `ending` is set, which every request's scope has, for those who hold requests open until something
-happens.
+daphne stops at once on SIGTERM: whoever is being answered gets an empty reply. Here the signal first sets
+`ending`, then waits until no request is open or has come for a moment, then stops daphne. With `ending` `/readyz`
+answers 503 and our server lets nobody new in; every request's scope has it, for those who hold requests open until
+something happens.
 """
 
 from __future__ import annotations
@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 DRAIN_MOST_S = 10.0
 EXIT_MOST_S = 3.0
 """From the stop of the server to the end of the process; the last spans take one second of it."""
+QUIET_S = 0.25
+"""A proxy that has just been answered may be about to ask again by the same connection."""
 POLL_S = 0.05
 PROBE = "/readyz"
 """Who asks it several times a second is told what is missing; the log need not say it too."""
@@ -56,6 +58,7 @@ class Drain:
         self._application = application
         self._ending = ending
         self._open = 0
+        self._quiet_since_s = float("-inf")
         REQUESTS_OPEN.set_function(lambda: self._open)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -86,7 +89,8 @@ class Drain:
             await self._application(scope, receive, noting_status)
         finally:
             self._open -= 1
-            took_s = time.perf_counter() - began
+            self._quiet_since_s = time.perf_counter()
+            took_s = self._quiet_since_s - began
             # daphne's own HTTP takes any word for a method, and each would be measured for ever.
             method = scope["method"] if scope["method"] in _METHODS else "other"
             _requests(method, status).inc()
@@ -110,11 +114,13 @@ class Drain:
             self._stop()  # asked twice: at once
             return
         self._ending.set()
+        self._quiet_since_s = time.perf_counter()  # somebody may have been let in and not read yet
         log.info("draining", open_requests=self._open)
         self._stop_when_empty(time.monotonic() + DRAIN_MOST_S)
 
     def _stop_when_empty(self, deadline: float) -> None:
-        if self._open and time.monotonic() < deadline:
+        is_asked = self._open or time.perf_counter() - self._quiet_since_s < QUIET_S
+        if is_asked and time.monotonic() < deadline:
             reactor.callLater(POLL_S, self._stop_when_empty, deadline)
         else:
             self._stop()

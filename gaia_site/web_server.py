@@ -316,16 +316,21 @@ def _address(name: Any) -> IAddress:
 
 
 class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
-    """daphne without its own HTTP: `listener` is served by `Http`, and by daphne from an upgrade on."""
+    """daphne without its own HTTP: `listener` is served by `Http`, and by daphne from an upgrade on.
 
-    def __init__(self, application: Callable[..., Any], listener: socket.socket) -> None:
+    Once `ending` is set nobody new is let in, and each connection ends with its next answer.
+    """
+
+    def __init__(
+        self, application: Callable[..., Any], listener: socket.socket, ending: asyncio.Event
+    ) -> None:
         super().__init__(
             application, endpoints=["none"], signal_handlers=False, ready_callable=self._arrange, verbosity=0
         )
         self.endpoints = []  # it refuses to be made without one
         self._listener = listener
+        self._ending = ending
         self._state = ServerState()
-        self._accepting: list[asyncio.Server] = []
 
     def _arrange(self) -> None:
         # A client that breaks the protocol is told by a close code (RFC 6455, 7.1.7) before its connection ends.
@@ -348,21 +353,24 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
         self._tell_date()
         loop = asyncio.get_running_loop()
         with self._listener:
-            self._accepting = [
+            accepting = [
                 await loop.create_server(
                     lambda: Http(config, self._state, {}, loop), sock=self._listener.dup(), backlog=BACKLOG
                 )
                 for _ in range(ACCEPTS_A_TURN)
             ]
+        await self._ending.wait()
+        # A proxy takes a request elsewhere whose connection is refused, but no write whose connection breaks.
+        for one in accepting:
+            one.close()
+        self._state.default_headers.append((b"connection", b"close"))
 
     def _tell_date(self) -> None:
         """Each answer says the time (RFC 9110, 6.6.1); it is written down once a second."""
-        self._state.default_headers = [(b"date", formatdate(time.time(), usegmt=True).encode())]
+        self._state.default_headers[:1] = [(b"date", formatdate(time.time(), usegmt=True).encode())]
         reactor.callLater(1, self._tell_date)
 
     def _close(self) -> None:
-        for accepting in self._accepting:
-            accepting.close()
         for connection in tuple(self._state.connections):
             connection.transport.close()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import http.client
 import os
 import signal
 import socket
@@ -11,6 +12,7 @@ import textwrap
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -42,7 +44,8 @@ APPLICATION = """
             await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"4")]})
             await send({"type": "http.response.body", "body": b"done"})
 
-    application = Drain(slow, asyncio.Event())
+    ending = asyncio.Event()
+    application = Drain(slow, ending)
     application.end_on_signals()
 """
 OURS = """
@@ -53,10 +56,10 @@ OURS = """
 
     asyncioreactor.install(uvloop.new_event_loop())
 
-    from slow_site import application
+    from slow_site import application, ending
     from gaia_site.web_server import WebServer
 
-    WebServer(application, socket.socket(fileno=int(sys.argv[2]))).run()
+    WebServer(application, socket.socket(fileno=int(sys.argv[2])), ending).run()
 """
 
 
@@ -83,8 +86,8 @@ def web(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[subpro
             pass_fds=[listener.fileno()],
         )
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        assert urllib3.request("GET", url, timeout=30.0).data == b"done"
-        yield process, url
+    assert urllib3.request("GET", url, timeout=30.0).data == b"done"
+    yield process, url
     if process.poll() is None:
         process.kill()
     process.wait()
@@ -99,11 +102,38 @@ def test_an_open_request_is_answered_before_it_ends(
         wait_for((tmp_path / "held").exists, "the request to be open", 20)
 
         process.send_signal(signal.SIGTERM)
-        wait_for(lambda: status_of(f"{url}/readyz") == 503, "it to say that it drains", 10)
+        wait_for(lambda: status_of(f"{url}/readyz") != 200, "it to be ready no more", 10)
         (tmp_path / "held").unlink()
 
     assert asking.result().data == b"done"
     assert process.wait(10) == 0
+
+
+@pytest.mark.parametrize("web", ["our server"], indirect=True)
+def test_a_proxy_that_goes_on_asking_is_answered_or_not_let_in_and_never_cut_off(
+    web: tuple[subprocess.Popen[bytes], str],
+) -> None:
+    process, url = web
+    answers = [0] * 8
+
+    def ask_until_refused(number: int) -> None:
+        with closing(http.client.HTTPConnection(url.removeprefix("http://"), timeout=20)) as kept:
+            for _ in range(100_000):
+                try:
+                    kept.request("POST", "/?0.001")
+                except ConnectionRefusedError:
+                    return  # it may be sent to another without any doubt
+                assert kept.getresponse().read() == b"done"
+                answers[number] += 1
+
+    with ThreadPoolExecutor(len(answers)) as pool:
+        asking = pool.map(ask_until_refused, range(len(answers)))
+        wait_for(lambda: min(answers) > 10, "traffic", 20)
+
+        process.send_signal(signal.SIGTERM)
+
+        list(asking)
+    assert process.wait(5) == 0
 
 
 def test_with_nothing_open_it_ends_at_once(web: tuple[subprocess.Popen[bytes], str]) -> None:

@@ -106,7 +106,7 @@ SERVER = """
         left += 1
 
     listener = socket.create_server(("127.0.0.1", int(sys.argv[1])))
-    web_server.WebServer(application, listener).run()
+    web_server.WebServer(application, listener, asyncio.Event()).run()
 """
 HEAD = b"POST /any?q=1 HTTP/1.1\r\nHost: x\r\n"
 UPGRADE = (

@@ -40,7 +40,7 @@ class Command(BaseCommand):
         allow_all_files()
         # Twisted takes the loop it finds when it is first imported, which the next imports do.
         asyncioreactor.install(uvloop.new_event_loop())
-        from gaia_site.asgi import application  # noqa: PLC0415
+        from gaia_site.asgi import application, ending  # noqa: PLC0415
         from gaia_site.web_server import WebServer  # noqa: PLC0415
 
         if options["fd"] is not None:
@@ -51,4 +51,4 @@ class Command(BaseCommand):
         pulse = monitor.Pulse("web")
         task.LoopingCall(pulse.beat).start(BEAT_S)
         monitor.serve(settings.GAIA.metrics_addr, pulse)
-        WebServer(application, listener).run()
+        WebServer(application, listener, ending).run()
