@@ -212,13 +212,14 @@ def _take_results(cursor: CursorWrapper, task_ids: Iterable[str]) -> None:
     """
     wanted = sorted(task_ids)
     if wanted:
+        # Neither is found by a join. Autovacuum mostly sees no results, and a join then goes through all that wait; where
+        # one session made most attempts, a join goes through the sessions for each result of a newer one.
         cursor.execute(
-            "WITH handed_in AS (DELETE FROM coordination_taskresult AS r USING unnest(%s::uuid[]) AS v (id)"
-            " WHERE r.task_id = v.id RETURNING r.*),"
+            "WITH handed_in AS (DELETE FROM coordination_taskresult WHERE task_id = ANY(%s::uuid[]) RETURNING *),"
             " own AS (SELECT DISTINCT ON (task_id, claim_token) task_id, claim_token, result FROM handed_in AS h"
-            " WHERE owner = '' OR owner = coalesce((SELECT s.user_id::text FROM coordination_taskattempt AS a"
-            " JOIN coordination_claudesession AS s ON s.id = a.session_id"
-            " WHERE a.task_id = h.task_id AND a.claim_token = h.claim_token), owner)"
+            " WHERE owner = '' OR owner = coalesce((SELECT s.user_id::text FROM coordination_claudesession AS s"
+            " WHERE s.id = (SELECT a.session_id FROM coordination_taskattempt AS a"
+            " WHERE a.task_id = h.task_id AND a.claim_token = h.claim_token)), owner)"
             " ORDER BY task_id, claim_token, created_at)"
             " UPDATE coordination_distributedtask AS t SET result = own.result FROM own"
             " WHERE t.id = own.task_id AND t.claim_token = own.claim_token",

@@ -12,6 +12,7 @@ from django.utils import timezone
 from prometheus_client import REGISTRY
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
+from tests.plans import rows_read
 from usability import worker as worker_module
 from usability.ingest import rows as stored_rows
 from usability.ingest.endpoint import _conninfo
@@ -250,23 +251,13 @@ def test_classmates_wait_for_no_stored_flood_and_it_buries_no_request_for_help(r
     assert told(student_id="p2")
 
 
-def metrics_read() -> int:
-    """By this transaction, in any way."""
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_xact_user_tables"
-            " JOIN pg_inherits ON inhrelid = relid WHERE inhparent = 'usability_metrics'::regclass"
-        )
-        return cursor.fetchone()[0]
-
-
 def test_a_day_that_is_all_one_pupils_is_not_read_for_another_class(room, other_room):
     lesson = Lesson(room, begin_of_lesson())
     keys(lesson, "p0", 5_000, begin_s=30)
     lesson.store()
     with connection.cursor() as cursor:
         cursor.execute("ANALYZE usability_metrics")  # from now on the planner takes any pupil for that one
-    before = metrics_read()
+    before = rows_read("usability_metrics")
 
     rows = stored_rows.next_rows_of_class(
         other_room.pk,
@@ -278,7 +269,7 @@ def test_a_day_that_is_all_one_pupils_is_not_read_for_another_class(room, other_
     )
 
     assert rows == []
-    assert metrics_read() - before < 100
+    assert rows_read("usability_metrics") - before < 100
 
 
 @pytest.mark.parametrize("begins_s", [0, 60], ids=["as it comes", "found at the start"])

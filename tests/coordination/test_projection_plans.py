@@ -1,0 +1,75 @@
+"""What is done in the projection's turn reads no more than it is about, whatever the statistics say."""
+
+import uuid
+
+import pytest
+from django.db import connection
+
+from coordination.models import DistributedTask, TaskResult
+from coordination.projection.writer import _take_results
+from tests.coordination import rows
+from tests.plans import execute, most_read
+
+pytestmark = pytest.mark.django_db
+
+
+def tasks(count: int, status: str) -> None:
+    execute(
+        "INSERT INTO coordination_distributedtask (id, idempotency_key, body_digest, task_type, task_data,"
+        " required_capabilities, status, claim_token, enqueued_revision, updated_at, completed_at)"
+        " SELECT gen_random_uuid(), gen_random_uuid(), '', 't', '{}', '[]', %s, 1, 1, %s, %s"
+        " FROM generate_series(1, %s)",
+        status,
+        rows.NOW,
+        None if status == "pending" else rows.NOW,
+        count,
+    )
+
+
+def hand_in_all() -> None:
+    execute(
+        "INSERT INTO coordination_taskresult (task_id, claim_token, owner, result)"
+        " SELECT id, 1, '1', to_jsonb(repeat('x', 500)) FROM coordination_distributedtask"
+    )
+
+
+def take_results(task_id: uuid.UUID) -> None:
+    with connection.cursor() as cursor:
+        _take_results(cursor, [str(task_id)])
+
+
+def test_a_result_is_taken_without_reading_those_that_wait_though_the_table_was_seen_empty():
+    tasks(2_000, "completed")
+    hand_in_all()
+    TaskResult.objects.all().delete()
+    execute("ANALYZE coordination_taskresult, coordination_distributedtask")
+    hand_in_all()
+    task_ids = iter(DistributedTask.objects.values_list("pk", flat=True))
+
+    assert most_read("coordination_taskresult", lambda: take_results(next(task_ids))) < 10
+    assert DistributedTask.objects.filter(result__isnull=False).exists()
+
+
+def test_the_owner_of_a_new_session_is_found_without_reading_the_old_ones():
+    busy = rows.session()
+    execute(
+        "INSERT INTO coordination_claudesession (id, session_name, tier, provider, capabilities, time_windows, metadata)"
+        " SELECT ('f' || lpad(n::text, 31, '0'))::uuid, 'left-' || n, 'worker', 'claude', '[]', '[]', '{}'"
+        " FROM generate_series(1, 1000) n"
+    )
+    tasks(1_000, "completed")
+    execute(
+        "INSERT INTO coordination_taskattempt (id, task_id, session_id, attempt_number, claim_token, started_at)"
+        " SELECT id, id, %s, 1, 1, now() FROM coordination_distributedtask",
+        busy.pk,
+    )
+    execute("ANALYZE coordination_claudesession, coordination_taskattempt")
+    task = rows.task(claim_token=1)
+    rows.attempt(task, claim_token=1, session=rows.session(id=uuid.UUID("f" * 32)))
+
+    def complete() -> None:
+        TaskResult.objects.create(task=task, claim_token=1, owner="1", result="done")
+        take_results(task.pk)
+
+    assert most_read("coordination_claudesession", complete) < 10
+    assert DistributedTask.objects.get(pk=task.pk).result == "done"
