@@ -503,11 +503,8 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
         return rows.order_by("-priority", "created_at", "id")[:limit]
 
     def ended_before(self, moment: datetime) -> "DistributedTaskQuerySet":
-        """Final ones that have not changed since then and that no live task depends on."""
-        waiting = DistributedTask.depends_on.through.objects.filter(
-            to_distributedtask_id=OuterRef("pk"), from_distributedtask__status__in=LIVE
-        )
-        return self.filter(~Exists(waiting), status__in=FINAL, completed_at__lt=moment, updated_at__lt=moment)
+        """Final ones that have not changed since then."""
+        return self.filter(status__in=FINAL, completed_at__lt=moment, updated_at__lt=moment)
 
     def expired_claims(self, now: datetime | None = None) -> "DistributedTaskQuerySet":
         """Live claims past their time: due at the next tick."""

@@ -4,12 +4,14 @@ Each call deletes so many at most, in a turn with the projection. Counters of le
 """
 
 import itertools
+import uuid
 from collections.abc import Callable, Sequence
 from datetime import datetime
 
 from django.db import connection, transaction
+from django.db.models import OuterRef, QuerySet, Subquery
 
-from coordination.models import ClaudeSession, CoordinationEvent, DistributedTask
+from coordination.models import LIVE, ClaudeSession, CoordinationEvent, DistributedTask
 from coordination.projection.writer import delete_tasks, take_turn
 
 EVENTS_FORGOTTEN = "events_forgotten"
@@ -21,15 +23,37 @@ def delete_old_tasks(before: datetime, most: int) -> int:
     with transaction.atomic(), connection.cursor() as cursor:
         take_turn(cursor)
         old = DistributedTask.objects.ended_before(before)
-        locked = list(
-            old.select_for_update(skip_locked=True)
-            .order_by("completed_at")
-            .values_list("pk", flat=True)[:most]
-        )
+        first = old.filter(pk__in=_first_unneeded(old.order_by("completed_at"), most))
+        locked = list(first.select_for_update(skip_locked=True).values_list("pk", flat=True))
         # Asked again: a task that depends on one may have been stored before it was locked.
-        gone = [str(task_id) for task_id in old.filter(pk__in=locked).values_list("pk", flat=True)]
+        gone = [str(task_id) for task_id in _unneeded(locked)]
         delete_tasks(cursor, gone)
         return len(gone)
+
+
+def _first_unneeded(tasks: QuerySet[DistributedTask], most: int) -> list[uuid.UUID]:
+    found: list[uuid.UUID] = []
+    for begin in itertools.count(0, most):
+        page = list(tasks.values_list("pk", flat=True)[begin : begin + most])
+        found += _unneeded(page)
+        if len(found) >= most or len(page) < most:
+            break
+    return found[:most]
+
+
+def _unneeded(task_ids: Sequence[uuid.UUID]) -> list[uuid.UUID]:
+    """Those that no live task depends on.
+
+    By no join: where statistics know of no live task, that holds each of these against the dependencies of all that live.
+    """
+    dependant = DistributedTask.objects.filter(pk=OuterRef("from_distributedtask_id"))
+    needed = set(
+        DistributedTask.depends_on.through.objects.alias(status=Subquery(dependant.values("status")))
+        .filter(to_distributedtask_id__in=task_ids, status__in=LIVE)
+        .values_list("to_distributedtask_id", flat=True)
+        .distinct()
+    )
+    return [task_id for task_id in task_ids if task_id not in needed]
 
 
 def delete_old_sessions(

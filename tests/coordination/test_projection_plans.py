@@ -6,6 +6,7 @@ import pytest
 from django.db import connection
 
 from coordination.models import DistributedTask, TaskResult
+from coordination.projection import delete_old_tasks
 from coordination.projection.writer import _take_results
 from tests.coordination import rows
 from tests.plans import execute, most_read
@@ -73,3 +74,19 @@ def test_the_owner_of_a_new_session_is_found_without_reading_the_old_ones():
 
     assert most_read("coordination_claudesession", complete) < 10
     assert DistributedTask.objects.get(pk=task.pk).result == "done"
+
+
+def test_old_tasks_are_not_held_against_all_that_wait_though_none_did_when_they_were_counted():
+    tasks(2_000, "completed")
+    execute("ANALYZE coordination_distributedtask")
+    tasks(2_000, "pending")
+    execute(
+        "INSERT INTO coordination_distributedtask_depends_on (from_distributedtask_id, to_distributedtask_id)"
+        " SELECT id, lag(id, 1, id) OVER () FROM coordination_distributedtask WHERE status = 'pending'"
+    )
+    execute("ANALYZE coordination_distributedtask_depends_on")
+
+    read = most_read("coordination_distributedtask_depends_on", lambda: delete_old_tasks(rows.minutes(1), 5))
+
+    assert read < 100
+    assert DistributedTask.objects.filter(status="completed").count() < 2_000

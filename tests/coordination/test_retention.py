@@ -72,6 +72,15 @@ def test_what_a_live_task_depends_on_stays_until_that_is_over():
     assert delete_old_tasks(minutes(1), 10) == 1
 
 
+def test_however_many_of_the_oldest_are_needed_those_after_them_go():
+    tasks = [ended(minute) for minute in range(8)]
+    rows.task().depends_on.add(*tasks[:5])
+
+    assert delete_old_tasks(minutes(9), 2) == 2
+
+    assert set(DistributedTask.objects.filter(status="completed")) == {*tasks[:5], tasks[7]}
+
+
 def left(minute: float) -> ClaudeSession:
     """A session that was last heard then."""
     return rows.session(status="offline", last_heartbeat=minutes(minute))
