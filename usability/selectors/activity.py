@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import connection
 from django.db.models import Count, Q, Sum
 
+from gaia_site.database.plans import planned_anew
 from usability import hours
 from usability.buckets import ORIGIN, bucket_start
 from usability.models import MetricHour, UsabilityMetric
@@ -39,12 +40,13 @@ _OF_PUPIL = """
   FROM usability_metrics
   WHERE student_id = pupil.student_id AND timestamp >= %(since)s AND timestamp <= %(until)s
 """
+# `|| ''` keeps the type from the planner: where one pupil's pauses are the whole day, it would read the day for each pupil.
 _PRESENCE = f"""
 SELECT pupil.student_id, newest.received_at, blurred.at
 FROM unnest(%(students)s::text[]) AS pupil (student_id)
 CROSS JOIN LATERAL (SELECT received_at {_OF_PUPIL} ORDER BY timestamp DESC LIMIT 1) AS newest
 LEFT JOIN LATERAL (
-  SELECT timestamp AS at {_OF_PUPIL} AND metric_type NOT IN ('blur', 'pause', 'hesitation')
+  SELECT timestamp AS at {_OF_PUPIL} AND metric_type || '' NOT IN ('blur', 'pause', 'hesitation')
   ORDER BY timestamp DESC LIMIT 1
 ) AS active ON true
 CROSS JOIN LATERAL (
@@ -66,7 +68,10 @@ def presence_of(student_ids: Iterable[str], *, since: dt.datetime, until: dt.dat
     many there are. What comes late and tells of earlier does not make a pupil seen again.
     """
     asked = {"students": list(student_ids), "since": since, "until": until + dt.timedelta(minutes=5)}
-    return {student_id: Presence(seen, blurred) for student_id, seen, blurred in _rows(_PRESENCE, asked)}
+    # A kept plan is for all days. Where pupils send little it expects one row in each, and sorts all that there are.
+    with planned_anew():
+        rows = _rows(_PRESENCE, asked)
+    return {student_id: Presence(seen, blurred) for student_id, seen, blurred in rows}
 
 
 def strips_of(student_ids: Iterable[str], *, until: dt.datetime) -> dict[str, Strip]:

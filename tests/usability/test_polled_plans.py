@@ -1,0 +1,53 @@
+"""What is asked again and again reads no more than it is about, whatever the statistics say."""
+
+from __future__ import annotations
+
+import datetime as dt
+
+import pytest
+from django.utils import timezone
+
+from tests.plans import execute, most_read
+from usability.selectors.activity import presence_of
+
+pytestmark = pytest.mark.usefixtures("days")
+
+
+@pytest.fixture
+def noon() -> dt.datetime:
+    return timezone.now().replace(hour=12, minute=0, second=0, microsecond=0)
+
+
+def send(student_ids: list[str], each: int, *, until: dt.datetime, metric_type: str = "keypress") -> None:
+    execute(
+        "INSERT INTO usability_metrics (id, timestamp, received_at, metric_value, student_id, app_name, metric_type)"
+        " SELECT gen_random_uuid(), at, at, 1, pupil, 'fractions-lab', %s FROM generate_series(1, %s) n,"
+        " unnest(%s::text[]) pupil, LATERAL (SELECT %s - n * interval '10 ms' AS at) moment",
+        metric_type,
+        each,
+        student_ids,
+        until,
+    )
+
+
+def test_who_is_there_is_read_from_the_newest_rows_where_pupils_send_little(noon):
+    pupils = [f"p{number}" for number in range(200)]
+    send(pupils, 50, until=noon)
+    execute("ANALYZE usability_metrics")
+
+    def ask() -> None:
+        assert len(presence_of(pupils[:30], since=noon - dt.timedelta(hours=1), until=noon)) == 30
+
+    assert most_read("usability_metrics", ask) < 30 * 5
+
+
+@pytest.mark.parametrize("metric_type", ["keypress", "pause", "blur"])
+def test_a_day_that_is_all_one_pupils_is_not_read_to_see_who_else_is_there(noon, metric_type):
+    send(["p0"], 5_000, until=noon, metric_type=metric_type)
+    execute("ANALYZE usability_metrics")
+    send(["q0"], 3, until=noon)
+
+    def ask() -> None:
+        assert presence_of(["q0", "q1"], since=noon - dt.timedelta(hours=1), until=noon).keys() == {"q0"}
+
+    assert most_read("usability_metrics", ask) < 100
