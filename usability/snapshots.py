@@ -56,9 +56,7 @@ def take_snapshot(
     """
     if window_end <= window_start:
         raise ValueError(f"the window ends at {window_end}, before or when it begins ({window_start})")
-    pupils = sorted(
-        Enrollment.objects.current().filter(classroom=classroom).values_list("student_id", flat=True)
-    )
+    pupils = _pupils_of(classroom)
     totals = totals_of(pupils, since=window_start, until=window_end, app_name=app_name)
     worst = _worst_severities(pupils, app_name, window_start, window_end)
     row = ClassroomMetricsSnapshot(
@@ -115,13 +113,20 @@ def take_due(classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime) -> int:
     return taken
 
 
+def _pupils_of(classroom: Classroom) -> list[str]:
+    return sorted(
+        Enrollment.objects.current().filter(classroom=classroom).values_list("student_id", flat=True)
+    )
+
+
 def _apps_used(classroom: Classroom, begin: dt.datetime, end: dt.datetime) -> set[str]:
+    """The pupils are named: in a join the planner takes each for the one who has sent the most, and reads the window."""
+    pupils = _pupils_of(classroom)
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT DISTINCT m.app_name FROM usability_metrics m JOIN usability_enrollment e"
-            " ON e.student_id = m.student_id AND e.classroom_id = %s AND e.ended_on IS NULL"
-            " WHERE m.timestamp >= %s AND m.timestamp < %s",
-            [classroom.pk, begin, end],
+            "SELECT DISTINCT app_name FROM usability_metrics"
+            " WHERE student_id = ANY(%s) AND timestamp >= %s AND timestamp < %s",
+            [pupils, begin, end],
         )
         return {row[0] for row in cursor.fetchall()}
 

@@ -8,6 +8,7 @@ import pytest
 from django.utils import timezone
 
 from tests.plans import execute, most_read
+from usability import snapshots
 from usability.selectors.activity import presence_of
 
 pytestmark = pytest.mark.usefixtures("days")
@@ -51,3 +52,16 @@ def test_a_day_that_is_all_one_pupils_is_not_read_to_see_who_else_is_there(noon,
         assert presence_of(["q0", "q1"], since=noon - dt.timedelta(hours=1), until=noon).keys() == {"q0"}
 
     assert most_read("usability_metrics", ask) < 100
+
+
+def test_a_day_that_is_all_one_pupils_is_not_read_for_the_snapshot_of_another_class(other_room, noon):
+    send(["p0"], 5_000, until=noon)
+    execute("ANALYZE usability_metrics")
+    send(["q0"], 3, until=noon)
+
+    read = most_read(
+        "usability_metrics", lambda: snapshots.take_due([other_room.pk], now=noon + snapshots.GRACE)
+    )
+
+    assert read < 100
+    assert other_room.snapshots.count() == 1
