@@ -10,6 +10,7 @@ from django.utils import timezone
 from tests.plans import execute, most_read
 from usability import snapshots
 from usability.selectors.activity import presence_of
+from usability.selectors.watch import Known, news_of_seats
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -65,3 +66,17 @@ def test_a_day_that_is_all_one_pupils_is_not_read_for_the_snapshot_of_another_cl
 
     assert read < 100
     assert other_room.snapshots.count() == 1
+
+
+def test_a_poll_reads_no_old_snapshots_of_the_only_class_that_has_any(room, noon):
+    execute(
+        "INSERT INTO classroom_metrics_snapshots (id, updated_at, classroom_id, app_name, window_start, window_end,"
+        " student_count, active_count, struggling_student_count, snapshot_data)"
+        " SELECT gen_random_uuid(), at, %s, 'fractions-lab', at - interval '5 min', at, 6, 6, 0, '{}'"
+        " FROM generate_series(1, 5000) n, LATERAL (SELECT %s - n * interval '1 hour' AS at) moment",
+        room.pk,
+        noon,
+    )
+    execute("ANALYZE classroom_metrics_snapshots")
+
+    assert most_read("classroom_metrics_snapshots", lambda: news_of_seats([Known(room.pk)], now=noon)) < 100

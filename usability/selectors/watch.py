@@ -73,9 +73,9 @@ def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -
     recent = ClassroomMetricsSnapshot.objects.filter(
         classroom_id__in=keys, window_end__gt=now - SNAPSHOT_IS_NEWS
     )
-    snapshots = {
-        row.classroom_id: row for row in recent.order_by("classroom_id", "-id").distinct("classroom_id")
-    }
+    # By the window first: a kept plan for the highest id goes down all ids where there is no recent one.
+    newest = recent.order_by("classroom_id", "-window_end", "-id").distinct("classroom_id")
+    snapshots = {row.classroom_id: row for row in newest}
     return [_changed_seats(one, seats[one.classroom_id], snapshots.get(one.classroom_id)) for one in classes]
 
 
