@@ -35,3 +35,13 @@ class DatabaseWrapper(base.DatabaseWrapper):
         Behind a pooler the next transaction has another connection, which does not know it.
         """
         return super().chunked_cursor() if self.in_atomic_block else self.cursor()
+
+    def _configure_connection(self, connection: Any) -> bool:
+        """Once for each new connection; whether there is something to commit.
+
+        PostgreSQL compiles a statement whose estimate is high, each time anew, which takes longer than any of ours runs.
+        Not an option of the connection: a pooler refuses those.
+        """
+        super()._configure_connection(connection)
+        connection.execute("SET jit = off")
+        return True

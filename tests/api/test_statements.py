@@ -136,3 +136,10 @@ def test_no_cursor_outlives_a_transaction_for_a_pooler_would_lose_it() -> None:
     assert cursors_while_reading() == 0
     with transaction.atomic():
         assert cursors_while_reading() == 1
+
+
+def test_a_connection_of_the_pool_compiles_nothing_whatever_the_server_is_set_to():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT setting, source FROM pg_settings WHERE name = 'jit'")
+
+        assert cursor.fetchone() == ("off", "session")
