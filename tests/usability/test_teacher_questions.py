@@ -204,7 +204,7 @@ def test_the_strip_shows_what_was_done_in_the_last_ten_minutes(room, alice, rais
     lesson.does(180, "p1", "hint")
     lesson.does(240, "p1", "hesitation", 45)
     lesson.does(300, "p1", "keypress", 20)
-    lesson.does(301, "p1", "backspace", 20)
+    lesson.does(300.5, "p1", "backspace", 20)  # in the same half minute, whatever the second is now
     lesson.store()
 
     strip = selectors.live_class(room.pk, who=alice, now=now).signals[0].strip
