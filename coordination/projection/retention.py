@@ -33,11 +33,9 @@ def delete_old_tasks(before: datetime, most: int) -> int:
 
 def _first_unneeded(tasks: QuerySet[DistributedTask], most: int) -> list[uuid.UUID]:
     found: list[uuid.UUID] = []
-    for begin in itertools.count(0, most):
-        page = list(tasks.values_list("pk", flat=True)[begin : begin + most])
+    task_ids = tasks.values_list("pk", flat=True).iterator(most)
+    while len(found) < most and (page := list(itertools.islice(task_ids, most))):
         found += _unneeded(page)
-        if len(found) >= most or len(page) < most:
-            break
     return found[:most]
 
 
