@@ -408,15 +408,15 @@ def test_news_does_not_move_who_reads_further_down_nor_take_the_focus(teacher: P
     teacher.set_viewport_size({"width": 820, "height": 600})
     page = opened(teacher, demo)
     newcomer = name_of(page, demo, demo.student_ids[10])
-    reader = page.locator("#rest a").filter(has_not_text=newcomer).last
-    reader.focus()
-    told, place = reader.inner_text(), reader.bounding_box()
+    page.locator("#rest a").filter(has_not_text=newcomer).last.focus()
+    # At one stroke: each picture replaces the element.
+    focused = "[document.activeElement.innerText, document.activeElement.getBoundingClientRect().y]"
+    told, y = page.evaluate(focused)
 
     demo.asks_for_help(page.locator("#map a").filter(has_text=newcomer).get_attribute("href").split("/")[-2])
     expect(page.locator("#signals")).to_contain_text(newcomer)
 
-    assert page.evaluate("document.activeElement.innerText") == told
-    assert abs(reader.bounding_box()["y"] - place["y"]) < 2
+    assert page.evaluate(focused) == [told, pytest.approx(y, abs=2)]
 
 
 def test_by_keyboard_the_updates_are_reached_and_lead_back_to_the_cards(teacher: Page, demo: Demo) -> None:
@@ -631,10 +631,13 @@ def test_a_busy_server_may_put_off_a_picture_but_none_with_an_alert(teacher: Pag
         lambda one: one.fulfill(status=204) if "prefer" in one.request.headers else one.continue_(),
     )
     page = opened(teacher, demo)
+    counts = page.locator("#tally").text_content()
+
     asking(page, demo, demo.student_ids[0])
 
+    expect(page.locator("#tally")).not_to_have_text(counts)  # the card alone comes by the socket
     with page.expect_response(lambda answer: answer.status == 204):
         page.evaluate("window.passed = 15000")
     expect(page.locator("#note-offline")).to_be_hidden()
     with page.expect_response(lambda answer: answer.status == 200 and answer.url.endswith("/fragment/")):
-        page.evaluate("window.passed = 30000")
+        page.evaluate("window.passed += 30000")
