@@ -8,6 +8,7 @@ from django.db.backends.postgresql import base
 from psycopg_pool import PoolTimeout
 
 from gaia_site.database.lookout import lookout_of
+from gaia_site.database.session import SET_UP
 from gaia_site.database.watched import Silence
 
 
@@ -37,11 +38,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return super().chunked_cursor() if self.in_atomic_block else self.cursor()
 
     def _configure_connection(self, connection: Any) -> bool:
-        """Once for each new connection; whether there is something to commit.
-
-        PostgreSQL compiles a statement whose estimate is high, each time anew, which takes longer than any of ours runs.
-        Not an option of the connection: a pooler refuses those.
-        """
+        """Once for each new connection; whether there is something to commit."""
         super()._configure_connection(connection)
-        connection.execute("SET jit = off")
+        connection.execute(SET_UP, prepare=False)
         return True

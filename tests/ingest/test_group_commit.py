@@ -106,6 +106,13 @@ async def test_its_connections_are_made_with_all_that_the_database_url_says(
         assert await (await made.execute("SHOW search_path")).fetchone() == ("gaia",)
 
 
+async def test_its_commits_are_durable_whatever_the_server_is_set_to(stored: None) -> None:
+    commits = buffer.GroupCommit(f"{_conninfo()} options='-c synchronous_commit=off'", lambda batches: None)
+
+    async with await commits._connect() as made:
+        assert await (await made.execute("SHOW synchronous_commit")).fetchone() == ("on",)
+
+
 @pytest.mark.parametrize(("is_pooler", "limit"), [(False, "8s"), (True, "0")])
 async def test_a_pooler_is_sent_no_options_and_left_no_time_limit_for_its_other_clients(
     stored: None, is_pooler: bool, limit: str

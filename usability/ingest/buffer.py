@@ -29,6 +29,7 @@ from prometheus_client import Counter as Total
 from prometheus_client import Gauge, Histogram
 
 from gaia_site.background import in_database
+from gaia_site.database.session import SET_UP
 from usability import partitions
 from usability.ingest import exchange
 from usability.ingest.copy import COPY_STATEMENT, Encoded, copy_data
@@ -328,6 +329,7 @@ class GroupCommit:
         with socket.socket(fileno=os.dup(connection.fileno())) as wire:
             wire.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
         try:
+            await connection.execute(SET_UP, prepare=False)
             # Not as `options`, which PgBouncer refuses. It keeps a time zone for each client, but would hand the time
             # limit on to others; it is known by a process id that is not the server's.
             await connection.execute(

@@ -1,0 +1,51 @@
+"""PostgreSQL and Redis as somebody else has set them up."""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+from django.db import connection
+from django.db.utils import ConnectionHandler
+
+pytestmark = pytest.mark.django_db
+
+
+@contextmanager
+def database_with(**options: Any) -> Iterator[Any]:
+    """Django's way to the tests' PostgreSQL, by a pool of its own."""
+    described = connection.settings_dict | {"OPTIONS": connection.settings_dict["OPTIONS"] | options}
+    own = ConnectionHandler({"default": {}, "own": described})["own"]
+    try:
+        yield own
+    finally:
+        own.close()
+        own.close_pool()
+
+
+def asked(own: Any, sql: str) -> Any:
+    with own.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchone()[0]
+
+
+@pytest.mark.parametrize(
+    ("setting", "sql", "answer"),
+    [
+        ("DateStyle=SQL,DMY", "SELECT '2026-02-01Z'::timestamptz", dt.datetime(2026, 2, 1, tzinfo=dt.UTC)),
+        ("IntervalStyle=sql_standard", "SELECT interval '1 day'", dt.timedelta(days=1)),
+        ("extra_float_digits=0", "SELECT 0.1::float8 + 0.2", 0.1 + 0.2),
+        ("standard_conforming_strings=off", r"SELECT '\d'", r"\d"),
+        ("default_transaction_isolation=serializable", "SHOW transaction_isolation", "read committed"),
+        ("synchronous_commit=off", "SHOW synchronous_commit", "on"),
+        ("synchronous_commit=remote_apply", "SHOW synchronous_commit", "remote_apply"),
+    ],
+)
+def test_what_the_code_counts_on_holds_whatever_the_server_is_set_to(
+    setting: str, sql: str, answer: Any
+) -> None:
+    with database_with(options=f"-c {setting}") as own:
+        assert asked(own, sql) == answer
