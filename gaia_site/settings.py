@@ -78,7 +78,7 @@ TEMPLATES = [
 ]
 
 # Storage. Under ASGI each request has a thread of its own, so a connection kept by a thread is never used
-# again: psycopg's pool does it, with CONN_MAX_AGE 0. The health check notices a restarted PostgreSQL.
+# again: psycopg's pool does it, with CONN_MAX_AGE 0. Our backend checks each, and so notices a restarted PostgreSQL.
 
 # A PostgreSQL whose host has vanished says nothing any more. TCP alone waits for it for 15 minutes where something was
 # sent, for two hours where an answer is awaited; each of these can be set in DATABASE_URL.
@@ -110,7 +110,6 @@ def _database(url: str) -> dict[str, object]:
         "ENGINE": "gaia_site.database",
         **{name: str(parts.pop(key, "") or "") for key, name in named.items()},
         "CONN_MAX_AGE": 0,
-        "CONN_HEALTH_CHECKS": True,
         "OPTIONS": {**_NOTICES_SILENCE, **parts, "pool": _POOL, **_PREPARED},
     }
 

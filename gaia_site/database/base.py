@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
+import psycopg
 from django.db.backends.postgresql import base
 from psycopg_pool import PoolTimeout
 
@@ -25,10 +27,27 @@ class DatabaseWrapper(base.DatabaseWrapper):
             lookout.look()  # it does so still, unless its thread has failed
             raise Silence("PostgreSQL does not answer")
         try:
-            return super().get_new_connection(conn_params)
+            return self._working(conn_params) if self.pool else super().get_new_connection(conn_params)
         except PoolTimeout:
             lookout.look()
             raise
+
+    def _working(self, conn_params: dict[str, Any]) -> Any:
+        """The first of the pool that answers: a restart, or a limit on idle sessions, ends all of them at once.
+
+        The pool's own check sleeps 1, 2 and 4 s between them, and gives up at the fourth.
+        """
+        until_s = time.monotonic() + self.pool.timeout
+        while True:
+            connection = super().get_new_connection(conn_params)
+            try:
+                self.pool.check_connection(connection)
+            except BaseException as error:
+                self.pool.putconn(connection)
+                if not isinstance(error, psycopg.Error) or time.monotonic() >= until_s:
+                    raise
+            else:
+                return connection
 
     def chunked_cursor(self) -> Any:
         """The cursor of `iterator()`, and so of every form's choices: at the server only within a transaction.

@@ -49,3 +49,13 @@ def test_what_the_code_counts_on_holds_whatever_the_server_is_set_to(
 ) -> None:
     with database_with(options=f"-c {setting}") as own:
         assert asked(own, sql) == answer
+
+
+def test_connections_that_the_server_ended_while_they_were_idle_cost_no_wait() -> None:
+    pool = connection.settings_dict["OPTIONS"]["pool"] | {"min_size": 5, "max_size": 5}
+    with database_with(pool=pool, application_name="idle") as own:
+        own.pool.open(wait=True)
+        ending = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity WHERE application_name = 'idle'"
+        assert asked(connection, ending) == 5
+
+        assert asked(own, "SELECT 1") == 1

@@ -300,8 +300,8 @@ async def test_connections_that_broke_are_rebuilt(ingest: Ingest) -> None:
 
     answers = [await answer_of(ingest, {"metrics": [metric()]}) for _ in range(4)]
 
-    assert answers[-1] == 202
-    assert await count() == 4 + answers.count(202)
+    assert answers == [202] * 4
+    assert await count() == 8
 
 
 def end_connections() -> None:

@@ -17,6 +17,7 @@ import asyncio
 import datetime as dt
 import logging
 import os
+import select
 import socket
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
@@ -260,6 +261,9 @@ class GroupCommit:
         counts = self._take_counts()
         try:
             async with asyncio.timeout(COMMIT_TIMEOUT_S):
+                if connection is not None and _was_ended(connection):
+                    await connection.close()
+                    connection = None
                 if connection is None:
                     connection = await self._connect()
                 await self._commit(connection, group, counts)
@@ -483,6 +487,13 @@ class GroupCommit:
     async def _add_counts(connection: psycopg.AsyncConnection, counts: Counter[CountKey]) -> None:
         if counts:
             await connection.execute(ADD_COUNTS, columns_of(counts))
+
+
+def _was_ended(idle: psycopg.AsyncConnection) -> bool:
+    """Whether there is something to read: all that a server says unasked is that it ends the connection."""
+    wire = select.poll()
+    wire.register(idle.fileno(), select.POLLIN)
+    return bool(wire.poll(0))
 
 
 def _without_repetitions(group: list[Batch]) -> tuple[list[tuple[Batch, Batch]], list[Batch]]:
