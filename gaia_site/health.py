@@ -43,12 +43,14 @@ def metrics(request: HttpRequest) -> HttpResponse:
 
 
 def _database_answers() -> bool:
+    """To a write, though it is of no row: a standby answers reads."""
     try:
         with connection.cursor() as cursor:
-            cursor.execute("SELECT 1")
-        hand_back_connection()  # a node that hangs is waited for, and anybody may ask
+            cursor.execute("DELETE FROM django_session WHERE false")
     except DatabaseError:
         return False
+    finally:
+        hand_back_connection()  # a node that hangs is waited for, and anybody may ask
     return True
 
 

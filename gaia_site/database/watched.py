@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, ClassVar, Self
 
 import psycopg
@@ -45,10 +47,21 @@ class WatchedConnection(psycopg.Connection):
     def wait(self, gen: PQGen[RV], *args: Any, **kwargs: Any) -> RV:
         """Where psycopg waits, for whatever it is. Raises Silence, and the connection is then broken."""
         try:
-            return super().wait(self.watched(gen), *args, **kwargs)
+            with self.left_if_read_only():
+                return super().wait(self.watched(gen), *args, **kwargs)
         except Silence:
             self.pgconn.finish()
             raise
+
+    @contextmanager
+    def left_if_read_only(self) -> Iterator[None]:
+        """A server that takes no writes is as good as away. After a failover the next connection may find one that does."""
+        try:
+            yield
+        except psycopg.errors.ReadOnlySqlTransaction as error:
+            log.error("database_read_only")  # noqa: TRY400  whoever gets the error has its traceback
+            self.pgconn.finish()
+            raise psycopg.OperationalError("PostgreSQL is read-only") from error
 
     def watched(self, exchange: PQGen[RV]) -> PQGen[RV]:
         """The same exchange, which raises Silence. Whoever waits for it wakes it now and then with nothing ready."""

@@ -8,8 +8,11 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from django.db import connection
+from django.db import OperationalError, connection
 from django.db.utils import ConnectionHandler
+
+from gaia_site import health
+from gaia_site.statements import Statement
 
 pytestmark = pytest.mark.django_db
 
@@ -59,3 +62,32 @@ def test_connections_that_the_server_ended_while_they_were_idle_cost_no_wait() -
         assert asked(connection, ending) == 5
 
         assert asked(own, "SELECT 1") == 1
+
+
+def test_a_write_to_a_standby_is_an_outage_and_its_connection_is_not_used_again() -> None:
+    with database_with() as own:
+        asked(own, "SELECT set_config('default_transaction_read_only', 'on', false)")
+
+        with pytest.raises(OperationalError, match="read-only"):
+            asked(own, "DELETE FROM auth_group RETURNING id")
+        own.close()
+
+        assert asked(own, "SHOW transaction_read_only") == "off"
+
+
+async def test_so_it_is_for_a_statement_of_the_event_loop() -> None:
+    refused = Statement(
+        "SELECT nextval('auth_group_id_seq')::text FROM set_config('transaction_read_only', 'on', true)"
+    )
+
+    with pytest.raises(OperationalError, match="read-only"):
+        await refused.run_async([])
+
+
+def test_with_a_standby_it_is_not_ready_until_it_has_connected_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+    with database_with() as own:
+        monkeypatch.setattr(health, "connection", own)
+        monkeypatch.setattr(health, "hand_back_connection", own.close)
+        asked(own, "SELECT set_config('default_transaction_read_only', 'on', false)")
+
+        assert [health._database_answers(), health._database_answers()] == [False, True]

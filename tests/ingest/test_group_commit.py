@@ -304,6 +304,16 @@ async def test_connections_that_broke_are_rebuilt(ingest: Ingest) -> None:
     assert await count() == 8
 
 
+async def test_what_a_standby_refuses_is_to_be_sent_again_by_another_connection(
+    commits: buffer.GroupCommit,
+) -> None:
+    made, refused = await commits._connect(), batch(1)
+    await made.execute("SET default_transaction_read_only = on")
+
+    assert await commits._store_group(made, [refused]) is None
+    assert isinstance(refused.done.exception(), buffer.Unavailable)
+
+
 def end_connections() -> None:
     with psycopg.connect(_conninfo(), autocommit=True) as connection:
         connection.execute(

@@ -270,6 +270,7 @@ class GroupCommit:
         except (
             psycopg.OperationalError,
             psycopg.InterfaceError,
+            psycopg.errors.ReadOnlySqlTransaction,
             DatabaseError,
             OSError,
             TimeoutError,
