@@ -12,6 +12,7 @@ from psycopg_pool import PoolTimeout
 from gaia_site.database.lookout import lookout_of
 from gaia_site.database.session import SET_UP
 from gaia_site.database.watched import Silence
+from gaia_site.env import WrongSetting
 
 
 class DatabaseWrapper(base.DatabaseWrapper):
@@ -48,6 +49,16 @@ class DatabaseWrapper(base.DatabaseWrapper):
                     raise
             else:
                 return connection
+
+    def prepare_database(self) -> None:
+        """What `migrate` begins with. Raises WrongSetting where some names and texts could not be stored."""
+        self.ensure_connection()
+        encoding = self.connection.info.parameter_status("server_encoding")
+        if encoding != "UTF8":
+            raise WrongSetting(
+                f"DATABASE_URL names a database in the encoding {encoding}. "
+                "Allowed: UTF8 (CREATE DATABASE … ENCODING 'UTF8' TEMPLATE template0)."
+            )
 
     def chunked_cursor(self) -> Any:
         """The cursor of `iterator()`, and so of every form's choices: at the server only within a transaction.

@@ -7,11 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import psycopg
 import pytest
 from django.db import OperationalError, connection
 from django.db.utils import ConnectionHandler
 
 from gaia_site import health
+from gaia_site.env import WrongSetting
 from gaia_site.statements import Statement
 
 pytestmark = pytest.mark.django_db
@@ -91,3 +93,14 @@ def test_with_a_standby_it_is_not_ready_until_it_has_connected_anew(monkeypatch:
         asked(own, "SELECT set_config('default_transaction_read_only', 'on', false)")
 
         assert [health._database_answers(), health._database_answers()] == [False, True]
+
+
+@pytest.mark.parametrize("encoding", ["LATIN1", "SQL_ASCII"])
+def test_no_tables_are_made_in_a_database_that_cannot_hold_every_name(
+    encoding: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection.prepare_database()
+    monkeypatch.setattr(psycopg.ConnectionInfo, "parameter_status", lambda info, name: encoding)
+
+    with pytest.raises(WrongSetting, match=f"DATABASE_URL .* {encoding}"):
+        connection.prepare_database()
