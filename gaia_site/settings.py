@@ -6,7 +6,7 @@ from pathlib import Path
 from csp.constants import NONE, SELF
 from psycopg.conninfo import conninfo_to_dict
 
-from gaia_site import env, telemetry
+from gaia_site import broker, env, telemetry
 from gaia_site.database.watched import WatchedConnection
 
 BASE_DIR = Path(__file__).resolve().parent.parent
@@ -122,7 +122,7 @@ if GAIA.redis_url:
     CHANNEL_LAYERS = {
         "default": {
             "BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer",
-            "CONFIG": {"hosts": [GAIA.redis_url], "prefix": "gaia"},
+            "CONFIG": {"hosts": [{"address": GAIA.redis_url, "retry": broker.ONCE_MORE}], "prefix": "gaia"},
         }
     }
     CACHES = {

@@ -21,6 +21,7 @@ import redis
 import redis.asyncio
 from django.conf import settings
 
+from gaia_site import broker
 from gaia_site.problems import Problem
 
 log = logging.getLogger("gaia.api")
@@ -230,4 +231,4 @@ def _redis() -> redis.Redis:
 @cache
 def _redis_async() -> redis.asyncio.Redis:
     """One client for the process: daphne runs a single event loop."""
-    return redis.asyncio.Redis.from_url(settings.GAIA.redis_url, **_options())
+    return redis.asyncio.Redis.from_url(settings.GAIA.redis_url, retry=broker.ONCE_MORE, **_options())

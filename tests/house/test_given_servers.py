@@ -9,10 +9,12 @@ from typing import Any
 
 import psycopg
 import pytest
+import redis
+from channels.layers import get_channel_layer
 from django.db import OperationalError, connection
 from django.db.utils import ConnectionHandler
 
-from gaia_site import health
+from gaia_site import health, throttling
 from gaia_site.env import WrongSetting
 from gaia_site.statements import Statement
 
@@ -104,3 +106,20 @@ def test_no_tables_are_made_in_a_database_that_cannot_hold_every_name(
 
     with pytest.raises(WrongSetting, match=f"DATABASE_URL .* {encoding}"):
         connection.prepare_database()
+
+
+async def test_connections_that_redis_ended_while_they_were_idle_cost_no_hint_and_no_count(
+    settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse_once(*_: object, **__: object) -> None:
+        monkeypatch.undo()
+        raise redis.ConnectionError("Connection lost")
+
+    layer, counter = get_channel_layer(), throttling._redis_async.__wrapped__()
+    for send in (lambda: layer.group_send("nobody", {}), counter.ping):
+        await send()
+        monkeypatch.setattr(redis.asyncio.connection.AbstractConnection, "send_packed_command", refuse_once)
+
+        await send()
+
+    await counter.aclose()
