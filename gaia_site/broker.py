@@ -1,6 +1,7 @@
 """What the clients of Redis share."""
 
 from redis import ConnectionError as Ended
+from redis import Redis
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
@@ -9,3 +10,8 @@ ONCE_MORE = Retry(NoBackoff(), 1, supported_errors=(Ended,))
 
 Not after a timeout: a Redis that hangs would be waited for twice.
 """
+
+
+def must_take_writes(client: Redis) -> None:
+    """Raises RedisError. A replica answers PING, and so does a server that is full."""
+    client.set("gaia:ready", "", ex=1)

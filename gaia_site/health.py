@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import urllib3
 from django.conf import settings
 from django.db import Error as DatabaseError
@@ -10,7 +12,7 @@ from django.http import Http404, HttpRequest, HttpResponse, JsonResponse
 from django.views.decorators.http import require_safe
 from redis import Redis, RedisError
 
-from gaia_site import telemetry
+from gaia_site import broker, telemetry
 from gaia_site.background import hand_back_connection
 
 PROBE_TIMEOUT_S = 2.0
@@ -58,15 +60,19 @@ def _broker_answers() -> bool:
     """A missing broker is no fault where none is configured: pushing then stays inside the process."""
     if settings.GAIA.redis_url is None:
         return True
-    broker = Redis.from_url(
-        settings.GAIA.redis_url, socket_timeout=PROBE_TIMEOUT_S, socket_connect_timeout=PROBE_TIMEOUT_S
-    )
+    client = _client_of(settings.GAIA.redis_url)
     try:
-        return bool(broker.ping())
+        broker.must_take_writes(client)
     except RedisError:
+        client.connection_pool.disconnect(inuse_connections=False)  # the address may lead elsewhere by now
         return False
-    finally:
-        broker.close()
+    return True
+
+
+@cache
+def _client_of(url: str) -> Redis:
+    """Kept: for a new connection by TLS all the system's certificates are read, and anybody may ask."""
+    return Redis.from_url(url, socket_timeout=PROBE_TIMEOUT_S, socket_connect_timeout=PROBE_TIMEOUT_S)
 
 
 _nodes = urllib3.PoolManager(

@@ -145,8 +145,10 @@ class StreamReader:
         return newest[0][0].decode() if newest else "0-0"
 
     def _lose(self, error: Exception) -> None:
-        if self.is_up:
-            log.warning("stream_lost", extra={"error": type(error).__name__})
+        is_first_try = self._retry_at_s == float("-inf")
+        if self.is_up or is_first_try:
+            # Its text tells a wrong certificate from a wrong port; no command of a reader has a pupil's data.
+            log.warning("stream_lost", extra={"error": type(error).__name__, "reason": str(error)})
         self.close()
         STREAM_UP.set(0)
         self._retry_at_s = self._monotonic_s() + REDIS_RETRY_S

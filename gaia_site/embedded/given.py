@@ -5,6 +5,7 @@ from __future__ import annotations
 import psycopg
 import redis
 
+from gaia_site import broker
 from gaia_site.env import WrongSetting
 
 PROBE_TIMEOUT_S = 5
@@ -21,8 +22,8 @@ def must_answer(database_url: str | None, redis_url: str | None) -> None:
         try:
             with redis.Redis.from_url(
                 redis_url, socket_timeout=PROBE_TIMEOUT_S, socket_connect_timeout=PROBE_TIMEOUT_S
-            ) as broker:
-                broker.ping()
+            ) as client:
+                broker.must_take_writes(client)
         except (redis.RedisError, ValueError) as error:  # a port that is no number is a ValueError
             raise _not_reached("REDIS_URL", "Redis", error) from error
 

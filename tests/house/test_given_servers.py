@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import itertools
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -17,6 +18,7 @@ from django.db.utils import ConnectionHandler
 from gaia_site import health, throttling
 from gaia_site.env import WrongSetting
 from gaia_site.statements import Statement
+from usability.stored_stream import StreamReader
 
 pytestmark = pytest.mark.django_db
 
@@ -123,3 +125,26 @@ async def test_connections_that_redis_ended_while_they_were_idle_cost_no_hint_an
         await send()
 
     await counter.aclose()
+
+
+def test_with_a_redis_that_takes_no_writes_it_is_not_ready(settings: Any) -> None:
+    with redis.Redis.from_url(settings.GAIA.redis_url) as owner:
+        was = owner.config_get("maxmemory*")
+        owner.config_set("maxmemory-policy", "noeviction", "maxmemory", 1)
+        try:
+            assert not health._broker_answers()
+        finally:
+            owner.config_set("maxmemory", was["maxmemory"], "maxmemory-policy", was["maxmemory-policy"])
+
+    assert health._broker_answers()
+
+
+def test_a_worker_that_never_reached_redis_says_why_once(caplog: pytest.LogCaptureFixture) -> None:
+    reader = StreamReader("redis://gaia:a-secret@127.0.0.1:9", itertools.count(step=60).__next__)
+
+    reader.follow([0])
+    reader.read(1)
+
+    (line,) = caplog.records
+    assert "127.0.0.1:9" in line.reason
+    assert "a-secret" not in line.reason
