@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
+import ssl
 import time
 import uuid
 from collections import defaultdict
@@ -166,6 +167,19 @@ async def test_without_redis_metrics_are_stored_and_acknowledged_all_the_same(st
 
     assert [answer.status for answer in answers] == [202] * 3
     assert len(await sync_to_async(stored_of)(["stu-0001"])) == 3
+
+
+async def test_certificates_are_read_once_however_often_it_connects(monkeypatch: pytest.MonkeyPatch) -> None:
+    read = []
+    monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *given: read.append(given))
+    monkeypatch.setattr(stream, "PAUSE_S", 0)
+    streamer = stream.Streamer("rediss://127.0.0.1:9")
+
+    for _ in range(2):
+        streamer._waiting[0] = []
+        await streamer._send_for_a_while()
+
+    assert len(read) == 1
 
 
 async def test_what_is_stored_while_the_connection_closes_is_handed_over(

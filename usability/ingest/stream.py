@@ -19,6 +19,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -178,16 +179,18 @@ class Streamer:
             await asyncio.wait([self._task], timeout=2 * TIMEOUT_S)
             self._task.cancel()
 
+    @cached_property
+    def _client(self) -> redis.asyncio.Redis:
+        """Kept, though its connection is not: for TLS a new one reads all the system's certificates, in the event loop."""
+        return redis.asyncio.Redis.from_url(
+            self._url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S
+        )
+
     async def _send_for_a_while(self) -> None:
         """Send what waits over one connection; ends when nothing comes, so that no idle task is left behind."""
         while self._waiting:  # something may have come while the connection was closed
             try:
-                async with redis.asyncio.Redis.from_url(
-                    self._url,
-                    socket_timeout=TIMEOUT_S,
-                    socket_connect_timeout=TIMEOUT_S,
-                    single_connection_client=True,
-                ) as client:
+                async with self._client as client:
                     while self._waiting:
                         await self._send(client)
                         await self._rest()
