@@ -238,6 +238,17 @@ def test_a_pupil_who_works_in_another_app_is_not_missing_in_the_first(leaves):
     assert classroom.open_episodes(both) == []
 
 
+def test_so_it_is_where_the_room_was_saved_while_the_pupil_was_missing():
+    missing, _ = run(Pupil().answers("-", item="1").does(20, "blur"), until_s=400)
+    second = Pupil(app_name="reading").does(401, "keypress", 3)
+    saved = classroom.decode(classroom.encode(missing))
+
+    _, decisions = classroom.step(saved, observed(second), now_ms=START_MS + 800_000)
+
+    assert len(classroom.open_episodes(missing)) == 1
+    assert decisions == classroom.step(missing, observed(second), now_ms=START_MS + 800_000)[1]
+
+
 # Class cards
 
 

@@ -182,6 +182,8 @@ def is_waited_for(student: StudentState) -> bool:
 
 def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
     """The pupil is at another app: until something is done in this one, silence here says nothing."""
+    if student.plan is not ready:
+        _plan_timers(student, ready)
     for slot in ABSENCE_SLOTS:
         student.states[slot] = DETECTORS[slot].start()
     over = [
