@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from dotenv import load_dotenv
+from psycopg import ProgrammingError
+from psycopg.conninfo import conninfo_to_dict
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -187,6 +189,22 @@ def _url_with_scheme(*schemes: str) -> Callable[[str], str]:
     return parse
 
 
+def _database_url(text: str) -> str:
+    """A password that is not encoded ends up in the host or the port, which errors quote."""
+    try:
+        parts = conninfo_to_dict(_url_with_scheme("postgresql", "postgres")(text))
+    except ProgrammingError as error:
+        raise ValueError(text) from error
+    if re.match(r"[^/@]+@", str(parts.get("host", ""))) or re.search(r"[^0-9,]", str(parts.get("port", ""))):
+        raise ValueError(text)
+    return text
+
+
+def _broker_url(text: str) -> str:
+    _ = urlsplit(text).port  # raises where it is a part of the password
+    return _url_with_scheme("redis", "rediss", "unix")(text)
+
+
 def _matching(pattern: str) -> Callable[[str], str]:
     def parse(text: str) -> str:
         if re.fullmatch(pattern, text) is None:
@@ -200,10 +218,8 @@ BOOLEAN = Kind(_boolean, "true or false")
 ADDRESS = Kind(_address, "HOST:PORT")
 WORDS = Kind(_words, "words separated by commas")
 SECRET = Kind(_matching(r"[^\s]{32,}"), "at least 32 characters without a space")
-DATABASE = Kind(_url_with_scheme("postgresql", "postgres"), "postgresql://USER:PASSWORD@HOST:PORT/NAME")
-BROKER = Kind(
-    _url_with_scheme("redis", "rediss", "unix"), "redis://HOST:PORT/0, rediss://… or unix:///SOCKET?db=0"
-)
+DATABASE = Kind(_database_url, "postgresql://USER:PASSWORD@HOST:PORT/NAME, percent-encoded")
+BROKER = Kind(_broker_url, "redis://HOST:PORT/0, rediss://… or unix:///SOCKET?db=0, percent-encoded")
 
 
 def _variable(name: str, kind: Kind, default: str | None, purpose: str, *, secret: bool = False) -> Any:
@@ -482,10 +498,10 @@ def load(folder: Path, *, after_up: bool = True) -> Environment:
 def _parsed(variable: Variable, text: str) -> Any:
     try:
         return variable.kind.parse(text)
-    except (ValueError, KeyError) as error:
+    except (ValueError, KeyError):
         shown = f"a secret of {len(text)} characters" if variable.secret else repr(text)
         message = f"{variable.name} is {shown}. Allowed: {variable.kind.allowed}."
-        raise WrongSetting(message) from error
+        raise WrongSetting(message) from None  # the cause quotes the value
 
 
 def _completed(environment: Environment, folder: Path) -> Environment:

@@ -24,7 +24,7 @@ def must_answer(database_url: str | None, redis_url: str | None) -> None:
                 redis_url, socket_timeout=PROBE_TIMEOUT_S, socket_connect_timeout=PROBE_TIMEOUT_S
             ) as client:
                 broker.must_take_writes(client)
-        except (redis.RedisError, ValueError) as error:  # a port that is no number is a ValueError
+        except (redis.RedisError, ValueError) as error:  # a wrong parameter is a ValueError
             raise _not_reached("REDIS_URL", "Redis", error) from error
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import datetime as dt
 import itertools
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -15,7 +17,7 @@ from channels.layers import get_channel_layer
 from django.db import OperationalError, connection
 from django.db.utils import ConnectionHandler
 
-from gaia_site import health, throttling
+from gaia_site import env, health, throttling
 from gaia_site.env import WrongSetting
 from gaia_site.statements import Statement
 from usability.stored_stream import StreamReader
@@ -148,3 +150,23 @@ def test_a_worker_that_never_reached_redis_says_why_once(caplog: pytest.LogCaptu
     (line,) = caplog.records
     assert "127.0.0.1:9" in line.reason
     assert "a-secret" not in line.reason
+
+
+@pytest.mark.parametrize(
+    ("name", "url"),
+    [
+        ("DATABASE_URL", "postgresql://gaia:hush%zz@db/gaia"),
+        ("DATABASE_URL", "postgresql://gaia:hush/a@db/gaia"),
+        ("DATABASE_URL", "postgresql://gaia:a@hush@db/gaia"),
+        ("REDIS_URL", "redis://gaia:hush/a@broker/0"),
+    ],
+)
+def test_a_password_that_is_not_percent_encoded_is_refused_and_not_quoted(
+    name: str, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(name, url)
+
+    with pytest.raises(WrongSetting, match=f"{name} .* percent-encoded") as refusal:
+        env.load(tmp_path)
+
+    assert "hush" not in "".join(traceback.format_exception(refusal.value))

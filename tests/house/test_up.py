@@ -305,7 +305,7 @@ def test_a_wrong_setting_is_refused_before_anything_starts(data: Path, up: Calla
         ("GAIA_DATA_DIR", "/proc/gaia", "Choose a folder that this account may write."),
         ("DATABASE_URL", "postgresql://gaia:a-password@127.0.0.1:9/gaia", "without it `up` starts its own"),
         ("REDIS_URL", "redis://:a-password@127.0.0.1:9/0", "without it `up` starts its own"),
-        ("REDIS_URL", "redis://127.0.0.1:port/0", "without it `up` starts its own"),
+        ("REDIS_URL", "redis://127.0.0.1:9/0?socket_timeout=soon", "without it `up` starts its own"),
         ("HOST", "192.0.2.1", "HOST=127.0.0.1 serves this machine alone"),
         ("HOST", "no-such-host.invalid", "HOST=127.0.0.1 serves this machine alone"),
     ],
