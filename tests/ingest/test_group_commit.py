@@ -314,6 +314,16 @@ async def test_what_a_standby_refuses_is_to_be_sent_again_by_another_connection(
     assert isinstance(refused.done.exception(), buffer.Unavailable)
 
 
+async def test_the_log_says_why_no_connection_was_made(
+    stored: None, caplog: pytest.LogCaptureFixture
+) -> None:
+    commits = buffer.GroupCommit(f"{_conninfo()} dbname=nowhere", lambda batches: None)
+
+    await commits._store_group(None, [])
+
+    assert '"nowhere" does not exist' in caplog.records[-1].reason
+
+
 def end_connections() -> None:
     with psycopg.connect(_conninfo(), autocommit=True) as connection:
         connection.execute(

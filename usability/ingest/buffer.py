@@ -293,7 +293,9 @@ class GroupCommit:
     ) -> None:
         """The database is away or too slow: tell those who wait, and pause before the next attempt."""
         FAILURES.labels("unavailable").inc()
-        log.error("ingest_database_unavailable", extra={"batches": len(group), "error": type(error).__name__})
+        told = {"batches": len(group), "error": type(error).__name__}
+        # Without a connection no row was sent that the text could quote.
+        log.error("ingest_database_unavailable", extra=told | ({} if connection else {"reason": str(error)}))
         self._fail_group(group, Unavailable("the database is not available"))
         if connection is not None:
             # Closing the socket ends a statement that still runs; it does not wait for an answer.
