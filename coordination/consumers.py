@@ -27,8 +27,6 @@ log = logging.getLogger("gaia.push")
 class CoordinationConsumer(Socket):
     """One socket."""
 
-    channel_layer_alias = ""  # it gets no messages from others, and must open while their broker is away
-
     async def connect(self) -> None:
         """Accepts, then closes with the reason where there is one: a refused handshake has no code."""
         await self.accept()

@@ -26,6 +26,7 @@ def close_code(problem: Problem) -> int:
 class Socket(AsyncWebsocketConsumer):
     """One socket, opened with a key or by a signed-in browser."""
 
+    channel_layer_alias = ""  # with a channel of its own it would not open while the broker is away
     _is_closed = False
 
     async def who(self) -> Principal:

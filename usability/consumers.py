@@ -25,7 +25,7 @@ from gaia_site.background import in_database
 from gaia_site.models import Scope
 from gaia_site.problems import Problem
 from gaia_site.sockets import INTERNAL_ERROR, NOT_ALLOWED, TRY_AGAIN_LATER, Socket, close_code
-from usability import access, push, selectors, watching
+from usability import access, selectors, watching
 from usability.errors import NotFound
 from usability.kinds import AlertState
 from usability.policies import zone_of
@@ -80,13 +80,7 @@ class ClassroomConsumer(Socket):
     async def disconnect(self, code: int) -> None:
         """Looks away."""
         if self._watch is not None:
-            await push.leave(self._classroom_id, self.channel_name)
             await watching.look_away(self._watch, self)
-
-    async def classroom_hint(self, message: dict[str, Any]) -> None:
-        """A hint from the channel layer: the rows have news."""
-        if self._watch is not None:
-            self._watch.nudge()
 
     # ------------------------------------------------------------ the beginning
 
@@ -94,7 +88,7 @@ class ClassroomConsumer(Socket):
         """Look on first, then read: whatever is not in what is read will be told."""
         await self._check()
         self._watch = await watching.look_on(self._classroom_id, self)
-        await push.join(self._classroom_id, self.channel_name)
+        await self._watch.wait_for_broker()
         picture = await in_database(self._picture)
         is_known = after is not None and after <= picture.cursor
         self._cursor = after if is_known else picture.cursor

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -22,6 +23,7 @@ from redis.exceptions import RedisError
 
 if TYPE_CHECKING:
     import uuid
+    from collections.abc import Callable
 
 log = logging.getLogger("gaia.push")
 
@@ -64,20 +66,33 @@ async def _send(group: str, message: dict[str, object]) -> None:
         await get_channel_layer().group_send(group, message)
 
 
-async def join(classroom_id: uuid.UUID | str, channel_name: str) -> bool:
-    """Subscribe a socket's channel to its classroom; False where the broker does not answer (it polls then)."""
-    return await _quietly(get_channel_layer().group_add(group_of(classroom_id), channel_name))
-
-
-async def leave(classroom_id: uuid.UUID | str, channel_name: str) -> None:
-    """Undo `join`; a broker that does not answer has forgotten the socket already."""
-    await _quietly(get_channel_layer().group_discard(group_of(classroom_id), channel_name))
-
-
-async def _quietly(call: object) -> bool:
+async def listen(classroom_id: uuid.UUID, heard: Callable[[], None], joined: asyncio.Event) -> None:
+    """Until cancelled, call `heard` for each hint that comes once `joined` is set. A broker that is away is waited for."""
+    layer, group = get_channel_layer(), group_of(classroom_id)
+    channel = await _join(group)
+    joined.set()
     try:
-        async with asyncio.timeout(SEND_TIMEOUT_S):
-            await call  # type: ignore[misc]
-    except (OSError, TimeoutError, RedisError):
-        return False
-    return True
+        while True:
+            await layer.receive(channel)
+            heard()
+    finally:
+        with suppress(OSError, RedisError):  # a broker that does not answer has forgotten it already
+            async with asyncio.timeout(SEND_TIMEOUT_S):
+                await layer.group_discard(group, channel)
+
+
+async def _join(group: str) -> str:
+    """A new channel in the group. All classrooms rest together: the layer keeps a queue of each try that failed."""
+    global _rests_until_s  # noqa: PLW0603  one memory a process
+    layer = get_channel_layer()
+    while True:
+        if (left_s := _rests_until_s - time.monotonic()) > 0:
+            await asyncio.sleep(left_s)
+            continue
+        try:
+            channel = await layer.new_channel()
+            await layer.group_add(group, channel)
+        except (OSError, RedisError):
+            _rests_until_s = time.monotonic() + REST_S
+        else:
+            return channel

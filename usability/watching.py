@@ -18,7 +18,7 @@ from django.db import Error as DatabaseError
 from prometheus_client import Gauge
 
 from gaia_site.background import Folded, in_database
-from usability import selectors
+from usability import push, selectors
 from usability.selectors.watch import Known, News, news_of_alerts, news_of_seats
 
 if TYPE_CHECKING:
@@ -67,13 +67,16 @@ class Watch:
         self.lookers: set[Looker] = set()
         seats = _Poll(_read_seats, known, self.lookers, failures_limit=math.inf)
         self._alerts = _Poll(_read_alerts, known, self.lookers, then=seats)
-        self._tasks = [
-            asyncio.create_task(one.for_ever(), name=f"watch-{classroom_id}") for one in (self._alerts, seats)
-        ]
+        self._joined = asyncio.Event()
+        hints = push.listen(classroom_id, self._alerts.nudged.set, self._joined)
+        duties = (self._alerts.for_ever(), seats.for_ever(), hints)
+        self._tasks = [asyncio.create_task(duty, name=f"watch-{classroom_id}") for duty in duties]
 
-    def nudge(self) -> None:
-        """Poll now: somebody says there is news."""
-        self._alerts.nudged.set()
+    async def wait_for_broker(self) -> None:
+        """Until hints are heard, or for a moment where the broker is away."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(push.SEND_TIMEOUT_S):
+                await self._joined.wait()
 
     async def stop(self) -> None:
         """End the polling."""

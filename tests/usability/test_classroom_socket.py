@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from typing import Any, Self
+from urllib.parse import urlsplit
 
 import psycopg
 import pytest
@@ -15,7 +16,7 @@ from django.test import Client
 
 from gaia_site.background import Folded
 from tests.cluster import test_database_url
-from usability import services, watching
+from usability import push, services, watching
 from usability.models import ClassroomTeacher
 from usability.selectors.signals import alerts_after
 from usability.selectors.watch import news_of_alerts
@@ -362,3 +363,23 @@ async def test_the_card_of_an_alert_comes_where_it_is_asked_for_until_somebody_a
 
     assert str(alert.pk) in message["html"]
     assert "Bartek W." in message["html"]
+
+
+async def test_it_opens_while_the_broker_is_away_and_takes_hints_when_that_is_back(
+    room, raised, alices_key, settings, monkeypatch, tmp_path
+):
+    monkeypatch.setattr(push, "_rests_until_s", float("-inf"))
+    monkeypatch.setattr(push, "REST_S", 0.05)
+    monkeypatch.setattr(watching._Poll, "_until_shift_s", lambda _: 3600.0)
+    away = tmp_path / "r"
+    layer = settings.CHANNEL_LAYERS["default"] | {"CONFIG": {"hosts": [f"unix://{away}"]}}
+    settings.CHANNEL_LAYERS = {"default": layer}
+
+    async with Socket(room.pk, alices_key) as socket:
+        await socket.next("hello")
+        away.symlink_to(urlsplit(settings.GAIA.redis_url).path)
+        (watch,) = (watch for (_, key), watch in watching._watches.items() if key == room.pk)
+        await asyncio.wait_for(watch._joined.wait(), SOON_S)
+        alert = await in_thread(raised)
+
+        assert (await socket.next("alert"))["cursor"] == alert.seq
