@@ -195,13 +195,18 @@ def _database_url(text: str) -> str:
         parts = conninfo_to_dict(_url_with_scheme("postgresql", "postgres")(text))
     except ProgrammingError as error:
         raise ValueError(text) from error
-    if re.match(r"[^/@]+@", str(parts.get("host", ""))) or re.search(r"[^0-9,]", str(parts.get("port", ""))):
+    # For libpq the password ends at the first @, and there is none where a / comes before that.
+    hosts_and_name = re.sub(r"^[^:]*://([^/@]*@)?", "", text).partition("?")[0]
+    if "@" in hosts_and_name or re.search(r"[^0-9,]", str(parts.get("port", ""))):
         raise ValueError(text)
     return text
 
 
 def _broker_url(text: str) -> str:
-    _ = urlsplit(text).port  # raises where it is a part of the password
+    parts = urlsplit(text)
+    _ = parts.port  # raises where it is a part of the password
+    if parts.scheme != "unix" and "@" in parts.path + parts.fragment:
+        raise ValueError(text)
     return _url_with_scheme("redis", "rediss", "unix")(text)
 
 

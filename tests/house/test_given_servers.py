@@ -158,7 +158,11 @@ def test_a_worker_that_never_reached_redis_says_why_once(caplog: pytest.LogCaptu
         ("DATABASE_URL", "postgresql://gaia:hush%zz@db/gaia"),
         ("DATABASE_URL", "postgresql://gaia:hush/a@db/gaia"),
         ("DATABASE_URL", "postgresql://gaia:a@hush@db/gaia"),
+        ("DATABASE_URL", "postgresql://gaia:a@hush/a@db/gaia"),
+        ("DATABASE_URL", "postgresql://gaia:a@@hush@db/gaia"),
+        ("DATABASE_URL", "postgresql://gaia:/hush@db/gaia"),
         ("REDIS_URL", "redis://gaia:hush/a@broker/0"),
+        ("REDIS_URL", "redis://:/hush@broker/0"),
     ],
 )
 def test_a_password_that_is_not_percent_encoded_is_refused_and_not_quoted(
@@ -170,3 +174,16 @@ def test_a_password_that_is_not_percent_encoded_is_refused_and_not_quoted(
         env.load(tmp_path)
 
     assert "hush" not in "".join(traceback.format_exception(refusal.value))
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "postgresql:///gaia?host=/run/a@b",
+        "postgresql://gaia@/gaia?host=db,@abstract",
+        "postgresql://db,%40abstract/gaia",
+        "postgresql://gaia%40cloud:a?b%40c@one,[::1]:5433,three:/gaia",
+    ],
+)
+def test_sockets_and_several_hosts_are_not_taken_for_such_a_password(url: str) -> None:
+    assert env.DATABASE.parse(url) == url
