@@ -18,9 +18,9 @@ from usability.detection.classroom import (
     EpisodeOpened,
     Recovered,
 )
-from usability.detection.kinds import SEVERITY_RANK, SignalFamily
+from usability.detection.kinds import SEVERITY_RANK, MetricType, SignalFamily
 from usability.detection.observations import Observation
-from usability.detection.policy import DEFAULT, from_dict
+from usability.detection.policy import DEFAULT, REFERENCE, from_dict
 from usability.detection.practice import SkillNorm
 from usability.detection.signals import Signal
 
@@ -600,6 +600,47 @@ def test_delays_within_the_bound_change_nothing(lesson, seed):
         classroom.rebuild("room-1", delayed, now_ms=END_MS)[1]
         == classroom.rebuild("room-1", lesson, now_ms=END_MS)[1]
     )
+
+
+PROFILES = st.sampled_from([DEFAULT, REFERENCE, from_dict({"episodes": {"left_s": 300, "cooldown_s": 30}})])
+POLICIES = st.fixed_dictionaries(
+    {
+        "profile": PROFILES,
+        "app_profiles": st.dictionaries(st.just("reading"), PROFILES),
+        "roster": st.frozensets(st.sampled_from(["pupil-0", "pupil-1", "pupil-2"])),
+    }
+)
+
+
+def coming_and_going(rng):
+    """Three pupils in two apps each, who often look away, and now and then reload."""
+    pupils = [Pupil(f"pupil-{index}", app_name) for index in range(3) for app_name in ("maths", "reading")]
+    at_s = 10.0
+    for _ in range(30):
+        at_s += rng.choice([0.1, 4, 31, 31, 140])
+        pupil = rng.choice(pupils)
+        pupil.session_id = rng.choice("sssssssst")
+        for metric_type in rng.choice([("answer", "blur"), ("answer",) * 3, (rng.choice(list(MetricType)),)]):
+            pupil.does(at_s, metric_type, rng.choice([0, 0, 1, 40]), item="7", skill="s", duration_ms=900)
+    return sorted(observed(*pupils), key=lambda each: each.at_ms)
+
+
+@pytest.mark.no_cover
+@settings(max_examples=12, deadline=None)
+@given(SEEDS, st.lists(POLICIES, max_size=2))
+def test_saving_the_room_before_each_step_changes_nothing(seed, later):
+    policies = [{}, *later]
+    steps = [*(([each], each.received_ms) for each in coming_and_going(random.Random(seed))), ([], END_MS)]
+    state = saved = classroom.start("room-1")
+
+    for index, (batch, now_ms) in enumerate(steps):
+        policy = policies[index * len(policies) // len(steps)]
+        saved = classroom.decode(classroom.encode(saved))
+        state, decisions = classroom.step(state, batch, now_ms=now_ms, **policy)
+        saved, again = classroom.step(saved, batch, now_ms=now_ms, **policy)
+
+        assert again == decisions
+        assert kept(saved) == kept(state)
 
 
 WITHOUT_SUCCESS = st.sampled_from(
