@@ -57,6 +57,7 @@ class ClassroomConsumer(Socket):
         self._watch: watching.Watch | None = None
         self._held: list[News] | None = []
         self._telling = asyncio.Lock()
+        self._is_polling = False
         await self.accept(SUBPROTOCOL if SUBPROTOCOL in self.scope.get("subprotocols", ()) else None)
         try:
             self._principal = await self.who()
@@ -140,6 +141,9 @@ class ClassroomConsumer(Socket):
             await self.say(
                 {"type": "snapshot", "cursor": self._cursor, "snapshot": snapshot_json(news.snapshot)}
             )
+        if self._is_page and self._watch is not None and self._watch.is_polling != self._is_polling:
+            self._is_polling = self._watch.is_polling
+            await self.say({"type": "delivery", "cursor": self._cursor, "polling": self._is_polling})
 
     async def _send_changes(self, changes: Sequence[AlertChange], known: int) -> None:
         """Send each once; `known` is the cursor of which the client knows everything."""
@@ -152,10 +156,14 @@ class ClassroomConsumer(Socket):
                     "cursor": change.cursor,
                     "alert": alert_json(change.signal),
                 }
-                if self.query("html") == "1" and _is_unattended(change.signal):
+                if self._is_page and _is_unattended(change.signal):
                     message["html"] = await in_database(card_html, self._classroom, change.signal)
                 await self.say(message)
             self._cursor = change.cursor
+
+    @property
+    def _is_page(self) -> bool:
+        return self.query("html") == "1"
 
     def _is_for_me(self, teacher_id: int) -> bool:
         return self._principal.is_admin or getattr(self._principal.user, "pk", None) == teacher_id

@@ -66,6 +66,15 @@ async def _send(group: str, message: dict[str, object]) -> None:
         await get_channel_layer().group_send(group, message)
 
 
+async def is_broker_there() -> bool:
+    """Whether it takes a hint now, which is for nobody. Who listens is not told when the broker goes."""
+    try:
+        await _send(group_of("none"), {"type": "classroom.hint"})
+    except (OSError, RedisError):
+        return False
+    return True
+
+
 async def listen(classroom_id: uuid.UUID, heard: Callable[[], None], joined: asyncio.Event) -> None:
     """Until cancelled, call `heard` for each hint that comes once `joined` is set. A broker that is away is waited for."""
     layer, group = get_channel_layer(), group_of(classroom_id)

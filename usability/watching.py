@@ -69,8 +69,14 @@ class Watch:
         self._alerts = _Poll(_read_alerts, known, self.lookers, then=seats)
         self._joined = asyncio.Event()
         hints = push.listen(classroom_id, self._alerts.nudged.set, self._joined)
-        duties = (self._alerts.for_ever(), seats.for_ever(), hints)
+        self._times_without_broker = 0
+        duties = (self._alerts.for_ever(), seats.for_ever(), hints, self._look_for_broker())
         self._tasks = [asyncio.create_task(duty, name=f"watch-{classroom_id}") for duty in duties]
+
+    @property
+    def is_polling(self) -> bool:
+        """Whether news waits for the next poll, since the broker has been missed more than once."""
+        return self._times_without_broker > 1
 
     async def wait_for_broker(self) -> None:
         """Until hints are heard, or for a moment where the broker is away."""
@@ -83,6 +89,12 @@ class Watch:
         for task in self._tasks:
             task.cancel()
         await asyncio.wait(self._tasks)
+
+    async def _look_for_broker(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_EVERY_S)
+            is_there = self._joined.is_set() and await push.is_broker_there()
+            self._times_without_broker = 0 if is_there else self._times_without_broker + 1
 
 
 @dataclass(eq=False)

@@ -1,7 +1,7 @@
 // The live class page. The server renders everything; this script keeps the picture fresh and never moves a
 // card under a finger. A socket message makes the page ask for the current fragment, at most once a second for
 // alerts and every five for seats; a new alert brings its card along, which is shown until that picture has come.
-// Without a socket it asks every five seconds and says so.
+// Without a socket, or with one that says it is late, it asks every five seconds and says so.
 "use strict";
 
 const HINT_MS = 1000;
@@ -23,6 +23,7 @@ const main = document.getElementById("main");
 let cursor = root.dataset.cursor;
 let socket = null;
 let attempts = 0;
+let isSocketLate = false; // the server hears of alerts only by asking
 let pictureAt = Date.now();
 let ahead = aheadOf(root); // the device's clock before the server's, which gave the times on the page
 let offlineSince = null;
@@ -45,7 +46,7 @@ function showFreshness() {
   const age = Math.max(0, Math.round((Date.now() - (isBehind ? drawnAt : pictureAt)) / 1000));
   const open = socket !== null && socket.readyState === WebSocket.OPEN;
   // A socket that nobody has closed may be dead for minutes: what was asked and not answered counts.
-  const state = offlineSince !== null ? "offline" : open ? "live" : "polling";
+  const state = offlineSince !== null ? "offline" : open && !isSocketLate ? "live" : "polling";
   if (badge.dataset.state !== state) {
     badge.dataset.state = state;
     badge.className = `fresh fresh-${state}`;
@@ -59,7 +60,7 @@ function showFreshness() {
     const word = state === "live" ? badge.dataset.wordLive : badge.dataset.wordPolling;
     words.textContent = state === "live" && age <= LIVE_AGE_S ? word : `${word} · ${age} s`;
   }
-  document.getElementById("note-polling").hidden = state !== "polling" || attempts < 2;
+  document.getElementById("note-polling").hidden = state !== "polling" || (attempts < 2 && !isSocketLate);
   document.getElementById("note-offline").hidden = state !== "offline";
 }
 
@@ -244,12 +245,13 @@ function announce(sentence) {
 function connect() {
   const scheme = location.protocol === "https:" ? "wss" : "ws";
   socket = new WebSocket(`${scheme}://${location.host}${root.dataset.socket}?html=1&after=${encodeURIComponent(cursor)}`);
-  socket.addEventListener("open", () => { attempts = 0; refreshSoon(); showFreshness(); });
+  socket.addEventListener("open", () => { attempts = 0; isSocketLate = false; refreshSoon(); showFreshness(); });
   socket.addEventListener("message", (event) => {
     const message = JSON.parse(event.data);
     pictureAt = Date.now();
     // When a lesson begins all seats of a school change: alerts shall not wait behind their pictures.
     if (message.type === "student") isBehind = true;
+    else if (message.type === "delivery") { isSocketLate = message.polling; showFreshness(); }
     else if (message.type.startsWith("alert")) { showEarly(message); refreshSoon(); }
   });
   socket.addEventListener("close", (event) => {

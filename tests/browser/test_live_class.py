@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page, Route, expect
+from playwright.sync_api import Browser, Locator, Page, Route, WebSocketRoute, expect
 
 from tests.browser.conftest import Demo, signed_in
 
@@ -641,3 +641,16 @@ def test_a_busy_server_may_put_off_a_picture_but_none_with_an_alert(teacher: Pag
     expect(page.locator("#note-offline")).to_be_hidden()
     with page.expect_response(lambda answer: answer.status == 200 and answer.url.endswith("/fragment/")):
         page.evaluate("window.passed += 30000")
+
+
+def test_a_page_whose_socket_is_late_says_so(teacher: Page, demo: Demo) -> None:
+    sockets: list[WebSocketRoute] = []
+    teacher.route_web_socket("**/ws/**", lambda one: (one.connect_to_server(), sockets.append(one)))
+    page = opened(teacher, demo)
+
+    sockets[-1].send('{"type": "delivery", "cursor": 0, "polling": true}')
+    expect(page.locator("#note-polling")).to_be_visible()
+    expect(page.locator("#fresh")).to_have_attribute("data-state", "polling")
+
+    sockets[-1].send('{"type": "delivery", "cursor": 0, "polling": false}')
+    expect(page.locator("#note-polling")).to_be_hidden()

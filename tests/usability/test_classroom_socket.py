@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 from asgiref.sync import sync_to_async
+from channels.layers import get_channel_layer
 from channels.testing import WebsocketCommunicator
 from django.db import Error as DatabaseError
 from django.test import Client
@@ -383,3 +384,24 @@ async def test_it_opens_while_the_broker_is_away_and_takes_hints_when_that_is_ba
         alert = await in_thread(raised)
 
         assert (await socket.next("alert"))["cursor"] == alert.seq
+
+
+async def test_a_page_is_told_when_the_broker_has_gone_and_when_it_is_back(
+    room, alices_key, settings, monkeypatch, tmp_path
+):
+    monkeypatch.setattr(watching, "POLL_EVERY_S", 0.1)
+    way, redis = tmp_path / "r", urlsplit(settings.GAIA.redis_url).path
+    way.symlink_to(redis)
+    layer = settings.CHANNEL_LAYERS["default"] | {"CONFIG": {"hosts": [f"unix://{way}"]}}
+    settings.CHANNEL_LAYERS = {"default": layer}
+
+    async with Socket(room.pk, alices_key, "?html=1") as page, Socket(room.pk, alices_key) as client:
+        assert await page.is_quiet("delivery")
+
+        way.unlink()
+        await get_channel_layer()._get_layer()._shards[0]._redis.connection_pool.disconnect()
+        assert (await page.next("delivery"))["polling"]
+        assert await client.is_quiet("delivery")
+
+        way.symlink_to(redis)
+        assert not (await page.next("delivery"))["polling"]
