@@ -20,6 +20,7 @@ from gaia_site.bodies import LIMIT_BYTES
 from gaia_site.problems import Problem
 from tests.api.live import Caller, Web, gauge, waiting
 from tests.cluster import eventually
+from tests.running import status_of
 
 CLAIM = {"session_name": "nobody", "lease_token": 1}
 
@@ -149,28 +150,31 @@ def test_a_process_that_is_ending_begins_no_wait_and_serves_what_is_quick(site, 
         "task_types": [name("t")],
     }
     ending = Web(site.cluster).start()
-    caller, unfinished = (
-        Caller(ending.url, site.secrets["agent"]),
-        socket.create_connection(("127.0.0.1", ending.port)),
-    )
+    # It will let nobody in, and give each connection that it has one more answer.
+    callers = [Caller(ending.url, site.secrets["agent"]) for _ in range(6)]
+    unfinished = socket.create_connection(("127.0.0.1", ending.port))
     try:
-        call_tool(caller, "find_tasks", {})  # the first loads the SDK, for which a drain may be too short
+        for caller in callers:
+            call_tool(caller, "find_tasks", {})  # the first loads the SDK, for which a drain may be too short
         unfinished.sendall(b"POST /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 1\r\n\r\n")
         eventually(lambda: gauge(ending.url, "gaia_http_requests_open") == 2, what="a request that keeps it")
         ending.process.terminate()
-        eventually(lambda: b"draining" in caller("GET", "/readyz").body, what="it to drain")
+        eventually(lambda: status_of(f"{ending.url}/healthz") == 0, what="it to drain")
 
-        refused = caller("POST", "tasks/claim", body | {"session_name": "nobody", "wait_s": 20})
-        served = caller("POST", "tasks/claim", body)
+        ready = callers.pop()("GET", "/readyz")
+        refused = callers.pop()("POST", "tasks/claim", body | {"session_name": "nobody", "wait_s": 20})
+        served = callers.pop()("POST", "tasks/claim", body)
+        lock = {"lock_key": name("l"), "owner_id": name("o"), "wait_s": 0}
         tools = [
-            call_tool(caller, "claim_tasks", body | {"wait_s": 20}),
-            call_tool(caller, "claim_tasks", body),
-            call_tool(caller, "acquire_lock", {"lock_key": name("l"), "owner_id": name("o"), "wait_s": 0}),
+            call_tool(callers.pop(), "claim_tasks", body | {"wait_s": 20}),
+            call_tool(callers.pop(), "claim_tasks", body),
+            call_tool(callers.pop(), "acquire_lock", lock),
         ]
     finally:
         unfinished.close()
         ending.close()
 
+    assert b"draining" in ready.body
     assert (refused.status, served.status) == (503, 200)
     assert [answer.status for answer in tools] == [503, 200, 200]
     assert not any(answer.json()["result"]["isError"] for answer in tools[1:])
