@@ -249,11 +249,12 @@ def test_a_request_that_came_in_time_is_answered_though_the_server_stood_until_t
     client = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
     client.request("GET", "/pid")
     pid = int(client.getresponse().read())
-    time.sleep(0.1)  # the server waits for its sockets again
+    status = Path(f"/proc/{pid}/status")
+    wait_for(lambda: "(sleeping)" in status.read_text(), "the server to wait for its sockets again", 10)
 
     os.kill(pid, signal.SIGSTOP)
     try:
-        time.sleep(0.1)
+        wait_for(lambda: "(stopped)" in status.read_text(), "the server to stand", 10)
         client.request("GET", "/any")
         time.sleep(2.0)  # the fault itself: as long as an idle connection is kept
     finally:
