@@ -15,13 +15,13 @@ from django.db.models import Avg, Q
 from usability.models import (
     Classroom,
     ClassroomMetricsSnapshot,
-    Enrollment,
     FrustrationEvent,
     Intervention,
     SatisfactionRating,
 )
 from usability.querysets import EVENT_SEVERITY_RANK
 from usability.selectors.activity import Totals, totals_of
+from usability.selectors.classrooms import pupils_of
 
 if TYPE_CHECKING:
     import uuid
@@ -56,7 +56,7 @@ def take_snapshot(
     """
     if window_end <= window_start:
         raise ValueError(f"the window ends at {window_end}, before or when it begins ({window_start})")
-    pupils = _pupils_of(classroom)
+    pupils = pupils_of(classroom.pk)
     totals = totals_of(pupils, since=window_start, until=window_end, app_name=app_name)
     worst = _worst_severities(pupils, app_name, window_start, window_end)
     row = ClassroomMetricsSnapshot(
@@ -113,15 +113,9 @@ def take_due(classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime) -> int:
     return taken
 
 
-def _pupils_of(classroom: Classroom) -> list[str]:
-    return sorted(
-        Enrollment.objects.current().filter(classroom=classroom).values_list("student_id", flat=True)
-    )
-
-
 def _apps_used(classroom: Classroom, begin: dt.datetime, end: dt.datetime) -> set[str]:
     """The pupils are named: in a join the planner takes each for the one who has sent the most, and reads the window."""
-    pupils = _pupils_of(classroom)
+    pupils = pupils_of(classroom.pk)
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT DISTINCT app_name FROM usability_metrics"

@@ -33,7 +33,7 @@ def classroom_metrics(
 ) -> ClassroomMetrics:
     """Counts and rates of the pupils now enrolled, and of nobody else. Raises `NotFound`."""
     classroom = access.get_classroom(who, classroom_id)
-    pupils = _pupils(classroom.pk)
+    pupils = pupils_of(classroom.pk)
     totals = totals_of(pupils, since=since, until=until, app_name=app_name)
     open_alerts = access.visible_alerts(who).filter(classroom=classroom, student_id__in=pupils).open()
     ratings = access.visible_ratings(who).filter(
@@ -62,7 +62,8 @@ def classroom_metrics(
     )
 
 
-def _pupils(classroom_id: uuid.UUID) -> list[str]:
+def pupils_of(classroom_id: uuid.UUID) -> list[str]:
+    """The pseudonyms of those who are in the class now, in order."""
     enrolled = Enrollment.objects.current().filter(classroom_id=classroom_id)
     return sorted(enrolled.values_list("student_id", flat=True))
 
