@@ -10,9 +10,10 @@ the last checkpoint, or nothing, reads the rows received since, comes to the sam
 that are missing. Redis only makes it quicker; without it rows are polled.
 
 No class stalls the others. A step folds a bounded slice of what waits, shared out among the rooms, so leases
-are renewed in time whatever the backlog. A room that is far behind leaves the stream and reads its rows page by page,
-beside the others. A flood from one pupil is passed over (usability.floods), and an observation that a detector cannot
-take is left out alone.
+are renewed in time whatever the backlog. Rooms that keep up are folded in every step; those that do not take turns in
+the time that is left, as sparse and heavy flows do in RFC 8290, 3. A room that is far behind leaves the stream and reads
+its rows page by page. A flood from one pupil is passed over (usability.floods), and an observation that a detector
+cannot take is left out alone.
 
 Most classes of a city have no lesson at any one time. Such a room's clock is moved now and then, and nothing is read for it.
 """
@@ -45,7 +46,7 @@ from usability.stored_stream import StoredStream
 from usability.stream_partition import partition_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from usability.detection.classroom import ClassroomState, Decision
 
@@ -70,10 +71,12 @@ PAGE_ROWS = 20_000
 LAST_PAGE_ROWS = 100_000
 # The clock that stamped a receipt may be so much ahead of the worker's.
 CLOCK_AHEAD = dt.timedelta(minutes=5)
-# The most observations one step folds, all rooms together, and of one room at least. What comes for another room
-# waits for one step; but shorter ones leave forty busy classes less than they send meanwhile.
+# The most observations one step folds, all rooms together, and of one room at least. Smaller slices leave forty busy
+# classes less than they send meanwhile.
 STEP_ROWS = 8_000
 SLICE_AT_LEAST = 100
+# How long rooms that are behind are folded in one step. What comes for another room waits for it.
+TURNS_S = 0.1
 # While so many wait, a room that is far behind, by so many, leaves the stream; and no more are read by page.
 BUSY_ROWS = 50_000
 FAR_BEHIND_ROWS = 5_000
@@ -118,6 +121,7 @@ class Room:
     `unread_after`: the id after which its next page begins; None while it follows the stream.
     `has_followed`: it did so before, and has had all that the stream has handed on.
     `due_ms`: when time alone next changes its state. `worked_s`: when it last had anything to fold.
+    `left_behind_s`: when it had its last slice, if that left rows waiting.
     """
 
     classroom_id: uuid.UUID
@@ -133,6 +137,7 @@ class Room:
     unread_after: uuid.UUID | None = None
     has_followed: bool = False
     paged_s: float = float("-inf")
+    left_behind_s: float | None = None
     locked_since_s: float | None = None
     rests_until_s: float = float("-inf")
 
@@ -222,7 +227,7 @@ class Worker:
         self._set_up_next(now)
         self._catch_up(now)
         rows = self._read(now)
-        is_behind = sum(len(room.waiting) for room in self._awake()) >= STEP_ROWS
+        is_behind = any(room.left_behind_s is not None for room in self._awake())
         if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
         began_s = self._monotonic_s()
@@ -410,13 +415,14 @@ class Worker:
         is_cursor_due = self._is_due("_cursor_s", CURSOR_EVERY_S)
         rooms = [room for room in (awake if is_cursor_due else working) if room.classroom_id in self.rooms]
         most = max(SLICE_AT_LEAST, STEP_ROWS // max(1, sum(1 for room in working if room.waiting)))
-        folded = [one for room in rooms if (one := self._fold_room(room, until_ms, most))]
-        partitions = {one.room.partition for one in folded if one.decisions or is_cursor_due}
-        if partitions:
+        folded = [one for room in self._in_turn(rooms) if (one := self._fold_room(room, until_ms, most))]
+        judged = rooms if is_cursor_due else [one.room for one in folded if one.decisions]
+        if partitions := {room.partition for room in judged}:
             folded = self._write(folded, partitions, now)
         for one in folded:
             one.room.state, one.room.waiting, one.room.locked_since_s = one.state, one.waiting, None
             one.room.due_ms = room_fold.next_due_ms(one.state)
+            one.room.left_behind_s = self._monotonic_s() if one.waiting else None
             for left_out in one.left_out:
                 _tell_left_out(one.room, left_out)
             if not one.waiting and one.room.unread_after is None:
@@ -425,6 +431,16 @@ class Worker:
             self._tell_backlog(now)
         self._checkpoint()
         return any(one.decisions for one in folded)
+
+    def _in_turn(self, rooms: list[Room]) -> Iterator[Room]:
+        """All that keep up; then, for as long as there is time, those that are behind, the longest without a slice first."""
+        behind = [room for room in rooms if room.left_behind_s is not None]
+        yield from (room for room in rooms if room.left_behind_s is None)
+        ends_s = self._monotonic_s() + TURNS_S
+        for room in sorted(behind, key=attrgetter("left_behind_s")):
+            yield room
+            if self._monotonic_s() >= ends_s:
+                return
 
     def _write(self, folded: list[Folded], partitions: set[int], now: dt.datetime) -> list[Folded]:
         """Write the decisions and how far these partitions are judged, in one transaction; the rooms that may go on."""
