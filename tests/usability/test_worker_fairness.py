@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+from collections import Counter
 
 import psycopg
 import pytest
@@ -12,11 +13,19 @@ from django.utils import timezone
 from prometheus_client import REGISTRY
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
-from tests.plans import rows_read
+from tests.plans import execute, most_read, rows_read
 from usability import worker as worker_module
 from usability.ingest import rows as stored_rows
 from usability.ingest.endpoint import _conninfo
-from usability.models import FrustrationEvent, HelpRequest, RoomCheckpoint, StreamPartition
+from usability.models import (
+    Classroom,
+    Enrollment,
+    FrustrationEvent,
+    HelpRequest,
+    RoomCheckpoint,
+    StreamPartition,
+    Student,
+)
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -214,6 +223,36 @@ def test_a_class_with_a_flood_does_not_keep_the_others_waiting(room, other_room,
     assert flooded.waiting == []
 
 
+def test_classes_that_are_behind_take_turns_and_one_that_keeps_up_is_in_every_step(
+    room, other_room, monkeypatch
+):
+    monkeypatch.setattr(worker_module, "STEP_ROWS", 1)
+    third = Classroom.objects.create(school=room.school, name="9A Art")
+    Enrollment.objects.create(student=Student.objects.create(student_id="r0"), classroom=third)
+    begin = begin_of_lesson()
+    for busy, student_id in ((room, "p0"), (third, "r0")):
+        lesson = Lesson(busy, begin)
+        keys(lesson, student_id, 1_000, begin_s=5, within_s=50)
+        lesson.store()
+    clock, fold, slices = Clock(lesson.at(70)), worker_module.room_fold.step, []
+
+    def slowly(state, *args, **kwargs):
+        clock.now += dt.timedelta(seconds=3 * worker_module.TURNS_S)
+        slices[-1].append(state.classroom_id)
+        return fold(state, *args, **kwargs)
+
+    monkeypatch.setattr(worker_module.room_fold, "step", slowly)
+    worker = worker_at(clock)
+    for _ in range(7):
+        Lesson(other_room, clock.now).answers("q0", "+", begin_s=-1).store()
+        slices.append([])
+        worker.step()
+
+    quiet, one, other = str(other_room.pk), slices[1][-1], slices[2][-1]
+    assert {one, other} == {str(room.pk), str(third.pk)}
+    assert slices[1:] == [[quiet, one], [quiet, other]] * 3
+
+
 def in_miniature(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every bound on rows at a hundredth."""
     for name in [
@@ -255,8 +294,7 @@ def test_a_day_that_is_all_one_pupils_is_not_read_for_another_class(room, other_
     lesson = Lesson(room, begin_of_lesson())
     keys(lesson, "p0", 5_000, begin_s=30)
     lesson.store()
-    with connection.cursor() as cursor:
-        cursor.execute("ANALYZE usability_metrics")  # from now on the planner takes any pupil for that one
+    execute("ANALYZE usability_metrics")  # from now on the planner takes any pupil for that one
     before = rows_read("usability_metrics")
 
     rows = stored_rows.next_rows_of_class(
@@ -270,6 +308,27 @@ def test_a_day_that_is_all_one_pupils_is_not_read_for_another_class(room, other_
 
     assert rows == []
     assert rows_read("usability_metrics") - before < 100
+
+
+@pytest.mark.parametrize("is_analysed", [False, True])
+def test_a_successor_does_not_read_the_minutes_in_which_a_late_row_might_lie(room, is_analysed):
+    lesson = Lesson(room, begin_of_lesson())
+    pupils = ["p0", "p1", "p2"]
+    for student_id in pupils:
+        keys(lesson, student_id, 1_200, begin_s=0, within_s=600)
+    lesson.does(100, "p1", "hint", delay_s=495)
+    lesson.store()
+    if is_analysed:
+        execute("ANALYZE usability_metrics")
+
+    def read() -> None:
+        after, late = stored_rows.least_id(lesson.at(590.25)), dt.timedelta(minutes=10)
+        rows = stored_rows.next_rows_of_class(
+            room.pk, pupils, after=after, until=lesson.at(601), late=late, limit=100
+        )
+        assert Counter(row.metric_type for row in rows) == {"keypress": 57, "hint": 1}
+
+    assert most_read("usability_metrics", read) < 100
 
 
 @pytest.mark.parametrize("begins_s", [0, 60], ids=["as it comes", "found at the start"])

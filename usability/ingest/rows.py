@@ -71,14 +71,16 @@ def rows_of_class(
 
 # A pupil's rows are asked for by the key alone. Where one pupil has sent a whole day, the planner takes every other for that
 # one; told of a class that it has not seen, it expected no row before the end of the key, and read the day for each pupil.
+# For that reason it is not shown `after` either. The key has the id, so the minutes in which a late row might lie cost no rows.
 # A request for help has a row of its own, by which its metric is found however much came after it.
 _NEXT_ROWS = f"""
 SELECT DISTINCT ON (id) {_COLUMNS} FROM ((
   SELECT latest.* FROM unnest(%(students)s::text[]) pupil, LATERAL (
     SELECT * FROM usability_metrics
     WHERE student_id = pupil AND "timestamp" >= %(since)s AND "timestamp" < %(until)s
+      AND id > (SELECT %(after)s::uuid)
     ORDER BY "timestamp" DESC, id DESC LIMIT %(of_pupil)s
-  ) latest WHERE classroom_id = %(classroom)s AND id > %(after)s AND id < %(before)s
+  ) latest WHERE classroom_id = %(classroom)s AND id < %(before)s
   ORDER BY id LIMIT %(limit)s
 ) UNION ALL (
   SELECT asking.* FROM (
