@@ -10,11 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, Counter, Gauge, Histogram, generate_latest
+from redis import RedisError
 
 from gaia_site.env import LogFormat
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+BROKER_AWAY_EVERY_S = 60.0
 
 REQUESTS = Counter("gaia_http_requests_total", "Answered HTTP requests", ["method", "status"])
 REQUEST_SECONDS = Histogram(
@@ -81,6 +84,22 @@ class WithoutAddress(logging.Filter):
         return True
 
 
+class BrokerAway(logging.Filter):
+    """While Redis is away, channels_redis logs a traceback a second as an error. This leaves a warning a minute."""
+
+    _quiet_until_s = float("-inf")
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Whatever else goes wrong there passes as it is."""
+        error = record.exc_info[1] if record.exc_info else None
+        if not isinstance(error, RedisError | OSError):
+            return True
+        if (now_s := time.monotonic()) >= self._quiet_until_s:
+            self._quiet_until_s = now_s + BROKER_AWAY_EVERY_S
+            logging.getLogger("gaia.push").warning("hints_not_heard", extra={"error": type(error).__name__})
+        return False
+
+
 def logging_config(*, level: str, log_format: LogFormat) -> dict[str, Any]:
     """The `logging` configuration of every process: an event name and fields, one line each, on stderr."""
     if log_format is LogFormat.JSON:
@@ -102,7 +121,7 @@ def logging_config(*, level: str, log_format: LogFormat) -> dict[str, Any]:
                 "processors": [structlog.stdlib.ProcessorFormatter.remove_processors_meta, *rendering],
             }
         },
-        "filters": {"without_address": {"()": WithoutAddress}},
+        "filters": {"without_address": {"()": WithoutAddress}, "broker_away": {"()": BrokerAway}},
         "handlers": {
             "stderr": {
                 "class": "logging.StreamHandler",
@@ -114,6 +133,7 @@ def logging_config(*, level: str, log_format: LogFormat) -> dict[str, Any]:
         "loggers": {
             "django.server": {"handlers": [], "propagate": True},
             "django.channels.server": {"level": "WARNING"},
+            "channels_redis.pubsub": {"filters": ["broker_away"]},
             "daphne": {"level": "WARNING"},
             "uvicorn": {"level": "ERROR"},  # a client's broken request is the client's affair
             "axes": {"level": "WARNING"},

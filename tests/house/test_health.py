@@ -12,6 +12,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
 import pytest
+import redis
+from channels_redis import pubsub
 from django.db import OperationalError, connection
 from django.test import Client
 
@@ -187,6 +189,21 @@ def test_a_refused_request_is_one_line_and_a_failed_one_has_its_traceback(
     assert telemetry.WithoutAddress().filter(record)
 
     assert (record.exc_info is not None) == has_traceback
+
+
+def test_a_broker_that_is_away_is_one_warning_and_a_defect_keeps_its_traceback(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (of_layer,) = pubsub.logger.filters
+    monkeypatch.setattr(of_layer, "_quiet_until_s", float("-inf"))
+
+    for error in (redis.ConnectionError(), redis.ConnectionError(), TimeoutError(), KeyError()):
+        pubsub.logger.error("Unexpected exception in receive task", exc_info=error)
+
+    assert [(one.levelname, bool(one.exc_info)) for one in caplog.records] == [
+        ("WARNING", False),
+        ("ERROR", True),
+    ]
 
 
 def test_a_log_line_is_one_json_object_with_event_and_fields(
