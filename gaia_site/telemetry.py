@@ -61,6 +61,10 @@ _SHARED = [
 ]
 
 
+# How Django's reasons begin. A wrong TRUSTED_ORIGINS is told from a page that was open for too long by them alone.
+_CSRF_REASONS = ("Origin checking failed", "Referer checking failed", "CSRF cookie", "CSRF token")
+
+
 class WithoutAddress(logging.Filter):
     """Takes out of Django's own lines what the caller wrote: address, query, host, origin.
 
@@ -71,7 +75,9 @@ class WithoutAddress(logging.Filter):
         """Every line passes, some of them changed; but for "not ready", which the one who asks is told."""
         if record.name.startswith("django.security"):
             # The message and the end of the traceback both quote what was refused.
-            record.msg, record.args, record.exc_info = record.name.rpartition(".")[2], (), None
+            said = record.getMessage()
+            reason = next((f": {words}" for words in _CSRF_REASONS if f"({words}" in said[:60]), "")
+            record.msg, record.args, record.exc_info = record.name.rpartition(".")[2] + reason, (), None
         elif record.name == "django.request":
             match = getattr(getattr(record, "request", None), "resolver_match", None)
             if match and match.route.startswith("^readyz"):

@@ -191,6 +191,18 @@ def test_a_refused_request_is_one_line_and_a_failed_one_has_its_traceback(
     assert (record.exc_info is not None) == has_traceback
 
 
+@pytest.mark.parametrize(
+    ("headers", "logged"),
+    [({"Origin": "https://secret.example"}, "csrf: Origin checking failed"), ({}, "csrf: CSRF cookie")],
+)
+def test_a_refused_form_is_logged_with_the_kind_of_its_reason_and_nothing_of_the_caller(
+    headers: dict[str, str], logged: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    Client(enforce_csrf_checks=True).post("/sign-in/", headers=headers)
+
+    assert caplog.messages == [logged]
+
+
 def test_a_broker_that_is_away_is_one_warning_and_a_defect_keeps_its_traceback(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
