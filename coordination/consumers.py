@@ -78,7 +78,7 @@ class CoordinationConsumer(Socket):
         return (found[-1].raft_index if found else cursor), has_more
 
     async def _is_still_welcome(self) -> bool:
-        """False once the key was revoked or is over, the browser signed out, or its person left the staff."""
+        """False once the key was revoked or is over, the browser signed out, or its person may no longer operate."""
         try:
             self._principal = await self.who()
         except Problem as problem:

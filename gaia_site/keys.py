@@ -356,9 +356,21 @@ def _base64(raw: bytes) -> str:
 
 
 def principal_of_user(user: Any) -> Principal:
-    """The caller behind a signed-in browser: everybody has their own classrooms, staff the system."""
+    """The caller behind a signed-in browser: everybody has their own classrooms, staff who may operate the system.
+
+    Asks the database for staff who are no superusers.
+    """
+    return _signed_in(user, operates=user.is_staff and user.has_perm("gaia_site.operate"))
+
+
+def principal_in_admin(user: Any) -> Principal:
+    """The caller behind a page or action of the admin, which has checked their permission for it."""
+    return _signed_in(user, operates=True)
+
+
+def _signed_in(user: Any, *, operates: bool) -> Principal:
     scopes = {Scope.TEACHER, Scope.METRICS_READ}
-    if user.is_staff:
+    if operates:
         scopes |= {Scope.ADMIN, Scope.AGENT}
     return Principal(
         kind="browser",

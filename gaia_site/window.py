@@ -50,6 +50,10 @@ class Window(admin.ModelAdmin):
         """Nobody deletes by hand."""
         return False
 
+    def has_act_permission(self, request: HttpRequest) -> bool:
+        """Whether the actions of this page are for this person."""
+        return request.user.has_perm(f"{self.opts.app_label}.change_{self.opts.model_name}")
+
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:

@@ -1,7 +1,7 @@
 """Who may see which row: every view, consumer and service starts from a queryset of this module.
 
 `who` is a signed-in user or a `Principal` (gaia_site.keys). Three kinds of caller see anything at all:
-an operator (staff, or a key with the scope admin) everything; a teacher (a login, or a key with the scope
+an operator (staff who may operate, or a key with the scope admin) everything; a teacher (a login, or a key with the scope
 teacher) the classrooms this person teaches and the pupils enrolled in them; an app (a key with metrics:read
 that belongs to an app) the pseudonymous records of that app. A key with metrics:read that belongs to no app reads
 those of its owner's pupils. The getters raise `NotFound` for what is absent and for what is somebody else's, in the

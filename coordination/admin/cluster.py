@@ -61,13 +61,13 @@ class ClusterAdmin(Window):
             "members": [(member, badge(member.role)) for member in status.members] if status else [],
             "is_reachable": status is not None and any(member.address for member in status.members),
             "projected": ProjectionState.objects.first(),
-            "may_operate": self.has_operate_permission(request),
+            "may_act": self.has_act_permission(request),
         }
         return TemplateResponse(request, "admin/coordination/cluster.html", context)
 
     def transfer_view(self, request: HttpRequest) -> HttpResponse:
         """Hands leadership to the member that was chosen."""
-        if not self.has_operate_permission(request):
+        if not self.has_act_permission(request):
             raise PermissionDenied
         node_id = request.POST.get("node_id", "")
         if request.method == "POST" and _NODE_ID.fullmatch(node_id):
@@ -80,7 +80,7 @@ class ClusterAdmin(Window):
 
     def add_member_view(self, request: HttpRequest) -> HttpResponse:
         """Takes the member in that the form names."""
-        if not self.has_operate_permission(request):
+        if not self.has_act_permission(request):
             raise PermissionDenied
         node_id, address = (request.POST.get(name, "").strip() for name in ("node_id", "address"))
         if request.method == "POST":
@@ -96,7 +96,7 @@ class ClusterAdmin(Window):
 
     def remove_member_view(self, request: HttpRequest) -> HttpResponse:
         """Asks once more, then sends the chosen member away."""
-        if not self.has_operate_permission(request):
+        if not self.has_act_permission(request):
             raise PermissionDenied
         node_id = request.POST.get("node_id", "")
         if request.method == "POST" and _NODE_ID.fullmatch(node_id):

@@ -48,14 +48,14 @@ class LessonAdmin(Window):
         """Tasks in the dead letter."""
         return lesson.tasks_failed
 
-    @admin.action(description="Archive", permissions=["operate"])
+    @admin.action(description="Archive", permissions=["act"])
     def archive(self, request: HttpRequest, lessons: QuerySet[Lesson]) -> None:
         """Archive each."""
         self.perform(
             request, lessons, lambda row, by: services.archive_lesson(row.pk, by=by), done="archived"
         )
 
-    @admin.action(description="Open again", permissions=["operate"])
+    @admin.action(description="Open again", permissions=["act"])
     def open_again(self, request: HttpRequest, lessons: QuerySet[Lesson]) -> None:
         """Take each out of the archive."""
         self.perform(
@@ -102,7 +102,7 @@ class AffinityAdmin(Window):
     ordering = ("session__session_name", "-affinity_score")
     actions = ("forget",)
 
-    @admin.action(description="Forget", permissions=["operate"])
+    @admin.action(description="Forget", permissions=["act"])
     def forget(self, request: HttpRequest, affinities: QuerySet[SessionAffinity]) -> None:
         """Delete each."""
         self.perform(

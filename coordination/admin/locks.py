@@ -30,7 +30,7 @@ class LockAdmin(Window):
         """How long it is held still."""
         return left(lock.expires_at, timezone.now())
 
-    @admin.action(description="Force release", permissions=["operate"])
+    @admin.action(description="Force release", permissions=["act"])
     def force_release(self, request: HttpRequest, locks: QuerySet[DistributedLock]) -> HttpResponse | None:
         """Free each, whoever holds it, with a reason."""
         reason = self.ask(

@@ -232,7 +232,7 @@ class SessionAdmin(Window):
         """Tasks over its life."""
         return f"{session.tasks_completed} / {session.tasks_failed}"
 
-    @admin.action(description="Pause: keep tasks, take no more", permissions=["operate"])
+    @admin.action(description="Pause: keep tasks, take no more", permissions=["act"])
     def pause(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
         """Pause each."""
         self.perform(
@@ -242,7 +242,7 @@ class SessionAdmin(Window):
             done="paused",
         )
 
-    @admin.action(description="Resume: take tasks again", permissions=["operate"])
+    @admin.action(description="Resume: take tasks again", permissions=["act"])
     def resume(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
         """Resume each."""
         self.perform(
@@ -252,7 +252,7 @@ class SessionAdmin(Window):
             done="resumed",
         )
 
-    @admin.action(description="Drain: finish tasks, take no more", permissions=["operate"])
+    @admin.action(description="Drain: finish tasks, take no more", permissions=["act"])
     def drain(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
         """Drain each."""
         self.perform(
@@ -262,7 +262,7 @@ class SessionAdmin(Window):
             done="told to drain",
         )
 
-    @admin.action(description="Mark as failed: give its tasks to others", permissions=["operate"])
+    @admin.action(description="Mark as failed: give its tasks to others", permissions=["act"])
     def mark_failed(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> HttpResponse | None:
         """Fail each, with a reason."""
         reason = self.ask(

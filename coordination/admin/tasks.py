@@ -186,7 +186,7 @@ class TaskAdmin(Window):
         }
         return TemplateResponse(request, "admin/coordination/explain.html", context)
 
-    @admin.action(description="Requeue: try again, retries counted anew", permissions=["operate"])
+    @admin.action(description="Requeue: try again, retries counted anew", permissions=["act"])
     def requeue(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> None:
         """Retry each; one that a session holds is told how to get free."""
         held = list(tasks.filter(claimed_by__isnull=False).select_related("claimed_by"))
@@ -195,7 +195,7 @@ class TaskAdmin(Window):
         tasks = tasks.exclude(pk__in=[task.pk for task in held])
         self.perform(request, tasks, lambda row, by: services.retry(row.pk, by=by), done="requeued")
 
-    @admin.action(description="Cancel", permissions=["operate"])
+    @admin.action(description="Cancel", permissions=["act"])
     def cancel(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> HttpResponse | None:
         """Cancel each, with a reason."""
         reason = self.ask(

@@ -58,10 +58,6 @@ def badge(state: str) -> SafeString:
 class Window(window.Window):
     """Read-only, with verbs."""
 
-    def has_operate_permission(self, request: HttpRequest) -> bool:
-        """Whether the actions of this page are for this person."""
-        return request.user.has_perm(f"{self.opts.app_label}.change_{self.opts.model_name}")
-
     def perform(
         self, request: HttpRequest, rows: Sequence[Model], verb: Callable[[Any, Caller], object], *, done: str
     ) -> None:

@@ -156,8 +156,8 @@ class Site:
         return issue_key(name=scope, owner=person, scopes=[scope])[1]
 
     def signed_in(self) -> Client:
-        """The browser of somebody on the staff."""
-        person = get_user_model().objects.create_user(f"staff-{next(_numbers)}", is_staff=True)
+        """The browser of an operator."""
+        person = get_user_model().objects.create_superuser(f"operator-{next(_numbers)}")
         client = Client()
         client.force_login(person)
         return client

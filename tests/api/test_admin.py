@@ -322,7 +322,7 @@ def test_only_a_voter_that_does_not_lead_is_offered_the_lead():
     members = [
         (services.ClusterMember(name, f"{name}:1", role, 1, 0, None), role) for name, role in roles.items()
     ]
-    context = {"status": {"leader": "a"}, "members": members, "may_operate": True}
+    context = {"status": {"leader": "a"}, "members": members, "may_act": True}
 
     page = render_to_string("admin/coordination/cluster.html", context)
 

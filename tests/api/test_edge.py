@@ -95,7 +95,7 @@ def test_who_may_not_read_may_not_ask_for_the_headers_either(api):
 
 
 def test_a_browser_may_read_with_its_login_but_not_write_without_the_csrf_token(owner, client):
-    owner.is_staff = True
+    owner.is_staff = owner.is_superuser = True
     owner.save()
     client.force_login(owner)
     client.handler.enforce_csrf_checks = True

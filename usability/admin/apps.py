@@ -13,6 +13,7 @@ from django.urls import URLPattern, path, reverse
 from django.utils import timezone
 from django.utils.html import format_html
 
+from gaia_site.keys import principal_in_admin
 from gaia_site.window import StepFilter
 from usability import selectors
 from usability.admin.growing import Growing
@@ -70,7 +71,7 @@ class AppHealthCountAdmin(Growing):
     def apps_view(self, request: HttpRequest) -> HttpResponse:
         """Every app with its counts, those with refused metrics first."""
         span, since, until = self._span(request)
-        apps = selectors.health_of_apps(who=request.user, since=since, until=until)
+        apps = selectors.health_of_apps(who=principal_in_admin(request.user), since=since, until=until)
         title = "Health of the apps"
         return self._page(request, "apps", {"title": title, "apps": apps, "span": span, "since": since})
 
@@ -78,10 +79,12 @@ class AppHealthCountAdmin(Growing):
         """One app: what was refused, hour by hour and with advice, and where clicks did nothing."""
         span, since, until = self._span(request)
         try:
-            health = selectors.app_health(app_name, who=request.user, since=since, until=until)
+            health = selectors.app_health(
+                app_name, who=principal_in_admin(request.user), since=since, until=until
+            )
         except NotFound as error:
             raise Http404 from error
-        refused = selectors.refusals(app_name, who=request.user, since=since, until=until)
+        refused = selectors.refusals(app_name, who=principal_in_admin(request.user), since=since, until=until)
         context = {
             "title": f"Health of {app_name}",
             "health": health,

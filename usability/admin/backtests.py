@@ -17,6 +17,7 @@ from django.utils.dateparse import parse_datetime
 from django.utils.decorators import method_decorator
 from django.views.decorators.http import require_POST
 
+from gaia_site.keys import principal_in_admin
 from gaia_site.window import Window
 from usability.backtest import queue
 from usability.backtest.wish import WishError, from_json, make_wish, parameters
@@ -154,7 +155,7 @@ class BackTestAdmin(Window):
 
     def save_model(self, request: HttpRequest, obj: BackTest, form: Any, change: bool) -> None:  # noqa: FBT001
         """Queue it."""
-        row = queue.ask(from_json(obj.wish), who=request.user)
+        row = queue.ask(from_json(obj.wish), who=principal_in_admin(request.user))
         obj.pk, obj.created_by = row.pk, row.created_by
         obj._state.adding = False
 
@@ -219,7 +220,7 @@ class BackTestAdmin(Window):
         try:
             made = save_candidate(
                 from_json(row.wish),
-                who=request.user,
+                who=principal_in_admin(request.user),
                 classroom_id=request.POST.get("classroom") or None,
                 state=request.POST.get("state", ProfileState.DRAFT),
                 note=request.POST.get("note", ""),

@@ -12,6 +12,7 @@ from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.timesince import timesince
 
+from gaia_site.keys import principal_in_admin
 from gaia_site.window import StepFilter
 from usability import services
 from usability.admin.growing import Growing
@@ -58,7 +59,7 @@ def each(request: HttpRequest, rows: QuerySet, verb: Callable[..., Any], done: s
     taken = 0
     for row in rows:
         try:
-            verb(row.pk, who=request.user)
+            verb(row.pk, who=principal_in_admin(request.user))
             taken += 1
         except UsabilityError as refusal:
             messages.warning(request, f"{row}: {refusal.detail}")
@@ -135,11 +136,11 @@ class FrustrationEventAdmin(OfLearner, Growing):
         end = event.ended_at or event.resolved_at
         return timesince(event.detected_at, end) if end else "open"
 
-    @admin.action(description="Acknowledge", permissions=["view"])
+    @admin.action(description="Acknowledge", permissions=["act"])
     def acknowledge(self, request: HttpRequest, queryset: QuerySet) -> None:
         each(request, queryset, services.acknowledge_event, "acknowledged")
 
-    @admin.action(description="Resolve", permissions=["view"])
+    @admin.action(description="Resolve", permissions=["act"])
     def resolve(self, request: HttpRequest, queryset: QuerySet) -> None:
         each(request, queryset, services.resolve_event, "resolved")
 
@@ -244,11 +245,11 @@ class TeacherDashboardAlertAdmin(OfLearner, Growing):
     def stored(self, alert: TeacherDashboardAlert) -> str:
         return as_text(alert.details)
 
-    @admin.action(description="Resolve", permissions=["view"])
+    @admin.action(description="Resolve", permissions=["act"])
     def resolve(self, request: HttpRequest, queryset: QuerySet) -> None:
         each(request, queryset, services.resolve_alert, "resolved")
 
-    @admin.action(description="Dismiss as not a problem", permissions=["view"])
+    @admin.action(description="Dismiss as not a problem", permissions=["act"])
     def dismiss(self, request: HttpRequest, queryset: QuerySet) -> None:
         each(request, queryset, services.dismiss_alert, "dismissed")
 

@@ -15,6 +15,7 @@ from django.urls import reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
+from gaia_site.keys import principal_in_admin
 from gaia_site.window import Window
 from usability.admin.app_filter import AppFilter
 from usability.backtest.wish import parameters
@@ -178,7 +179,7 @@ class DetectorProfileAdmin(Window):
         """The next version of its place, by the service that numbers them."""
         names = ("alerts_per_10_min", "alert_burst", "quiet_hours", "parameters")
         made = save_version(
-            who=request.user,
+            who=principal_in_admin(request.user),
             classroom=obj.classroom,
             app_name=obj.app_name,
             state=obj.state,
@@ -205,7 +206,7 @@ class DetectorProfileAdmin(Window):
     def _move(self, request: HttpRequest, queryset: QuerySet, state: ProfileState) -> None:
         for row in queryset:
             try:
-                moved = set_state(row.pk, state, who=request.user)
+                moved = set_state(row.pk, state, who=principal_in_admin(request.user))
             except UsabilityError as refusal:
                 messages.error(request, refusal.detail)
                 continue

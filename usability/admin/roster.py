@@ -20,6 +20,7 @@ from django.http.response import HttpResponseBase
 from django.template.response import TemplateResponse
 from django.utils import timezone
 
+from gaia_site.keys import principal_in_admin
 from usability import services
 from usability.admin.chosen import ChosenForm, ChosenInline
 from usability.admin.learner import OfLearner
@@ -227,7 +228,7 @@ class StudentAdmin(OfLearner, RosterAdmin):
             return None
         student_id = pupils[0].student_id
         return StreamingHttpResponse(
-            _read_aside(services.export_pupil(student_id, who=request.user)),
+            _read_aside(services.export_pupil(student_id, who=principal_in_admin(request.user))),
             content_type="application/jsonl",
             headers={
                 "Content-Disposition": f'attachment; filename="{services.export_name(student_id)}"',
@@ -254,7 +255,7 @@ class StudentAdmin(OfLearner, RosterAdmin):
             )
         ends_s = time.monotonic() + ERASE_S
         for number, pupil in enumerate(pupils):
-            for _ in services.erase_pupil(pupil.student_id, who=request.user):
+            for _ in services.erase_pupil(pupil.student_id, who=principal_in_admin(request.user)):
                 if time.monotonic() > ends_s:
                     messages.warning(
                         request,

@@ -1,0 +1,93 @@
+"""Staff status opens the admin, and permissions its pages. Portal and API are opened by one permission more."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from django.contrib import admin
+from django.contrib.auth.models import Group, Permission
+from django.urls import URLPattern, URLResolver, reverse
+
+from usability.models import TeacherDashboardAlert
+
+pytestmark = pytest.mark.usefixtures("days")
+
+OPEN_TO_ALL_STAFF = {"index", "jsi18n", "password_change_done"}
+
+
+@pytest.fixture
+def clerk(client: Any, django_user_model: Any) -> Any:
+    user = django_user_model.objects.create_user("clerk", is_staff=True)
+    client.force_login(user)
+    return user
+
+
+def permitted(*codenames: str) -> list[Permission]:
+    return [Permission.objects.get(codename=codename) for codename in codenames]
+
+
+def outside_the_admin(client: Any, room: Any) -> list[int]:
+    addresses = [reverse("portal:student", args=[room.pk, "p1"]), "/api/v1/tasks"]
+    return [client.get(address).status_code for address in addresses]
+
+
+def test_who_may_keep_the_roster_reaches_no_pupils_page_and_no_fleet(client, clerk, room):
+    clerk.user_permissions.set(permitted("view_student", "change_student", "view_classroom"))
+
+    assert client.get(reverse("admin:usability_student_changelist")).status_code == 200
+    assert outside_the_admin(client, room) == [404, 403]
+    assert client.delete("/api/v1/cluster/members/n2").status_code == 403
+
+
+def test_the_permission_to_operate_holds_by_a_group_too_and_only_for_staff(client, clerk, room):
+    operators = Group.objects.create(name="operators")
+    operators.permissions.set(permitted("operate"))
+    clerk.groups.add(operators)
+    assert outside_the_admin(client, room) == [200, 200]
+
+    type(clerk).objects.filter(pk=clerk.pk).update(is_staff=False)
+
+    assert outside_the_admin(client, room) == [404, 403]
+
+
+def test_in_the_admin_the_permission_of_a_page_is_enough(client, clerk, raised):
+    alert = raised()
+    clerk.user_permissions.set(permitted("view_teacherdashboardalert", "change_teacherdashboardalert"))
+
+    client.post(
+        reverse("admin:usability_teacherdashboardalert_changelist"),
+        {"action": "resolve", "_selected_action": [alert.pk]},
+    )
+
+    assert TeacherDashboardAlert.objects.get().state == "resolved"
+
+
+def test_who_may_only_look_is_offered_no_action_on_any_page(clerk, rf):
+    """But for that of django-axes, which deletes what counts no more."""
+    clerk.user_permissions.set(Permission.objects.filter(codename__startswith="view_"))
+    request = rf.get("/")
+    request.user = clerk
+
+    offered = [page.get_actions(request) for page in admin.site._registry.values()]
+
+    assert len(offered) > 20
+    assert {action for actions in offered for action in actions} == {"cleanup_expired_attempts"}
+
+
+def without_arguments(patterns: list[URLPattern | URLResolver]) -> Iterator[str]:
+    for one in patterns:
+        if isinstance(one, URLResolver):
+            yield from without_arguments(one.url_patterns)
+        elif one.name and not one.pattern.regex.groups:
+            yield one.name
+
+
+def test_staff_without_a_permission_see_no_list_and_no_form(client, clerk):
+    names = set(without_arguments(admin.site.get_urls()))
+
+    shown = {name for name in names if client.get(reverse(f"admin:{name}")).status_code == 200}
+
+    assert len(names) > 50
+    assert shown == OPEN_TO_ALL_STAFF
