@@ -65,8 +65,8 @@ QUIET_CHECKPOINT_EVERY_S = 600.0
 CURSOR_EVERY_S = 2.0
 # How far back a room without a checkpoint is read.
 REBUILD = dt.timedelta(hours=2)
-# Rows of a room read at once: first so few that all rooms soon have had theirs, then pages, then the last seconds whole.
-FIRST_PAGE_ROWS = 2_500
+# Rows of a room read at once: when it is set up, if that is all; else by page, and then the last seconds whole.
+FEW_ROWS = 2_500
 PAGE_ROWS = 20_000
 LAST_PAGE_ROWS = 100_000
 # The clock that stamped a receipt may be so much ahead of the worker's.
@@ -297,7 +297,10 @@ class Worker:
         policy: RoomPolicy,
         now: dt.datetime,
     ) -> None:
-        """The room as its predecessor left it, with the first of what was received since waiting to be folded."""
+        """The room as its predecessor left it, with what was received since waiting to be folded, if that is little.
+
+        The first page of much takes as long as any, and the rooms that are not set up yet would wait for it.
+        """
         state = _decoded(RoomCheckpoint.objects.filter(classroom=classroom_id).first(), now)
         if state is None:
             REBUILDS.labels("rows").inc()
@@ -318,7 +321,10 @@ class Worker:
             repeated_before=holding.judged_until,
             unread_after=least_id(since),
         )
-        self._read_page(room, now, FIRST_PAGE_ROWS)
+        rows = _unread(room, now, FEW_ROWS, any_of_them=True)
+        if len(rows) < FEW_ROWS:
+            self._stream.mark_seen(rows, now)
+            room.waiting, room.unread_after = rows, None
 
     # ------------------------------------------------------------ rows to rooms
 
@@ -334,23 +340,16 @@ class Worker:
         behind = [room for room in self.rooms.values() if room.unread_after is not None]
         ready = [room for room in behind if not room.waiting]
         if ready and sum(len(room.waiting) for room in behind) < BUSY_ROWS:
-            self._read_page(min(ready, key=attrgetter("paged_s")), now, PAGE_ROWS)
+            self._read_page(min(ready, key=attrgetter("paged_s")), now)
 
-    def _read_page(self, room: Room, now: dt.datetime, limit: int) -> None:
+    def _read_page(self, room: Room, now: dt.datetime) -> None:
         """After the last page the room follows the stream.
 
         Commits of the last seconds overtake each other, so a page that reaches them goes on to the end: the stream
         finds what appears there later, another page would not.
         """
-        for most in (limit, LAST_PAGE_ROWS):
-            rows = next_rows_of_class(
-                room.classroom_id,
-                room.policy.roster,
-                after=room.unread_after,
-                until=now + CLOCK_AHEAD,
-                late=room.policy.late,
-                limit=most,
-            )
+        for most in (PAGE_ROWS, LAST_PAGE_ROWS):
+            rows = _unread(room, now, most)
             new = self._stream.mark_seen(rows, now)
             room.waiting += new if room.has_followed else rows
             room.unread_after = uuid.UUID(bytes=rows[-1].id) if len(rows) == most else None
@@ -513,11 +512,24 @@ class Worker:
 
     def _tell_backlog(self, now: dt.datetime) -> None:
         oldest_ms = min((room.state.clock_ms for room in self.rooms.values()), default=to_ms(now))
-        backlog_s = max(0.0, now.timestamp() - oldest_ms / 1000)
+        # A room that is built anew has no clock before its first page.
+        backlog_s = min(max(0.0, now.timestamp() - oldest_ms / 1000), REBUILD.total_seconds())
         BACKLOG.set(backlog_s)
         ROOMS.set(len(self.rooms))
         WAITING.set(self._waiting())
         DetectionWorker.objects.filter(name=self.name).update(backlog_s=backlog_s)
+
+
+def _unread(room: Room, now: dt.datetime, limit: int, *, any_of_them: bool = False) -> list[StreamRow]:
+    return next_rows_of_class(
+        room.classroom_id,
+        room.policy.roster,
+        after=room.unread_after,
+        until=now + CLOCK_AHEAD,
+        late=room.policy.late,
+        limit=limit,
+        any_of_them=any_of_them,
+    )
 
 
 def _folded(room: Room, now_ms: int, most: int) -> Folded:

@@ -1,9 +1,9 @@
-"""For the few statements whose one plan for all values is a bad one."""
+"""For the few statements for which PostgreSQL, left to itself, may choose a bad plan."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from django.db import connection
+from django.db import connection, transaction
 
 
 @contextmanager
@@ -16,3 +16,13 @@ def planned_anew() -> Iterator[None]:
         yield
     finally:
         own.prepare_threshold = threshold
+
+
+@contextmanager
+def along_btrees() -> Iterator[None]:
+    """A transaction in which rows are read in the order of an index wherever there is one, whatever the statistics say."""
+    with transaction.atomic(savepoint=False), connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true)"
+        )
+        yield

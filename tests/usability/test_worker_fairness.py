@@ -290,7 +290,8 @@ def test_classmates_wait_for_no_stored_flood_and_it_buries_no_request_for_help(r
     assert told(student_id="p2")
 
 
-def test_a_day_that_is_all_one_pupils_is_not_read_for_another_class(room, other_room):
+@pytest.mark.parametrize("any_of_them", [False, True])
+def test_a_day_that_is_all_one_pupils_is_not_read_for_another_class(room, other_room, any_of_them):
     lesson = Lesson(room, begin_of_lesson())
     keys(lesson, "p0", 5_000, begin_s=30)
     lesson.store()
@@ -303,11 +304,42 @@ def test_a_day_that_is_all_one_pupils_is_not_read_for_another_class(room, other_
         after=stored_rows.least_id(lesson.begin),
         until=lesson.at(60),
         late=dt.timedelta(minutes=1),
-        limit=worker_module.FIRST_PAGE_ROWS,
+        limit=worker_module.FEW_ROWS,
+        any_of_them=any_of_them,
     )
 
     assert rows == []
     assert rows_read("usability_metrics") - before < 100
+
+
+def test_a_successor_tells_of_a_quiet_class_before_it_has_read_the_backlogs_of_others(
+    room, other_room, monkeypatch
+):
+    monkeypatch.setattr(worker_module, "FEW_ROWS", 25)
+    begin = begin_of_lesson()
+    for number in range(4):
+        busy = Classroom.objects.create(school=room.school, name=f"9{number}")
+        Enrollment.objects.create(student=Student.objects.create(student_id=f"r{number}"), classroom=busy)
+        lesson = Lesson(busy, begin)
+        keys(lesson, f"r{number}", 1_000, begin_s=5, within_s=20)
+        lesson.store()
+    quiet = Lesson(other_room, begin)
+    quiet.does(69, "q0", "help_request")
+    quiet.store()
+    reads = []
+
+    def counted(*args, **kwargs):
+        before = rows_read("usability_metrics")
+        rows = stored_rows.next_rows_of_class(*args, **kwargs)
+        reads.append(rows_read("usability_metrics") - before)
+        return rows
+
+    monkeypatch.setattr(worker_module, "next_rows_of_class", counted)
+
+    worker_at(Clock(quiet.at(70))).step()
+
+    assert told(student_id="q0", event_type="help")
+    assert [count for count in reads if count > 100] == [1_000], "one of them has its turn"
 
 
 @pytest.mark.parametrize("is_analysed", [False, True])

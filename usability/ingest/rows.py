@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 from django.db import connection
 
+from gaia_site.database.plans import along_btrees
 from usability.ingest.stream import StreamRow
 from usability.querysets import CLOCKS_APART, OLDEST_THAT_COUNTS, TIMESTAMP_AFTER_RECEIPT, moment_of
 
@@ -69,19 +70,17 @@ def rows_of_class(
         return [_stream_row(row) for row in reversed(cursor.fetchall())]
 
 
-# A pupil's rows are asked for by the key alone. Where one pupil has sent a whole day, the planner takes every other for that
-# one; told of a class that it has not seen, it expected no row before the end of the key, and read the day for each pupil.
-# For that reason it is not shown `after` either. The key has the id, so the minutes in which a late row might lie cost no rows.
+# A pupil's rows are read along the key. It has the id, so the minutes in which a late row might lie cost no rows. The planner
+# has no choice: where one pupil has sent a whole day it takes every other for that one, and would read the day for each.
 # A request for help has a row of its own, by which its metric is found however much came after it.
 _NEXT_ROWS = f"""
 SELECT DISTINCT ON (id) {_COLUMNS} FROM ((
   SELECT latest.* FROM unnest(%(students)s::text[]) pupil, LATERAL (
     SELECT * FROM usability_metrics
-    WHERE student_id = pupil AND "timestamp" >= %(since)s AND "timestamp" < %(until)s
-      AND id > (SELECT %(after)s::uuid)
+    WHERE student_id = pupil AND "timestamp" >= %(since)s AND "timestamp" < %(until)s AND id > %(after)s
     ORDER BY "timestamp" DESC, id DESC LIMIT %(of_pupil)s
   ) latest WHERE classroom_id = %(classroom)s AND id < %(before)s
-  ORDER BY id LIMIT %(limit)s
+  {{order}} LIMIT %(limit)s
 ) UNION ALL (
   SELECT asking.* FROM (
     SELECT DISTINCT ON (student_id) id, student_id, requested_at FROM usability_helprequest
@@ -105,8 +104,9 @@ def next_rows_of_class(
     until: dt.datetime,
     late: dt.timedelta,
     limit: int,
+    any_of_them: bool = False,
 ) -> list[StreamRow]:
-    """As `rows_of_class`, but the first `limit` with an id above `after`.
+    """As `rows_of_class`, but the first `limit` with an id above `after`; or `any_of_them`, for which not all are read.
 
     Of one pupil the latest `PUPIL_ROWS_MOST` count, and the latest request for help.
     """
@@ -120,8 +120,8 @@ def next_rows_of_class(
         "of_pupil": PUPIL_ROWS_MOST,
         "limit": limit,
     }
-    with connection.cursor() as cursor:
-        cursor.execute(_NEXT_ROWS, asked)
+    with along_btrees(), connection.cursor() as cursor:
+        cursor.execute(_NEXT_ROWS.format(order="" if any_of_them else "ORDER BY id"), asked)
         return [_stream_row(row) for row in cursor.fetchall()]
 
 
