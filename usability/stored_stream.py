@@ -79,7 +79,8 @@ class StreamReader:
             return []
         rows: list[StreamRow] = []
         try:
-            rows += self._read_page(max(1, block_ms))
+            # To Redis 0 is for ever, and the least wait lasts until its next tick: a tenth of a second.
+            rows += self._read_page(block_ms or None)
             for _ in range(PAGES_A_READ if rows else 0):
                 more = self._read_page(None)
                 if not more:

@@ -103,6 +103,18 @@ def ids(rows) -> set[uuid.UUID]:
     return {uuid.UUID(bytes=row.id) for row in rows}
 
 
+def test_who_has_work_does_not_wait_at_an_empty_stream(own_redis):
+    reader = StreamReader(own_redis.url)
+    reader.follow([3])
+
+    with own_redis.client.monitor() as commands:
+        assert reader.read(block_ms=0) == []
+        asked = commands.next_command()["command"]
+
+    assert asked.startswith("XREAD")
+    assert "BLOCK" not in asked
+
+
 def test_a_row_that_comes_by_both_ways_is_handed_on_once(own_redis, lesson):
     clock = Clock(timezone.now())
     stream = StoredStream(own_redis.url, clock.monotonic_s)
