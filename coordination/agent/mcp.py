@@ -411,10 +411,18 @@ async def _run(manager: StreamableHTTPSessionManager, is_ready: asyncio.Event, c
                 calls[call].cancel()
 
 
+class _Server(MCPServer):
+    """Gemini CLI adds `wait_for_previous` to every tool that it shows its model, heeds it, and sends it along."""
+
+    async def call_tool(self, name: str, arguments: dict[str, Any], context: Any = None) -> Any:
+        ours = {key: value for key, value in arguments.items() if key != "wait_for_previous"}
+        return await super().call_tool(name, ours, context)
+
+
 def _new_manager() -> StreamableHTTPSessionManager:
     # The API refuses a field that it does not know. The SDK would leave it out, and the model not hear of it.
     ArgModelBase.model_config["extra"] = "forbid"
-    server = MCPServer("gaia", instructions=INSTRUCTIONS, subscriptions=False)
+    server = _Server("gaia", instructions=INSTRUCTIONS, subscriptions=False)
     for tool in CHANGING:
         server.add_tool(tool)
     for tool in READING:

@@ -362,6 +362,14 @@ def test_arguments_that_a_tool_does_not_have_are_refused(site):
     assert "ttl\n  Extra inputs are not permitted" in converse(site, conversation)
 
 
+def test_the_argument_that_gemini_adds_to_every_tool_is_not_refused(site, name):
+    wish = {"lock_key": name("mcp"), "owner_id": "ann", "wait_for_previous": True}
+
+    answer = send(site, "acquire_lock", wish, is_modern=False)
+
+    assert not answer["isError"], answer["content"]
+
+
 def test_arguments_do_not_lead_to_other_addresses_of_the_api(site):
     async def conversation(call, _):
         return (
