@@ -45,9 +45,10 @@ OF_THE_PROTOCOL = ("content-", "transfer-", "accept", "mcp-")
 claim that is repeated because its answer was lost takes no second task."""
 
 INSTRUCTIONS = """\
-GAIA shares work among many agents. To work: register_session once with a name of your own, then repeat claim_tasks, do
-the task, complete_task (or fail_task). While a task takes longer than a few minutes call report_progress, or it is
-given to another agent. Keep the lease_token and each claim_token: they prove that you still hold what you change.
+GAIA shares work among many agents: a queue of tasks to claim, complete and add to, and locks on files.
+To work: register_session once with a name of your own, then repeat claim_tasks, do the task, complete_task (or fail_task).
+While a task takes longer than a few minutes call report_progress, or it is given to another agent.
+Keep the lease_token and each claim_token: they prove that you still hold what you change.
 Before you change something that others may change too, such as a file, acquire_lock it, and release_lock it after.
 """
 
@@ -66,7 +67,11 @@ Owner = Annotated[str, Field(description="Who holds the lock: your session_name.
 Wait = Annotated[float, Field(ge=0, le=30, description="How many seconds to wait for it.")]
 Answer = dict[str, Any]
 
-READS = ToolAnnotations(read_only_hint=True)
+READS = ToolAnnotations(read_only_hint=True, open_world_hint=False)
+WORKS = ToolAnnotations(destructive_hint=False, open_world_hint=False)
+"""For what moves the caller's own session, claims and locks on, and deletes nothing. Unsaid, both count as true."""
+DELEGATES = ToolAnnotations(destructive_hint=False, open_world_hint=True)
+"""Other agents do what a task says, wherever they run and with their rights."""
 
 TASK = (
     *("id", "idempotency_key", "task_type", "status", "priority", "claimed_by"),
@@ -281,9 +286,9 @@ async def release_lock(
     )
 
 
-CHANGING = (
+WORKING = (
     *(register_session, claim_tasks, report_progress, complete_task, fail_task, leave),
-    *(add_task, acquire_lock, release_lock),
+    *(acquire_lock, release_lock),
 )
 READING = (find_tasks, get_task, find_sessions)
 
@@ -423,8 +428,9 @@ def _new_manager() -> StreamableHTTPSessionManager:
     # The API refuses a field that it does not know. The SDK would leave it out, and the model not hear of it.
     ArgModelBase.model_config["extra"] = "forbid"
     server = _Server("gaia", instructions=INSTRUCTIONS, subscriptions=False)
-    for tool in CHANGING:
-        server.add_tool(tool)
+    for tool in WORKING:
+        server.add_tool(tool, annotations=WORKS)
+    server.add_tool(add_task, annotations=DELEGATES)
     for tool in READING:
         server.add_tool(tool, annotations=READS)
     server.streamable_http_app(

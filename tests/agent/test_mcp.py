@@ -156,8 +156,35 @@ def test_every_tool_says_what_it_does_and_which_only_read(site):
 
     tools = converse(site, conversation)
 
-    assert {tool.name for tool in tools if tool.annotations} == {"find_tasks", "get_task", "find_sessions"}
+    reading = {tool.name for tool in tools if tool.annotations.read_only_hint}
+    assert reading == {"find_tasks", "get_task", "find_sessions"}
     assert all(tool.description for tool in tools)
+
+
+def test_only_the_tool_that_sets_others_to_work_needs_an_approval(site):
+    """As Codex reads the hints: one that is missing counts as true."""
+
+    async def conversation(_, client):
+        return {tool.name: tool.annotations for tool in (await client.list_tools()).tools}
+
+    hints = converse(site, conversation)
+
+    assert {
+        name
+        for name, hint in hints.items()
+        if not hint.read_only_hint and (hint.destructive_hint, hint.open_world_hint) != (False, False)
+    } == {"add_task"}
+
+
+def test_the_first_line_of_the_instructions_stands_alone(site):
+    """Codex shows its model no more until that looks for the tools."""
+
+    async def conversation(_, client):
+        return client.instructions
+
+    first, *_ = converse(site, conversation).splitlines()
+
+    assert first.endswith(".")
 
 
 @pytest.mark.parametrize("key", ["none", "metrics"])
