@@ -591,9 +591,9 @@ class Child:
         return self._out.content
 
     @property
-    def errors(self) -> str:
-        """The end of its standard error."""
-        return text_of(self._err.content).strip()
+    def last_words(self) -> str:
+        """The end of its standard error, else of its output, where `claude -p` says why it failed."""
+        return text_of(self._err.content).strip() or text_of(self.output).strip()
 
     def wait(self, timeout_s: float) -> int | None:
         """Its exit status, negative for a signal; None if it still runs. What it left running is stopped."""
@@ -978,7 +978,8 @@ class Worker:
             self._tell("completed", task=work.id)
             return
         reason = f"killed by signal {-status}" if status < 0 else f"exit status {status}"
-        error_text = f"{reason}: {work.child.errors}" if work.child.errors else reason
+        said = work.child.last_words[-(ERROR_TEXT_MOST - len(f"{reason}: ")) :]
+        error_text = f"{reason}: {said}" if said else reason
         is_retryable = status != PERMANENT_FAILURE
         answer = self._session.fail(work.id, work.token, error_text, retryable=is_retryable, **work.patience)
         self._tell("failed", task=work.id, status=answer["status"], reason=reason)

@@ -165,6 +165,20 @@ def test_a_command_may_write_what_no_server_takes(server, agent, status, verb, f
     assert "a\ufffdb" in notes
 
 
+@pytest.mark.parametrize(
+    "script", ["echo API Error: 400", "seq 5000; echo API Error: 400", "(seq 5000; echo API Error: 400) >&2"]
+)
+def test_the_last_words_of_a_command_that_fails_are_reported(server, agent, script):
+    """`claude -p` says on standard output why it failed; `codex exec` at the end of all that it did."""
+    server.works(task(1))
+
+    agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", f"{script}; exit 1").events()
+
+    told = server.heard("POST tasks/t1/fail")[0].body["error_message"]
+    assert told.startswith("exit status 1: ")
+    assert told.endswith("API Error: 400")
+
+
 def test_a_log_on_a_full_disk_stops_nobody(server, agent):
     server.works(task(1))
     program = "import sys; sys.stderr.write('x' * 300_000); print(1)"
