@@ -577,6 +577,7 @@ class Child:
             env={**os.environ, **environment},
             start_new_session=True,
         )
+        self._groups = {self._process.pid}
         self._out = Tail(OUTPUT_BYTES_MOST)
         self._err = Tail(ERROR_TEXT_MOST)
         self._threads: list[threading.Thread] = []
@@ -607,15 +608,21 @@ class Child:
         return status
 
     def stop(self, grace_s: float) -> None:
-        """Ask the whole group to end, and end it when the grace is over."""
+        """Ask all of it to end, and end it when the grace is over.
+
+        Assistants give each of their commands a process group, and Gemini CLI leaves them running when it ends.
+        """
+        if self._process.poll() is None:
+            self._groups = self._groups | groups_below(self._process.pid)  # another thread may read it
         self._signal(signal.SIGTERM)
         if self.wait(grace_s) is None:
             self._signal(signal.SIGKILL)
             self.wait(5.0)
 
     def _signal(self, number: int) -> None:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self._process.pid, number)
+        for group in self._groups:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(group, number)
 
     def _begin(self, work: Callable[..., None], *arguments: Any) -> None:
         thread = threading.Thread(target=work, args=arguments, daemon=True)
@@ -635,6 +642,24 @@ class Child:
                     echo.write(chunk.decode("utf-8", "replace"))
                     echo.flush()
         stream.close()
+
+
+def groups_below(pid: int) -> set[int]:
+    """The process groups of all that descend from a process; none where `ps` does not tell."""
+    try:
+        listed = subprocess.check_output(
+            ["ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="], timeout=5.0
+        )
+    except (OSError, subprocess.SubprocessError):
+        return set()
+    rows = [tuple(map(int, line.split())) for line in listed.splitlines()]
+    found: dict[int, int] = {}
+    parents = {pid}
+    while parents:
+        children = {child: group for child, parent, group in rows if parent in parents and child not in found}
+        found |= children
+        parents = set(children)
+    return set(found.values())
 
 
 def note_signals(noted: list[int]) -> None:

@@ -179,6 +179,21 @@ def test_the_last_words_of_a_command_that_fails_are_reported(server, agent, scri
     assert told.endswith("API Error: 400")
 
 
+def test_a_cancelled_task_ends_what_its_command_runs_in_other_process_groups(server, agent, tmp_path):
+    """As Gemini CLI runs its shell commands, which it leaves behind on SIGTERM."""
+    written = tmp_path / "pid"
+    cancel = ALIVE | {"directives": [{"kind": "cancel_task", "task_id": "t1", "claim_token": 101}]}
+    server.works(task(1))
+    assistant = f"import subprocess; subprocess.run({slow(written)!r}, start_new_session=True)"
+    running = agent.begin("run", "--json", "--max-tasks", "1", "--", sys.executable, "-c", assistant)
+    pid = running_pid(written)
+
+    server.on("POST sessions/ann/heartbeat", cancel)
+
+    assert "stopped" in kinds(running.events())
+    eventually(lambda: not gaia_agent.is_running(pid), "an end of the shell command", timeout_s=5)
+
+
 def test_a_log_on_a_full_disk_stops_nobody(server, agent):
     server.works(task(1))
     program = "import sys; sys.stderr.write('x' * 300_000); print(1)"
