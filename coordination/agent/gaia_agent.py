@@ -1184,7 +1184,8 @@ def is_running(pid: int) -> bool:
 
 # Hooks ---------------------------------------------------------------------------------------------------
 
-HOOK_EVENTS = ("SessionStart", "PostToolUse", "Stop", "SessionEnd")
+AFTER_A_TOOL = ("PostToolUse", "PostToolUseFailure")
+HOOK_EVENTS = ("SessionStart", *AFTER_A_TOOL, "Stop", "SessionEnd")
 
 
 def hook_settings(command: str) -> dict[str, Any]:
@@ -1217,13 +1218,31 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
     elif event == "Stop":
         for task_id, token in claims.items():
             _complete(session, task_id, token)
-    elif event == "PostToolUse" and time.time() >= kept.get("quiet_until", 0):
+    elif event in AFTER_A_TOOL and time.time() >= kept.get("quiet_until", 0):
         session.memory.change(quiet_until=time.time() + HOOK_PAUSE_S)
         over = _claims_that_are_over(session, claims, arguments)
         keep_alive(session, arguments)
         session.memory.change(quiet_until=time.time() + kept.get("heartbeat_interval_s", 10) / 2)
         return [f"GAIA: your claim on task {task_id} is over. Stop working on it." for task_id in over]
     return []
+
+
+def is_pause(given: dict[str, Any]) -> bool:
+    """Whether the assistant goes on by itself after this Stop: when something in the background ends, or at a set time."""
+    wakes_up = any(not cron.get("recurring") for cron in given.get("session_crons") or ())
+    return wakes_up or bool(given.get("background_tasks"))
+
+
+def news_for(memory: Memory, news: list[str], *, is_subagent: bool) -> list[str]:
+    """What to tell after a tool. Only who called it reads that, so what a subagent hears is kept for the assistant."""
+    untold = memory.read().get("untold", [])
+    if is_subagent:
+        if news:
+            memory.change(untold=untold + news)
+        return news
+    if untold:
+        memory.change(untold=[])
+    return untold + news
 
 
 def conversation_name(conversation: str, given: str) -> str:
@@ -1650,8 +1669,8 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
     answer: dict[str, Any] = {}
     try:
         given = {} if sys.stdin.isatty() else _json_object(sys.stdin.buffer.read())
-        if given.get("background_tasks"):
-            return DONE  # a Stop that is a pause: the assistant goes on when one of them ends
+        if arguments.event == "Stop" and is_pause(given):
+            return DONE
         conversation = re.sub(r"[^A-Za-z0-9._-]", "", str(given.get("session_id", "")))[-8:] or "hook"
         name = conversation_name(conversation, arguments.name)
         tell_commands(conversation, name)
@@ -1664,12 +1683,14 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         )
         session = Session(client, Memory(state_folder(), client.url, name), name)
         news = on_hook(session, arguments.event, arguments)
+        if arguments.event in AFTER_A_TOOL:
+            news = news_for(session.memory, news, is_subagent="agent_id" in given)
         if news:
             output = {"hookEventName": arguments.event, "additionalContext": "\n".join(news)}
             answer = {"hookSpecificOutput": output}
     except (AgentError, OSError) as error:
         printer.remark("hook_failed", hook=arguments.event, reason=str(error))
-        if arguments.event != "PostToolUse":  # whoever uses ten tools a minute need not read it ten times
+        if arguments.event not in AFTER_A_TOOL:  # whoever uses ten tools a minute need not read it ten times
             answer = {"systemMessage": f"GAIA: {error}"}
     if answer:
         printer.answer(answer, json.dumps(answer))

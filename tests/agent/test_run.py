@@ -762,6 +762,34 @@ def test_an_assistant_is_told_once_that_a_claim_is_over(server, agent):
     assert second == ""
 
 
+@pytest.fixture
+def cancelled(server, agent):
+    """A session whose next hook will hear that its claim is over."""
+    cancel = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101}
+    server.works(task(1)).on("POST sessions/ann/heartbeat", ALIVE | {"directives": [cancel]})
+    server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 0.0}))  # the next one is due
+    agent.register()
+    agent("claim")
+    with gaia_agent.Memory(agent.folder / "state", server.url, "ann").kept_alive():  # so no hook begins to
+        yield
+
+
+def test_a_tool_that_failed_renews_claims_and_tells_of_them_too(agent, cancelled):
+    (told,) = converse(agent, "hook PostToolUseFailure", given='{"error": "Exit code 1"}')
+
+    output = json.loads(told)["hookSpecificOutput"]
+    assert output["hookEventName"] == "PostToolUseFailure"
+    assert "claim on task t1 is over" in output["additionalContext"]
+
+
+def test_what_a_subagent_is_told_the_assistant_is_told_as_well(agent, cancelled):
+    subagent = '{"agent_id": "a3bfcc2fc4b22036d", "agent_type": "general-purpose"}'
+
+    told = [converse(agent, "hook PostToolUse", given=given)[0] for given in (subagent, subagent, "{}", "{}")]
+
+    assert ["claim on task t1 is over" in one for one in told] == [True, False, True, False]
+
+
 def test_a_hook_whose_lease_is_over_registers_again_and_says_what_was_lost(server, agent):
     server.works(task(1)).on("POST sessions/ann/heartbeat", problem(409, "lease-expired"))
     agent.register()
@@ -807,6 +835,19 @@ def test_a_turn_that_ends_while_work_goes_on_in_the_background_completes_nothing
 
     assert waited == []
     assert server.heard("POST tasks/t1/complete")
+
+
+@pytest.mark.parametrize(("is_recurring", "completions"), [(False, 0), (True, 1)])
+def test_a_turn_that_ends_until_a_wake_up_completes_nothing(server, agent, is_recurring, completions):
+    """What recurs is always there, and says nothing of this turn."""
+    server.works(task(1))
+    agent.register()
+    agent("claim")
+    wake_up = {"id": "d3b994ef", "schedule": "51 4 * * *", "recurring": is_recurring, "prompt": "look at CI"}
+
+    agent("hook", "Stop", given=json.dumps({"background_tasks": [], "session_crons": [wake_up]}))
+
+    assert len(server.heard("POST tasks/t1/complete")) == completions
 
 
 def test_a_hook_never_stands_in_the_way_and_the_user_is_told(server, agent):
