@@ -12,8 +12,8 @@
 
 Where and who: GAIA_URL and GAIA_KEY (a key with the scope agent), or --url and --key; a proxy is taken from
 HTTPS_PROXY and NO_PROXY, a private authority's certificate from SSL_CERT_FILE. The session's name is --name,
-else GAIA_SESSION, else this host's. What must be known at the next call (lease and claim tokens) is kept in
-GAIA_STATE_DIR, by default ~/.local/state/gaia-agent, readable by its owner only.
+else GAIA_SESSION, else this host's (under Codex, its conversation's). What must be known at the next call (lease
+and claim tokens) is kept in GAIA_STATE_DIR, by default ~/.local/state/gaia-agent, readable by its owner only.
 
 `run` gives CMD the task as JSON on its standard input, and in its environment GAIA_TASK_ID, GAIA_TASK_TYPE,
 GAIA_TASK_ATTEMPT, GAIA_CLAIM_TOKEN, GAIA_LESSON_ID, GAIA_SESSION and GAIA_PROGRESS_FILE, to which it may write
@@ -1188,19 +1188,22 @@ AFTER_A_TOOL = ("PostToolUse", "PostToolUseFailure")
 HOOK_EVENTS = ("SessionStart", *AFTER_A_TOOL, "Stop", "SessionEnd")
 
 
-def hook_settings(command: str) -> dict[str, Any]:
+def hook_settings(command: str, provider: str) -> dict[str, Any]:
     """The part of a settings file that calls this program at each event.
 
     `exec` makes the assistant itself its parent, whose life `keep_alive` has the lease follow.
     """
-    return {
-        "hooks": {
-            event: [
-                {"hooks": [{"type": "command", "command": f"exec {command} hook {event}", "timeout": 10}]}
-            ]
-            for event in HOOK_EVENTS
-        }
+    timeouts_s, option = dict.fromkeys(HOOK_EVENTS, 10), ""
+    if provider != "claude":
+        option = f" --provider {provider}"
+    if provider == "codex":
+        del timeouts_s["PostToolUseFailure"]  # its PostToolUse follows those too
+        timeouts_s["SessionEnd"] = 3  # of more it warns at each start
+    hooks = {
+        event: {"type": "command", "command": f"exec {command} hook {event}{option}", "timeout": timeout_s}
+        for event, timeout_s in timeouts_s.items()
     }
+    return {"hooks": {event: [{"hooks": [hook]}] for event, hook in hooks.items()}}
 
 
 def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list[str]:
@@ -1243,6 +1246,11 @@ def news_for(memory: Memory, news: list[str], *, is_subagent: bool) -> list[str]
     if untold:
         memory.change(untold=[])
     return untold + news
+
+
+def conversation_of(session_id: str) -> str:
+    """What stands for an assistant's id of a conversation in a session's name."""
+    return re.sub(r"[^A-Za-z0-9._-]", "", session_id)[-8:]
 
 
 def conversation_name(conversation: str, given: str) -> str:
@@ -1507,13 +1515,19 @@ def default_name() -> str:
     return re.sub(r"[^A-Za-z0-9._:/-]", "-", socket.gethostname())[:200] or "agent"
 
 
+def own_name() -> str:
+    """The session's name where none is given. Codex lets no hook set a variable, but tells its commands the conversation."""
+    conversation = conversation_of(os.environ.get("CODEX_SESSION_ID", ""))
+    return conversation_name(conversation, "") if conversation else default_name()
+
+
 def perform(arguments: argparse.Namespace, printer: Printer) -> int:
     """Do what the command line says; answer the exit status."""
     if arguments.verb == "hook":
         return perform_hook(arguments, printer)
     if not arguments.url:
         raise AgentError(USAGE, "set GAIA_URL, or give --url")
-    name = arguments.name or default_name()
+    name = arguments.name or own_name()
     client = Client(arguments.url, arguments.key, retry_s=arguments.retry_s, log=printer.remark)
     if arguments.verb == "mcp":
         return perform_mcp(client, printer)
@@ -1660,7 +1674,7 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
     """`hook`: never in the way of the assistant, so it ends well whatever happens."""
     if arguments.event == "settings":
         command = f"python3 {shlex.quote(str(Path(__file__).resolve()))}"
-        sys.stdout.write(json.dumps(hook_settings(command), indent=2) + "\n")
+        sys.stdout.write(json.dumps(hook_settings(command, arguments.provider), indent=2) + "\n")
         return DONE
     if os.environ.get("GAIA_TASK_ID"):
         return DONE  # `run` started this assistant, and looks after its session and task
@@ -1671,7 +1685,7 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         given = {} if sys.stdin.isatty() else _json_object(sys.stdin.buffer.read())
         if arguments.event == "Stop" and is_pause(given):
             return DONE
-        conversation = re.sub(r"[^A-Za-z0-9._-]", "", str(given.get("session_id", "")))[-8:] or "hook"
+        conversation = conversation_of(str(given.get("session_id", ""))) or "hook"
         name = conversation_name(conversation, arguments.name)
         tell_commands(conversation, name)
         client = Client(

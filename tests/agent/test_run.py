@@ -678,6 +678,28 @@ def test_the_settings_are_right_in_a_folder_with_a_name_of_two_words(tmp_path):
     assert shlex.split(command) == ["exec", "python3", str(copy), "hook", "Stop"]
 
 
+def test_the_settings_for_codex_have_its_events_and_its_name(agent):
+    hooks = json.loads(agent("hook", "settings", "--provider", "codex").stdout)["hooks"]
+
+    assert list(hooks) == ["SessionStart", "PostToolUse", "Stop", "SessionEnd"]
+    assert hooks["SessionStart"][0]["hooks"][0]["command"].endswith("hook SessionStart --provider codex")
+    assert hooks["SessionEnd"][0]["hooks"][0]["timeout"] == 3
+
+
+def test_the_commands_of_codex_claim_for_the_session_of_its_hooks(server, agent):
+    conversation = "01a2b0a4-3420-7cd1-b4d7-533da35f984e"
+    server.works(task(1))
+    agent.environment["GAIA_SESSION"] = ""
+    agent("register", "--name", f"{gaia_agent.default_name()}/a35f984e")
+
+    agent.environment["CODEX_SESSION_ID"] = conversation
+    agent("claim")
+    del agent.environment["CODEX_SESSION_ID"]
+    agent("hook", "Stop", given=json.dumps({"session_id": conversation}))
+
+    assert server.heard("POST tasks/t1/complete")
+
+
 def test_a_conversation_registers_lives_completes_and_leaves(server, agent):
     agent.environment["GAIA_SESSION"] = ""
     told = json.dumps({"session_id": "2345-abcdef01", "hook_event_name": "any"})
