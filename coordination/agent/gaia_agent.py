@@ -85,6 +85,10 @@ HOOK_PATIENCE_S = 3.0  # the assistant waits for its hooks
 MCP_CALLS_MOST = 16  # at once
 MCP_TIMEOUT_S = 60.0  # a tool may wait for half of it
 HOOK_PAUSE_S = 60.0  # before a server that was not reached is tried at a tool again
+SANDBOXED = (
+    "Codex's sandbox has no network: use GAIA's tools by MCP, or ask the user for "
+    "sandbox_workspace_write.network_access"
+)
 
 
 class AgentError(Exception):
@@ -245,6 +249,8 @@ class Client:
                     method, path, data, headers, timeout_s or self._timeout_s
                 )
             except (OSError, http.client.HTTPException) as error:
+                if isinstance(error, PermissionError) and os.environ.get("CODEX_SANDBOX_NETWORK_DISABLED"):
+                    raise AgentError(UNREACHED, SANDBOXED) from error
                 problem, retry_after_s = AgentError(UNREACHED, f"{self.url} was not reached: {error}"), 0.0
             else:
                 if status < 400:
@@ -1551,6 +1557,7 @@ def perform_register(session: Session, arguments: argparse.Namespace, printer: P
 
 def perform_claim(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
     """`claim`; long waits are many calls."""
+    session.memory.change()  # raises now, and not with a task that nobody would hear of
     until = time.monotonic() + arguments.wait
     while True:
         wait_s = max(0.0, min(LONG_POLL_S, until - time.monotonic()))

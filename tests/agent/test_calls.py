@@ -459,3 +459,36 @@ def test_patience_doubles_heeds_the_server_and_ends():
     assert all(0 <= pause <= min(15.0, 0.2 * 2**n) for n, pause in enumerate(pauses))
     assert patience.next_pause_s(20.0) >= 20.0
     assert patience.next_pause_s(101.0) is None
+
+
+def test_a_sandbox_without_network_is_told_of_at_once(monkeypatch):
+    """Codex's: the model read a minute of repetitions, and nothing of what would help."""
+
+    def refuse(*_):
+        raise PermissionError(1, "Operation not permitted")
+
+    monkeypatch.setattr("socket.create_connection", refuse)
+    monkeypatch.setenv("CODEX_SANDBOX_NETWORK_DISABLED", "1")
+    repeated = []
+    client = gaia_agent.Client(
+        "http://127.0.0.1:9", "k", retry_s=1, log=lambda *_, **told: repeated.append(told)
+    )
+
+    with pytest.raises(gaia_agent.AgentError, match="network_access") as refused:
+        client("GET", "tasks")
+
+    assert (refused.value.code, repeated) == (gaia_agent.UNREACHED, [])
+
+
+def test_who_cannot_remember_a_claim_makes_none(server, agent):
+    """As in Codex's sandbox, where the lease that a hook wrote down can only be read."""
+    server.works(task(1))
+    agent.register()
+    changing = agent.folder / "state" / "changing"
+    changing.unlink()
+    changing.mkdir()  # root writes in spite of modes
+
+    done = agent("claim")
+
+    assert "cannot write in" in done.stderr
+    assert not server.heard("POST tasks/claim")
