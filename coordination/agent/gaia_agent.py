@@ -616,7 +616,7 @@ class Child:
     def stop(self, grace_s: float) -> None:
         """Ask all of it to end, and end it when the grace is over.
 
-        Assistants give each of their commands a process group, and Gemini CLI leaves them running when it ends.
+        Assistants give each of their commands a process group, and Gemini CLI may leave them running when it ends.
         """
         if self._process.poll() is None:
             self._groups = self._groups | groups_below(self._process.pid)  # another thread may read it

@@ -180,7 +180,7 @@ def test_the_last_words_of_a_command_that_fails_are_reported(server, agent, scri
 
 
 def test_a_cancelled_task_ends_what_its_command_runs_in_other_process_groups(server, agent, tmp_path):
-    """As Gemini CLI runs its shell commands, which it leaves behind on SIGTERM."""
+    """As Gemini CLI runs its shell commands, which it may leave behind on SIGTERM."""
     written = tmp_path / "pid"
     cancel = ALIVE | {"directives": [{"kind": "cancel_task", "task_id": "t1", "claim_token": 101}]}
     server.works(task(1))
