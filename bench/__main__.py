@@ -22,6 +22,7 @@ NOT_BENCHMARKS = {
     "figures",
     "system",
     "school",
+    "scripted_model",
     "nodes",
     "connection",
     "fit_wheel_spin",
