@@ -583,7 +583,6 @@ class Child:
             env={**os.environ, **environment},
             start_new_session=True,
         )
-        self._groups = {self._process.pid}
         self._out = Tail(OUTPUT_BYTES_MOST)
         self._err = Tail(ERROR_TEXT_MOST)
         self._threads: list[threading.Thread] = []
@@ -608,7 +607,7 @@ class Child:
             status = self._process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             return None
-        self._signal(signal.SIGKILL)
+        signal_groups({self._process.pid}, signal.SIGKILL)
         for thread in self._threads:
             thread.join(5.0)
         return status
@@ -617,18 +616,33 @@ class Child:
         """Ask all of it to end, and end it when the grace is over.
 
         Assistants give each of their commands a process group, and Gemini CLI may leave them running when it ends.
+        Those are asked after it, and have the rest of the grace.
         """
-        if self._process.poll() is None:
-            self._groups = self._groups | groups_below(self._process.pid)  # another thread may read it
-        self._signal(signal.SIGTERM)
-        if self.wait(grace_s) is None:
-            self._signal(signal.SIGKILL)
-            self.wait(5.0)
+        until_s, own = time.monotonic() + grace_s, self._process.pid
+        left = self._groups_below()
+        signal_groups({own}, signal.SIGTERM)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(grace_s)
+        left = signal_groups(left | self._groups_below(), signal.SIGTERM)
+        while left and time.monotonic() < until_s:
+            time.sleep(0.05)
+            left = signal_groups(left, 0)
+        signal_groups(left | {own}, signal.SIGKILL)
+        self.wait(5.0)
 
-    def _signal(self, number: int) -> None:
-        for group in self._groups:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.killpg(group, number)
+    def _groups_below(self) -> set[int]:
+        """The other process groups of all that descend from it; none where `ps` does not tell."""
+        own = self._process.pid
+        rows = processes()
+        if (own, os.getpid(), own) not in rows:  # it has ended, or `ps` numbers as another namespace does
+            return set()
+        found: dict[int, int] = {}
+        parents = {own}
+        while parents:
+            children = {pid: group for pid, parent, group in rows if parent in parents and pid not in found}
+            found |= children
+            parents = set(children)
+        return set(found.values()) - {own}
 
     def _begin(self, work: Callable[..., None], *arguments: Any) -> None:
         thread = threading.Thread(target=work, args=arguments, daemon=True)
@@ -650,22 +664,27 @@ class Child:
         stream.close()
 
 
-def groups_below(pid: int) -> set[int]:
-    """The process groups of all that descend from a process; none where `ps` does not tell."""
+def processes() -> list[tuple[int, int, int]]:
+    """Of each its id, its parent's and its group's; none without a `ps` that knows these."""
+    command = ["ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="]
     try:
-        listed = subprocess.check_output(
-            ["ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="], timeout=5.0
-        )
-    except (OSError, subprocess.SubprocessError):
-        return set()
-    rows = [tuple(map(int, line.split())) for line in listed.splitlines()]
-    found: dict[int, int] = {}
-    parents = {pid}
-    while parents:
-        children = {child: group for child, parent, group in rows if parent in parents and child not in found}
-        found |= children
-        parents = set(children)
-    return set(found.values())
+        listed = subprocess.check_output(command, timeout=5.0)
+        return [
+            (int(pid), int(parent), int(group))
+            for pid, parent, group in map(bytes.split, listed.splitlines())
+        ]
+    except (OSError, ValueError, subprocess.SubprocessError):
+        return []
+
+
+def signal_groups(groups: set[int], number: int) -> set[int]:
+    """Those that were there to be told."""
+    told = set()
+    for group in groups:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(group, number)
+            told.add(group)
+    return told
 
 
 def note_signals(noted: list[int]) -> None:
@@ -1215,7 +1234,7 @@ def hook_settings(command: str, provider: str) -> dict[str, Any]:
 def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list[str]:
     """Register at the start, live while tools are used, complete at a stop, leave at the end.
 
-    Answers what the assistant must know.
+    Answers the tasks whose claims are over.
     """
     kept = session.memory.read()
     claims = kept.get("claims", {})
@@ -1232,7 +1251,7 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
         over = _claims_that_are_over(session, claims, arguments)
         keep_alive(session, arguments)
         session.memory.change(quiet_until=time.time() + kept.get("heartbeat_interval_s", 10) / 2)
-        return [f"GAIA: your claim on task {task_id} is over. Stop working on it." for task_id in over]
+        return over
     return []
 
 
@@ -1242,16 +1261,19 @@ def is_pause(given: dict[str, Any]) -> bool:
     return wakes_up or bool(given.get("background_tasks"))
 
 
-def news_for(memory: Memory, news: list[str], *, is_subagent: bool) -> list[str]:
-    """What to tell after a tool. Only who called it reads that, so what a subagent hears is kept for the assistant."""
-    untold = memory.read().get("untold", [])
+def to_be_told(memory: Memory, over: list[str], *, is_subagent: bool) -> list[str]:
+    """The tasks to name after a tool. Only who called it reads that, so what a subagent hears is kept for the assistant,
+    unless the task was claimed again meanwhile.
+    """
+    kept = memory.read()
+    untold = kept.get("untold", [])
     if is_subagent:
-        if news:
-            memory.change(untold=untold + news)
-        return news
+        if over:
+            memory.change(untold=untold + over)
+        return over
     if untold:
         memory.change(untold=[])
-    return untold + news
+    return [task_id for task_id in untold if task_id not in kept.get("claims", {})] + over
 
 
 def conversation_of(session_id: str) -> str:
@@ -1703,10 +1725,11 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
             timeout_s=HOOK_PATIENCE_S,
         )
         session = Session(client, Memory(state_folder(), client.url, name), name)
-        news = on_hook(session, arguments.event, arguments)
+        over = on_hook(session, arguments.event, arguments)
         if arguments.event in AFTER_A_TOOL:
-            news = news_for(session.memory, news, is_subagent="agent_id" in given)
-        if news:
+            over = to_be_told(session.memory, over, is_subagent="agent_id" in given)
+        if over:
+            news = [f"GAIA: your claim on task {task_id} is over. Stop working on it." for task_id in over]
             output = {"hookEventName": arguments.event, "additionalContext": "\n".join(news)}
             answer = {"hookSpecificOutput": output}
     except (AgentError, OSError) as error:

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -192,6 +193,54 @@ def test_a_cancelled_task_ends_what_its_command_runs_in_other_process_groups(ser
 
     assert "stopped" in kinds(running.events())
     eventually(lambda: not gaia_agent.is_running(pid), "an end of the shell command", timeout_s=5)
+
+
+def assistant_with_tool(tool: str, written: Path, *, at_sigterm: str) -> gaia_agent.Child:
+    """It runs the script in a group of its own, again and again."""
+    program = (
+        f"import os, signal, subprocess; signal.signal(signal.SIGTERM, {at_sigterm})\n"
+        f"while True: subprocess.run(['sh', '-c', {tool!r}, {str(written)!r}], start_new_session=True)"
+    )
+    return gaia_agent.Child([sys.executable, "-c", program], {}, None)
+
+
+def test_what_a_command_leaves_in_another_group_has_the_grace_too(tmp_path):
+    written = tmp_path / "pid"
+    tool = 'trap "sleep 0.3; rm $0; exit" TERM; echo $$ > $0; while :; do sleep 0.05; done'
+    child = assistant_with_tool(tool, written, at_sigterm="signal.SIG_DFL")
+    running_pid(written)
+
+    child.stop(grace_s=20)
+
+    assert not written.exists()
+
+
+def test_what_a_command_begins_during_the_grace_ends_with_it(tmp_path):
+    written = tmp_path / "pid"
+    end_tool = f"lambda *_: os.kill(int(open({str(written)!r}).read()), signal.SIGKILL)"
+    child = assistant_with_tool("echo $$ > $0; exec sleep 60", written, at_sigterm=end_tool)
+    first = running_pid(written)
+
+    child.stop(grace_s=3)
+
+    pid = running_pid(written)
+    assert pid != first
+    eventually(lambda: not gaia_agent.is_running(pid), "an end of the second tool", timeout_s=5)
+
+
+@pytest.mark.parametrize("listed", ["PID USER TIME COMMAND", "$OWN 1 0\n77777777 $OWN 77777777"])
+def test_a_ps_that_does_not_know_the_command_names_nobody_to_be_stopped(tmp_path, monkeypatch, listed):
+    """As in a container that sees the processes of its host."""
+    child, told = gaia_agent.Child(["sleep", "60"], {}, None), set()
+    (tmp_path / "ps").write_text(f'#!/bin/sh\necho "{listed}"\n')
+    (tmp_path / "ps").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("OWN", str(child._process.pid))
+    monkeypatch.setattr(os, "killpg", lambda group, number: (told.add(group), os.kill(group, number)))
+
+    child.stop(grace_s=5)
+
+    assert told == {child._process.pid}
 
 
 def test_a_log_on_a_full_disk_stops_nobody(server, agent):
@@ -810,6 +859,14 @@ def test_what_a_subagent_is_told_the_assistant_is_told_as_well(agent, cancelled)
     told = [converse(agent, "hook PostToolUse", given=given)[0] for given in (subagent, subagent, "{}", "{}")]
 
     assert ["claim on task t1 is over" in one for one in told] == [True, False, True, False]
+
+
+def test_the_assistant_is_not_told_to_stop_a_task_that_was_claimed_again(server, agent, cancelled):
+    converse(agent, "hook PostToolUse", given='{"agent_id": "a3bfcc2fc4b22036d"}')
+    server.works(task(1, claim_token=202)).on("POST sessions/ann/heartbeat", ALIVE)
+    agent("claim")
+
+    assert converse(agent, "hook PostToolUse", given="{}") == [""]
 
 
 def test_a_hook_whose_lease_is_over_registers_again_and_says_what_was_lost(server, agent):
