@@ -432,11 +432,17 @@ class Worker:
         return any(one.decisions for one in folded)
 
     def _in_turn(self, rooms: list[Room]) -> Iterator[Room]:
-        """All that keep up; then, for as long as there is time, those that are behind, the longest without a slice first."""
+        """All that keep up; then, for as long as there is time, those that are behind, the longest without a slice first.
+
+        Of those that were found locked one is tried: its slice may be folded in vain, and an import locks many.
+        """
         behind = [room for room in rooms if room.left_behind_s is not None]
+        free = [room for room in behind if room.locked_since_s is None]
+        locked = [room for room in behind if room.locked_since_s is not None]
         yield from (room for room in rooms if room.left_behind_s is None)
+        yield from sorted(locked, key=attrgetter("rests_until_s"))[:1]
         ends_s = self._monotonic_s() + TURNS_S
-        for room in sorted(behind, key=attrgetter("left_behind_s")):
+        for room in sorted(free, key=attrgetter("left_behind_s")):
             yield room
             if self._monotonic_s() >= ends_s:
                 return

@@ -21,8 +21,10 @@ def planned_anew() -> Iterator[None]:
 @contextmanager
 def along_btrees() -> Iterator[None]:
     """A transaction in which rows are read in the order of an index wherever there is one, whatever the statistics say."""
+    allow = "SELECT set_config('enable_seqscan', %(so)s, true), set_config('enable_bitmapscan', %(so)s, true)"
+    goes_on = connection.in_atomic_block
     with transaction.atomic(savepoint=False), connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true)"
-        )
+        cursor.execute(allow, {"so": "off"})
         yield
+        if goes_on:
+            cursor.execute(allow, {"so": None})

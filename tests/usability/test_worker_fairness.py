@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import uuid
 from collections import Counter
 
 import psycopg
@@ -223,34 +224,65 @@ def test_a_class_with_a_flood_does_not_keep_the_others_waiting(room, other_room,
     assert flooded.waiting == []
 
 
-def test_classes_that_are_behind_take_turns_and_one_that_keeps_up_is_in_every_step(
-    room, other_room, monkeypatch
-):
-    monkeypatch.setattr(worker_module, "STEP_ROWS", 1)
-    third = Classroom.objects.create(school=room.school, name="9A Art")
-    Enrollment.objects.create(student=Student.objects.create(student_id="r0"), classroom=third)
-    begin = begin_of_lesson()
-    for busy, student_id in ((room, "p0"), (third, "r0")):
-        lesson = Lesson(busy, begin)
-        keys(lesson, student_id, 1_000, begin_s=5, within_s=50)
-        lesson.store()
-    clock, fold, slices = Clock(lesson.at(70)), worker_module.room_fold.step, []
+def busy_class(school, student_id: str, begin: dt.datetime) -> Lesson:
+    """Of one pupil, with a thousand metrics that are not stored yet."""
+    busy = Classroom.objects.create(school=school, name=f"Class of {student_id}")
+    Enrollment.objects.create(student=Student.objects.create(student_id=student_id), classroom=busy)
+    lesson = Lesson(busy, begin)
+    keys(lesson, student_id, 1_000, begin_s=5, within_s=20)
+    return lesson
+
+
+def fold_slowly(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> list[uuid.UUID]:
+    """Slices are small, and each takes longer than all turns may; whose they were is added to the list."""
+    fold, slices = worker_module.room_fold.step, []
 
     def slowly(state, *args, **kwargs):
         clock.now += dt.timedelta(seconds=3 * worker_module.TURNS_S)
-        slices[-1].append(state.classroom_id)
+        slices.append(uuid.UUID(state.classroom_id))
         return fold(state, *args, **kwargs)
 
+    monkeypatch.setattr(worker_module, "STEP_ROWS", 1)
     monkeypatch.setattr(worker_module.room_fold, "step", slowly)
-    worker = worker_at(clock)
-    for _ in range(7):
-        Lesson(other_room, clock.now).answers("q0", "+", begin_s=-1).store()
-        slices.append([])
-        worker.step()
+    return slices
 
-    quiet, one, other = str(other_room.pk), slices[1][-1], slices[2][-1]
-    assert {one, other} == {str(room.pk), str(third.pk)}
-    assert slices[1:] == [[quiet, one], [quiet, other]] * 3
+
+def test_classes_that_are_behind_take_turns_and_one_that_keeps_up_is_in_every_step(room, monkeypatch):
+    begin = begin_of_lesson()
+    for student_id in ("r0", "r1"):
+        busy_class(room.school, student_id, begin).store()
+    clock = Clock(begin + dt.timedelta(seconds=70))
+    slices, worker, steps = fold_slowly(monkeypatch, clock), worker_at(clock), []
+
+    for _ in range(7):
+        Lesson(room, clock.now).answers("p0", "+", begin_s=-1).store()
+        worker.step()
+        steps.append(slices.copy())
+        slices.clear()
+
+    one, other = steps[1][-1], steps[2][-1]
+    assert len({room.pk, one, other}) == 3
+    assert steps[1:] == [[room.pk, one], [room.pk, other]] * 3
+
+
+@pytest.mark.usefixtures("committed")
+def test_classes_that_are_behind_and_locked_leave_the_turns_to_one_that_is_free(room, monkeypatch):
+    begin = begin_of_lesson()
+    for student_id in ("r0", "r1", "r2", "r3", "r4"):
+        lesson = busy_class(room.school, student_id, begin)
+        lesson.does(8, student_id, "help_request")  # in the second slice
+        lesson.store()
+    clock = Clock(lesson.at(70))
+    slices, worker = fold_slowly(monkeypatch, clock), worker_at(clock)
+    free = Enrollment.objects.get(student__student_id="r4").classroom_id
+    worker.step()
+
+    with psycopg.connect(_conninfo()) as importing:
+        importing.execute("SELECT FROM usability_classroom WHERE id <> %s FOR NO KEY UPDATE", [free])
+        for _ in range(20):
+            worker.step()
+
+    assert slices.count(free) >= 10
 
 
 def in_miniature(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -317,12 +349,8 @@ def test_a_successor_tells_of_a_quiet_class_before_it_has_read_the_backlogs_of_o
 ):
     monkeypatch.setattr(worker_module, "FEW_ROWS", 25)
     begin = begin_of_lesson()
-    for number in range(4):
-        busy = Classroom.objects.create(school=room.school, name=f"9{number}")
-        Enrollment.objects.create(student=Student.objects.create(student_id=f"r{number}"), classroom=busy)
-        lesson = Lesson(busy, begin)
-        keys(lesson, f"r{number}", 1_000, begin_s=5, within_s=20)
-        lesson.store()
+    for student_id in ("r0", "r1", "r2", "r3"):
+        busy_class(room.school, student_id, begin).store()
     quiet = Lesson(other_room, begin)
     quiet.does(69, "q0", "help_request")
     quiet.store()

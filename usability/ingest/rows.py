@@ -70,8 +70,8 @@ def rows_of_class(
         return [_stream_row(row) for row in reversed(cursor.fetchall())]
 
 
-# A pupil's rows are read along the key. It has the id, so the minutes in which a late row might lie cost no rows. The planner
-# has no choice: where one pupil has sent a whole day it takes every other for that one, and would read the day for each.
+# A pupil's rows are read along the key. It has the id, so of the minutes in which a late row might lie only the index is read.
+# The planner has no choice: where one pupil has sent a whole day it takes every other for that one, and would read the day for each.
 # A request for help has a row of its own, by which its metric is found however much came after it.
 _NEXT_ROWS = f"""
 SELECT DISTINCT ON (id) {_COLUMNS} FROM ((
