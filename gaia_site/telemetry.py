@@ -75,8 +75,8 @@ class WithoutAddress(logging.Filter):
         """Every line passes, some of them changed; but for "not ready", which the one who asks is told."""
         if record.name.startswith("django.security"):
             # The message and the end of the traceback both quote what was refused.
-            said = record.getMessage()
-            reason = next((f": {words}" for words in _CSRF_REASONS if f"({words}" in said[:60]), "")
+            said = record.getMessage().removeprefix("Forbidden (")
+            reason = next((f": {words}" for words in _CSRF_REASONS if said.startswith(words)), "")
             record.msg, record.args, record.exc_info = record.name.rpartition(".")[2] + reason, (), None
         elif record.name == "django.request":
             match = getattr(getattr(record, "request", None), "resolver_match", None)

@@ -206,8 +206,7 @@ def test_a_refused_form_is_logged_with_the_kind_of_its_reason_and_nothing_of_the
 def test_a_broker_that_is_away_is_one_warning_and_a_defect_keeps_its_traceback(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (of_layer,) = pubsub.logger.filters
-    monkeypatch.setattr(of_layer, "_quiet_until_s", float("-inf"))
+    monkeypatch.setattr(pubsub.logger.filters[0], "_quiet_until_s", float("-inf"))
 
     for error in (redis.ConnectionError(), redis.ConnectionError(), TimeoutError(), KeyError()):
         pubsub.logger.error("Unexpected exception in receive task", exc_info=error)
