@@ -9,6 +9,7 @@ const GATHER_MS = 20; // alerts that come together are one picture
 const POLL_MS = 5000;
 const QUIET_MS = 15000;
 const PATIENT_MS = 30000; // so long a busy server may put off a picture that no alert has asked for
+const MUTE_MS = 3000; // a socket that for so long has not told what a picture knows is dead
 const LIVE_AGE_S = 3;
 const ASIDE_MS = 15000; // who has not moved for so long has put the tablet down: the list goes on
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
@@ -22,7 +23,9 @@ const main = document.getElementById("main");
 
 let cursor = root.dataset.cursor;
 let socket = null;
+let socketCursor = 0; // how far the socket has told
 let attempts = 0;
+let nextAttempt = null;
 let isSocketLate = false; // the server hears of alerts only by asking
 let pictureAt = Date.now();
 let ahead = aheadOf(root); // the device's clock before the server's, which gave the times on the page
@@ -103,6 +106,7 @@ async function refresh(isRoutine = false) {
     if (answer.status === 204) { isBehind = true; tapped ??= card; return; }
     apply(await answer.text(), card);
     pictureAt = drawnAt = Date.now();
+    if (offlineSince !== null) connect();
     offlineSince = null;
   } catch {
     offlineSince ??= Date.now();
@@ -242,27 +246,35 @@ function announce(sentence) {
 
 // ---- the socket
 
+// Also in the place of one that seems open: a socket that died in a sleep or with a network is closed by nobody.
 function connect() {
+  clearTimeout(nextAttempt);
+  socket?.close();
+  socketCursor = Number(cursor);
   const scheme = location.protocol === "https:" ? "wss" : "ws";
   socket = new WebSocket(`${scheme}://${location.host}${root.dataset.socket}?html=1&after=${encodeURIComponent(cursor)}`);
   socket.addEventListener("open", () => { attempts = 0; isSocketLate = false; refreshSoon(); showFreshness(); });
   socket.addEventListener("message", (event) => {
     const message = JSON.parse(event.data);
     pictureAt = Date.now();
+    socketCursor = message.cursor;
     // When a lesson begins all seats of a school change: alerts shall not wait behind their pictures.
     if (message.type === "student") isBehind = true;
     else if (message.type === "delivery") { isSocketLate = message.polling; showFreshness(); }
     else if (message.type.startsWith("alert")) { showEarly(message); refreshSoon(); }
   });
   socket.addEventListener("close", (event) => {
+    if (event.target !== socket) return;
     socket = null;
     showFreshness();
     if (event.code === 4403) { location.reload(); return; }
     const wait = RETRY_MS[Math.min(attempts, RETRY_MS.length - 1)];
     attempts += 1;
-    setTimeout(connect, wait / 2 + Math.random() * wait / 2);
+    nextAttempt = setTimeout(connect, wait / 2 + Math.random() * wait / 2);
   });
 }
+
+document.addEventListener("visibilitychange", () => { if (!document.hidden) connect(); });
 
 // ---- nothing moves under a finger
 
@@ -367,6 +379,7 @@ function project(on) {
 setInterval(() => { showMinutes(); showFreshness(); letGo(); }, 1000);
 setInterval(() => {
   const isLive = badge.dataset.state === "live";
+  if (isLive && socketCursor < Number(cursor) && Date.now() - pictureAt > MUTE_MS) connect();
   const isDue = Date.now() - asked >= (isLive && !isBehind ? QUIET_MS : POLL_MS);
   if (isDue && !loading) refresh(isLive && Date.now() - drawnAt < PATIENT_MS);
 }, 1000);

@@ -1,0 +1,80 @@
+"""What tablets and their Safari do otherwise, played in Chromium: they sleep, are touched, keep pages, are old."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from tests.browser.conftest import Demo
+from tests.browser.pages import until
+from tests.browser.test_live_class import asking, opened
+
+# The page's socket stays open and hears no more; those that it opens later are sound.
+SOCKETS_CAN_DIE = """
+window.sockets = [];
+window.WebSocket = class extends WebSocket {
+  constructor(url) {
+    super(url);
+    sockets.push(this);
+    this.addEventListener("message", (event) => { if (this.isDead) event.stopImmediatePropagation(); });
+  }
+};
+const real = Date.now;
+Date.now = () => real() + (window.passed ?? 0);
+"""
+
+
+@pytest.fixture
+def demo(demo: Demo) -> Iterator[Demo]:
+    """Each test has a class of its own."""
+    with demo.with_new_class() as own:
+        yield own
+
+
+@pytest.fixture
+def live(teacher: Page, demo: Demo) -> Page:
+    """The live class, once its socket has had the first picture fetched."""
+    teacher.add_init_script(SOCKETS_CAN_DIE)
+    with teacher.expect_response("**/fragment/"):
+        return opened(teacher, demo)
+
+
+def test_a_tablet_that_wakes_does_not_trust_its_socket(live: Page, demo: Demo) -> None:
+    live.route(
+        "**/fragment/", lambda picture: picture.fulfill(status=204)
+    )  # a card comes by a socket or not at all
+    live.evaluate("socket.isDead = true")
+
+    live.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+
+    asking(live, demo, demo.student_ids[0])
+    assert live.evaluate("sockets.map((one) => one.readyState === WebSocket.OPEN)") == [False, True]
+
+
+@pytest.mark.parametrize(("is_dead", "sockets"), [(True, 2), (False, 1)])
+def test_a_socket_is_replaced_where_a_picture_knows_more(
+    live: Page, demo: Demo, *, is_dead: bool, sockets: int
+) -> None:
+    live.evaluate("(is) => { socket.isDead = is; }", is_dead)
+    demo.asks_for_help(demo.student_ids[0])
+    until(live, "refresh().then(() => document.querySelector('.tally__help') !== null)")
+    until(live, "!loading && timer === null")
+
+    with live.expect_request("**/fragment/"):
+        live.evaluate("window.passed = 15000")
+
+    assert live.evaluate("sockets.length") == sockets
+
+
+def test_a_socket_is_replaced_when_the_network_is_back(live: Page) -> None:
+    live.route("**/fragment/", lambda picture: picture.abort())
+    live.evaluate("void refresh()")
+    expect(live.locator("#note-offline")).to_be_visible()
+    live.unroute("**/fragment/")
+
+    live.evaluate("void refresh()")
+
+    expect(live.locator("#fresh")).to_have_attribute("data-state", "live")
+    assert live.evaluate("sockets.length") == 2
