@@ -96,7 +96,8 @@ def test_on_a_phone_the_newest_of_a_pupils_hour_stands_beside_the_names_of_its_r
 
     chart = teacher.locator(".chart-room")
 
-    expect(chart.locator("text", has_text="Corrections")).to_be_in_viewport()
+    # Not in what scrolls: there WebKit lays them over the newest.
+    expect(teacher.locator(":not(.chart-room) > .chart-names").get_by_text("Corrections")).to_be_in_viewport()
     expect(chart.locator(".c-now")).to_be_in_viewport()
     assert chart.evaluate("room => room.scrollWidth > room.clientWidth"), "it is drawn too small to read"
     assert fits(teacher)
