@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from playwright.sync_api import Page, expect
+from playwright.sync_api import BrowserContext, Page, expect
 
-from tests.browser.conftest import Demo
+from tests.browser.conftest import Demo, signed_in
 from tests.browser.pages import until
 from tests.browser.test_live_class import asking, opened
 
@@ -78,3 +78,19 @@ def test_a_socket_is_replaced_when_the_network_is_back(live: Page) -> None:
 
     expect(live.locator("#fresh")).to_have_attribute("data-state", "live")
     assert live.evaluate("sockets.length") == 2
+
+
+@pytest.mark.parametrize(("who", "path"), [("teacher", "/"), ("admin", "/admin/")])
+def test_a_page_that_the_browser_kept_is_not_shown_after_the_sign_out(
+    tablet: BrowserContext, demo: Demo, who: str, path: str
+) -> None:
+    page = signed_in(tablet, demo, who)
+    page.goto(path)
+    tablet.clear_cookies(name="sessionid")
+
+    is_shown = page.evaluate(
+        "dispatchEvent(new PageTransitionEvent('pageshow', { persisted: true })), document.body.checkVisibility()"
+    )
+
+    assert not is_shown
+    expect(page.get_by_label("Password")).to_be_visible()

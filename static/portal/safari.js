@@ -1,0 +1,9 @@
+// What Safari does otherwise, made good before any other script of a page runs.
+"use strict";
+
+// Without TLS it keeps a page in spite of `no-store`, and Back would show pupils to whoever comes after the sign-out.
+addEventListener("pageshow", (event) => {
+  if (!event.persisted) return;
+  document.documentElement.hidden = true;
+  location.reload();
+});
