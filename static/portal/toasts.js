@@ -4,6 +4,8 @@
 
 const TOAST_MS = 10000;
 const STEP_MS = 250;
+// What a finger has touched stays hovered until the next tap.
+const HELD = matchMedia("(hover: hover)").matches ? ":hover, :focus-within" : ":focus-within";
 
 const toasts = document.getElementById("toasts");
 
@@ -42,7 +44,7 @@ function replaceOlder(toast) {
 function expire(toast) {
   let left = TOAST_MS;
   const clock = setInterval(() => {
-    if (toast.matches(":hover, :focus-within")) return;
+    if (toast.matches(HELD)) return;
     left -= STEP_MS;
     if (left > 0) return;
     clearInterval(clock);

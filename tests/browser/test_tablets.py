@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from playwright.sync_api import BrowserContext, Page, expect
+from playwright.sync_api import Browser, BrowserContext, Page, expect
 
 from tests.browser.conftest import Demo, signed_in
 from tests.browser.pages import until
@@ -94,3 +94,16 @@ def test_a_page_that_the_browser_kept_is_not_shown_after_the_sign_out(
 
     assert not is_shown
     expect(page.get_by_label("Password")).to_be_visible()
+
+
+def test_a_toast_goes_though_a_finger_has_touched_it(chromium: Browser, demo: Demo) -> None:
+    with chromium.new_context(base_url=demo.url, has_touch=True, reduced_motion="reduce") as context:
+        page = opened(signed_in(context, demo, "teacher"), demo)
+        page.clock.install()
+        page.evaluate("say('Noted')")
+        page.locator(".toast").tap()
+        expect(page.locator(".toast:hover")).to_be_visible()
+
+        page.clock.run_for(11_000)
+
+        expect(page.locator(".toast")).to_have_count(0, timeout=1000)
