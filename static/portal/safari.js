@@ -7,3 +7,10 @@ addEventListener("pageshow", (event) => {
   document.documentElement.hidden = true;
   location.reload();
 });
+
+// Safari 15, where older iPads end, lacks it.
+AbortSignal.timeout ??= (ms) => {
+  const patience = new AbortController();
+  setTimeout(() => patience.abort(), ms);
+  return patience.signal;
+};

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
-from playwright.sync_api import Browser, BrowserContext, Page, expect
+from playwright.sync_api import Browser, BrowserContext, Page, Route, expect
 
 from tests.browser.conftest import Demo, signed_in
 from tests.browser.pages import until
-from tests.browser.test_live_class import asking, opened
+from tests.browser.test_live_class import asking, card_of, opened
 
 # The page's socket stays open and hears no more; those that it opens later are sound.
 SOCKETS_CAN_DIE = """
@@ -107,3 +108,34 @@ def test_a_toast_goes_though_a_finger_has_touched_it(chromium: Browser, demo: De
         page.clock.run_for(11_000)
 
         expect(page.locator(".toast")).to_have_count(0, timeout=1000)
+
+
+def test_the_live_class_needs_no_timeout_that_safari_15_lacks(teacher: Page, demo: Demo) -> None:
+    teacher.add_init_script("delete AbortSignal.timeout")
+    page = opened(teacher, demo)
+
+    demo.asks_for_help(demo.student_ids[0])
+
+    expect(page.locator(".tally__help dd")).to_have_text("1")
+    expect(page.locator("#note-offline")).to_be_hidden()
+
+
+def as_safari_15(sheet: Route) -> None:
+    """What it does not know is made unknown: container queries, and words for a reader beside `content`."""
+    text = sheet.fetch().text().replace("@container", "@unknown")
+    sheet.fulfill(content_type="text/css", body=re.sub(r'content: "[^"]*" / ""', "content: unknown", text))
+
+
+def test_safari_15_on_a_phone_has_room_for_a_card_and_parts_the_crumbs(teacher: Page, demo: Demo) -> None:
+    teacher.route("**/static/look/*.css", as_safari_15)
+    teacher.set_viewport_size({"width": 375, "height": 667})
+    page = opened(teacher, demo)
+
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+
+    expect(card.locator(".signal__body")).to_have_css("grid-column-end", "-1")
+    page.goto(f"{demo.live_path}trends/")
+    assert (
+        page.locator(".crumbs li").last.evaluate("(one) => getComputedStyle(one, '::before').content")
+        == '"/"'
+    )
