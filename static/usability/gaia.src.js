@@ -19,6 +19,7 @@
   const RAGE = { clicks: 3, ms: 1000, px: 30 };
   const DEAD_MS = 2500;
   const ERROR_MS = 100;
+  const DISCREET = { credentials: "omit", referrerPolicy: "no-referrer" }; // an address may say more than its page means to
 
   const SHAPES = {
     item: isId, skill: isId, element: isId,
@@ -157,14 +158,15 @@
   async function call(path, body, isSecond) {
     const mine = run;
     if (typeof mine.token === "function" && (!mine.secret || isSecond)) mine.secret = await mine.token();
+    const patience = new AbortController(); // Safari 15 has no AbortSignal.timeout
+    setTimeout(() => patience.abort(), TIMEOUT_MS);
     const answer = await fetch(address(path), {
+      ...DISCREET,
       method: body ? "POST" : "GET",
       headers: { Authorization: `Bearer ${mine.secret}`, ...(body && { "Content-Type": "application/json" }) },
       body,
-      credentials: "omit",
       cache: "no-store",
-      referrerPolicy: "no-referrer", // an address may say more than its page means to
-      signal: AbortSignal.timeout ? AbortSignal.timeout(TIMEOUT_MS) : undefined,
+      signal: patience.signal,
     });
     const isOver = answer.status === 401 && typeof mine.token === "function" && !isSecond && mine === run;
     return isOver ? call(path, body, true) : answer;
@@ -222,8 +224,9 @@
       const body = bodyOf(batch);
       chars += body.length;
       if (chars > BEACON_CHARS) break;
-      const options = { method: "POST", body, keepalive: true, mode: "no-cors", credentials: "omit" };
-      if (!(navigator.sendBeacon && navigator.sendBeacon(to, body))) fetch(to, options).catch(() => {});
+      // Under a strict Referrer-Policy WebKit and Firefox give sendBeacon `Origin: null`, which no key lists.
+      if ("keepalive" in Request.prototype) fetch(to, { ...DISCREET, method: "POST", body, keepalive: true }).catch(() => {});
+      else navigator.sendBeacon?.(to, body); // Firefox before 133
     }
     run.waitUntil = Math.max(run.waitUntil, now() + 5000);
   }
@@ -283,7 +286,9 @@
       else if (event.key === "Backspace" || event.key === "Delete") count("backspace", 1);
     });
     listen(document, "input", (event) => {
-      if (!isUnnamed || isSecret(event) || !event.inputType) return;
+      // WebKit ends every composed letter, such as é, by deleting its draft: that is no correction.
+      if (!isUnnamed || isSecret(event) || !event.inputType || event.inputType === "deleteCompositionText") return;
+      isUnnamed = false; // one key, however many changes it makes
       count(event.inputType.startsWith("delete") ? "backspace" : "keypress", 1);
     });
   }
@@ -340,7 +345,7 @@
     }
 
     function dead(target, where, click) {
-      if (closest(target, `${FIELDS},a[href],[disabled],[aria-disabled=true]`)) return;
+      if (closest(target, `${FIELDS},a[href],[disabled],[aria-disabled=true]`) || isSelecting(target)) return;
       waiting.add(click);
       observer.observe(document, { subtree: true, childList: true, attributes: true, characterData: true });
       click.timer = setTimeout(() => {

@@ -187,6 +187,37 @@ def test_a_keyboard_on_the_screen_is_counted_by_what_it_changes(
     eventually(app, student, {"keypress": 2, "backspace": 1})
 
 
+@pytest.mark.parametrize(
+    "keys",
+    [
+        [["insertCompositionText"], ["deleteCompositionText"], ["insertFromComposition"]],
+        [["insertCompositionText"], ["insertCompositionText", "insertCompositionText", "insertText"]],
+    ],
+    ids=["as WebKit tells it", "as Firefox tells it"],
+)
+def test_a_letter_composed_of_two_keys_is_two_keys_and_no_correction(
+    app: AppSite, context: BrowserContext, keys: list[list[str]]
+) -> None:
+    student = pupil()
+    page = app.open(context, student)
+
+    page.locator("#answer").evaluate(
+        """(field, keys) => {
+          for (const changes of keys) {
+            field.dispatchEvent(new KeyboardEvent("keydown", { key: "Unidentified" }));
+            for (const inputType of changes) {
+              // Chromium forgets the kinds that it does not make itself.
+              field.dispatchEvent(Object.assign(new Event("input"), { inputType }));
+            }
+          }
+        }""",
+        keys,
+    )
+    settled(page)
+
+    eventually(app, student, {"keypress": 2, "backspace": 0})
+
+
 def test_ten_thousand_keystrokes_are_few_requests(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
@@ -299,7 +330,7 @@ def clicks(selector: str, times: int, delay_ms: int = 60) -> Act:
 
 def selecting(selector: str) -> Act:
     """One click of three, with which a browser selects a paragraph or all of a field."""
-    return lambda page: page.mouse.click(*middle(page, selector), click_count=3)
+    return lambda page: page.mouse.click(*middle(page, selector), click_count=3, delay=30)
 
 
 def middle(page: Page, selector: str) -> tuple[float, float]:
@@ -345,6 +376,7 @@ DEAD: dict[str, tuple[Act, int]] = {
     "the page changes late": (clicks("#late", 1), 0),
     "the page scrolls": (clicks("#scrolls", 1), 0),
     "text is selected": (clicks("#selects", 1), 0),
+    "text is selected by the click itself": (selecting("#text"), 0),
     "a field": (clicks("#answer", 1), 0),
     "a link": (clicks("#link", 1), 0),
     "where it is expected": (clicks("#again", 1), 0),
@@ -495,6 +527,48 @@ def test_a_page_that_is_left_hands_over_and_the_next_one_doubles_nothing(
     again = app.open(context, student)
     settled(again)
     eventually(app, student, {"keypress": 6})
+
+
+def test_a_page_that_keeps_its_address_to_itself_hands_over_too(
+    app: AppSite, context: BrowserContext
+) -> None:
+    student = pupil()
+    page = app.open(context, student)
+    # The beacons of such a page are refused where WebKit or Firefox sends them: they say `Origin: null`.
+    page.evaluate("() => { navigator.sendBeacon = () => true; }")
+
+    page.evaluate("GAIA.attempt({ correct: true }); location.href = 'about:blank'")
+
+    eventually(app, student, {"answer": 1})
+
+
+def test_a_browser_whose_requests_end_with_the_page_hands_over_by_a_beacon(
+    app: AppSite, context: BrowserContext
+) -> None:
+    student = pupil()
+    page = app.open(context, student)
+    page.evaluate("() => { delete Request.prototype.keepalive; window.fetch = () => new Promise(() => {}); }")
+
+    page.evaluate("GAIA.attempt({ correct: true }); location.href = 'about:blank'")
+
+    eventually(app, student, {"answer": 1})
+
+
+def test_a_request_that_hangs_is_given_up_in_safari_15_too(app: AppSite, context: BrowserContext) -> None:
+    student = pupil()
+    page = context.new_page()
+    page.clock.install()
+    settled(app.open(context, student, page=page))
+    page.evaluate("delete AbortSignal.timeout")  # only now: the false clock brings its own
+    tries = itertools.count()
+    page.route("**/usability/metrics", lambda route: route.continue_() if next(tries) else None)
+    with page.expect_request("**/usability/metrics"):
+        page.evaluate("GAIA.attempt({ correct: true }); GAIA.flush()")
+
+    page.clock.run_for(21_000)
+
+    settled(page)
+    eventually(app, student, {"answer": 1})
 
 
 def test_a_page_closed_without_a_network_is_sent_by_the_next_one(
