@@ -12,6 +12,7 @@ const PATIENT_MS = 30000; // so long a busy server may put off a picture that no
 const MUTE_MS = 3000; // a socket that for so long has not told what a picture knows is dead
 const LIVE_AGE_S = 3;
 const ASIDE_MS = 15000; // who has not moved for so long has put the tablet down: the list goes on
+const TAPPED_MS = 2000; // a finger that has left may come down again
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
 const TOKEN = "[name=csrfmiddlewaretoken]";
 
@@ -38,7 +39,7 @@ let isBehind = false; // seats have changed, or the server has put a picture off
 let drawnAt = Date.now();
 let held = null;
 let lastAnnounced = 0;
-let touching = false;
+let touching = null; // the kind of pointer that is over the list, or touched it last
 let movedAt = 0; // when a finger, the pointer or a key was used last
 let tapped = null; // the card whose button was pressed last: it alone changes while the list is frozen
 const early = new Map(); // by alert: its last message, until a picture knows of it
@@ -121,8 +122,10 @@ async function refresh(isRoutine = false) {
   }
 }
 
+// A mouse says when it leaves the list, a finger does not.
+const isTouched = () => touching === "mouse" || (touching !== null && Date.now() - movedAt < TAPPED_MS);
 // A button that was clicked keeps the focus after the pointer has left: only a keyboard's focus counts.
-const frozen = () => Date.now() - movedAt < ASIDE_MS && (touching || document.activeElement === pill
+const frozen = () => Date.now() - movedAt < ASIDE_MS && (isTouched() || document.activeElement === pill
   || document.querySelector("#signals :focus-visible, #signals details[open]") !== null);
 const topOf = (id) => document.getElementById(id).getBoundingClientRect().top;
 
@@ -279,7 +282,8 @@ document.addEventListener("visibilitychange", () => { if (!document.hidden) conn
 // ---- nothing moves under a finger
 
 document.addEventListener("pointerover", (event) => {
-  touching = Boolean(event.target.closest?.("#signals"));
+  touching = event.target.closest?.("#signals") ? event.pointerType : null;
+  if (event.pointerType === "touch") movedAt = Date.now(); // before its `pointerdown`: the list shall not go on beneath it
   letGo();
 });
 document.addEventListener("focusout", () => setTimeout(letGo, 0));

@@ -110,6 +110,21 @@ def test_a_toast_goes_though_a_finger_has_touched_it(chromium: Browser, demo: De
         expect(page.locator(".toast")).to_have_count(0, timeout=1000)
 
 
+def test_the_list_stands_for_a_second_tap_and_not_until_the_tablet_is_put_down(
+    chromium: Browser, demo: Demo
+) -> None:
+    with chromium.new_context(base_url=demo.url, has_touch=True, reduced_motion="reduce") as context:
+        page = opened(signed_in(context, demo, "teacher"), demo)
+        page.evaluate("window.now = Date.now(); Date.now = () => now")
+        page.locator("#signals").tap()
+        demo.asks_for_help(demo.student_ids[0])
+        expect(page.locator("#updates")).to_be_visible()
+
+        page.evaluate("now += 2500")
+
+        expect(page.locator("#signals")).to_contain_text("Asked for help")
+
+
 def test_the_live_class_needs_no_timeout_that_safari_15_lacks(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script("delete AbortSignal.timeout")
     page = opened(teacher, demo)
