@@ -529,25 +529,22 @@ def test_a_page_that_is_left_hands_over_and_the_next_one_doubles_nothing(
     eventually(app, student, {"keypress": 6})
 
 
-def test_a_page_that_keeps_its_address_to_itself_hands_over_too(
-    app: AppSite, context: BrowserContext
+@pytest.mark.parametrize(
+    "lack",
+    [
+        # The beacons of a page that keeps its address to itself are refused where WebKit or Firefox sends them: they
+        # say `Origin: null`.
+        "navigator.sendBeacon = () => true;",
+        "delete Request.prototype.keepalive; window.fetch = () => new Promise(() => {});",
+    ],
+    ids=["beacons are refused", "requests end with the page"],
+)
+def test_a_page_that_is_left_hands_over_in_the_way_that_works(
+    app: AppSite, context: BrowserContext, lack: str
 ) -> None:
     student = pupil()
     page = app.open(context, student)
-    # The beacons of such a page are refused where WebKit or Firefox sends them: they say `Origin: null`.
-    page.evaluate("() => { navigator.sendBeacon = () => true; }")
-
-    page.evaluate("GAIA.attempt({ correct: true }); location.href = 'about:blank'")
-
-    eventually(app, student, {"answer": 1})
-
-
-def test_a_browser_whose_requests_end_with_the_page_hands_over_by_a_beacon(
-    app: AppSite, context: BrowserContext
-) -> None:
-    student = pupil()
-    page = app.open(context, student)
-    page.evaluate("() => { delete Request.prototype.keepalive; window.fetch = () => new Promise(() => {}); }")
+    page.evaluate(f"() => {{ {lack} }}")
 
     page.evaluate("GAIA.attempt({ correct: true }); location.href = 'about:blank'")
 

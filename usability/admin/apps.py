@@ -78,13 +78,12 @@ class AppHealthCountAdmin(Growing):
     def app_view(self, request: HttpRequest, app_name: str) -> HttpResponse:
         """One app: what was refused, hour by hour and with advice, and where clicks did nothing."""
         span, since, until = self._span(request)
+        who = principal_in_admin(request.user)
         try:
-            health = selectors.app_health(
-                app_name, who=principal_in_admin(request.user), since=since, until=until
-            )
+            health = selectors.app_health(app_name, who=who, since=since, until=until)
         except NotFound as error:
             raise Http404 from error
-        refused = selectors.refusals(app_name, who=principal_in_admin(request.user), since=since, until=until)
+        refused = selectors.refusals(app_name, who=who, since=since, until=until)
         context = {
             "title": f"Health of {app_name}",
             "health": health,
