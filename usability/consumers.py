@@ -47,6 +47,8 @@ SUBPROTOCOL = "gaia.bearer"
 CHECK_EVERY_S = 1.0
 CHECK_QUIET_EVERY_S = 10.0
 HELD_LIMIT = 100
+# A page cannot see pings. It is told with each poll, but no more often than this, that the socket lives.
+BEAT_EVERY_S = 2.0
 
 
 class ClassroomConsumer(Socket):
@@ -57,7 +59,7 @@ class ClassroomConsumer(Socket):
         self._watch: watching.Watch | None = None
         self._held: list[News] | None = []
         self._telling = asyncio.Lock()
-        self._is_polling = False
+        self._is_polling, self._beat_s = False, time.monotonic()
         await self.accept(SUBPROTOCOL if SUBPROTOCOL in self.scope.get("subprotocols", ()) else None)
         try:
             self._principal = await self.who()
@@ -141,9 +143,13 @@ class ClassroomConsumer(Socket):
             await self.say(
                 {"type": "snapshot", "cursor": self._cursor, "snapshot": snapshot_json(news.snapshot)}
             )
-        if self._is_page and self._watch is not None and self._watch.is_polling != self._is_polling:
-            self._is_polling = self._watch.is_polling
-            await self.say({"type": "delivery", "cursor": self._cursor, "polling": self._is_polling})
+        if self._is_page and self._watch is not None:
+            await self._beat(is_polling=self._watch.is_polling)
+
+    async def _beat(self, *, is_polling: bool) -> None:
+        if is_polling != self._is_polling or time.monotonic() - self._beat_s >= BEAT_EVERY_S:
+            self._is_polling, self._beat_s = is_polling, time.monotonic()
+            await self.say({"type": "delivery", "cursor": self._cursor, "polling": is_polling})
 
     async def _send_changes(self, changes: Sequence[AlertChange], known: int) -> None:
         """Send each once; `known` is the cursor of which the client knows everything."""

@@ -1,7 +1,7 @@
 // The live class page. The server renders everything; this script keeps the picture fresh and never moves a
 // card under a finger. A socket message makes the page ask for the current fragment, at most once a second for
 // alerts and every five for seats; a new alert brings its card along, which is shown until that picture has come.
-// Without a socket, or with one that says it is late, it asks every five seconds and says so.
+// Without a socket, or with one that is late or silent, it asks every five seconds and says so.
 "use strict";
 
 const HINT_MS = 1000;
@@ -10,7 +10,9 @@ const POLL_MS = 5000;
 const QUIET_MS = 15000;
 const PATIENT_MS = 30000; // so long a busy server may put off a picture that no alert has asked for
 const MUTE_MS = 3000; // a socket that for so long has not told what a picture knows is dead
-const LIVE_AGE_S = 3;
+const SILENT_MS = 7000; // the server speaks every five seconds at least: after that the page asks instead
+const DEAD_MS = 60000; // and only now takes another socket, which costs a busy server more
+const LIVE_AGE_S = 5;
 const ASIDE_MS = 15000; // who has not moved for so long has put the tablet down: the list goes on
 const TAPPED_MS = 2000; // a finger that has left may come down again
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
@@ -25,6 +27,7 @@ const main = document.getElementById("main");
 let cursor = root.dataset.cursor;
 let socket = null;
 let socketCursor = 0; // how far the socket has told
+let heardAt = 0; // when the socket was made, or last said anything
 let attempts = 0;
 let nextAttempt = null;
 let isSocketLate = false; // the server hears of alerts only by asking
@@ -46,11 +49,12 @@ const early = new Map(); // by alert: its last message, until a picture knows of
 
 // ---- freshness: the age counts up by itself, so a frozen page shows
 
+const seemsLive = () => offlineSince === null && socket?.readyState === WebSocket.OPEN && !isSocketLate;
+
 function showFreshness() {
   const age = Math.max(0, Math.round((Date.now() - (isBehind ? drawnAt : pictureAt)) / 1000));
-  const open = socket !== null && socket.readyState === WebSocket.OPEN;
-  // A socket that nobody has closed may be dead for minutes: what was asked and not answered counts.
-  const state = offlineSince !== null ? "offline" : open && !isSocketLate ? "live" : "polling";
+  // A socket that nobody has closed may be dead for minutes: what was heard, and asked without an answer, counts.
+  const state = offlineSince !== null ? "offline" : seemsLive() && Date.now() - heardAt < SILENT_MS ? "live" : "polling";
   if (badge.dataset.state !== state) {
     badge.dataset.state = state;
     badge.className = `fresh fresh-${state}`;
@@ -254,12 +258,13 @@ function connect() {
   clearTimeout(nextAttempt);
   socket?.close();
   socketCursor = Number(cursor);
+  heardAt = Date.now();
   const scheme = location.protocol === "https:" ? "wss" : "ws";
   socket = new WebSocket(`${scheme}://${location.host}${root.dataset.socket}?html=1&after=${encodeURIComponent(cursor)}`);
   socket.addEventListener("open", () => { attempts = 0; isSocketLate = false; refreshSoon(); showFreshness(); });
   socket.addEventListener("message", (event) => {
     const message = JSON.parse(event.data);
-    pictureAt = Date.now();
+    pictureAt = heardAt = Date.now();
     socketCursor = message.cursor;
     // When a lesson begins all seats of a school change: alerts shall not wait behind their pictures.
     if (message.type === "student") isBehind = true;
@@ -382,10 +387,11 @@ function project(on) {
 
 setInterval(() => { showMinutes(); showFreshness(); letGo(); }, 1000);
 setInterval(() => {
-  const isLive = badge.dataset.state === "live";
-  if (isLive && socketCursor < Number(cursor) && Date.now() - pictureAt > MUTE_MS) connect();
-  const isDue = Date.now() - asked >= (isLive && !isBehind ? QUIET_MS : POLL_MS);
-  if (isDue && !loading) refresh(isLive && Date.now() - drawnAt < PATIENT_MS);
+  const isMute = seemsLive() && socketCursor < Number(cursor) && Date.now() - pictureAt > MUTE_MS;
+  if (isMute || (socket !== null && Date.now() - heardAt > DEAD_MS)) connect();
+  const isDue = Date.now() - asked >= (badge.dataset.state === "live" && !isBehind ? QUIET_MS : POLL_MS);
+  // A socket may be silent because the server is busy, which more pictures would not mend.
+  if (isDue && !loading) refresh(seemsLive() && Date.now() - drawnAt < PATIENT_MS);
 }, 1000);
 showMinutes();
 showFreshness();

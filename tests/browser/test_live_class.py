@@ -644,13 +644,18 @@ def test_a_busy_server_may_put_off_a_picture_but_none_with_an_alert(teacher: Pag
 
 
 def test_a_page_whose_socket_is_late_says_so(teacher: Page, demo: Demo) -> None:
-    sockets: list[WebSocketRoute] = []
-    teacher.route_web_socket("**/ws/**", lambda one: (one.connect_to_server(), sockets.append(one)))
-    page = opened(teacher, demo)
+    polling = ["true"]
 
-    sockets[-1].send('{"type": "delivery", "cursor": 0, "polling": true}')
+    def late(one: WebSocketRoute) -> None:
+        told = one.connect_to_server()
+        told.on_message(lambda text: one.send(re.sub(r'(?<="polling":) ?false', polling[0], text)))
+
+    teacher.route_web_socket("**/ws/**", late)
+    page = teacher
+    page.goto(demo.live_path)
+
     expect(page.locator("#note-polling")).to_be_visible()
     expect(page.locator("#fresh")).to_have_attribute("data-state", "polling")
 
-    sockets[-1].send('{"type": "delivery", "cursor": 0, "polling": false}')
+    polling[0] = "false"
     expect(page.locator("#note-polling")).to_be_hidden()

@@ -69,6 +69,19 @@ def test_a_socket_is_replaced_where_a_picture_knows_more(
     assert live.evaluate("sockets.length") == sockets
 
 
+def test_a_page_asks_while_its_socket_is_silent_and_takes_another_in_the_end(live: Page) -> None:
+    live.evaluate("socket.isDead = true")
+
+    with live.expect_request("**/fragment/", timeout=5000):
+        live.evaluate("window.passed = 7000")
+    expect(live.locator("#fresh")).to_have_attribute("data-state", "polling")
+    assert live.evaluate("sockets.length") == 1
+
+    live.evaluate("window.passed = 60000")
+    expect(live.locator("#fresh")).to_have_attribute("data-state", "live")
+    assert live.evaluate("sockets.length") == 2
+
+
 def test_a_socket_is_replaced_when_the_network_is_back(live: Page) -> None:
     live.route("**/fragment/", lambda picture: picture.abort())
     live.evaluate("void refresh()")

@@ -17,7 +17,7 @@ from django.test import Client
 
 from gaia_site.background import Folded
 from tests.cluster import test_database_url
-from usability import push, services, watching
+from usability import consumers, push, services, watching
 from usability.models import ClassroomTeacher
 from usability.selectors.signals import alerts_after
 from usability.selectors.watch import news_of_alerts
@@ -386,10 +386,21 @@ async def test_it_opens_while_the_broker_is_away_and_takes_hints_when_that_is_ba
         assert (await socket.next("alert"))["cursor"] == alert.seq
 
 
+async def test_a_page_hears_that_its_socket_lives_though_nothing_happens(room, alices_key, monkeypatch):
+    monkeypatch.setattr(watching, "POLL_EVERY_S", 0.1)
+    monkeypatch.setattr(consumers, "BEAT_EVERY_S", 0.2)
+
+    async with Socket(room.pk, alices_key, "?html=1") as page:
+        beats = [await page.next("delivery") for _ in range(2)]
+
+    assert beats == [{"type": "delivery", "cursor": 0, "polling": False}] * 2
+
+
 async def test_a_page_is_told_when_the_broker_has_gone_and_when_it_is_back(
     room, alices_key, settings, monkeypatch, tmp_path
 ):
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.1)
+    monkeypatch.setattr(consumers, "BEAT_EVERY_S", 600)
     way, redis = tmp_path / "r", urlsplit(settings.GAIA.redis_url).path
     way.symlink_to(redis)
     layer = settings.CHANNEL_LAYERS["default"] | {"CONFIG": {"hosts": [f"unix://{way}"]}}
