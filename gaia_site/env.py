@@ -314,7 +314,7 @@ class Environment:
         secret=True,
     )
     database_pool_max: int = _variable(
-        "DATABASE_POOL_MAX", _whole_number(2, 200), "10", "Most pooled connections of one process."
+        "DATABASE_POOL_MAX", _whole_number(3, 200), "10", "Most pooled connections of one process."
     )
     database_prepare: bool = _variable(
         "DATABASE_PREPARE",

@@ -13,11 +13,14 @@ import logging
 import time
 import uuid
 from collections import deque
+from dataclasses import dataclass
+from functools import partial
 from itertools import filterfalse, islice
 from typing import TYPE_CHECKING
 
 import msgspec
 import redis
+from django.db import connections
 from prometheus_client import Counter, Gauge
 from redis.exceptions import RedisError
 
@@ -27,7 +30,10 @@ from usability.ingest.stream import FIELD, StreamRow, decode_entry, key_of
 from usability.querysets import OLDEST_THAT_COUNTS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Iterator
+    from concurrent.futures import Executor, Future
+
+    Found = list[Iterator[bytes]]
 
 log = logging.getLogger("gaia.detection")
 
@@ -155,17 +161,39 @@ class StreamReader:
         self._retry_at_s = self._monotonic_s() + REDIS_RETRY_S
 
 
-class StoredStream:
-    """The rows of the partitions followed, each once, whichever way they come; of a flood the beginning."""
+@dataclass(frozen=True, slots=True)
+class _Sweep:
+    """One that is under way in another thread, through what was received from `since` to `until`."""
 
-    def __init__(self, redis_url: str | None, monotonic_s: Callable[[], float] = time.monotonic) -> None:
+    found: Future[Found]
+    since: dt.datetime
+    until: dt.datetime
+
+
+class StoredStream:
+    """The rows of the partitions followed, each once, whichever way they come; of a flood the beginning.
+
+    A sweep has PostgreSQL read twenty seconds of everybody's rows, floods included, and nearly always finds nothing. Where
+    there is a `sweeper`, it waits for that and the stream is read on: unless rows are known to be missing, or the next
+    sweep is due.
+    """
+
+    def __init__(
+        self,
+        redis_url: str | None,
+        monotonic_s: Callable[[], float] = time.monotonic,
+        sweeper: Executor | None = None,
+    ) -> None:
         self._reader = StreamReader(redis_url, monotonic_s)
         self._monotonic_s = monotonic_s
+        self._sweeper = sweeper
+        self._under_way: _Sweep | None = None
         self._floods = floods.Floods()
         self._seen: set[bytes] = set()
         self._seen_order: deque[bytes] = deque()
         self._swept_at_s = float("-inf")
         self._polled_at_s = float("-inf")
+        self._is_missing_rows = True
         self.settled: dt.datetime | None = None  # what was received before has been handed on
 
     def follow(self, partitions: Collection[int]) -> None:
@@ -173,9 +201,9 @@ class StoredStream:
         self._reader.follow(partitions)
 
     def sweep_from(self, moment: dt.datetime) -> None:
-        """Let the next sweep look at rows received since `moment`, where that is earlier than planned."""
+        """Let the next read sweep the rows received since `moment`, where that is earlier than planned."""
         self.settled = moment if self.settled is None else min(self.settled, moment)
-        self._swept_at_s = float("-inf")
+        self._is_missing_rows = True
 
     def mark_seen(self, rows: Iterable[StreamRow], now: dt.datetime) -> list[StreamRow]:
         """These rows are handed on in another way; those that were not before.
@@ -201,17 +229,11 @@ class StoredStream:
         streamed = self._reader.read(block_ms)
         at_s = self._monotonic_s()
         self._floods.pass_time(at_s)
-        named = {row.classroom_id for row in streamed}
-        wanted = {key for key in named if key is not None and uuid.UUID(bytes=key) in classroom_ids}
-        rows = self._fresh(row for row in streamed if row.classroom_id in wanted)
+        rows = self._fresh(_of_classes(streamed, classroom_ids))
         READ.labels("stream").inc(len(rows))
-        if self._reader.has_gap or at_s - self._swept_at_s >= SWEEP_EVERY_S:
-            self._swept_at_s, self._polled_at_s = at_s, at_s
-            self._reader.has_gap = False
-            rows += self._sweep(classroom_ids, now)
-        elif not self._reader.is_up and at_s - self._polled_at_s >= POLL_EVERY_S:
-            self._polled_at_s = at_s
-            rows += self._fresh_from_rows(classroom_ids, now - POLL_BACK, now)
+        self._is_missing_rows |= self._reader.has_gap
+        self._reader.has_gap = False
+        rows += self._from_rows(classroom_ids, now, at_s)
         self._forget(now)
         return rows
 
@@ -219,30 +241,63 @@ class StoredStream:
         """End the connection to Redis."""
         self._reader.close()
 
-    def _sweep(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> list[StreamRow]:
-        """Everything received since the moment before which all was visible at the last sweep.
+    def _from_rows(
+        self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float
+    ) -> list[StreamRow]:
+        """What the stream has not brought, as far as it is time to look."""
+        is_due = at_s - self._swept_at_s >= SWEEP_EVERY_S
+        if self._is_missing_rows or (is_due and self._sweeper is None):
+            self._under_way, self._swept_at_s, self._polled_at_s = None, at_s, at_s
+            since = self._unsettled_since(now)
+            rows = self._fresh_among(self._search(classroom_ids, since, now)(), classroom_ids, since)
+            self.settled, self._is_missing_rows = now - SETTLE, False
+            return rows
+        # No room's clock gets further ahead of a row that was missed than a successor looks back from its checkpoint.
+        if (sweep := self._under_way) and (is_due or sweep.found.done()):
+            self._under_way = None
+            rows = self._fresh_among(sweep.found.result(), classroom_ids, sweep.since)
+            self.settled = sweep.until - SETTLE
+            return rows
+        if is_due:
+            self._swept_at_s, since = at_s, self._unsettled_since(now)
+            found = self._sweeper.submit(_on_a_connection_of_its_own, self._search(classroom_ids, since, now))
+            self._under_way = _Sweep(found, since, now)
+        if self._reader.is_up or at_s - self._polled_at_s < POLL_EVERY_S:
+            return []
+        self._polled_at_s, since = at_s, now - POLL_BACK
+        return self._fresh_among(self._search(classroom_ids, since, now)(), classroom_ids, since)
+
+    def _unsettled_since(self, now: dt.datetime) -> dt.datetime:
+        """The moment before which all was visible at the last sweep.
 
         Where the clock was set back meanwhile that moment is still to come, and is not waited for.
         """
-        settled = now - SETTLE
-        rows = self._fresh_from_rows(classroom_ids, min(self.settled or settled, settled), now)
-        self.settled = settled
-        return rows
+        return min(self.settled or now, now - SETTLE)
 
-    def _fresh_from_rows(
+    def _search(
         self, classroom_ids: Collection[uuid.UUID], since: dt.datetime, until: dt.datetime
-    ) -> list[StreamRow]:
-        """Rows received in that stretch whose ids are not known. Their ids are looked at first: most are known."""
-        at_oldest = since - OLDEST_THAT_COUNTS
-        found = ids_received(
-            classroom_ids, since=since, until=until, at_oldest=at_oldest, without=self._floods.passed_over
+    ) -> Callable[[], Found]:
+        """The question for the ids received in that stretch, which any thread may ask later."""
+        return partial(
+            ids_received,
+            list(classroom_ids),
+            since=since,
+            until=until,
+            at_oldest=since - OLDEST_THAT_COUNTS,
+            without=list(self._floods.passed_over),
         )
+
+    def _fresh_among(
+        self, found: Found, classroom_ids: Collection[uuid.UUID], since: dt.datetime
+    ) -> list[StreamRow]:
+        """The rows of those ids that are not known, which are few; of classes that are still asked for."""
         unknown = [
             uuid.UUID(bytes=key)
             for series in found
             for key in islice(filterfalse(self._seen.__contains__, series), floods.ROWS_A_WINDOW)
         ]
-        rows = self._fresh(rows_with_ids(unknown, at_oldest=at_oldest))
+        stored = rows_with_ids(unknown, at_oldest=since - OLDEST_THAT_COUNTS)
+        rows = self._fresh(_of_classes(stored, classroom_ids))
         READ.labels("rows").inc(len(rows))
         return rows
 
@@ -265,3 +320,16 @@ class StoredStream:
         order = self._seen_order
         while order and int.from_bytes(order[0][:6]) < oldest_ms:
             self._seen.discard(order.popleft())
+
+
+def _of_classes(rows: list[StreamRow], classroom_ids: Collection[uuid.UUID]) -> Iterator[StreamRow]:
+    named = {row.classroom_id for row in rows}
+    wanted = {key for key in named if key is not None and uuid.UUID(bytes=key) in classroom_ids}
+    return (row for row in rows if row.classroom_id in wanted)
+
+
+def _on_a_connection_of_its_own(search: Callable[[], Found]) -> Found:
+    try:
+        return search()
+    finally:
+        connections.close_all()

@@ -47,6 +47,7 @@ from usability.stream_partition import partition_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
+    from concurrent.futures import Executor
 
     from usability.detection.classroom import ClassroomState, Decision
 
@@ -158,7 +159,7 @@ class Folded:
 
 
 class Worker:
-    """Detects in the partitions it holds. `clock` gives the present, an aware datetime.
+    """Detects in the partitions it holds. `clock` gives the present, an aware datetime; `sweeper`: see `StoredStream`.
 
     Any database error drops everything held in memory: the next step sets it up again from the rows.
     """
@@ -171,6 +172,7 @@ class Worker:
         clock: Callable[[], dt.datetime],
         monotonic_s: Callable[[], float] = time.monotonic,
         block_ms: int = BLOCK_MS,
+        sweeper: Executor | None = None,
     ) -> None:
         self.name = name
         self.held: dict[int, Holding] = {}
@@ -180,7 +182,7 @@ class Worker:
         self._clock = clock
         self._monotonic_s = monotonic_s
         self._block_ms = block_ms
-        self._stream = StoredStream(redis_url, monotonic_s)
+        self._stream = StoredStream(redis_url, monotonic_s, sweeper)
         self._renewed_s = self._stepped_s = self._policies_s = self._cursor_s = float("-inf")
 
     def step(self) -> bool:

@@ -77,7 +77,7 @@ WRONG = {
     "OTEL_EXPORTER_OTLP_ENDPOINT": "collector:4318",
     "STATIC_HASHED": "perhaps",
     "DATABASE_URL": "mysql://root@localhost/gaia",
-    "DATABASE_POOL_MAX": "1",
+    "DATABASE_POOL_MAX": "2",
     "DATABASE_PREPARE": "sometimes",
     "REDIS_URL": "localhost:6379",
     "NODES": "0",

@@ -7,7 +7,9 @@ import itertools
 import shutil
 import subprocess
 import tempfile
+import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,7 +24,7 @@ from tests.running import wait_for
 from usability import floods
 from usability.ingest.stream import FIELD, VERSION, key_of
 from usability.models import UsabilityMetric
-from usability.stored_stream import StoredStream, StreamReader
+from usability.stored_stream import SWEEP_EVERY_S, StoredStream, StreamReader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -147,6 +149,72 @@ def test_a_hand_over_that_was_lost_is_found_in_the_rows(own_redis, lesson):
 
     assert ids(found) == {first.id, lost.id, third.id}
     assert len(found) == 3
+
+
+class Sweeping:
+    """A stream whose sweep is under way in another thread, which stands still until `go_on`; `lost` is in no entry."""
+
+    def __init__(self, own_redis: OwnRedis, lesson: Lesson, sweeper: ThreadPoolExecutor) -> None:
+        self.clock = Clock(lesson.at(30))
+        self.classes = [lesson.classroom.pk]
+        self.stream = StoredStream(own_redis.url, self.clock.monotonic_s, sweeper)
+        self.stream.follow([3])
+        self.read()
+        (self.lost,) = kept([lesson.does(31, "p1", "hint")])
+        self.may_go_on = threading.Event()
+        self._sweeper = sweeper
+        sweeper.submit(self.may_go_on.wait, 20)
+        assert self.read(after_s=SWEEP_EVERY_S) == set()
+
+    def read(self, after_s: float = 0) -> set[uuid.UUID]:
+        self.clock.now += dt.timedelta(seconds=after_s)
+        return ids(self.stream.read(self.classes, self.clock(), block_ms=0))
+
+    def go_on(self) -> None:
+        self.may_go_on.set()
+        self._sweeper.submit(int).result(20)
+
+
+@pytest.fixture
+def sweeping(transactional_db, own_redis, lesson) -> Iterator[Sweeping]:
+    with ThreadPoolExecutor(1) as sweeper:
+        sweeping = Sweeping(own_redis, lesson, sweeper)
+        yield sweeping
+        sweeping.go_on()
+
+
+def test_the_stream_is_read_on_while_a_sweep_is_under_way(sweeping, own_redis, lesson):
+    (streamed,) = kept([lesson.does(33, "p2", "hint")])
+    hand_over(own_redis.client, [streamed], 1)
+    settled = sweeping.stream.settled
+
+    assert sweeping.read() == {streamed.id}
+    assert sweeping.stream.settled == settled
+    sweeping.go_on()
+    assert sweeping.read() == {sweeping.lost.id}
+    assert sweeping.stream.settled > settled
+
+
+def test_a_sweep_is_waited_for_when_the_next_is_due(sweeping):
+    threading.Timer(0.1, sweeping.may_go_on.set).start()
+
+    assert sweeping.read(after_s=SWEEP_EVERY_S) == {sweeping.lost.id}
+
+
+def test_rows_known_to_be_missing_wait_for_no_sweep_under_way(sweeping, own_redis):
+    own_redis.client.xadd(key_of(3), {FIELD: b"\xff"})
+
+    assert sweeping.read() == {sweeping.lost.id}
+    sweeping.go_on()
+    assert sweeping.read() == set()
+
+
+def test_a_sweep_leaves_the_rows_of_a_class_that_has_left_the_stream_meanwhile(sweeping):
+    sweeping.go_on()
+    sweeping.classes = []
+
+    assert sweeping.read() == set()
+    assert sweeping.lost.id.bytes not in sweeping.stream._seen
 
 
 def test_when_redis_goes_away_rows_are_polled_and_when_it_comes_back_it_is_read(own_redis, lesson):

@@ -9,6 +9,7 @@ import signal
 import socket
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
@@ -50,7 +51,8 @@ class Command(BaseCommand):
             asyncio.run(_side_by_side(_keep_up_days))
             return
         name = options["name"] or f"{socket.gethostname()}-{os.getpid()}"
-        worker = Worker(name, redis_url=settings.GAIA.redis_url, clock=timezone.now)
+        sweeper = ThreadPoolExecutor(1, "sweep")
+        worker = Worker(name, redis_url=settings.GAIA.redis_url, clock=timezone.now, sweeper=sweeper)
         spare_the_collector()
         detection = monitor.Pulse("detection")
         duties = monitor.Pulse("duties", hangs_after_s=DUTIES_HANG_AFTER_S)
