@@ -633,7 +633,7 @@ class Child:
     def _groups_below(self) -> set[int]:
         """The other process groups of all that descend from it; none where `ps` does not tell."""
         own = self._process.pid
-        rows = processes()
+        rows = processes() if self._process.returncode is None else []
         if (own, os.getpid(), own) not in rows:  # it has ended, or `ps` numbers as another namespace does
             return set()
         found: dict[int, int] = {}
@@ -1293,6 +1293,7 @@ def tell_commands(conversation: str, name: str) -> None:
     if variables:
         with Path(variables).open("a", encoding="utf-8") as file:
             file.write(f"export GAIA_SESSION={shlex.quote(name)} GAIA_CONVERSATION={conversation}\n")
+            file.write("unset CODEX_SESSION_ID\n")  # of a Codex that began this conversation
 
 
 def keep_alive(session: Session, arguments: argparse.Namespace) -> None:
@@ -1543,10 +1544,12 @@ def default_name() -> str:
     return re.sub(r"[^A-Za-z0-9._:/-]", "-", socket.gethostname())[:200] or "agent"
 
 
-def own_name() -> str:
-    """The session's name where none is given. Codex lets no hook set a variable, but tells its commands the conversation."""
+def own_name(given: str) -> str:
+    """The session's name. Codex lets no hook set a variable, but tells its commands the conversation."""
     conversation = conversation_of(os.environ.get("CODEX_SESSION_ID", ""))
-    return conversation_name(conversation, "") if conversation else default_name()
+    if conversation and given == os.environ.get("GAIA_SESSION", ""):
+        return conversation_name(conversation, given)
+    return given or default_name()
 
 
 def perform(arguments: argparse.Namespace, printer: Printer) -> int:
@@ -1555,7 +1558,7 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
         return perform_hook(arguments, printer)
     if not arguments.url:
         raise AgentError(USAGE, "set GAIA_URL, or give --url")
-    name = arguments.name or own_name()
+    name = own_name(arguments.name)
     client = Client(arguments.url, arguments.key, retry_s=arguments.retry_s, log=printer.remark)
     if arguments.verb == "mcp":
         return perform_mcp(client, printer)

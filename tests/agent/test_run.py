@@ -735,10 +735,15 @@ def test_the_settings_for_codex_have_its_events_and_its_name(agent):
     assert hooks["SessionEnd"][0]["hooks"][0]["timeout"] == 3
 
 
-def test_the_commands_of_codex_claim_for_the_session_of_its_hooks(server, agent):
+@pytest.mark.parametrize(
+    "inherited",
+    [{"GAIA_SESSION": ""}, {"GAIA_SESSION": "ann", "GAIA_CONVERSATION": "00893aaf"}],
+    ids=["by itself", "begun by Claude Code"],
+)
+def test_the_commands_of_codex_claim_for_the_session_of_its_hooks(server, agent, inherited):
     conversation = "01a2b0a4-3420-7cd1-b4d7-533da35f984e"
     server.works(task(1))
-    agent.environment["GAIA_SESSION"] = ""
+    agent.environment |= inherited
     agent("register", "--name", f"{gaia_agent.default_name()}/a35f984e")
 
     agent.environment["CODEX_SESSION_ID"] = conversation
@@ -782,7 +787,7 @@ def test_the_commands_of_a_conversation_know_its_name(server, agent, tmp_path):
 
     name = f"{gaia_agent.default_name()}/abcdef01"
     told = (tmp_path / "variables").read_text()
-    assert told == f"export GAIA_SESSION={name} GAIA_CONVERSATION=abcdef01\n"
+    assert told == f"export GAIA_SESSION={name} GAIA_CONVERSATION=abcdef01\nunset CODEX_SESSION_ID\n"
 
 
 def test_a_conversation_that_another_one_begins_is_a_session_of_its_own(server, agent):
