@@ -6,6 +6,7 @@ import datetime as dt
 import uuid
 
 import pytest
+from django.contrib.auth.models import Permission
 from django.urls import reverse
 from django.utils import timezone
 
@@ -131,7 +132,14 @@ def test_asking_is_recorded_as_a_look(as_alice, alice, as_charlie, classroom, le
     assert list(looks) == [(alice.pk, "s-0", "view_timeline"), (alice.pk, "s-0", "view_explanation")]
 
 
-def test_the_admin_leads_from_an_event_to_its_minute(classroom, admin_client):
+@pytest.mark.parametrize("may_operate", [True, False])
+def test_the_admin_leads_from_an_event_to_its_minute_whom_that_page_lets_in(
+    classroom, client, django_user_model, may_operate
+):
+    clerk = django_user_model.objects.create_user("clerk", is_staff=True)
+    codenames = ["view_frustrationevent", *(["operate"] if may_operate else [])]
+    clerk.user_permissions.set(Permission.objects.filter(codename__in=codenames))
+    client.force_login(clerk)
     event = services.record_event(
         student_id="s-0",
         app_name="fractions-lab",
@@ -142,12 +150,11 @@ def test_the_admin_leads_from_an_event_to_its_minute(classroom, admin_client):
     )
     FrustrationEvent.objects.filter(pk=event.pk).update(classroom=classroom)
 
-    page = admin_client.get(
-        reverse("admin:usability_frustrationevent_change", args=[event.pk])
-    ).content.decode()
+    page = client.get(reverse("admin:usability_frustrationevent_change", args=[event.pk])).content.decode()
 
     link = reverse("portal:student", args=[classroom.pk, "s-0"])
-    assert f'{link}?why={event.created_at:%Y-%m-%dT%H:%M}Z#why"' in page
+    assert "fractions-lab" in page
+    assert (f'{link}?why={event.created_at:%Y-%m-%dT%H:%M}Z#why"' in page) == may_operate
 
 
 def test_the_link_holds_when_the_pupil_has_moved_since(classroom, admin_client, lesson):

@@ -12,7 +12,7 @@ from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.timesince import timesince
 
-from gaia_site.keys import principal_in_admin
+from gaia_site.keys import principal_in_admin, principal_of_user
 from gaia_site.window import StepFilter
 from usability import services
 from usability.admin.growing import Growing
@@ -106,6 +106,15 @@ class FrustrationEventAdmin(OfLearner, Growing):
         ("By which rule", {"fields": ["by_detector", "params_version", "revision"]}),
         ("As stored", {"fields": ["id", "created_at", "updated_at", "stored"], "classes": ["collapse"]}),
     ]
+
+    def get_fieldsets(self, request: HttpRequest, obj: FrustrationEvent | None = None) -> list[Any]:
+        """The way to the pupil's page is for those to whom every pupil's opens."""
+        if principal_of_user(request.user).is_admin:
+            return self.fieldsets
+        return [
+            (title, {**part, "fields": [name for name in part["fields"] if name != "explained"]})
+            for title, part in self.fieldsets
+        ]
 
     @admin.display(description="why")
     def reason(self, event: FrustrationEvent) -> str:
