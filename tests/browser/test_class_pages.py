@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
+from django.template.loader import render_to_string
 from playwright.sync_api import Browser, Page, expect
 
 from tests.browser.conftest import Demo, signed_in
 from tests.browser.test_accessibility import broken_rules
-from usability.portal.words import FAMILIES
+from tests.portal.test_charts import trends
+from usability.portal.trend_charts import charts_of
+from usability.portal.words import FAMILIES, HELP_KINDS
+from usability.proportions import Share
+from usability.selectors.shapes import Effect
+from usability.selectors.trends import HelpKind, Ratings, SignalFamily, Unhelped
 
 WIDTHS = {"light": 820, "dark": 1280}
 
@@ -68,22 +75,36 @@ def test_trends_and_their_periods(as_teacher: Page, demo: Demo) -> None:
     assert fits(as_teacher)
 
 
-def test_every_kind_of_signal_has_room_before_its_bar(as_teacher: Page, demo: Demo) -> None:
-    as_teacher.goto(f"{demo.live_path}trends/")
-
-    widths = as_teacher.evaluate(
-        """names => {
-            const svg = document.createElementNS("http://www.w3.org/2000/svg", "svg");
-            svg.setAttribute("class", "chart");
-            svg.setAttribute("viewBox", "0 0 620 40");
-            const text = svg.appendChild(document.createElementNS(svg.namespaceURI, "text"));
-            document.querySelector("main").append(svg);
-            return names.map(name => { text.textContent = name; return text.getBBox().width; });
-        }""",
-        [str(name) for name in FAMILIES.values()],
+def a_full_year() -> str:
+    """The trends of a class that has something for every chart, with the longest names."""
+    effect = Effect("better", 0.3, 50, 0.2, 0.45, 0.9, 50, 0.8, 1.0, 600)
+    found = replace(
+        trends(*range(16, 8, -1)),
+        help_kinds=tuple(HelpKind(kind, 12, effect) for kind in HELP_KINDS),
+        unhelped=(Unhelped("right_answers", 40, Share(30, 100), Share(50, 100)),),
+        families=tuple(SignalFamily(name, 9, 12_000 / (1 + n), 3, 1) for n, name in enumerate(FAMILIES)),
+        ratings=(Ratings("fractions-lab", 20, (0, 2, 4, 8, 6), 3.9),),
+    )
+    classroom = {"id": found.classroom_id, "name": found.name}
+    return render_to_string(
+        "portal/_trends.html", {"classroom": classroom, "found": found, **charts_of(found)}
     )
 
-    assert max(widths) < 246  # the bars begin at 250
+
+@pytest.mark.parametrize("width", [360, 1280])
+def test_what_is_compared_in_the_trends_is_whole_at_any_width(teacher: Page, demo: Demo, width: int) -> None:
+    teacher.set_viewport_size({"width": width, "height": 9000})
+    teacher.goto(f"{demo.live_path}trends/")
+
+    teacher.locator("#trends").evaluate("(part, html) => { part.innerHTML = html; }", a_full_year())
+
+    longest, second = (bar.bounding_box()["width"] for bar in teacher.locator(".bars rect").all()[:2])
+    assert longest == pytest.approx(2 * second, abs=1)
+    for mark in teacher.locator(".bars b, .pairs circle, .pairs text, .chart-scale text").all():
+        expect(mark).to_be_in_viewport(ratio=0.99)
+    expect(teacher.locator(".c-dot").last).to_be_in_viewport()
+    assert fits(teacher)
+    assert broken_rules(teacher) == []
 
 
 def test_on_a_phone_the_newest_of_a_pupils_hour_stands_beside_the_names_of_its_rows(

@@ -47,10 +47,7 @@ def trends(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
         "found": found,
         "period": period,
         "periods": trend_charts.PERIODS,
-        "shares": trend_charts.share_chart(found),
-        "help_charts": trend_charts.help_charts(found),
-        "families": trend_charts.family_bars(found.families),
-        "ratings": [(one, trend_charts.rating_bars(one)) for one in found.ratings],
+        **trend_charts.charts_of(found),
         "section": "trends",
     }
     return render(request, "portal/_trends.html" if request.htmx else "portal/trends.html", context)

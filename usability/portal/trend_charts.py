@@ -1,4 +1,4 @@
-"""The charts of the trends page: places in SVG units, and the finding each is titled with.
+"""The charts of the trends page: places in SVG units or in percent of any width, and the finding each is titled with.
 
 Geometry and sentences; no colour and no query.
 """
@@ -20,7 +20,6 @@ from usability.selectors.trends import DAY, WEEK, Ratings, SignalFamily, Trends,
 
 LEFT, RIGHT, TOP, FLOOR = 44.0, 600.0, 24.0, 200.0
 SPANS_AT_LEAST = 3
-BARS_LEFT, BARS_RIGHT = 190.0, 560.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,26 +170,22 @@ def _share_finding(spans: list[Week], step: str) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """One kind of help on the chart: before and after, each a point with its interval."""
+    """One kind of help on the chart: before and after, each a point with its interval, in percent."""
 
     label: str
     count: str
-    y: float
     before: tuple[float, float, float]
     after: tuple[float, float, float]
 
 
 @dataclass(frozen=True, slots=True)
 class HelpChart:
-    """All pairs of one measure, the moments without help last."""
+    """All pairs of one measure, and that of similar moments without help if there is one."""
 
-    measure: str
     finding: str
     title: str
     pairs: tuple[Pair, ...]
-    columns: tuple[Tick, ...]
-    height: float
-    rule_y: float | None
+    unhelped: Pair | None
 
 
 MEASURE_TITLES = {
@@ -221,7 +216,6 @@ FINDINGS = {
         gettext_lazy("No clear change in corrections after help"),
     ),
 }
-PAIR_HEIGHT = 44.0
 
 
 def help_charts(found: Trends) -> tuple[HelpChart, ...]:
@@ -231,41 +225,27 @@ def help_charts(found: Trends) -> tuple[HelpChart, ...]:
         kinds = [one for one in found.help_kinds if one.effect.measure == measure and _is_whole(one.effect)]
         if not kinds:
             continue
-        pairs = [
+        pairs = tuple(
             Pair(
                 words.help_kind(one.kind),
                 _("%(n)d times") % {"n": one.times},
-                34 + PAIR_HEIGHT * index,
                 _points(one.effect.before, one.effect.before_low, one.effect.before_high),
                 _points(one.effect.after, one.effect.after_low, one.effect.after_high),
             )
-            for index, one in enumerate(kinds)
-        ]
-        rule_y = None
-        for other in found.unhelped:
-            if other.measure == measure:
-                rule_y = 34 + PAIR_HEIGHT * len(pairs) - 20
-                pairs.append(
-                    Pair(
-                        _("No help (similar moments)"),
-                        _("%(n)d times") % {"n": other.episodes},
-                        rule_y + 24,
-                        _points_of(other.before),
-                        _points_of(other.after),
-                    )
-                )
-        height = 34 + PAIR_HEIGHT * len(pairs) + 10
-        charts.append(
-            HelpChart(
-                measure=measure,
-                finding=_help_finding(measure, [(words.help_kind(one.kind), one.effect) for one in kinds]),
-                title=str(title),
-                pairs=tuple(pairs),
-                columns=tuple(Tick(_x(part / 4), f"{25 * part} %") for part in range(5)),
-                height=height,
-                rule_y=rule_y,
-            )
+            for one in kinds
         )
+        unhelped = (
+            Pair(
+                _("No help (similar moments)"),
+                _("%(n)d times") % {"n": other.episodes},
+                _points_of(other.before),
+                _points_of(other.after),
+            )
+            for other in found.unhelped
+            if other.measure == measure
+        )
+        finding = _help_finding(measure, [(words.help_kind(one.kind), one.effect) for one in kinds])
+        charts.append(HelpChart(finding, str(title), pairs, next(unhelped, None)))
     return tuple(charts)
 
 
@@ -273,12 +253,12 @@ def _is_whole(effect: Effect) -> bool:
     return effect.before is not None and effect.after is not None
 
 
-def _x(share: float) -> float:
-    return round(BARS_LEFT + (BARS_RIGHT - BARS_LEFT) * share, 1)
+def _percent(share: float) -> float:
+    return round(100 * share, 1)
 
 
 def _points(value: float | None, low: float | None, high: float | None) -> tuple[float, float, float]:
-    return _x(value or 0.0), _x(low or 0.0), _x(1.0 if high is None else high)
+    return _percent(value or 0.0), _percent(low or 0.0), _percent(1.0 if high is None else high)
 
 
 def _points_of(share: Share) -> tuple[float, float, float]:
@@ -302,57 +282,43 @@ def _help_finding(measure: str, kinds: list[tuple[str, Effect]]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """One horizontal bar with its label and value."""
+    """One horizontal bar with its label and value; its width in percent of the longest."""
 
     label: str
     value: str
-    y: float
     width: float
 
 
-@dataclass(frozen=True, slots=True)
-class Bars:
-    """A chart of bars."""
-
-    bars: tuple[Bar, ...]
-    height: float
-
-
-def _bars(rows: list[tuple[str, float, str]], row_height: float, widest: float) -> Bars:
+def _bars(rows: list[tuple[str, float, str]]) -> tuple[Bar, ...]:
     most = max((value for _label, value, _said in rows), default=0.0)
-    return Bars(
-        tuple(
-            Bar(
-                label,
-                said,
-                8 + row_height * index,
-                round(widest * value / most, 1) if most else 0.0,
-            )
-            for index, (label, value, said) in enumerate(rows)
-        ),
-        16 + row_height * len(rows),
-    )
+    return tuple(Bar(label, said, _percent(value / most) if most else 0.0) for label, value, said in rows)
 
 
-def family_bars(families: tuple[SignalFamily, ...]) -> Bars:
+def family_bars(families: tuple[SignalFamily, ...]) -> tuple[Bar, ...]:
     """Minutes with a signal, by kind."""
     return _bars(
         [
             (words.family(one.family), one.minutes, _("%(n)d min") % {"n": round(one.minutes)})
             for one in families
-        ],
-        30.0,
-        280.0,  # between the longest name of a kind and the minutes of a school year
+        ]
     )
 
 
-def rating_bars(ratings: Ratings) -> Bars:
+def rating_bars(ratings: Ratings) -> tuple[Bar, ...]:
     """How many gave each of 5 to 1."""
     return _bars(
         [
             (_("%(n)d of 5") % {"n": stars}, float(ratings.counts[stars - 1]), str(ratings.counts[stars - 1]))
             for stars in range(5, 0, -1)
-        ],
-        26.0,
-        340.0,
+        ]
     )
+
+
+def charts_of(found: Trends) -> dict[str, object]:
+    """All of them, by their names in the template."""
+    return {
+        "shares": share_chart(found),
+        "help_charts": help_charts(found),
+        "families": family_bars(found.families),
+        "ratings": [(one, rating_bars(one)) for one in found.ratings],
+    }
