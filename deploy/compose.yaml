@@ -16,7 +16,7 @@ x-environment: &environment
 
 x-service: &service
   restart: unless-stopped
-  logging: {driver: local} # which rotates; the default grows for ever
+  logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}} # else it grows for ever; Podman has no `local`
 
 x-gaia: &gaia
   <<: *service
