@@ -17,6 +17,7 @@ from django.contrib.sessions.models import Session
 from django.db import Error as DatabaseError
 from django.db import connection
 
+from gaia_site.clock import is_believed
 from usability import effects, hours, partitions, snapshots
 from usability.backtest import queue, shadow
 from usability.backtest.errand import Errand
@@ -133,6 +134,8 @@ def upkeep(now: dt.datetime) -> int:
     """Make the days to come, drop those that are kept no longer, and who has long gone; how many things changed."""
     today = now.astimezone(dt.UTC).date()
     changed = len(partitions.ensure_partitions(today))
+    if not is_believed(now):
+        return changed
     try:
         changed += len(partitions.drop_expired(today))
     except DatabaseError as error:
@@ -143,6 +146,8 @@ def upkeep(now: dt.datetime) -> int:
 
 def forget_old_rows(now: dt.datetime) -> bool:
     """Delete some of each kind that is kept no longer; whether there may be more."""
+    if not is_believed(now):
+        return False
     concluded, looked_at = now - CONCLUSIONS_KEPT, now - LOOKS_KEPT
     kinds: tuple[QuerySet[Any], ...] = (
         TeacherDashboardAlert.objects.over_before(concluded),

@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from itertools import takewhile
 
 from django.db import Error as DatabaseError
@@ -63,6 +63,7 @@ from coordination.projection import (
     reconcile,
     uncounted_ms,
 )
+from gaia_site.clock import is_believed
 
 log = logging.getLogger("gaia.node")
 
@@ -523,14 +524,17 @@ class ForgetDuty:
     def step(self) -> bool:
         """Delete some of each. Never True: however many wait, the next go after `pause_s`, which is long if none did."""
         if leads(self._status()):
-            before = database_now() - self._kept
-            deleted = (
-                delete_old_tasks(before, FORGET_TASKS_MOST)
-                + delete_old_sessions(before, FORGET_SESSIONS_MOST, self._forgotten)
-                + delete_old_events(before, FORGET_EVENTS_MOST)
-            )
+            now = database_now()
+            deleted = self._delete(now - self._kept) if is_believed(now) else 0
             self.pause_s = FORGET_PAUSE_S if deleted else FORGET_REST_S
         return False
+
+    def _delete(self, before: datetime) -> int:
+        return (
+            delete_old_tasks(before, FORGET_TASKS_MOST)
+            + delete_old_sessions(before, FORGET_SESSIONS_MOST, self._forgotten)
+            + delete_old_events(before, FORGET_EVENTS_MOST)
+        )
 
     def _forgotten(self, session_names: Sequence[str]) -> list[str]:
         return self._replica.read(

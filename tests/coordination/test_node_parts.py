@@ -725,6 +725,18 @@ def test_a_node_whose_clock_is_a_year_ahead_deletes_nothing(monkeypatch):
 
 
 @pytest.mark.django_db
+def test_nothing_is_deleted_when_the_clock_of_the_database_leaps(monkeypatch):
+    ended_before(days=1)
+    duty = ForgetDuty(Log().replica, status, timedelta(days=90))
+    duty.step()
+    monkeypatch.setattr("coordination.node.duties.database_now", lambda: timezone.now() + timedelta(days=365))
+
+    duty.step()
+
+    assert DistributedTask.objects.exists()
+
+
+@pytest.mark.django_db
 def test_a_session_that_the_machine_knows_stays_in_the_rows():
     log, long_ago = Log(), timezone.now() - timedelta(days=91)
     log.submit([register("known")])

@@ -39,6 +39,7 @@ from usability.models import (
     SatisfactionRating,
     Student,
     StudentAccess,
+    UsabilityMetric,
 )
 from usability.partitions import existing_days, partition_name
 from usability.snapshots import window_before
@@ -99,6 +100,31 @@ def test_a_clock_that_is_set_back_keeps_no_duty_waiting(room):
     all_turns(duties, room, now - dt.timedelta(hours=1), held=[0])
 
     assert not IngestBatch.objects.exists()
+
+
+def test_a_clock_that_is_a_year_ahead_for_some_hours_deletes_nothing(room):
+    now = timezone.now()
+    Lesson(room, now).answers("p1", "+").store()
+    HelpRequest.objects.create(student_id="p1", app_name=APP, requested_at=now)
+    Enrollment.objects.update(ended_on=now.date())
+    duties = Duties(now)
+    all_turns(duties, room, now, held=[0])
+
+    for hours in (0, 5):
+        all_turns(duties, room, now + dt.timedelta(days=400, hours=hours), held=[0])
+
+    assert (UsabilityMetric.objects.count(), HelpRequest.objects.count()) == (1, 1)
+    assert Student.objects.count() == 6
+
+
+def test_after_a_year_without_a_worker_what_is_old_goes_on_the_second_day(room):
+    now = timezone.now()
+    HelpRequest.objects.create(student_id="p1", app_name=APP, requested_at=now)
+
+    for days in (0, 400, 401):
+        forget_old_rows(now + dt.timedelta(days=days))
+
+    assert not HelpRequest.objects.exists()
 
 
 def test_who_reads_metrics_for_long_holds_up_neither_detection_nor_ingest(committed):
