@@ -97,7 +97,7 @@ class Duties:
             every = OLD_ROWS_EVERY if self._has_old_rows else UPKEEP_EVERY
             duties["old rows"] = (every, lambda: self._forget_old_rows(now))
             duties["batch ids"] = (BATCH_IDS_EVERY, lambda: forget_batch_ids(now))
-            duties["hours"] = (HOURS_EVERY, lambda: hours.count_step(now=now))
+            duties["hours"] = (HOURS_EVERY, lambda: hours.count_step(now=now) if is_believed(now) else 0)
             duties["pages"] = (PAGES_EVERY, partitions.summarise_new_pages)
             duties["back-tests"] = (BACK_TESTS_EVERY, lambda: self._send(is_due=queue.is_waiting, now=now))
             duties["shadows"] = (SHADOWS_EVERY, lambda: self._send(is_due=shadow.is_due, now=now))

@@ -108,6 +108,14 @@ _ADD_RECEIVED = _ADD.format(
     which='received_at >= %s AND received_at < %s AND "timestamp" >= %s AND "timestamp" <= %s'
 )
 _ADD_IDS = _ADD.format(which='id = ANY(%s) AND received_at < %s AND "timestamp" >= %s AND "timestamp" <= %s')
+_DELETE_LINES = (
+    f"DELETE FROM {TABLE} WHERE last_received >= %s RETURNING student_id, hour, app_name, metric_type"  # noqa: S608 - a constant
+)
+_ADD_LINES = _ADD.format(
+    which='received_at < %s AND "timestamp" >= %s AND student_id = ANY(%s)'
+    " AND (student_id, date_bin('1 hour', \"timestamp\", TIMESTAMPTZ '2000-01-01Z'), app_name, metric_type)"
+    " IN (SELECT * FROM unnest(%s::text[], %s::timestamptz[], %s::text[], %s::text[]))"
+)
 
 
 def create_statements(*, timescale: bool, licence: str | None) -> tuple[str, ...]:
@@ -210,6 +218,8 @@ def _count_step(settled: dt.datetime) -> int:
     if mark is None:
         MetricHoursMark.objects.create(counted_until=_first_receipt(settled))
         return 0
+    if mark.counted_until > settled + SETTLED_AFTER:
+        _go_back(mark, settled)
     if settled - mark.counted_until < STEP:
         return 0
     wanted = mark.counted_until + dt.timedelta(seconds=mark.step_s)
@@ -230,6 +240,17 @@ def _count_step(settled: dt.datetime) -> int:
     mark.counted_until = until
     mark.save()
     return counted
+
+
+def _go_back(mark: MetricHoursMark, to: dt.datetime) -> None:
+    """The clock was set back, and rows would be received behind the mark: uncount what was received from `to` on."""
+    with connection.cursor() as cursor:
+        cursor.execute(_DELETE_LINES, [to])
+        if lines := cursor.fetchall():
+            pupils, begins, apps, types = map(list, zip(*lines, strict=True))
+            cursor.execute(_ADD_LINES, [to, min(begins), list(set(pupils)), pupils, begins, apps, types])
+    mark.counted_until = to
+    mark.save()
 
 
 def next_length_s(length_s: float, rows: int, *, was_whole: bool) -> float:

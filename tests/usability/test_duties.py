@@ -36,6 +36,7 @@ from usability.models import (
     HelpRequest,
     IngestBatch,
     Intervention,
+    MetricHoursMark,
     SatisfactionRating,
     Student,
     StudentAccess,
@@ -115,6 +116,17 @@ def test_a_clock_that_is_a_year_ahead_for_some_hours_deletes_nothing(room):
 
     assert (UsabilityMetric.objects.count(), HelpRequest.objects.count()) == (1, 1)
     assert Student.objects.count() == 6
+
+
+def test_a_clock_that_is_a_year_behind_has_no_hours_counted_anew(room):
+    now = timezone.now()
+    duties = Duties(now)
+    all_turns(duties, room, now, held=[0])
+    counted = list(MetricHoursMark.objects.values_list("counted_until"))
+
+    all_turns(duties, room, now - dt.timedelta(days=365), held=[0])
+
+    assert list(MetricHoursMark.objects.values_list("counted_until")) == counted
 
 
 def test_after_a_year_without_a_worker_what_is_old_goes_on_the_second_day(room):

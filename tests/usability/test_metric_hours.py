@@ -191,6 +191,20 @@ def test_a_row_that_came_late_counts_with_the_next_step(table):
     assert (before, activity.totals_of(["ada"], **asked).attempts) == (0, 1)
 
 
+def test_what_comes_after_the_clock_was_set_back_is_counted_and_nothing_twice(table):
+    counted_until_the_end(MORNING)
+    store(row(MORNING + minutes(5)), row(MORNING + minutes(65)))
+    store(row(MORNING + minutes(200)), row(MORNING + minutes(200), age_s=195 * 60))
+    counted_until_the_end(MORNING + minutes(210))
+
+    counted_until_the_end(MORNING + minutes(80))
+    store(row(MORNING + minutes(90)))
+    counted_until_the_end(MORNING + minutes(300))
+
+    counted = MetricHour.objects.order_by("hour").values_list("hour", "n")
+    assert list(counted) == [(MORNING, 2), (MORNING + minutes(60), 2), (MORNING + minutes(180), 1)]
+
+
 def test_nothing_is_read_from_hours_before_counting_has_begun(table):
     assert hours.whole_hours(**WEEK) is None
     assert hours.stretches(**WEEK) == ([(WEEK["since"], WEEK["until"])], None)
