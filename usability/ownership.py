@@ -84,10 +84,11 @@ def fenced(name: str, holdings: Collection[Holding]) -> Iterator[None]:
 
 
 def note_judged(until: Mapping[int, dt.datetime]) -> None:
-    """Note, within `fenced`, how far each of these partitions is judged."""
+    """Note, within `fenced`, how far each of these partitions is judged. It goes back only from a time to come."""
     with connection.cursor() as cursor:
         cursor.execute(
-            "UPDATE usability_streampartition SET cursor_received_at = greatest(cursor_received_at, moment)"
+            "UPDATE usability_streampartition SET cursor_received_at = CASE WHEN cursor_received_at > clock_timestamp()"
+            " THEN moment ELSE greatest(cursor_received_at, moment) END"
             " FROM unnest(%s::int[], %s::timestamptz[]) AS judged (number, moment) WHERE partition = number",
             [list(until), list(until.values())],
         )

@@ -311,6 +311,7 @@ class Worker:
             REBUILDS.labels("checkpoint").inc()
             since = from_ms(state.clock_ms) - SETTLE
         at_s = self._monotonic_s()
+        is_set_back = holding.judged_until is not None and holding.judged_until > now + CLOCK_AHEAD
         room = self.rooms[classroom_id] = Room(
             classroom_id,
             holding.partition,
@@ -320,7 +321,7 @@ class Worker:
             worked_s=at_s if state.desks else float("-inf"),
             checkpoint_due_s=at_s + QUIET_CHECKPOINT_EVERY_S,
             due_ms=room_fold.next_due_ms(state),
-            repeated_before=holding.judged_until,
+            repeated_before=None if is_set_back else holding.judged_until,
             unread_after=least_id(since),
         )
         rows = _unread(room, now, FEW_ROWS, any_of_them=True)
@@ -554,7 +555,7 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
     if later or room.unread_after is not None:
         until_ms = min(now_ms, now_slice[-1].received_ms if now_slice else room.state.clock_ms)
     state, found = room_fold.step(
-        room.state,
+        _going_on_from(room, waiting, now_ms),
         map(observation_of, now_slice),
         now_ms=until_ms,
         roster=room.policy.roster,
@@ -565,6 +566,14 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
     left_out = [one for one in found if isinstance(one, room_fold.LeftOut)]
     decided = [one for one in found if not isinstance(one, room_fold.LeftOut)]
     return Folded(room, state, _not_repeated(decided, room.repeated_before), left_out, later)
+
+
+def _going_on_from(room: Room, waiting: list[StreamRow], now_ms: int) -> ClassroomState:
+    """The room's state; a new one where the clock was set back, for all that comes would be too late for the old."""
+    if waiting and room.state.clock_ms > to_ms(from_ms(max(now_ms, waiting[-1].received_ms)) + CLOCK_AHEAD):
+        log.warning("room_set_back", extra={"classroom": str(room.classroom_id)})
+        return room_fold.start(str(room.classroom_id))
+    return room.state
 
 
 def _tell_left_out(room: Room, left_out: room_fold.LeftOut) -> None:
@@ -600,8 +609,8 @@ def _moment_ms(decision: Decision) -> int:
 
 
 def _decoded(checkpoint: RoomCheckpoint | None, now: dt.datetime) -> ClassroomState | None:
-    """The state of a checkpoint that can be used: of the present detectors, and not older than a rebuild."""
-    if checkpoint is None or checkpoint.clock_ms < to_ms(now - REBUILD):
+    """The state of a checkpoint that can be used: of the present detectors, not older than a rebuild, not of a time to come."""
+    if checkpoint is None or not to_ms(now - REBUILD) <= checkpoint.clock_ms <= to_ms(now + CLOCK_AHEAD):
         return None
     try:
         return room_fold.decode(bytes(checkpoint.state))

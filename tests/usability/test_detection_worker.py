@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import itertools
 
 import pytest
 from django.db.models import F
@@ -22,6 +23,7 @@ from usability.models import (
     TeacherDashboardAlert,
     UsabilityMetric,
 )
+from usability.worker import Worker
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -252,6 +254,39 @@ def test_weeks_without_a_worker_lose_no_metric_and_the_next_one_detects(room):
 
     assert UsabilityMetric.objects.count() == 12
     assert FrustrationEvent.objects.filter(event_type="accuracy", student_id="p1").exists()
+
+
+def worked_a_day_ahead(room, begin: dt.datetime) -> tuple:
+    """A worker and its clock, put right at `begin`, after p1 has worked for a minute under a clock a day ahead."""
+    ahead = Lesson(room, begin + dt.timedelta(days=1)).answers("p1", "+++")
+    clock, ticks = Clock(ahead.begin), itertools.count()
+    worker = Worker("w1", redis_url=None, clock=clock, monotonic_s=lambda: next(ticks) / 4, block_ms=1)
+    run_until(worker, clock, ahead.at(60), before_step=arriving(ahead.rows))
+    clock.now = begin
+    return worker, clock
+
+
+def test_who_worked_while_the_clock_was_ahead_is_judged_when_it_is_put_right(room):
+    lesson = Lesson(room, begin_of_lesson()).answers("p1", "------", item="8")
+    worker, clock = worked_a_day_ahead(room, lesson.begin)
+
+    run_until(worker, clock, lesson.at(120), before_step=arriving(lesson.rows))
+
+    assert TeacherDashboardAlert.objects.open().filter(student="p1", alert_type="accuracy").exists()
+    assert StreamPartition.objects.filter(cursor_received_at__gt=timezone.now()).count() == 0
+
+
+def test_a_successor_does_not_take_for_judged_what_a_clock_that_was_ahead_had_passed(room):
+    lesson = Lesson(room, begin_of_lesson())
+    worker, _ = worked_a_day_ahead(room, lesson.begin)
+    worker.stop()
+    lesson.does(5, "p2", "help_request")
+    lesson.store()
+    clock = Clock(lesson.at(30))
+
+    run_until(worker_at(clock, "w2"), clock, lesson.at(40))
+
+    assert TeacherDashboardAlert.objects.filter(student="p2", alert_type="help").exists()
 
 
 def test_rows_that_come_late_are_stored_and_alert_nobody(room):
