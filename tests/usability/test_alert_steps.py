@@ -202,6 +202,19 @@ def test_alerts_that_nothing_touched_for_an_hour_expire(alice, raised, now):
     assert (stored(stale).state, stored(fresh).state) == ("expired", "new")
 
 
+def test_an_alert_that_was_raised_under_a_clock_a_year_ahead_does_not_stay_for_that_year(raised, now):
+    ahead = now + dt.timedelta(days=365)
+    event = FrustrationEvent.objects.create(
+        student_id="p1", app_name="maths", event_type="help", severity="high", detected_at=ahead, revision=1
+    )
+    raised(event=event)
+    FrustrationEvent.objects.update(updated_at=ahead)
+    TeacherDashboardAlert.objects.update(updated_at=ahead)
+
+    assert services.expire_alerts(now=now) == 1
+    assert not FrustrationEvent.objects.open().exists()
+
+
 def test_an_alert_of_an_episode_that_goes_on_does_not_expire(raised, room, now):
     event = services.record_event(
         student_id="p1",

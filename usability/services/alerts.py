@@ -283,13 +283,18 @@ def expire_alerts(*, now: dt.datetime | None = None, limit: int = 500) -> int:
     now = now or timezone.now()
     _end_lost_episodes(now)
     is_over = Q(event__isnull=True) | Q(event__ended_at__isnull=False) | Q(event__resolved_at__isnull=False)
-    is_old_news = Q(alert_type="recovered", updated_at__lt=now - NEWS_EXPIRES_AFTER)
+    is_old_news = Q(alert_type="recovered") & _untouched(NEWS_EXPIRES_AFTER, now)
     stale = TeacherDashboardAlert.objects.open().filter(
-        is_old_news | (is_over & Q(updated_at__lt=now - EXPIRE_AFTER)),
+        is_old_news | (is_over & _untouched(EXPIRE_AFTER, now)),
         Q(snoozed_until__isnull=True) | Q(snoozed_until__lt=now),
     )
     found = stale.order_by("classroom_id", "id").values_list("classroom_id", "pk")[:limit]
     return sum(_expire(classroom_id, alert_id, now) for classroom_id, alert_id in list(found))
+
+
+def _untouched(length: dt.timedelta, now: dt.datetime) -> Q:
+    """Last changed so long ago, or so far ahead: by a clock that has been set back since."""
+    return ~Q(updated_at__range=(now - length, now + length))
 
 
 def _expire(classroom_id: uuid.UUID, alert_id: uuid.UUID, now: dt.datetime) -> int:
@@ -298,7 +303,7 @@ def _expire(classroom_id: uuid.UUID, alert_id: uuid.UUID, now: dt.datetime) -> i
         seq = take_seq(classroom_id)
         changed = (
             TeacherDashboardAlert.objects.open()
-            .filter(pk=alert_id, updated_at__lt=now - NEWS_EXPIRES_AFTER)
+            .filter(_untouched(NEWS_EXPIRES_AFTER, now), pk=alert_id)
             .update(state=AlertState.EXPIRED, closed_at=now, closed_by=None, seq=seq, updated_at=now)
         )
         hint_after_commit(classroom_id, seq)
@@ -306,7 +311,7 @@ def _expire(classroom_id: uuid.UUID, alert_id: uuid.UUID, now: dt.datetime) -> i
 
 
 def _end_lost_episodes(now: dt.datetime) -> None:
-    FrustrationEvent.objects.open().exclude(revision=0).filter(updated_at__lt=now - LOST_AFTER).update(
+    FrustrationEvent.objects.open().exclude(revision=0).filter(_untouched(LOST_AFTER, now)).update(
         ended_at=Greatest(F("detected_at"), F("updated_at")), updated_at=now
     )
 
