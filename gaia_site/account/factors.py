@@ -8,6 +8,7 @@ import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.auth import SESSION_KEY
@@ -20,6 +21,9 @@ from gaia_site.account import codes
 from gaia_site.models import SecondFactor
 
 log = logging.getLogger("gaia.account")
+
+# Of two web processes, at most: beyond that they would not take the same codes either.
+CLOCKS_APART = timedelta(minutes=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +87,8 @@ def spend_code(user: User, code: str) -> Refused | None:
             return Refused()
         now = timezone.now()
         is_allowed, why = factor.verify_is_allowed()
-        if not is_allowed:
+        # A clock that is wrong refuses every code; when it is put right, its time is not waited for.
+        if not is_allowed and factor.throttling_failure_timestamp <= now + CLOCKS_APART:
             return Refused(wait_s=math.ceil((why["locked_until"] - now).total_seconds()))
         step = codes.step_of(code, sealed=factor.sealed_secret, now_s=now.timestamp(), after=factor.last_step)
         if step is not None:

@@ -122,6 +122,13 @@ def test_each_wrong_code_doubles_the_wait_in_every_browser(phone):
     assert client.post(CODE, {"code": phone.code()}).status_code == 302
 
 
+def test_a_code_that_was_refused_under_a_clock_a_year_ahead_shuts_nobody_out_for_that_year(phone):
+    signed_in_with("wrong")
+    let_pass(-365 * 86_400)
+
+    assert is_signed_in(signed_in_with(phone.code()))
+
+
 def test_the_code_is_awaited_for_five_minutes(phone):
     client = halfway()
     client.post(CODE, {"code": ""})
