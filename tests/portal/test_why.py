@@ -166,6 +166,14 @@ def test_the_link_holds_when_the_pupil_has_moved_since(classroom, admin_client, 
     assert "5 wrong answers in a row" in page.content.decode()
 
 
+def test_a_minute_after_the_pupil_has_left_the_class_is_told_as_that(classroom, admin_client, lesson):
+    Enrollment.objects.filter(student_id="s-0").update(ended_on=lesson.date() - dt.timedelta(days=2))
+
+    page = asked(admin_client, classroom, lesson)
+
+    assert "had left this class" in page.content.decode()
+
+
 # ---------------------------------------------------------------- words
 
 

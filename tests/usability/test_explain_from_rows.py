@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.test import Client
@@ -17,6 +18,7 @@ from usability.models import (
     DetectorProfile,
     Enrollment,
     FrustrationEvent,
+    School,
     StudentAccess,
     TeacherDashboardAlert,
 )
@@ -359,6 +361,27 @@ def test_a_class_that_was_left_before_has_no_answer(lesson, operator, other_room
     found = selectors.student_why("p1", who=operator, at=lesson.at(60), now=lesson.at(900))
 
     assert [one.classroom_id for one in found.classes] == [lesson.classroom.pk]
+
+
+@pytest.mark.parametrize(
+    ("zone", "at", "classes"),
+    [("America/Los_Angeles", "2026-07-01T00:30Z", 1), ("Pacific/Auckland", "2026-06-30T21:00Z", 0)],
+)
+def test_the_day_on_which_a_pupil_left_is_the_schools(room, operator, zone, at, classes):
+    School.objects.update(time_zone=zone)
+    Enrollment.objects.update(ended_on=dt.date(2026, 6, 30))
+
+    found = selectors.student_why("p1", who=operator, at=dt.datetime.fromisoformat(at))
+
+    assert len(found.classes) == classes
+
+
+def test_two_hours_are_looked_back_also_when_the_clocks_have_changed(room, alice):
+    at = dt.datetime(2026, 3, 29, 4, tzinfo=ZoneInfo("Europe/Berlin"))
+
+    (found,) = selectors.student_why("p1", who=alice, at=at).classes
+
+    assert at.timestamp() - found.rows_since.timestamp() == 7200
 
 
 @pytest.mark.parametrize(("days", "is_told"), [(89, False), (92, True)])

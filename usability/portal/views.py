@@ -304,4 +304,6 @@ def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now:
             raise
         return {**found, "error": _("There is too much to look through just now. Try again in a minute.")}
     services.record_look(request.user, student_id=student_id, action="view_explanation")
+    if not answer.classes:
+        return {**found, "error": _("By then the pupil had left this class.")}
     return {**found, "answers": why.answers_of(answer.classes[0])}

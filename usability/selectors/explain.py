@@ -10,7 +10,7 @@ import time
 import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -35,7 +35,7 @@ from usability.models import (
     Enrollment,
     TeacherDashboardAlert,
 )
-from usability.policies import RoomPolicy, from_ms, room_policies, to_ms
+from usability.policies import RoomPolicy, from_ms, room_policies, to_ms, zone_of
 
 # As far as a worker without a checkpoint looks back.
 LOOK_BACK = timedelta(hours=2)
@@ -120,12 +120,13 @@ def student_why(
     class cannot be read and folded within some seconds.
     """
     now = now or timezone.now()
-    at = at or now
+    at = (at or now).astimezone(UTC)  # on a school's clock two hours before may be one or three
     if at > now:
         raise Invalid("at", f"not after now ({now.isoformat(timespec='seconds')})")
     student = access.get_student(who, student_id)
-    sat_in = Enrollment.objects.filter(student=student).exclude(ended_on__lt=at.date())
-    rooms = access.visible_classrooms(who).filter(pk__in=sat_in.values("classroom"))
+    places = Enrollment.objects.filter(student=student).select_related("classroom__school")
+    sat_in = [one.classroom_id for one in places if (one.ended_on or date.max) >= _day(one.classroom, at)]
+    rooms = access.visible_classrooms(who).filter(pk__in=sat_in).select_related("school")
     if classroom_id is not None:
         rooms = rooms.filter(pk=classroom_id)
     found = [
@@ -133,6 +134,10 @@ def student_why(
         for room in rooms.order_by("created_at", "pk")[:CLASSES_LIMIT]
     ]
     return StudentWhy(student_id, at, tuple(found))
+
+
+def _day(room: Classroom, at: datetime) -> date:
+    return at.astimezone(zone_of(room.school.time_zone)).date()
 
 
 def _in_class(
@@ -179,7 +184,7 @@ def _in_class(
 def _policy(room: Classroom, student_id: str, at: datetime, *, is_present: bool) -> RoomPolicy:
     """The policy to judge by: today's rules, the roster of then, and of what teachers set what is known of then."""
     policy = room_policies([room.pk], at)[room.pk]
-    left = Q(ended_on__isnull=False, ended_on__lte=at.date())
+    left = Q(ended_on__isnull=False, ended_on__lte=_day(room, at))
     roster = Enrollment.objects.filter(classroom=room).exclude(left).values_list("student_id", flat=True)
     controls = policy.controls
     if not is_present:
