@@ -19,6 +19,7 @@ from usability.models import (
     ClassroomTeacher,
     DetectorProfile,
     Intervention,
+    School,
     Student,
     TeacherDashboardAlert,
 )
@@ -452,6 +453,35 @@ def test_trends_leave_out_groups_that_would_name_a_pupil(room, alice, raised, no
         ("explained", 5, "better")
     ]
     assert {family.family: family.signals for family in found.families} == {"accuracy": 3, "pace": 3}
+
+
+def signalled(at: str) -> None:
+    moment = dt.datetime.fromisoformat(at)
+    services.record_event(
+        student_id="p0", app_name=at, event_type="accuracy", severity="high", details={}, detected_at=moment
+    )
+
+
+@pytest.mark.parametrize(
+    ("zone", "step", "since", "at", "starts_on"),
+    [
+        ("CET", "day", "2026-07-01T00:00+02", "2026-07-02T00:30+02", ["07-01", "07-02"]),
+        ("Europe/Berlin", "day", "2026-10-25T00:00+02", "2026-10-25T23:30+01", ["10-25"]),
+        ("Asia/Kathmandu", "week", "2026-12-24T00:00+05:45", "2027-01-03T23:59+05:45", ["12-21", "12-28"]),
+        ("Pacific/Kiritimati", "day", "2028-02-28T00:00+14", "2028-02-29T00:00+14", ["02-28", "02-29"]),
+    ],
+)
+def test_days_and_weeks_of_trends_are_those_of_the_schools_pages(
+    room, alice, zone, step, since, at, starts_on
+):
+    School.objects.update(time_zone=zone)
+    signalled(at)
+    begin, end = dt.datetime.fromisoformat(since), dt.datetime.fromisoformat(at) + MINUTE / 2
+
+    found = selectors.trends(room.pk, who=alice, since=begin, until=end, step=step)
+
+    assert [f"{one.starts_on:%m-%d}" for one in found.spans] == starts_on
+    assert found.spans[-1].with_signal == 1
 
 
 def test_a_class_keeps_its_trends_when_the_school_year_is_over(room, alice, now):

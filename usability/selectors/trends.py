@@ -145,36 +145,35 @@ def trends(
 
 _SPANS = """
 WITH spans AS (
-  SELECT generate_series(date_trunc(%(step)s, %(since)s AT TIME ZONE %(zone)s), %(until)s AT TIME ZONE %(zone)s,
-                         %(length)s::interval) AS span
+  SELECT * FROM unnest(%(days)s::date[]) WITH ORDINALITY AS one (starts_on, span)
 ), signals AS (
-  SELECT date_trunc(%(step)s, detected_at AT TIME ZONE %(zone)s) AS span, count(DISTINCT student_id) AS pupils
+  SELECT width_bucket(detected_at, %(begins)s::timestamptz[]) AS span, count(DISTINCT student_id) AS pupils
   FROM frustration_events
   WHERE classroom_id = %(room)s AND detected_at >= %(since)s AND detected_at < %(until)s
     AND event_type <> 'reference'
   GROUP BY 1
 ), alerts AS (
-  SELECT date_trunc(%(step)s, created_at AT TIME ZONE %(zone)s) AS span, count(*) AS alerts
+  SELECT width_bucket(created_at, %(begins)s::timestamptz[]) AS span, count(*) AS alerts
   FROM teacher_dashboard_alerts
   WHERE classroom_id = %(room)s AND created_at >= %(since)s AND created_at < %(until)s
     AND is_interrupting GROUP BY 1
 ), helped AS (
-  SELECT date_trunc(%(step)s, i.at AT TIME ZONE %(zone)s) AS span, count(*) AS helped
+  SELECT width_bucket(i.at, %(begins)s::timestamptz[]) AS span, count(*) AS helped
   FROM usability_intervention i JOIN teacher_dashboard_alerts a ON a.id = i.alert_id
   WHERE a.classroom_id = %(room)s AND i.at >= %(since)s AND i.at < %(until)s GROUP BY 1
 ), ratings AS (
-  SELECT date_trunc(%(step)s, created_at AT TIME ZONE %(zone)s) AS span, avg(rating)::float AS mean, count(*) AS n
+  SELECT width_bucket(created_at, %(begins)s::timestamptz[]) AS span, avg(rating)::float AS mean, count(*) AS n
   FROM satisfaction_ratings
   WHERE classroom_id = %(room)s AND created_at >= %(since)s AND created_at < %(until)s GROUP BY 1
 ), work AS (
-  SELECT date_trunc(%(step)s, window_start AT TIME ZONE %(zone)s) AS span,
+  SELECT width_bucket(window_start, %(begins)s::timestamptz[]) AS span,
          avg(error_rate) AS error_rate, max(active_count) AS active
   FROM classroom_metrics_snapshots
   WHERE classroom_id = %(room)s AND window_start >= %(since)s AND window_start < %(until)s GROUP BY 1
 )
-SELECT span::date,
+SELECT starts_on,
        (SELECT count(DISTINCT student_id) FROM usability_enrollment
-        WHERE classroom_id = %(room)s AND (ended_on IS NULL OR ended_on > span)),
+        WHERE classroom_id = %(room)s AND (ended_on IS NULL OR ended_on > starts_on)),
        coalesce(signals.pupils, 0), coalesce(alerts.alerts, 0), coalesce(helped.helped, 0),
        ratings.mean, coalesce(ratings.n, 0), work.error_rate, coalesce(work.active, 0)
 FROM spans LEFT JOIN signals USING (span) LEFT JOIN alerts USING (span) LEFT JOIN helped USING (span)
@@ -183,14 +182,13 @@ LEFT JOIN ratings USING (span) LEFT JOIN work USING (span) ORDER BY span
 
 
 def _spans(classroom: Classroom, since: dt.datetime, until: dt.datetime, step: str) -> list[Week]:
-    asked = {
-        "room": classroom.pk,
-        "since": since,
-        "until": until,
-        "step": step,
-        "length": f"1 {step}",
-        "zone": str(zone_of(classroom.school.time_zone)),
-    }
+    """PostgreSQL is told when each begins: it has zones of its own, and takes some names for others or for none."""
+    zone, length = zone_of(classroom.school.time_zone), 7 if step == WEEK else 1
+    first, last = since.astimezone(zone).date(), until.astimezone(zone).date()
+    first -= dt.timedelta(days=first.weekday() % length)
+    days = [first + dt.timedelta(days=n) for n in range(0, (last - first).days + 1, length)]
+    begins = [dt.datetime.combine(day, dt.time(), zone) for day in days]
+    asked = {"room": classroom.pk, "since": since, "until": until, "days": days, "begins": begins}
     with connection.cursor() as cursor:
         cursor.execute(_SPANS, asked)
         rows = cursor.fetchall()
