@@ -87,6 +87,21 @@ def test_days_begin_at_midnight_also_after_the_clocks_have_changed():
     assert [f"{moment:%d %H:%M %z}" for _, moment in axis.ticks][1:3] == ["25 00:00 +0200", "26 00:00 +0100"]
 
 
+@pytest.mark.parametrize(
+    ("end", "ticks"),
+    [
+        ("2026-03-29T01:25Z", ["01:30", "01:40", "01:50", "03:00", "03:10", "03:20"]),
+        ("2026-10-25T01:25Z", ["02:30", "02:40", "02:50", "02:00", "02:10", "02:20"]),
+    ],
+)
+def test_the_hour_in_which_the_clocks_change_is_marked_as_they_showed_it(end, ticks):
+    until = dt.datetime.fromisoformat(end)
+    with timezone.override("Europe/Berlin"):
+        axis = charts.axis(until - dt.timedelta(hours=1), until)
+
+    assert [f"{moment:%H:%M}" for _, moment in axis.ticks] == ticks
+
+
 def test_a_tick_at_the_edge_whose_words_would_be_cut_off_is_left_out():
     axis = charts.axis(NOON - dt.timedelta(minutes=61), NOON)
 
@@ -137,6 +152,13 @@ def test_weeks_that_are_over_are_compared():
 def test_a_period_begins_with_a_whole_day_or_week_of_the_school(period, begins):
     with timezone.override("Pacific/Auckland"):
         assert trend_charts.period_of(period).since(NOON).isoformat() == begins
+
+
+def test_two_weeks_are_fourteen_days_also_when_the_clocks_have_changed():
+    with timezone.override("Europe/Berlin"):
+        since = trend_charts.period_of("days").since(dt.datetime.fromisoformat("2026-10-27T22:30Z"))
+
+    assert since.date() == dt.date(2026, 10, 14)
 
 
 def rendered(template: str, **values: object) -> str:

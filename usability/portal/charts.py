@@ -6,7 +6,7 @@ Pure geometry: moments and values in, numbers out. Colours come from classes in 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime, time, timedelta
+from datetime import UTC, datetime, timedelta
 
 from django.utils import timezone
 
@@ -80,13 +80,12 @@ TICK_STEPS = [timedelta(minutes=m) for m in (1, 2, 5, 10, 15, 30, 60, 120, 240, 
 def axis(start: datetime, end: datetime) -> Axis:
     """An axis with at most ten ticks between `start` and `end`, round on the clock of the page's time zone."""
     step = next((step for step in TICK_STEPS if (end - start) / step <= 10), TICK_STEPS[-1])
-    begins = timezone.make_naive(start)
-    midnight = datetime.combine(begins.date(), time())
-    clock = midnight - (midnight - begins) // step * step  # the first round one that is not before `start`
-    moments = []
-    while (moment := timezone.make_aware(clock)) <= end and len(moments) < 40:
-        moments.append(moment)
-        clock += step
+    midnight = timezone.localtime(start).replace(hour=0, minute=0, second=0, microsecond=0)
+    # Where the clocks change, a time of day is there twice or never: both readings of each, as the clock showed them.
+    clocks = (midnight + n * step for n in range((end - start + timedelta(hours=26)) // step + 1))
+    stamps = {clock.replace(fold=fold).timestamp() for clock in clocks for fold in (0, 1)}
+    shown = (datetime.fromtimestamp(stamp, midnight.tzinfo) for stamp in sorted(stamps))
+    moments = [one for one in shown if start <= one.astimezone(UTC) <= end and not (one - midnight) % step]
     plain = Axis(start, end, ())
     ticks = tuple((plain.x(moment), moment) for moment in moments)
     return Axis(start, end, tuple(tick for tick in ticks if tick[0] >= TIMELINE_LEFT + HALF_A_LABEL))

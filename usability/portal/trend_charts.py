@@ -33,7 +33,7 @@ class Period:
 
     def since(self, now: dt.datetime) -> dt.datetime:
         """The midnight, in the page's time zone, with which its first day or week begins: a part of one would mislead."""
-        first = timezone.localdate(now - self.length)
+        first = timezone.localdate(now) - self.length
         monday = first - dt.timedelta(days=first.weekday())
         return timezone.make_aware(dt.datetime.combine(monday if self.step == WEEK else first, dt.time()))
 
