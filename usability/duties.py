@@ -28,6 +28,7 @@ from usability.models import (
     HelpRequest,
     RoomCheckpoint,
     SatisfactionRating,
+    ShadowCount,
     StudentAccess,
     TeacherDashboardAlert,
 )
@@ -155,6 +156,7 @@ def forget_old_rows(now: dt.datetime) -> bool:
         SatisfactionRating.objects.filter(created_at__lt=concluded),
         HelpRequest.objects.filter(requested_at__lt=concluded),
         ClassroomMetricsSnapshot.objects.filter(window_end__lt=concluded),
+        ShadowCount.objects.filter(window_end__lt=concluded),
         AppHealthCount.objects.filter(hour__lt=now - APP_HEALTH_KEPT),
         RoomCheckpoint.objects.filter(saved_at__lt=now - REBUILD),  # of no more use, and they name pupils
         Session.objects.filter(expire_date__lt=now),

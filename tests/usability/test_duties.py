@@ -31,6 +31,7 @@ from usability.models import (
     Classroom,
     ClassroomMetricsSnapshot,
     DetectionWorker,
+    DetectorProfile,
     Enrollment,
     FrustrationEvent,
     HelpRequest,
@@ -38,6 +39,7 @@ from usability.models import (
     Intervention,
     MetricHoursMark,
     SatisfactionRating,
+    ShadowCount,
     Student,
     StudentAccess,
     UsabilityMetric,
@@ -247,8 +249,11 @@ def test_after_holidays_the_days_are_there_before_the_site(days):
 
 def test_what_was_concluded_about_a_class_or_said_by_or_about_a_pupil_goes_after_a_school_year(room):
     now = timezone.now()
+    shadow = DetectorProfile.objects.create(state="shadow")
+    counts = {"raised": 1, "interrupting": 1, "present_raised": 1, "present_interrupting": 1}
     for days in (364, 366):
         at = now - dt.timedelta(days=days)
+        ShadowCount.objects.create(profile=shadow, classroom=room, window_start=at, window_end=at, **counts)
         SatisfactionRating.objects.create(
             student_id="p1", app_name=APP, session_id=str(days), rating=2, feedback_text="hard", created_at=at
         )
@@ -266,6 +271,7 @@ def test_what_was_concluded_about_a_class_or_said_by_or_about_a_pupil_goes_after
     assert SatisfactionRating.objects.get().session_id == "364"
     assert (now - HelpRequest.objects.get().requested_at).days == 364
     assert (now - ClassroomMetricsSnapshot.objects.get().window_end).days == 364
+    assert (now - ShadowCount.objects.get().window_end).days == 364
     assert (now - FrustrationEvent.objects.get().ended_at).days == 364
 
 
