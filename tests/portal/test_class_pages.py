@@ -46,6 +46,7 @@ def history(classroom, alice):
         pupil = Student.objects.create(student_id=f"s-{number}", display_name=f"Pupil {number}")
         Enrollment.objects.create(student=pupil, classroom=classroom)
     now = timezone.now()
+    Enrollment.objects.update(created_at=now - 60 * DAY)
     for week in range(5):
         at = now - week * 7 * DAY - DAY
         ClassroomMetricsSnapshot.objects.create(

@@ -426,6 +426,7 @@ def test_the_last_whole_window_is_taken_once_for_each_app_in_use(room, now):
 
 
 def test_trends_leave_out_groups_that_would_name_a_pupil(room, alice, raised, now):
+    room.enrollments.update(created_at=now - dt.timedelta(days=300))
     for number in range(6):
         services.record_event(
             student_id=f"p{number % 3}",
@@ -484,7 +485,20 @@ def test_days_and_weeks_of_trends_are_those_of_the_schools_pages(
     assert found.spans[-1].with_signal == 1
 
 
+def test_who_joined_later_is_not_among_the_pupils_of_earlier_weeks(room, alice):
+    room.enrollments.update(created_at=dt.datetime(2026, 9, 1, tzinfo=dt.UTC))
+    room.enrollments.filter(student="p5").update(created_at=dt.datetime(2026, 9, 16, tzinfo=dt.UTC))
+    signalled("2026-09-08T10:00Z")
+    signalled("2026-09-15T10:00Z")
+    since = dt.datetime(2026, 9, 7, tzinfo=dt.UTC)
+
+    found = selectors.trends(room.pk, who=alice, since=since, until=since + dt.timedelta(days=13))
+
+    assert [week.pupils for week in found.spans] == [5, 6]
+
+
 def test_a_class_keeps_its_trends_when_the_school_year_is_over(room, alice, now):
+    room.enrollments.update(created_at=now - dt.timedelta(days=300))
     for student_id in ("p0", "p1"):
         services.record_event(
             student_id=student_id,

@@ -173,7 +173,8 @@ WITH spans AS (
 )
 SELECT starts_on,
        (SELECT count(DISTINCT student_id) FROM usability_enrollment
-        WHERE classroom_id = %(room)s AND (ended_on IS NULL OR ended_on > starts_on)),
+        WHERE classroom_id = %(room)s AND (ended_on IS NULL OR ended_on > starts_on)
+          AND width_bucket(created_at, %(begins)s::timestamptz[]) <= span),
        coalesce(signals.pupils, 0), coalesce(alerts.alerts, 0), coalesce(helped.helped, 0),
        ratings.mean, coalesce(ratings.n, 0), work.error_rate, coalesce(work.active, 0)
 FROM spans LEFT JOIN signals USING (span) LEFT JOIN alerts USING (span) LEFT JOIN helped USING (span)
