@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Self
 
 from django.db import models
-from django.db.models import Avg, Case, IntegerField, Q, Value, When
+from django.db.models import Avg, Case, Exists, IntegerField, OuterRef, Q, Value, When
 from django.utils import timezone
 
 if TYPE_CHECKING:
@@ -50,7 +50,8 @@ class StudentQuerySet(models.QuerySet):
 
     def unassigned(self) -> Self:
         """Students that no current enrollment places in a classroom."""
-        return self.exclude(enrollments__ended_on__isnull=True, enrollments__isnull=False)
+        places = self.model.enrollments.field.model.objects.current()
+        return self.filter(~Exists(places.filter(student=OuterRef("student_id"))))
 
     def ensure(self, apps: Mapping[str, str]) -> None:
         """Give each of these pseudonyms, seen in that app, a row. One of a roster keeps what it has.
@@ -67,8 +68,8 @@ class EnrollmentQuerySet(models.QuerySet):
     """Questions about who sits where."""
 
     def current(self) -> Self:
-        """Enrollments that have not ended."""
-        return self.filter(ended_on__isnull=True)
+        """Enrollments that have not ended, in classes that are not archived."""
+        return self.filter(ended_on__isnull=True, classroom__is_archived=False)
 
 
 class ClassroomQuerySet(models.QuerySet):

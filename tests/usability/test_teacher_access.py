@@ -13,7 +13,7 @@ from usability_lessons import APP, Lesson, settle
 from tests.described import undescribed_answer
 from usability import access, selectors, services
 from usability.errors import NotFound, NotPermitted
-from usability.models import Enrollment, Student
+from usability.models import Classroom, Enrollment, Student
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -217,6 +217,16 @@ def test_a_session_token_is_made_by_the_apps_own_writing_key_alone(alice, operat
     for who in (alice, key_of(alice, "teacher"), key_of(operator, "metrics:write", app_name="other-app")):
         with pytest.raises(NotPermitted):
             services.issue_session_token(who=who, student_id="p1", app_name=APP)
+
+
+def test_who_taught_an_archived_class_does_not_see_what_its_pupils_do_now(room, alice, everything):
+    Classroom.objects.filter(pk=room.pk).update(is_archived=True)
+
+    seen = {name for name, visible in SETS.items() if visible(alice).exists()}
+
+    assert seen == {"classrooms", "alerts", "interventions"}
+    assert selectors.live_class(room.pk, who=alice).working == ()
+    assert Student.objects.unassigned().count() == 6
 
 
 def test_an_unassigned_pupil_is_seen_by_operators_alone(alice, operator, everything):

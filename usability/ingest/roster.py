@@ -55,7 +55,7 @@ def places_of(student_ids: Collection[str]) -> dict[str, tuple[Place, ...]]:
     found: dict[str, tuple[Place, ...]] = dict.fromkeys(known, ())
     rows = (
         Enrollment.objects.current()
-        .filter(student_id__in=list(found), classroom__is_archived=False)
+        .filter(student_id__in=list(found))
         .order_by("-created_at", "-id")
         .values_list("student_id", "classroom_id", "classroom__app_names")
     )
