@@ -215,6 +215,14 @@ def test_an_alert_that_was_raised_under_a_clock_a_year_ahead_does_not_stay_for_t
     assert not FrustrationEvent.objects.open().exists()
 
 
+def test_an_alert_that_expires_under_a_clock_that_is_years_behind_is_not_taken_for_that_old(raised, now):
+    alert = raised()
+
+    services.expire_alerts(now=now.replace(year=2000))
+
+    assert stored(alert).closed_at >= alert.created_at
+
+
 def test_an_alert_of_an_episode_that_goes_on_does_not_expire(raised, room, now):
     event = services.record_event(
         student_id="p1",

@@ -299,12 +299,13 @@ def _untouched(length: dt.timedelta, now: dt.datetime) -> Q:
 
 def _expire(classroom_id: uuid.UUID, alert_id: uuid.UUID, now: dt.datetime) -> int:
     """Close one, if nobody has acted on it since it was found; 1 or 0."""
+    closed_at = Greatest(F("updated_at"), now)  # by a clock that is years behind it would be deleted as old
     with transaction.atomic():
         seq = take_seq(classroom_id)
         changed = (
             TeacherDashboardAlert.objects.open()
             .filter(_untouched(NEWS_EXPIRES_AFTER, now), pk=alert_id)
-            .update(state=AlertState.EXPIRED, closed_at=now, closed_by=None, seq=seq, updated_at=now)
+            .update(state=AlertState.EXPIRED, closed_at=closed_at, closed_by=None, seq=seq, updated_at=now)
         )
         hint_after_commit(classroom_id, seq)
     return changed
