@@ -26,7 +26,7 @@ from redis.exceptions import RedisError
 
 from usability import floods
 from usability.ingest.rows import SETTLE, ids_received, rows_with_ids
-from usability.ingest.stream import FIELD, StreamRow, decode_entry, key_of
+from usability.ingest.stream import FIELD, StreamRow, decode_entry, key_of, ms_of
 from usability.querysets import OLDEST_THAT_COUNTS
 
 if TYPE_CHECKING:
@@ -46,6 +46,8 @@ POLL_EVERY_S = 0.25
 POLL_BACK = dt.timedelta(seconds=2)
 SWEEP_EVERY_S = 5.0
 REMEMBER = SETTLE + dt.timedelta(seconds=30)
+# An id from further ahead is of a clock that has been set back since.
+REMEMBER_AHEAD = dt.timedelta(hours=1)
 
 READ = Counter("gaia_detection_rows_total", "Metrics handed to detection", ["source"])
 GAPS = Counter("gaia_detection_stream_gaps_total", "Gaps in the numbering of the stream, refilled from rows")
@@ -95,6 +97,19 @@ class StreamReader:
         except (RedisError, OSError) as error:
             self._lose(error)
         return rows
+
+    def go_back(self, now: dt.datetime) -> None:
+        """Read a stream that has begun anew from its beginning.
+
+        Positions are times of Redis's clock. After that was set back a stream goes on ahead of it, until it is gone.
+        """
+        ahead_ms = (now + SETTLE).timestamp() * 1000
+        try:
+            for partition, position in self._positions.items():
+                if self.is_up and ahead_ms < ms_of(position) > ms_of(self._end_of(partition)):
+                    self._positions[partition] = "0-0"
+        except (RedisError, OSError) as error:
+            self._lose(error)
 
     def close(self) -> None:
         """End the connection."""
@@ -246,6 +261,8 @@ class StoredStream:
     ) -> list[StreamRow]:
         """What the stream has not brought, as far as it is time to look."""
         is_due = at_s - self._swept_at_s >= SWEEP_EVERY_S
+        if is_due:
+            self._reader.go_back(now)
         if self._is_missing_rows or (is_due and self._sweeper is None):
             self._under_way, self._swept_at_s, self._polled_at_s = None, at_s, at_s
             since = self._unsettled_since(now)
@@ -316,9 +333,9 @@ class StoredStream:
     def _forget(self, now: dt.datetime) -> None:
         """Drop ids so old that no sweep looks at them again; the receipt is in the id."""
         since = min(self.settled or now, now) - REMEMBER
-        oldest_ms = int(since.timestamp() * 1000)
+        oldest_ms, newest_ms = since.timestamp() * 1000, (now + REMEMBER_AHEAD).timestamp() * 1000
         order = self._seen_order
-        while order and int.from_bytes(order[0][:6]) < oldest_ms:
+        while order and not oldest_ms <= int.from_bytes(order[0][:6]) <= newest_ms:
             self._seen.discard(order.popleft())
 
 

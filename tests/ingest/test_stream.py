@@ -141,6 +141,26 @@ async def test_what_a_pupil_did_last_does_not_stay_in_redis(ingest: Ingest, sett
     assert 0 < redis.Redis.from_url(settings.GAIA.redis_url).pttl(key) <= stream.GONE_MS
 
 
+async def test_a_stream_that_is_ahead_of_the_clock_is_trimmed_all_the_same(
+    ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "KEEP_ENTRIES", 10)
+    key = key_of(partition_of(classroom_id="", student_id="s-1"))
+    client = redis.Redis.from_url(settings.GAIA.redis_url)
+    client.xadd(key, {FIELD: b""}, id=int(time.time() + 86_400) * 1000)
+    try:
+        for _ in range(500):
+            client.xadd(key, {FIELD: b""})
+        reader = Reader(settings.GAIA.redis_url)
+        for count in (1, 2):
+            await sent(ingest, metric(student_id="s-1"))
+            await reader.until(count, "s-1")
+
+        assert client.xlen(key) < 200  # Redis trims by the hundred
+    finally:
+        client.delete(key)
+
+
 async def test_a_hand_over_that_failed_leaves_a_hole_in_the_numbers(
     ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

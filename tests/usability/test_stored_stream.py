@@ -272,6 +272,29 @@ def test_rows_are_found_although_the_clock_was_set_back(lesson):
     assert ids(found) == {row.id for row in rows}
 
 
+def test_a_stream_that_was_ahead_of_the_clock_is_read_when_it_has_begun_anew(own_redis, lesson):
+    clock = Clock(lesson.at(30))
+    own_redis.client.xadd(key_of(3), {FIELD: b""}, id=int(lesson.at(365 * 86_400).timestamp() * 1000))
+    stream = StoredStream(own_redis.url, clock.monotonic_s)
+    stream.follow([3])
+    own_redis.client.delete(key_of(3))
+    stream.read([lesson.classroom.pk], clock(), block_ms=0)
+    row = lesson.does(31, "p1", "hint")  # in no table
+    hand_over(own_redis.client, [row], 1)
+
+    assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {row.id}
+
+
+def test_ids_of_a_clock_that_was_ahead_are_not_kept_until_then(lesson):
+    stream = StoredStream(None)
+    kept([lesson.does(25, "p1", "hint")])
+    assert stream.read([lesson.classroom.pk], lesson.at(30), block_ms=0)
+
+    stream.read([lesson.classroom.pk], lesson.at(-86_400), block_ms=0)
+
+    assert stream._seen == set()
+
+
 def test_without_redis_every_row_is_polled_once(lesson):
     clock = Clock(timezone.now())
     stream = StoredStream("redis://127.0.0.1:1/0", clock.monotonic_s)

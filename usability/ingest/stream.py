@@ -41,6 +41,8 @@ KEEP_MS = 30_000
 # After that the last entries go too. A new stream begins at the clock, which may have been set back meanwhile: readers
 # would wait for it to be where it was.
 GONE_MS = 3_600_000
+# Of a stream that is ahead of the clock, whose entries do not grow old: what ten web processes hand over in KEEP_MS.
+KEEP_ENTRIES = 6_000
 WAITING_LIMIT_ROWS = 100_000
 # What is stored in this time goes together. Nobody waits for it: detection's clock is 200 ms behind the receipts.
 GATHER_S = 0.05
@@ -118,6 +120,11 @@ def key_of(partition: int) -> str:
     return f"gaia:m:{partition}"
 
 
+def ms_of(position: str) -> int:
+    """The unix milliseconds with which the id of an entry begins."""
+    return int(position.partition("-")[0])
+
+
 def decode_entry(payload: bytes) -> Entry:
     """The entry in a stream message. Raises msgspec.DecodeError for anything else."""
     return _decoder.decode(payload)
@@ -151,6 +158,7 @@ class Streamer:
         self._arrived = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._closing = False
+        self._ahead: set[int] = set()
 
     def hand_over(self, stored: Sequence[Encoded]) -> None:
         """Keep the rows of one commit for the next entries; never waits.
@@ -217,20 +225,27 @@ class Streamer:
 
     async def _send(self, client: redis.asyncio.Redis) -> None:
         waiting, count = self._take()
-        keep_after = f"{int(_unix_ms()) - KEEP_MS}-0"
+        now_ms = int(_unix_ms())
         pipeline = client.pipeline(transaction=False)
         for partition, parts in waiting.items():
             self._numbers[partition] += 1
             payload = _entry(self._origin, self._numbers[partition], parts)
-            pipeline.xadd(key_of(partition), {FIELD: payload}, minid=keep_after, approximate=True)
+            kept = {"maxlen": KEEP_ENTRIES} if partition in self._ahead else {"minid": now_ms - KEEP_MS}
+            pipeline.xadd(key_of(partition), {FIELD: payload}, approximate=True, **kept)
             # The last entries of a term would wait for the next one: only a new entry trims.
             pipeline.pexpire(key_of(partition), GONE_MS)
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                await pipeline.execute()
+                positions = (await pipeline.execute())[::2]
         except BaseException:
             DROPPED.inc(count)
             raise
+        self._ahead -= waiting.keys()
+        self._ahead |= {
+            partition
+            for partition, position in zip(waiting, positions, strict=True)
+            if ms_of(position.decode()) > now_ms + KEEP_MS
+        }
         HANDED.inc(count)
 
     def _leave_out(self, partitions: Iterable[int], count: int) -> None:
