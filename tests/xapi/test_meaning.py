@@ -43,6 +43,10 @@ SECRET = "xylophone quandary mother"
     [
         ("answered", {}, ("answer", 0.0)),
         ("attempted", {"result": {"success": True}}, ("answer", 1.0)),
+        ("answered", {"result": {"score": {"raw": 2, "max": 3}}}, ("answer", 0.0)),
+        ("answered", {"result": {"score": {"raw": 3, "max": 3}}}, ("answer", 1.0)),
+        ("answered", {"result": {"score": {"scaled": 1}}}, ("answer", 1.0)),
+        ("answered", {"result": {"score": {"scaled": 0.8}, "success": True}}, ("answer", 1.0)),
         ("completed", {"result": None}, ("completion", 1.0)),
         ("requested-hint", {"result": None}, ("hint", 1.0)),
         ("asked_for_help", {"result": None}, ("help_request", 1.0)),
@@ -62,7 +66,10 @@ def test_a_statement_is_a_metric(did: str, changed: dict[str, Any], expected: tu
     ("reason", "changed"),
     [
         ("unknown_verb", {"verb": {"id": VERB + "laughed"}}),
-        ("no_success", {"result": {"score": {"scaled": 1}}}),
+        ("no_success", {"result": {"response": "b"}}),
+        ("no_success", {"result": {"score": {"raw": 3}}}),
+        ("no_success", {"result": {"score": {"raw": 0, "max": 0}}}),
+        ("no_success", {"verb": {"id": VERB + "attempted"}, "result": {"score": {"scaled": 0.5}}}),
         ("no_pseudonym", {"actor": {"mbox": "mailto:ada@school.example"}}),
         ("no_pseudonym", {"actor": {"account": {"homePage": "https://s.example", "name": "Ada Lovelace"}}}),
         ("no_pseudonym", {"actor": {"objectType": "Group", "member": [statement()["actor"]]}}),

@@ -26,8 +26,8 @@ class LeftOut:
     msg: str
 
 
-# Verbs that say an item was worked on; with `result.success` they are an answer.
-ANSWERS = frozenset({"answered", "attempted", "responded"})
+# Verbs that say an item was worked on; where the result says how it went they are an answer.
+ANSWERS = frozenset({"answered", "responded"})
 # The verb alone says what became of a whole unit.
 COMPLETIONS = frozenset({"completed", "passed", "mastered"})
 HINTS = frozenset({"hinted", "requested-hint", "viewed-hint", "used-hint", "hint"})
@@ -69,12 +69,30 @@ Told = tuple[str, float, dict[str, Any]]
 
 def _answer(statement: dict[str, Any]) -> Told | LeftOut:
     result = statement.get("result", {})
-    if "success" not in result:
-        return LeftOut("no_success", "result.success does not say whether it was right")
-    metadata: dict[str, Any] = {"correct": result["success"]}
+    is_right = _is_right(result)
+    if is_right is None:
+        return LeftOut("no_success", "neither result.success nor a score says whether it was right")
+    metadata: dict[str, Any] = {"correct": is_right}
     if "duration" in result:
         metadata["duration_ms"] = min(NUMBER_LIMIT, round(values.duration_s(result["duration"], ()) * 1000))
-    return "answer", float(result["success"]), metadata
+    return "answer", float(is_right), metadata
+
+
+def _attempt(statement: dict[str, Any]) -> Told | LeftOut:
+    """Courses begin with this verb too, and may tell their score so far: only a verdict makes it an answer."""
+    if "success" not in statement.get("result", {}):
+        return LeftOut("no_success", "result.success does not say whether it was right")
+    return _answer(statement)
+
+
+def _is_right(result: dict[str, Any]) -> bool | None:
+    """What `success` says, else whether the score is full marks; None where neither tells."""
+    if "success" in result:
+        return result["success"]
+    score = result.get("score", {})
+    if "raw" in score and score.get("max", 0) > 0:
+        return score["raw"] >= score["max"]
+    return score["scaled"] >= 1 if "scaled" in score else None
 
 
 def _always(metric_type: str, **metadata: Any) -> Callable[[dict[str, Any]], Told]:
@@ -83,6 +101,7 @@ def _always(metric_type: str, **metadata: Any) -> Callable[[dict[str, Any]], Tol
 
 _MAKERS: dict[str, Callable[[dict[str, Any]], Told | LeftOut]] = {
     **dict.fromkeys(ANSWERS, _answer),
+    "attempted": _attempt,
     **dict.fromkeys(COMPLETIONS, _always("completion")),
     **dict.fromkeys(HINTS, _always("hint")),
     **dict.fromkeys(HELP, _always("help_request")),
