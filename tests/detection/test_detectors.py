@@ -80,6 +80,15 @@ def test_error_streak_ends_with_a_completion():
     assert [signal.raised for signal in signals_of(ERROR_STREAK, pupil)] == [True, False]
 
 
+@pytest.mark.parametrize("name", ["error_streak", "hint_avoid", "asked_for_help"])
+@pytest.mark.parametrize("correct", [True, False])
+def test_a_completion_that_was_not_right_ends_no_struggle(name, correct):
+    pupil = Pupil().does(1, "hint").does(2, "help_request").answers("-----", item="8")
+    pupil.does(55, "completion", correct=correct)
+
+    assert signals_of(BY_NAME[name], pupil)[-1].raised is not correct
+
+
 def test_error_streak_is_forgotten_after_five_minutes_without_an_error():
     assert told(signals_of(ERROR_STREAK, Pupil().answers("---"), until_s=1000))[-1] == (330.0, "cleared")
 

@@ -48,6 +48,7 @@ SECRET = "xylophone quandary mother"
         ("answered", {"result": {"score": {"scaled": 1}}}, ("answer", 1.0)),
         ("answered", {"result": {"score": {"scaled": 0.8}, "success": True}}, ("answer", 1.0)),
         ("completed", {"result": None}, ("completion", 1.0)),
+        ("failed", {"result": None}, ("completion", 1.0)),
         ("requested-hint", {"result": None}, ("hint", 1.0)),
         ("asked_for_help", {"result": None}, ("help_request", 1.0)),
         ("initialized", {"result": None}, ("focus", 1.0)),
@@ -304,6 +305,23 @@ def test_wrong_answers_in_statements_alert_the_teacher(room: Classroom, store: S
     now = dt.datetime.now(tz=dt.UTC)
     moments = [(now - dt.timedelta(seconds=8 * place)).isoformat() for place in range(7, 0, -1)]
     store.put([statement(timestamp=moment) for moment in moments])
+
+    assert "accuracy" in detected(room)
+
+
+@pytest.mark.django_db
+def test_a_page_that_is_completed_after_each_wrong_answer_does_not_hide_them(
+    room: Classroom, store: Store
+) -> None:
+    now = dt.datetime.now(tz=dt.UTC)
+    page = {"object": {"id": "https://maths.example/pages/1"}, "result": {"score": {"raw": 4, "max": 5}}}
+    store.put(
+        [
+            statement(timestamp=(now - dt.timedelta(seconds=ago_s)).isoformat(), **changed)
+            for wrong_s in (30, 20, 10)
+            for ago_s, changed in ((wrong_s, {}), (wrong_s - 1, {"did": "completed", **page}))
+        ]
+    )
 
     assert "accuracy" in detected(room)
 

@@ -37,6 +37,11 @@ def is_activity(observation: Observation) -> bool:
     return observation.value > 0 or observation.metric_type == MetricType.ANSWER
 
 
+def is_failed_completion(observation: Observation) -> bool:
+    """Whether the pupil came to the end of something and did not get it right: it is closed, the struggle is not."""
+    return observation.metric_type == MetricType.COMPLETION and observation.correct is False
+
+
 class Params(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Parameters every detector has. Subclasses add theirs, with their bounds in the types."""
 

@@ -1,7 +1,7 @@
 """asked_for_help: the pupil pressed the help button.
 
 Rule: a `help_request` of 1 raises it at once, before the reordering delay and without a hold; 0 takes it back.
-A completion or `right` (3) right answers in a row clear it, and so do `expire_s` (900 s).
+A completion that has not failed or `right` (3) right answers in a row clear it, and so do `expire_s` (900 s).
 Source: pupils want to ask without losing face, and teachers want to hear of it at once (Holstein, McLaren,
 Aleven 2019); the request is seen by the teacher alone.
 """
@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from usability.detection.detector import NOTHING, Detector, Params
+from usability.detection.detector import NOTHING, Detector, Params, is_failed_completion
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength, newest
@@ -33,7 +33,7 @@ class AskedForHelpState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class AskedForHelp(Detector[AskedForHelpState, AskedForHelpParams]):
     name = "asked_for_help"
-    version = 1
+    version = 2
     family = SignalFamily.HELP
     listens = frozenset({MetricType.HELP_REQUEST, MetricType.ANSWER, MetricType.COMPLETION})
     at_once = frozenset({MetricType.HELP_REQUEST})
@@ -51,6 +51,8 @@ class AskedForHelp(Detector[AskedForHelpState, AskedForHelpParams]):
             )
         # Answers come later than requests that were handed over at once; older ones say nothing about them.
         if not state.since_ms or observation.at_ms <= state.last_ms:
+            return state, NOTHING
+        if is_failed_completion(observation):
             return state, NOTHING
         if observation.metric_type == MetricType.COMPLETION:
             return self._ended(state, observation)

@@ -1,8 +1,8 @@
 """error_streak: wrong answers and errors in a row.
 
 Rule: a wrong answer adds 1, an `error` adds its value (a client may fold several into one); a right answer or
-a completion ends the streak. Raised at `warn` (3), strong at `strong` (5). A streak is forgotten after
-`forget_s` (300 s) without another error, so that an app that never reports success cannot keep it raised.
+a completion that has not failed ends the streak. Raised at `warn` (3), strong at `strong` (5). A streak is forgotten
+after `forget_s` (300 s) without another error, so that an app that never reports success cannot keep it raised.
 Source: the thresholds 3 and 5 of the reference engine, with the semantics of "consecutive" its name promised.
 """
 
@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from usability.detection.detector import NOTHING, Detector, Params
+from usability.detection.detector import NOTHING, Detector, Params, is_failed_completion
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength, newest
@@ -43,7 +43,7 @@ class ErrorStreakState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class ErrorStreak(Detector[ErrorStreakState, ErrorStreakParams]):
     name = "error_streak"
-    version = 1
+    version = 2
     family = SignalFamily.ACCURACY
     listens = frozenset({MetricType.ANSWER, MetricType.ERROR, MetricType.COMPLETION, MetricType.HINT})
     State = ErrorStreakState
@@ -52,6 +52,8 @@ class ErrorStreak(Detector[ErrorStreakState, ErrorStreakParams]):
     def advance(
         self, state: ErrorStreakState, observation: Observation, params: ErrorStreakParams
     ) -> tuple[ErrorStreakState, tuple[Signal, ...]]:
+        if is_failed_completion(observation):
+            return state, NOTHING
         kind = observation.metric_type
         if kind == MetricType.HINT:
             return (

@@ -3,7 +3,7 @@
 Rule: at least `wrong` (3) wrong answers on the present item without a hint on it, while of the last `window` (10)
 answers, taken as right before there were any, at most `low` (5) are right. It speaks only of a pupil who has
 opened a hint in this app before: an app without hints cannot be told from one whose hints are avoided. A hint, a
-right answer, a completion or another item clears it, and so do `forget_s` (300 s) without an answer.
+right answer, a completion that has not failed or another item clears it, and so do `forget_s` (300 s) without an answer.
 Source: Lumilo's struggle detector says "not using hints" (Holstein, McLaren, Aleven 2018).
 """
 
@@ -11,7 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from usability.detection.detector import NOTHING, Detector, Params
+from usability.detection.detector import NOTHING, Detector, Params, is_failed_completion
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength, newest
@@ -42,7 +42,7 @@ class HintAvoidState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
     name = "hint_avoid"
-    version = 1
+    version = 2
     family = SignalFamily.GUESSING
     listens = frozenset({MetricType.ANSWER, MetricType.HINT, MetricType.COMPLETION})
     State = HintAvoidState
@@ -55,6 +55,8 @@ class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
     def advance(
         self, state: HintAvoidState, observation: Observation, params: HintAvoidParams
     ) -> tuple[HintAvoidState, tuple[Signal, ...]]:
+        if is_failed_completion(observation):
+            return state, NOTHING
         at_ms = observation.at_ms
         if observation.metric_type == MetricType.HINT:
             return self._ended(msgspec.structs.replace(state, has_hints=True), at_ms)

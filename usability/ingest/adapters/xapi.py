@@ -29,7 +29,7 @@ class LeftOut:
 # Verbs that say an item was worked on; where the result says how it went they are an answer.
 ANSWERS = frozenset({"answered", "responded"})
 # The verb alone says what became of a whole unit.
-COMPLETIONS = frozenset({"completed", "passed", "mastered"})
+PASSES = frozenset({"passed", "mastered"})
 HINTS = frozenset({"hinted", "requested-hint", "viewed-hint", "used-hint", "hint"})
 HELP = frozenset({"requested-help", "asked-for-help", "requested-assistance"})
 FOCUS = frozenset({"initialized", "launched", "resumed"})
@@ -85,6 +85,12 @@ def _attempt(statement: dict[str, Any]) -> Told | LeftOut:
     return _answer(statement)
 
 
+def _completion(statement: dict[str, Any]) -> Told:
+    """Content is completed when all of it has been tried, however that went."""
+    is_right = _is_right(statement.get("result", {}))
+    return "completion", 1.0, {} if is_right is None else {"correct": is_right}
+
+
 def _is_right(result: dict[str, Any]) -> bool | None:
     """What `success` says, else whether the score is full marks; None where neither tells."""
     if "success" in result:
@@ -102,7 +108,9 @@ def _always(metric_type: str, **metadata: Any) -> Callable[[dict[str, Any]], Tol
 _MAKERS: dict[str, Callable[[dict[str, Any]], Told | LeftOut]] = {
     **dict.fromkeys(ANSWERS, _answer),
     "attempted": _attempt,
-    **dict.fromkeys(COMPLETIONS, _always("completion")),
+    "completed": _completion,
+    **dict.fromkeys(PASSES, _always("completion")),
+    "failed": _always("completion", correct=False),
     **dict.fromkeys(HINTS, _always("hint")),
     **dict.fromkeys(HELP, _always("help_request")),
     **dict.fromkeys(FOCUS, _always("focus")),
