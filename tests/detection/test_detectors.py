@@ -509,6 +509,10 @@ def test_rapid_guess_is_silent_on_slow_or_right_answers(marks, every_s):
     assert signals_of(RAPID_GUESS, Pupil().answers(marks, every_s=every_s)) == []
 
 
+def test_rapid_guess_is_silent_on_answers_that_were_handed_in_together():
+    assert signals_of(RAPID_GUESS, Pupil().answers("+-+--", every_s=0)) == []
+
+
 def test_rapid_guess_trusts_the_apps_own_duration():
     fast = Pupil().answers("---", every_s=60, duration_ms=2000, similar=True)
     slow = Pupil().answers("-----", every_s=2, duration_ms=20_000)

@@ -45,7 +45,7 @@ class RapidGuessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
     name = "rapid_guess"
-    version = 1
+    version = 2
     family = SignalFamily.GUESSING
     listens = frozenset({MetricType.ANSWER})
     State = RapidGuessState
@@ -136,10 +136,12 @@ def _onset(state: RapidGuessState, fast_wrong: tuple[Guess, ...], from_ms: int) 
 
 
 def _took_ms(state: RapidGuessState, observation: Observation) -> float:
-    """Time for this answer; unknown for a first answer without a duration, which is then not fast."""
+    """Time for this answer. Without a duration it is unknown, and so not fast, for a first answer and for those of
+    one moment: a quiz that is handed in whole tells all its answers then.
+    """
     if observation.duration_ms is not None:
         return observation.duration_ms
-    return observation.at_ms - state.last_ms if state.last_ms else float("inf")
+    return observation.at_ms - state.last_ms if 0 < state.last_ms < observation.at_ms else float("inf")
 
 
 DETECTOR = RapidGuess()
