@@ -250,6 +250,12 @@ def test_hesitation_does_not_count_the_thinking_before_a_right_answer():
     assert signals_of(HESITATION, pupil) == []
 
 
+def test_hesitation_does_not_count_the_reading_before_a_page_is_turned():
+    pupil = Pupil().does(10, "navigation").does(60, "navigation").does(110, "navigation")
+
+    assert signals_of(HESITATION, pupil) == []
+
+
 def test_hesitation_ignores_reports_of_nothing_as_activity():
     pupil = Pupil().does(10, "keypress").does(30, "mouse_movement", 0).does(50, "keypress")
 

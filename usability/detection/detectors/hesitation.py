@@ -6,6 +6,7 @@ One is a weak signal, `repeated` (2) within `window_s` (300 s), or one of `long_
 makes it strong. A right answer or a completion clears it, and so do `settle_s` (60 s) after the last one.
 Who has typed `text_strokes` (100) since the last answer or completion is writing a text, and who writes stops to
 think: that clears it too, and no pause counts until the next answer. A long silence is told by idle all the same.
+A gap that ends by going to another page is reading: a course of slides reports nothing else.
 A pause that has not ended is the business of idle; one with the app in the background is of away.
 It holds since the pause it began with: those before it, over when it was cleared, count but do not lengthen it.
 Source: 30 s is the reference engine's threshold; 90 % of the writing sessions we measured hold one such pause,
@@ -25,6 +26,7 @@ from usability.detection.words import duration, on_item, say
 KEPT_PAUSES = 8
 STROKES = frozenset({MetricType.KEYPRESS, MetricType.BACKSPACE})
 HANDED_IN = frozenset({MetricType.ANSWER, MetricType.COMPLETION})
+LEAVING = frozenset({MetricType.BLUR, MetricType.NAVIGATION})
 REPORTED = frozenset({MetricType.HESITATION, MetricType.PAUSE})
 LONGEST_PAUSE_S = 3600.0  # a longer one is a pupil who left
 
@@ -61,7 +63,7 @@ class HesitationState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Hesitation(Detector[HesitationState, HesitationParams]):
     name = "hesitation"
-    version = 3
+    version = 4
     family = SignalFamily.PAUSE
     listens = ACTIVITY | REPORTED | {MetricType.BLUR}
     State = HesitationState
@@ -85,7 +87,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
         is_done = kind == MetricType.COMPLETION or (kind == MetricType.ANSWER and observation.correct is True)
         gap_ms = observation.at_ms - state.last_ms if state.is_open and not state.has_reports else 0
         signals: tuple[Signal, ...] = NOTHING
-        if kind != MetricType.BLUR and not is_done and gap_ms <= LONGEST_PAUSE_S * 1000:
+        if kind not in LEAVING and not is_done and gap_ms <= LONGEST_PAUSE_S * 1000:
             state, signals = self._paused(state, observation, gap_ms, params)
         typed = state.typed
         if kind in STROKES:
