@@ -53,6 +53,7 @@ SECRET = "xylophone quandary mother"
         ("asked_for_help", {"result": None}, ("help_request", 1.0)),
         ("initialized", {"result": None}, ("focus", 1.0)),
         ("experienced", {"result": None}, ("navigation", 1.0)),
+        ("interacted", {"result": None}, ("click", 1.0)),
     ],
 )
 def test_a_statement_is_a_metric(did: str, changed: dict[str, Any], expected: tuple[str, float]) -> None:

@@ -115,6 +115,7 @@ _MAKERS: dict[str, Callable[[dict[str, Any]], Told | LeftOut]] = {
     **dict.fromkeys(HELP, _always("help_request")),
     **dict.fromkeys(FOCUS, _always("focus")),
     **dict.fromkeys(NAVIGATION, _always("navigation")),
+    "interacted": _always("click"),
 }
 
 
