@@ -123,6 +123,17 @@ def test_place_and_pace_come_along() -> None:
     }
 
 
+def test_a_pupils_attempt_at_a_quiz_is_no_skill() -> None:
+    parents = [
+        {"id": "https://maths.example/attempts/5", "definition": {"type": "https://x.example/attempt"}},
+        {"id": "https://maths.example/quizzes/2"},
+    ]
+    made = xapi.metric_of(statement(context={"contextActivities": {"parent": parents}}), app_name="maths")
+
+    assert isinstance(made, dict)
+    assert made["metadata"]["skill"] == "maths.example/quizzes/2"
+
+
 def test_an_item_whose_name_could_be_a_text_is_known_by_a_digest() -> None:
     made = xapi.metric_of(
         statement(object={"id": f"https://a.example/?q={SECRET.replace(' ', '%20')}"}), app_name="m"

@@ -143,11 +143,17 @@ def _place(statement: dict[str, Any]) -> dict[str, str]:
     found = {"item": item_id(statement["object"]["id"])}
     told = statement.get("context", {}).get("contextActivities", {})
     around = [one for name in ("parent", "grouping", "category", "other") for one in _listed(told.get(name))]
-    skills = [one for one in around if last_part(one.get("definition", {}).get("type", "")) in _SKILL_TYPES]
-    nearest = [*skills, *_listed(told.get("parent"))]
+    skills = [one for one in around if _type_of(one) in _SKILL_TYPES]
+    # An attempt is one pupil's and is over with the quiz: no tries would add up there.
+    parents = [one for one in _listed(told.get("parent")) if _type_of(one) != "attempt"]
+    nearest = [*skills, *parents]
     if nearest:
         found["skill"] = item_id(nearest[0]["id"])
     return found
+
+
+def _type_of(activity: dict[str, Any]) -> str:
+    return last_part(activity.get("definition", {}).get("type", ""))
 
 
 def _listed(inner: Any) -> list[dict[str, Any]]:
