@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import json
 import logging
+import re
 import uuid
 from collections.abc import Callable
 from typing import Any
@@ -18,6 +19,7 @@ from django.test.utils import CaptureQueriesContext
 from tests.locks import beside, until_waited_for
 from tests.xapi.conftest import VERB, Store, statement
 from usability.ingest.adapters import caliper, xapi
+from usability.ingest.adapters.ids import item_id
 from usability.ingest.adapters.xapi import LeftOut
 from usability.models import (
     AppHealthCount,
@@ -134,14 +136,24 @@ def test_a_pupils_attempt_at_a_quiz_is_no_skill() -> None:
     assert made["metadata"]["skill"] == "maths.example/quizzes/2"
 
 
-def test_an_item_whose_name_could_be_a_text_is_known_by_a_digest() -> None:
-    made = xapi.metric_of(
-        statement(object={"id": f"https://a.example/?q={SECRET.replace(' ', '%20')}"}), app_name="m"
-    )
+@pytest.mark.parametrize(
+    ("iri", "readable"),
+    [
+        ("https://a.example/quiz.php?cmid=4&id=17", "a.example/quiz.php/cmid-4/id-17:"),
+        ("https://a.example/halves?subContentId=7c1e-4b", "a.example/halves:"),
+        ("https://a.example/course#/id/c-05", "a.example/course/id/c-05:"),
+        ("https://a.example/find?q=xylophone&id=quandary&answer=42", "a.example/find:"),
+        ("https://a.example/xylophone%20quandary?id=1", "iri:"),
+    ],
+)
+def test_an_item_is_called_by_its_address_and_by_nothing_that_could_be_a_text(
+    iri: str, readable: str
+) -> None:
+    assert re.fullmatch(re.escape(readable) + "[0-9a-f]+", item_id(iri))
 
-    assert isinstance(made, dict)
-    assert made["metadata"]["item"].startswith("iri:")
-    assert "xylophone" not in json.dumps(made)
+
+def test_items_that_differ_in_what_is_left_out_stay_apart() -> None:
+    assert item_id("https://a.example/halves?part=a") != item_id("https://a.example/halves?part=b")
 
 
 # ---------------------------------------------------------------- stored

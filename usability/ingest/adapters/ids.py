@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
+import re
 from hashlib import sha256
 
 from usability.ingest.decode import METADATA_ID_LIMIT, STUDENT_ID_LIMIT, is_id
 
 _SCHEMES = ("https://", "http://", "urn:uuid:")
+_NUMBERED = re.compile(r"(?:^|[?&])([a-z]{0,12}id)=([0-9]{1,20})(?=[?&]|$)")
 
 
 def item_id(iri: str) -> str:
-    """An activity or an item by its IRI: without the scheme where that is an id, else by a digest of it."""
+    """An activity or an item by its IRI: without the scheme where that is an id, else with a digest of it.
+
+    Teachers read it, so the address stays before the digest where it can. A query may hold what somebody typed: of
+    it only numbers stay whose name ends in "id".
+    """
     short = iri
     for scheme in _SCHEMES:
         short = short.removeprefix(scheme)
     if is_id(short, METADATA_ID_LIMIT):
         return short
-    return "iri:" + sha256(iri.encode()).hexdigest()[:32]
+    digest = sha256(iri.encode()).hexdigest()
+    rest, _, fragment = short.partition("#")
+    address, _, query = rest.partition("?")
+    parts = [address, *("-".join(found) for found in _NUMBERED.findall(query)), fragment]
+    readable = "/".join(part.strip("/") for part in parts if part) + ":" + digest[:8]
+    return readable if is_id(readable, METADATA_ID_LIMIT) else "iri:" + digest[:32]
 
 
 def last_part(iri: str) -> str:
