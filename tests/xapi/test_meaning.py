@@ -361,13 +361,15 @@ def test_right_answers_in_statements_alert_nobody(room: Classroom, store: Store)
 
 @pytest.mark.django_db
 def test_wrong_answers_in_caliper_events_alert_the_teacher(room: Classroom, key: Callable[..., str]) -> None:
+    """A sensor tells that an item is completed before anybody knows whether it is right."""
     now = dt.datetime.now(tz=dt.UTC)
     events = [
-        graded(id=f"urn:uuid:{uuid.uuid4()}", eventTime=(now - dt.timedelta(seconds=8 * place)).isoformat())
-        for place in range(7, 0, -1)
+        event | {"eventTime": (now - dt.timedelta(seconds=ago_s)).isoformat()}
+        for graded_s in (30, 20, 10)
+        for ago_s, event in ((graded_s + 1, simple("AssessmentItemEvent", "Completed")), (graded_s, graded()))
     ]
 
-    assert posted("caliper", envelope(*events), key()).json()["accepted"] == 7
+    assert posted("caliper", envelope(*events), key()).json()["accepted"] == 6
     assert "accuracy" in detected(room)
 
 

@@ -196,7 +196,8 @@ _MAKERS: dict[tuple[str, str], Maker] = {
     ("FeedbackEvent", "Ranked"): _ranked,
     ("AssessmentItemEvent", "Started"): _of_object("navigation"),
     ("AssessmentItemEvent", "Skipped"): _of_object("navigation"),
-    ("AssessmentItemEvent", "Completed"): _of_object("completion"),
+    # A response was handed in, right or wrong. A completion would end every run of wrong answers before its grade.
+    ("AssessmentItemEvent", "Completed"): _of_object("navigation"),
     ("AssessmentEvent", "Started"): _of_object("focus"),
     ("AssessmentEvent", "Resumed"): _of_object("focus"),
     ("AssessmentEvent", "Paused"): _of_object("blur"),
