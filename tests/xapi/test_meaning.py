@@ -456,6 +456,17 @@ def test_a_grade_is_an_answer_of_who_attempted() -> None:
     assert (right["metric_value"], right["app_name"]) == (1.0, "caliper")
 
 
+def test_a_grade_has_its_assessment_as_skill_and_took_as_long_as_its_attempt() -> None:
+    item = {"id": "https://maths.example/items/7", "isPartOf": "https://maths.example/halves"}
+    times = {"startedAtTime": "2026-03-01T12:00:00.000Z", "endedAtTime": "2026-03-01T12:00:42.500Z"}
+    event = graded(object=attempt(assignable=item | {"type": "AssessmentItem"}, **times))
+
+    made = caliper.meaning_of(event, app_name="maths")
+
+    assert isinstance(made, dict)
+    assert (made["metadata"]["skill"], made["metadata"]["duration_ms"]) == ("maths.example/halves", 42_500)
+
+
 @pytest.mark.parametrize(
     ("reason", "event"),
     [

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -147,10 +148,28 @@ def _graded(told: _Event) -> Metric | LeftOut:
     kind = assignable.get("type") if isinstance(assignable, dict) else ""
     if kind not in ("AssessmentItem", ""):
         return LeftOut("no_item", "what was graded is not a single item")
-    count = attempt.get("count")
-    extra = {"attempt": count} if _is_number(count) and count >= 0 else {}
     is_right = given >= most
-    return told.metric("answer", float(is_right), _id(assignable), learner, correct=is_right, **extra)
+    return told.metric(
+        "answer", float(is_right), _id(assignable), learner, correct=is_right, **_details(attempt)
+    )
+
+
+def _details(attempt: dict[str, Any]) -> dict[str, Any]:
+    """What is known of an attempt: its count, what its item is part of, and how long it took.
+
+    The time between two grades is the grader's, and says nothing of the learner.
+    """
+    found: dict[str, Any] = {}
+    count, assignable = attempt.get("count"), attempt.get("assignable")
+    if _is_number(count) and count >= 0:
+        found["attempt"] = count
+    if isinstance(assignable, dict) and (whole := _id(assignable.get("isPartOf"))):
+        found["skill"] = item_id(whole)
+    with suppress(Wrong):
+        took = moment(attempt.get("endedAtTime"), ()) - moment(attempt.get("startedAtTime"), ())
+        if took > dt.timedelta():
+            found["duration_ms"] = min(NUMBER_LIMIT, took // dt.timedelta(milliseconds=1))
+    return found
 
 
 def _ranked(told: _Event) -> Rating | LeftOut:
