@@ -44,6 +44,12 @@ def test_what_was_put_is_read_with_what_the_store_adds(store: Store) -> None:
     assert found.headers["Last-Modified"]
 
 
+def test_an_id_that_the_store_gives_is_one_of_rfc_4122(store: Store) -> None:
+    (given,) = store.put(statement())
+
+    assert uuid.UUID(given).version == 4
+
+
 def test_the_same_statement_again_is_acknowledged_and_another_is_a_conflict(store: Store) -> None:
     statement_id = new_id()
     sent = statement() | {"id": statement_id}

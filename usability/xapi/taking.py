@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import datetime as dt
 import hashlib
+import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -15,7 +16,6 @@ from typing import Any
 
 from django.conf import settings
 from django.db import transaction
-from uuid_utils.compat import uuid7
 
 from gaia_site.bodies import decode_json
 from usability.ingest import direct, health
@@ -117,7 +117,8 @@ def judged(body: Body, version: Version) -> list[Arrival]:
         try:
             found = statement.statement(value, body.place(index), version)
             _check_attachments(found, body, body.place(index), version)
-            arrivals.append(store.arrival(found, uuid7()))
+            # Not version 7 as elsewhere: clients that go by RFC 4122 refuse it, and every page it is on.
+            arrivals.append(store.arrival(found, uuid.uuid4()))
         except Wrong as wrong:
             wrongs.append(wrong)
             if len(wrongs) >= ERRORS_LIMIT:
