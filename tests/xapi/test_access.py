@@ -9,7 +9,9 @@ from typing import Any
 from urllib.parse import urlencode
 
 import pytest
+from django.test import Client
 
+from gaia_site import cors
 from gaia_site.keys import issue_session_token, principal_of
 from tests.xapi.conftest import Store, statement
 
@@ -180,6 +182,31 @@ def test_a_page_may_call_with_a_key_that_lists_it(key: Callable[..., str]) -> No
     assert "X-Experience-API-Version" in before.headers["Access-Control-Allow-Headers"]
     assert answer.headers["Access-Control-Allow-Origin"] == "https://maths.example"
     assert stranger.status_code == 403
+
+
+@pytest.mark.parametrize(
+    ("resource", "authorization", "status"),
+    [("statements", "Bearer revoked", 401), ("statements?method=GET", "", 400), ("about", None, 200)],
+)
+def test_a_listed_page_can_read_what_is_answered_before_a_key_is_known(
+    key: Callable[..., str],
+    monkeypatch: pytest.MonkeyPatch,
+    resource: str,
+    authorization: str | None,
+    status: int,
+) -> None:
+    key(allowed_origins=["https://maths.example"])
+    monkeypatch.setattr(cors, "_known", (float("-inf"), frozenset()))
+    told = {} if authorization is None else {"Authorization": authorization}
+
+    listed, stranger = (
+        Client().get(f"/xapi/{resource}", headers={"Origin": origin, **told})
+        for origin in ("https://maths.example", "https://evil.example")
+    )
+
+    assert listed.status_code == status
+    assert listed.headers["Access-Control-Allow-Origin"] == "https://maths.example"
+    assert "Access-Control-Allow-Origin" not in stranger.headers
 
 
 def test_the_admin_lists_the_store_and_a_look_at_a_learner_is_recorded(

@@ -117,6 +117,8 @@ class Resource(View):
             answer = response(from_exception(error), request.path)
         if answer.status_code == 401:
             answer.headers["WWW-Authenticate"] = 'Basic realm="gaia", charset="UTF-8"'
+        if not extra and "Origin" in request.headers:  # no key has said which pages may read this
+            extra = cors.refusal_headers(request.headers["Origin"])
         version = call.version if call is not None else Version.V1
         answer.headers.setdefault(versions.HEADER, version.value)
         answer.headers.setdefault("Cache-Control", "no-store")
