@@ -114,7 +114,7 @@ def describes(
     tag: str,
     summary: str,
     request: Any = None,
-    answers: dict[int, Any] | None = None,
+    answers: dict[Any, Any] | None = None,
     parameters: Iterable[OpenApiParameter] = (),
     errors: Sequence[int] = (),
     about: str | None = None,

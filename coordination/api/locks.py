@@ -18,8 +18,8 @@ from coordination.models import DistributedLock
 from coordination.services.sessions import METADATA_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField, StrictIntegerField
-from gaia_site.problems import invalid
-from gaia_site.schema import describes, list_parameters, page_of
+from gaia_site.problems import MEDIA_TYPE, invalid
+from gaia_site.schema import ProblemSerializer, describes, list_parameters, page_of
 
 TAG = "locks"
 ORDERINGS = ("lock_key", "expires_at", "acquired_at")
@@ -77,6 +77,13 @@ class RenewLockSerializer(HolderSerializer):
     """The holder, and for how long more."""
 
     ttl_s = StrictFloatField(min_value=0.001, max_value=TTL_MOST_S, required=False, allow_null=True)
+
+
+class LockRefusalSerializer(ProblemSerializer):
+    """RFC 9457, and who holds the lock until when."""
+
+    owner_id = serializers.CharField(required=False)
+    expires_at = serializers.DateTimeField(required=False)
 
 
 class HeldLockSerializer(serializers.Serializer):
@@ -158,8 +165,7 @@ class Acquire(Step):
         summary="Take, renew or wait for a lock",
         about="Held by another: 409 with `owner_id` and `expires_at`, after `wait_s` in the queue. The same owner again renews.",
         request=AcquireSerializer,
-        answers={200: HeldLockSerializer},
-        errors=(409,),
+        answers={200: HeldLockSerializer, (409, MEDIA_TYPE): LockRefusalSerializer},
         parameters=[KEY],
         operation_id="acquire_lock",
     )

@@ -176,6 +176,18 @@ def test_lists_and_objects_of_an_answer_are_described_as_such(answer, member, ki
     assert schema()["components"]["schemas"][answer]["properties"][member]["type"] == kind
 
 
+def test_the_refusal_of_a_lock_is_described_with_its_holder():
+    document = schema()
+    refusal = document["paths"]["/api/v1/locks/{key}/acquire"]["post"]["responses"]["409"]
+    name = refusal["content"]["application/problem+json"]["schema"]["$ref"].rpartition("/")[2]
+
+    assert {"type", "owner_id", "expires_at"} <= document["components"]["schemas"][name]["properties"].keys()
+
+
+def test_the_document_says_where_it_is_served():
+    assert schema()["servers"] == [{"url": "/"}]
+
+
 def test_every_member_of_a_batchs_lines_is_described(site, name):
     described = schema()["components"]["schemas"]
     one = {"session_name": name("s"), "tier": "worker", "provider": "claude"}
