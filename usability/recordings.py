@@ -46,7 +46,7 @@ def read_sequences(path: Path) -> Iterator[Sequence]:
     """
     with _opened(path) as lines:
         number = 0
-        while group := [line.rstrip("\r\n") for line in islice(lines, LINES_A_STUDENT)]:
+        while group := [line.strip() for line in islice(lines, LINES_A_STUDENT)]:
             if any(group):
                 yield _sequence(group, number + 1)
             number += LINES_A_STUDENT
@@ -61,9 +61,9 @@ def read_metrics(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def is_sequence_file(path: Path) -> bool:
-    """Whether a file holds attempt sequences: its first line is no JSON object."""
+    """Whether a file holds attempt sequences: its first line begins no JSON object or list."""
     with _opened(path) as lines:
-        return not lines.readline().lstrip().startswith("{")
+        return not lines.readline().lstrip().startswith(("{", "["))
 
 
 def _open(path: Path) -> TextIO:
@@ -110,7 +110,9 @@ def _metric(line: str, number: int) -> dict[str, Any]:
     try:
         metric = json.loads(line)
     except ValueError as error:
-        raise RecordingError(f"line {number}: expected a metric as JSON, found {error}") from error
+        raise RecordingError(
+            f"line {number}: expected a metric as JSON, one a line, found {error}"
+        ) from error
     if not isinstance(metric, dict):
         raise RecordingError(f"line {number}: expected a JSON object, found {type(metric).__name__}")
     return metric

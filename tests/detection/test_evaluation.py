@@ -183,7 +183,7 @@ def test_a_malformed_sequence_is_named_with_its_line(text, words, tmp_path):
 
 def test_sequences_may_begin_as_windows_saves_them_lack_problem_ids_and_end_with_blank_lines(tmp_path):
     path = tmp_path / "few.txt"
-    path.write_text("7\n\n3,3,\n1,0,\n\n\n\n\n", encoding="utf-8-sig")
+    path.write_text("7\n\n3,3,\n1,0,\n\n\n\n\n  \n", encoding="utf-8-sig")
 
     (sequence,) = read_sequences(path)
 
@@ -213,6 +213,15 @@ def test_metrics_are_read_line_by_line_and_broken_lines_are_named(tmp_path):
         list(read_metrics(path))
     path.write_text("{\n")
     with pytest.raises(RecordingError, match="line 1: expected a metric as JSON"):
+        list(read_metrics(path))
+
+
+def test_a_json_list_is_not_taken_for_sequences(tmp_path):
+    path = tmp_path / "metrics.json"
+    path.write_text('[\n{"a": 1}\n]\n')
+
+    assert not is_sequence_file(path)
+    with pytest.raises(RecordingError, match="line 1: expected a metric as JSON, one a line"):
         list(read_metrics(path))
 
 
