@@ -363,6 +363,17 @@ def test_a_class_that_was_left_before_has_no_answer(lesson, operator, other_room
     assert [one.classroom_id for one in found.classes] == [lesson.classroom.pk]
 
 
+def test_archived_classes_do_not_crowd_out_the_present_one(room, operator):
+    for number in range(explaining.CLASSES_LIMIT):
+        past = Classroom.objects.create(school=room.school, name=f"Past {number}", is_archived=True)
+        Enrollment.objects.create(student_id="p1", classroom=past)
+    Classroom.objects.filter(is_archived=True).update(created_at=room.created_at - dt.timedelta(days=365))
+
+    found = selectors.student_why("p1", who=operator)
+
+    assert found.classes[0].classroom_id == room.pk
+
+
 @pytest.mark.parametrize(
     ("zone", "at", "classes"),
     [("America/Los_Angeles", "2026-07-01T00:30Z", 1), ("Pacific/Auckland", "2026-06-30T21:00Z", 0)],

@@ -131,7 +131,7 @@ def student_why(
         rooms = rooms.filter(pk=classroom_id)
     found = [
         _in_class(room, student_id, at, now, app_name)
-        for room in rooms.order_by("created_at", "pk")[:CLASSES_LIMIT]
+        for room in rooms.order_by("is_archived", "created_at", "pk")[:CLASSES_LIMIT]
     ]
     return StudentWhy(student_id, at, tuple(found))
 
