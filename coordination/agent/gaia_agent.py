@@ -758,7 +758,7 @@ class Work:
             "GAIA_TASK_ATTEMPT": str(self.task["attempt"]),
             "GAIA_CLAIM_TOKEN": str(self.token),
             "GAIA_LESSON_ID": str(self.task.get("lesson_id") or ""),
-            "GAIA_SESSION": session_name,
+            **speaking_for(session_name),
             "GAIA_PROGRESS_FILE": str(self._progress_path),
         }
 
@@ -1312,7 +1312,7 @@ def keep_alive(session: Session, arguments: argparse.Namespace) -> None:
             **os.environ,
             "GAIA_URL": arguments.url,
             "GAIA_KEY": arguments.key,
-            "GAIA_SESSION": session.name,
+            **speaking_for(session.name),
         },
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
@@ -1542,6 +1542,11 @@ def state_folder() -> Path:
 def default_name() -> str:
     """A session name made of this host's."""
     return re.sub(r"[^A-Za-z0-9._:/-]", "-", socket.gethostname())[:200] or "agent"
+
+
+def speaking_for(session_name: str) -> dict[str, str]:
+    """Variables by which a child speaks for this session, and not for a Codex that began its parent."""
+    return {"GAIA_SESSION": session_name, "CODEX_SESSION_ID": ""}
 
 
 def own_name(given: str) -> str:

@@ -754,6 +754,31 @@ def test_the_commands_of_codex_claim_for_the_session_of_its_hooks(server, agent,
     assert server.heard("POST tasks/t1/complete")
 
 
+IN_A_CODEX_BEGUN_BY_CLAUDE_CODE = {"GAIA_CONVERSATION": "00893aaf", "CODEX_SESSION_ID": "533da35f984e"}
+
+
+def test_the_command_of_a_worker_that_codex_began_speaks_for_that_worker(server, agent):
+    server.works(task(1))
+    agent.environment |= IN_A_CODEX_BEGUN_BY_CLAUDE_CODE
+    program = (
+        f"import runpy, os; print(runpy.run_path({str(CLIENT)!r})['own_name'](os.environ['GAIA_SESSION']))"
+    )
+
+    agent("run", "--name", "bob", "--max-tasks", "1", "--", sys.executable, "-c", program)
+
+    assert "bob" in json.dumps(server.heard("POST tasks/t1/complete")[0].body["result"])
+
+
+def test_a_conversation_that_codex_began_is_kept_alive_under_its_own_name(server, agent):
+    server.works()
+    agent.environment |= IN_A_CODEX_BEGUN_BY_CLAUDE_CODE
+
+    converse(agent, "hook SessionStart", given='{"session_id": "2345-abcdef01"}')
+
+    name = f"{gaia_agent.default_name()}/abcdef01"
+    eventually(lambda: server.heard(f"DELETE sessions/{name}"), "a goodbye of what the assistant left")
+
+
 def test_a_conversation_registers_lives_completes_and_leaves(server, agent):
     agent.environment["GAIA_SESSION"] = ""
     told = json.dumps({"session_id": "2345-abcdef01", "hook_event_name": "any"})
