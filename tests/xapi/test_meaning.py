@@ -143,6 +143,7 @@ def test_a_pupils_attempt_at_a_quiz_is_no_skill() -> None:
         ("https://a.example/halves?subContentId=7c1e-4b", "a.example/halves:"),
         ("https://a.example/course#/id/c-05", "a.example/course/id/c-05:"),
         ("https://a.example/find?q=xylophone&id=quandary&answer=42", "a.example/find:"),
+        ("https://a.example/quiz?userid=4711&studentid=20260815&id=3", "a.example/quiz/id-3:"),
         ("https://a.example/xylophone%20quandary?id=1", "iri:"),
     ],
 )

@@ -8,14 +8,14 @@ from hashlib import sha256
 from usability.ingest.decode import METADATA_ID_LIMIT, STUDENT_ID_LIMIT, is_id
 
 _SCHEMES = ("https://", "http://", "urn:uuid:")
-_NUMBERED = re.compile(r"(?:^|[?&])([a-z]{0,12}id)=([0-9]{1,20})(?=[?&]|$)")
+_NUMBERED = re.compile(r"(?:^|[?&])((?:cm|chapter|page|question|item)?id)=([0-9]{1,20})(?=[?&]|$)")
 
 
 def item_id(iri: str) -> str:
     """An activity or an item by its IRI: without the scheme where that is an id, else with a digest of it.
 
-    Teachers read it, so the address stays before the digest where it can. A query may hold what somebody typed: of
-    it only numbers stay whose name ends in "id".
+    Teachers read it, so the address stays before the digest where it can. A query may hold what somebody typed,
+    or who that was: of it only the numbers of content stay.
     """
     short = iri
     for scheme in _SCHEMES:
