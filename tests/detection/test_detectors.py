@@ -256,6 +256,17 @@ def test_hesitation_does_not_count_the_reading_before_a_page_is_turned():
     assert signals_of(HESITATION, pupil) == []
 
 
+@pytest.mark.parametrize(("correct", "pauses"), [(False, 2), (True, 1)])
+def test_hesitation_adds_pauses_up_across_a_completion_that_has_failed(correct, pauses):
+    pupil = Pupil()
+    for at_s in (10, 60):
+        pupil.does(at_s, "click").does(at_s + 40, "answer", 0).does(at_s + 41, "completion", correct=correct)
+
+    raised = [one for one in signals_of(HESITATION, pupil) if one.raised]
+
+    assert raised[-1].evidence.numbers["pauses"] == pauses
+
+
 def test_hesitation_ignores_reports_of_nothing_as_activity():
     pupil = Pupil().does(10, "keypress").does(30, "mouse_movement", 0).does(50, "keypress")
 

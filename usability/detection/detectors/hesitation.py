@@ -3,7 +3,8 @@
 Rule: a pause is what the app reports (`hesitation`, `pause`: seconds), or, for an app that reports none, a gap
 between two activities while an item is open and in front. A pause of at least `pause_s` (30 s) is prolonged.
 One is a weak signal, `repeated` (2) within `window_s` (300 s), or one of `long_s` (300 s), raise it, twice that
-makes it strong. A right answer or a completion clears it, and so do `settle_s` (60 s) after the last one.
+makes it strong. A right answer or a completion that has not failed clears it, and so do `settle_s` (60 s) after
+the last one.
 Who has typed `text_strokes` (100) since the last answer or completion is writing a text, and who writes stops to
 think: that clears it too, and no pause counts until the next answer. A long silence is told by idle all the same.
 A gap that ends by going to another page is reading: a course of slides reports nothing else.
@@ -17,7 +18,14 @@ from typing import Annotated
 
 import msgspec
 
-from usability.detection.detector import ACTIVITY, NOTHING, Detector, Params, is_activity
+from usability.detection.detector import (
+    ACTIVITY,
+    NOTHING,
+    Detector,
+    Params,
+    is_activity,
+    is_failed_completion,
+)
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
@@ -104,7 +112,8 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
             since_ms=state.since_ms,
             typed=typed,
         )
-        if is_done or (state.pauses and typed >= params.text_strokes):
+        has_succeeded = is_done and not is_failed_completion(observation)
+        if has_succeeded or (state.pauses and typed >= params.text_strokes):
             return self._calm(state, observation.at_ms)
         return state, signals
 
