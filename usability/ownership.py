@@ -21,6 +21,8 @@ from usability.stream_partition import PARTITIONS
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
+# The clock of one part may be so much ahead of another's: beyond that, one has been set back.
+CLOCK_AHEAD = dt.timedelta(minutes=5)
 # Renewed every second; a worker that hangs, or whose host has vanished, is replaced four seconds after its last renewal.
 RENEW_EVERY_S = 1.0
 # Who holds nothing waits for somebody's time to pass, and may not be late.
@@ -87,10 +89,11 @@ def note_judged(until: Mapping[int, dt.datetime]) -> None:
     """Note, within `fenced`, how far each of these partitions is judged. It goes back only from a time to come."""
     with connection.cursor() as cursor:
         cursor.execute(
-            "UPDATE usability_streampartition SET cursor_received_at = CASE WHEN cursor_received_at > clock_timestamp()"
+            "UPDATE usability_streampartition SET cursor_received_at = CASE"
+            " WHEN cursor_received_at > clock_timestamp() + %s"
             " THEN moment ELSE greatest(cursor_received_at, moment) END"
             " FROM unnest(%s::int[], %s::timestamptz[]) AS judged (number, moment) WHERE partition = number",
-            [list(until), list(until.values())],
+            [CLOCK_AHEAD, list(until), list(until.values())],
         )
 
 

@@ -40,7 +40,7 @@ from usability.detection import classroom as room_fold
 from usability.ingest.rows import SETTLE, classrooms_heard, least_id, next_rows_of_class
 from usability.ingest.stream import StreamRow, observation_of
 from usability.models import Classroom, DetectionWorker, RoomCheckpoint
-from usability.ownership import Fenced, Holding
+from usability.ownership import CLOCK_AHEAD, Fenced, Holding
 from usability.policies import RoomPolicy, from_ms, room_policies, to_ms
 from usability.stored_stream import StoredStream
 from usability.stream_partition import partition_of
@@ -70,8 +70,6 @@ REBUILD = dt.timedelta(hours=2)
 FEW_ROWS = 2_500
 PAGE_ROWS = 20_000
 LAST_PAGE_ROWS = 100_000
-# The clock that stamped a receipt may be so much ahead of the worker's.
-CLOCK_AHEAD = dt.timedelta(minutes=5)
 # The most observations one step folds, all rooms together, and of one room at least. Smaller slices leave forty busy
 # classes less than they send meanwhile.
 STEP_ROWS = 8_000

@@ -11,7 +11,7 @@ from django.utils import timezone
 from prometheus_client import REGISTRY
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, settle, worker_at
 
-from usability import services
+from usability import ownership, services
 from usability.ingest import direct
 from usability.ingest.decode import Rules, judge_values
 from usability.models import (
@@ -287,6 +287,17 @@ def test_a_successor_does_not_take_for_judged_what_a_clock_that_was_ahead_had_pa
     run_until(worker_at(clock, "w2"), clock, lesson.at(40))
 
     assert TeacherDashboardAlert.objects.filter(student="p2", alert_type="help").exists()
+
+
+def test_the_cursor_does_not_go_back_because_the_databases_clock_is_seconds_behind(room):
+    clock = Clock(timezone.now())
+    run_until(worker_at(clock), clock, clock.now + dt.timedelta(seconds=1))
+    judged = timezone.now() + dt.timedelta(seconds=30)
+    ownership.note_judged({0: judged})
+
+    ownership.note_judged({0: judged - dt.timedelta(hours=2)})  # a room is built anew
+
+    assert StreamPartition.objects.get(partition=0).cursor_received_at == judged
 
 
 def test_rows_that_come_late_are_stored_and_alert_nobody(room):
