@@ -98,7 +98,7 @@ class Duties:
             every = OLD_ROWS_EVERY if self._has_old_rows else UPKEEP_EVERY
             duties["old rows"] = (every, lambda: self._forget_old_rows(now))
             duties["batch ids"] = (BATCH_IDS_EVERY, lambda: forget_batch_ids(now))
-            duties["hours"] = (HOURS_EVERY, lambda: hours.count_step(now=now) if is_believed(now) else 0)
+            duties["hours"] = (HOURS_EVERY, lambda: count_hours(now))
             duties["pages"] = (PAGES_EVERY, partitions.summarise_new_pages)
             duties["back-tests"] = (BACK_TESTS_EVERY, lambda: self._send(is_due=queue.is_waiting, now=now))
             duties["shadows"] = (SHADOWS_EVERY, lambda: self._send(is_due=shadow.is_due, now=now))
@@ -129,6 +129,11 @@ class Duties:
         if self._errand.is_free() and is_due(now):
             self._errand.start()
         return 0
+
+
+def count_hours(now: dt.datetime) -> int:
+    """Count by a clock that is believed. With one that was set back the mark goes at once: rows arrive behind it."""
+    return hours.count_step(now=now) if is_believed(now) or hours.is_mark_just_after(now) else 0
 
 
 def upkeep(now: dt.datetime) -> int:

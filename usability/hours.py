@@ -194,6 +194,12 @@ def count_step(*, now: dt.datetime) -> int:
         return 0
 
 
+def is_mark_just_after(now: dt.datetime) -> bool:
+    """Whether the mark is ahead, but by less than rows are kept: from further back all would be counted anew."""
+    kept = dt.timedelta(days=partitions.RETENTION_DAYS)
+    return MetricHoursMark.objects.filter(counted_until__range=(now, now + kept)).exists()
+
+
 def forget(student_id: str) -> int:
     """Deletes a pupil's hours on plain PostgreSQL, where the pupil's rows are gone; how many.
 

@@ -22,7 +22,7 @@ from django.utils import timezone
 from usability_lessons import APP, Lesson
 
 from tests.cluster import eventually
-from usability import ownership, partitions, services
+from usability import hours, ownership, partitions, services
 from usability.duties import BATCH_IDS_KEPT, CLASSES_A_STEP, Duties, forget_old_rows, upkeep
 from usability.ingest.endpoint import _conninfo
 from usability.management.commands import usability_worker
@@ -37,6 +37,7 @@ from usability.models import (
     HelpRequest,
     IngestBatch,
     Intervention,
+    MetricHour,
     MetricHoursMark,
     SatisfactionRating,
     ShadowCount,
@@ -113,8 +114,8 @@ def test_a_clock_that_is_a_year_ahead_for_some_hours_deletes_nothing(room):
     duties = Duties(now)
     all_turns(duties, room, now, held=[0])
 
-    for hours in (0, 5):
-        all_turns(duties, room, now + dt.timedelta(days=400, hours=hours), held=[0])
+    for later in (0, 5):
+        all_turns(duties, room, now + dt.timedelta(days=400, hours=later), held=[0])
 
     assert (UsabilityMetric.objects.count(), HelpRequest.objects.count()) == (1, 1)
     assert Student.objects.count() == 6
@@ -129,6 +130,21 @@ def test_a_clock_that_is_a_year_behind_has_no_hours_counted_anew(room):
     all_turns(duties, room, now - dt.timedelta(days=365), held=[0])
 
     assert list(MetricHoursMark.objects.values_list("counted_until")) == counted
+
+
+def test_what_comes_on_the_day_after_the_clock_was_set_back_by_days_is_counted(room):
+    if hours.is_aggregate():
+        pytest.skip("TimescaleDB counts by itself")
+    now = timezone.now()
+    duties = Duties(now)
+    all_turns(duties, room, now + dt.timedelta(days=3), held=[0])
+    MetricHoursMark.objects.update(counted_until=now + dt.timedelta(days=3), step_s=2 * 86_400)
+
+    all_turns(duties, room, now, held=[0])
+    Lesson(room, now).answers("p1", "+").store()
+    all_turns(duties, room, now + dt.timedelta(hours=25), held=[0])
+
+    assert [line.n for line in MetricHour.objects.all()] == [1]
 
 
 def test_after_a_year_without_a_worker_what_is_old_goes_on_the_second_day(room):
