@@ -41,7 +41,7 @@ ENTRIES_A_READ = 200
 PAGES_A_READ = 20
 REDIS_TIMEOUT_S = 2.0
 REDIS_RETRY_S = 2.0
-# Without the stream rows are polled; a poll looks back this far, a sweep as far as commits may lag.
+# Without the stream rows are polled; a poll looks this far behind the last, a sweep as far as commits may lag.
 POLL_EVERY_S = 0.25
 POLL_BACK = dt.timedelta(seconds=2)
 SWEEP_EVERY_S = 5.0
@@ -281,7 +281,9 @@ class StoredStream:
             self._under_way = _Sweep(found, since, now)
         if self._reader.is_up or at_s - self._polled_at_s < POLL_EVERY_S:
             return []
-        self._polled_at_s, since = at_s, now - POLL_BACK
+        # From the last poll on, however long ago: what a later row has overtaken comes too late for detection.
+        polled_at = now - dt.timedelta(seconds=at_s - self._polled_at_s)
+        self._polled_at_s, since = at_s, max(polled_at - POLL_BACK, self._unsettled_since(now))
         return self._fresh_among(self._search(classroom_ids, since, now)(), classroom_ids, since)
 
     def _unsettled_since(self, now: dt.datetime) -> dt.datetime:

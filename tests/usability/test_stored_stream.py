@@ -309,6 +309,20 @@ def test_without_redis_every_row_is_polled_once(lesson):
     assert [row.id for row in found] == [row.id.bytes for row in rows]
 
 
+@pytest.mark.parametrize("stood_s", [3, 8])
+def test_without_redis_a_worker_that_stood_still_gets_no_row_before_an_earlier_one(lesson, stood_s):
+    clock = Clock(lesson.at(30))
+    with ThreadPoolExecutor(1) as sweeper:
+        stream = StoredStream(None, clock.monotonic_s, sweeper)
+        stream.read([lesson.classroom.pk], clock(), block_ms=0)
+        rows = kept([lesson.does(30.5, "p1", "hint"), lesson.does(29 + stood_s, "p1", "hint")])
+        clock.now = lesson.at(30 + stood_s)
+
+        found = stream.read([lesson.classroom.pk], clock(), block_ms=0)
+
+    assert ids(found) == {row.id for row in rows}
+
+
 def test_an_entry_nobody_can_read_stops_nothing(own_redis, lesson):
     clock = Clock(timezone.now())
     reader = StreamReader(own_redis.url, clock.monotonic_s)
