@@ -66,6 +66,7 @@ class Principal:
     `kind` is "key", "browser" or "student" (a signed session token: that student and app only).
     `subject` names the caller uniquely and for ever: idempotency and rate limits count by it.
     `app_name` empty: not bound to an app. `origins`: pages that may call with it from a browser.
+    `issuer`: the key that a session token was made with, as it is now.
     """
 
     kind: str
@@ -77,6 +78,7 @@ class Principal:
     app_name: str = ""
     student_id: str = ""
     origins: tuple[str, ...] = ()
+    issuer: Principal | None = None
 
     @property
     def actor(self) -> str:
@@ -296,7 +298,7 @@ def issue_session_token(
     principal: Principal, *, student_id: str, app_name: str, ttl_s: int, now: datetime | None = None
 ) -> tuple[str, datetime]:
     """A token a pupil's browser may hold, and when it ends: it writes that student's metrics and ratings
-    in that app and nothing else. It dies with the key it was made with.
+    in that app, and is that student in the app's record store. It dies with the key it was made with.
     """
     if not 1 <= ttl_s <= TOKEN_TTL_LIMIT_S:
         raise ValueError(f"ttl_s must be 1..{TOKEN_TTL_LIMIT_S}, not {ttl_s}")
@@ -322,6 +324,7 @@ def _student(token: str, issuer: Principal, now: datetime) -> Principal:
         app_name=said.app_name,
         student_id=said.student_id,
         origins=issuer.origins,
+        issuer=issuer,
     )
 
 

@@ -12,7 +12,6 @@ import pytest
 from django.test import Client
 
 from gaia_site import cors
-from gaia_site.keys import issue_session_token, principal_of
 from tests.xapi.conftest import Store, statement
 
 pytestmark = pytest.mark.django_db
@@ -72,12 +71,6 @@ def test_keys_of_one_app_share_its_store(store: Store, key: Callable[..., str]) 
     ids = store.put([statement()])
 
     assert Store(key()).ids() == ids
-
-
-def test_a_session_token_opens_nothing_here(key: Callable[..., str]) -> None:
-    token, _ = issue_session_token(principal_of(key()), student_id="ada", app_name="maths", ttl_s=60)
-
-    assert Store(token)("POST", "statements", statement()).status_code == 403
 
 
 def test_anybody_may_ask_what_is_spoken(store: Store) -> None:

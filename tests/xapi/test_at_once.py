@@ -5,18 +5,19 @@ from __future__ import annotations
 import datetime as dt
 import threading
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import pytest
 from django.db import connection, connections, transaction
 
+from gaia_site.keys import issue_session_token, principal_of
 from tests.cluster import eventually
 from tests.locks import beside, until_waited_for
 from tests.xapi.conftest import VERB, Store, statement
+from usability.xapi import pupils, values
 from usability.xapi import store as records
-from usability.xapi import values
 from usability.xapi.statement import statement as judged
 from usability.xapi.versions import Version
 
@@ -150,3 +151,18 @@ def test_an_old_document_that_is_written_while_old_ones_go_stays(store: Store) -
 
     assert deleting.result() == 0
     assert store("GET", "agents/profile", **profile).json() == {"n": 2}
+
+
+def test_two_requests_of_a_pupil_do_not_both_take_the_last_room(
+    key: Callable[..., str], store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pupils, "DOCUMENTS_LIMIT", 1)
+    token, _ = issue_session_token(principal_of(key()), student_id="ada", app_name="maths", ttl_s=60)
+    place = {"activityId": "a:b", "agent": statement()["actor"]}
+
+    with transaction.atomic():
+        first = Store(token)("PUT", "activities/state", {}, stateId="a", **place)
+        second = beside(Store(token), "PUT", "activities/state", {}, stateId="b", **place)
+        until_waited_for()
+
+    assert (first.status_code, second.result().status_code) == (204, 403)

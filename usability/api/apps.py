@@ -52,7 +52,7 @@ class SessionTokens(UsabilityEndpoint):
         tag=TAG,
         summary="Make a token for a learner's browser",
         about="It writes metrics and ratings of that student in that app, reads its own requests for help, and "
-        "nothing else. For the app's own server, with its key.",
+        "at /xapi/ sends that student's statements and keeps their documents; nothing else. For the app's own server, with its key.",
         request=NewSessionTokenSerializer,
         answers={201: SessionTokenSerializer},
         operation_id="create_session_token",

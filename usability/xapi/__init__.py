@@ -2,5 +2,6 @@
 
 One module a noun: `values` (atoms), `actors`, `activities`, `statement` (the data rules), `references` (what a
 statement can be found by), `sameness` (when two are the same), `shapes` (the formats of an answer), `multipart`
-and `signatures` (attachments), `store`, `query`, `documents` (the database), `web` and `resources` (HTTP).
+and `signatures` (attachments), `store`, `query`, `documents` (the database), `pupils` (what a session token may
+do), `web` and `resources` (HTTP).
 """

@@ -1,7 +1,8 @@
 """The tables of the learning record store. Each app has a store of its own: `app_name` is part of every key.
 
 Statements and documents hold what learners typed where an app sends it (`result.response`): they are kept for
-`XAPI_KEPT`, read by the app's own keys alone, and nothing of them is ever copied into a metric.
+`XAPI_KEPT`, read by the app's own keys alone (a pupil's documents also by that pupil's token), and
+nothing of them is ever copied into a metric.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from gaia_site.keys import Principal
 from gaia_site.problems import FieldError, Problem, validation
 from usability.ingest.copy import Encoded
 from usability.ingest.endpoint import hand_over
-from usability.xapi import store, taking
+from usability.xapi import pupils, store, taking
 from usability.xapi.taking import Body, Committed, Sender, SeveralWrong, Taken
 from usability.xapi.values import Wrong
 from usability.xapi.versions import Version
@@ -19,15 +19,19 @@ METRICS = "X-Gaia-Metrics"
 
 
 def sender_of(caller: Principal, base_url: str, version: Version) -> Sender:
-    """Who sends with this key; the authority of its statements is the key."""
-    account = {"homePage": base_url, "name": f"key:{caller.key_id}"}
-    return Sender(caller.app_name, {"objectType": "Agent", "account": account}, version)
+    """Who sends with this key; the authority of its statements is the key, and tells where a token of it spoke."""
+    account = {"homePage": base_url, "name": f"{'token' if caller.is_pupil else 'key'}:{caller.key_id}"}
+    return Sender(caller.app_name, {"objectType": "Agent", "account": account}, version, caller.student_id)
 
 
 def receive(body: Body, sender: Sender, request: HttpRequest) -> Taken:
     """Judge and store what a request brought. Raises a Problem that names every place that is wrong."""
     try:
         arrivals = taking.judged(body, sender.version)
+        if sender.student_id:
+            pupils.check_statements(
+                body.statements, body.place, app_name=sender.app_name, student_id=sender.student_id
+            )
         return taking.take(arrivals, body, sender, handing_over(request))
     except SeveralWrong as several:
         raise validation([FieldError(wrong.loc, wrong.msg) for wrong in several.wrongs]) from several

@@ -93,11 +93,12 @@ def store(
     app_name: str,
     authority: dict[str, Any],
     version: Version,
+    is_defining: bool = True,
 ) -> list[Arrival]:
     """Store what is new, each with its attachments' `contents` by digest; which are new, in their order.
 
     A statement that is there already and the same is passed over. Raises Conflict where it is another. Runs inside
-    the caller's transaction, which is rolled back with it.
+    the caller's transaction, which is rolled back with it. `is_defining`: their definitions become the activities'.
     """
     assert connection.in_atomic_block
     begin = _begin(app_name, is_alone=any(one.target for one in arrivals))
@@ -109,7 +110,8 @@ def store(
     if new:
         _pass_on_keys(new, app_name)
         _keep_attachments(new, contents, app_name)
-        _keep_definitions(new, app_name)
+        if is_defining:
+            _keep_definitions(new, app_name)
     return new
 
 

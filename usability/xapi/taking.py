@@ -45,11 +45,15 @@ class SeveralWrong(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """Who sends: the app whose store it is, the agent that answers for it, the version it speaks."""
+    """Who sends: the app whose store it is, the agent that answers for it, the version it speaks.
+
+    `student_id`: the pupil whose token it is; empty for a key.
+    """
 
     app_name: str
     authority: dict[str, Any]
     version: Version
+    student_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +174,7 @@ def take(arrivals: list[Arrival], body: Body, sender: Sender, committed: Committ
                 app_name=sender.app_name,
                 authority=sender.authority,
                 version=sender.version,
+                is_defining=not sender.student_id,
             )
         made, left_out = _metrics_of(new, sender.app_name, received_at)
         is_known = _keep_metrics(made, new, sender, received_at, committed)

@@ -1,7 +1,8 @@
 """HTTP for the resources of the store: who calls, in which version, with which parameters, and what every answer has.
 
 A caller sends HTTP Basic with any user name and an API key as password, or the key as Bearer. `metrics:write` lets it
-write, `metrics:read` lets it read. Errors are problems as everywhere in the API.
+write, `metrics:read` lets it read. A pupil's session token comes the same ways, and may do what `pupils` says. Errors
+are problems as everywhere in the API.
 
 xAPI 1.0.3, part three, sections 1, 3 and 4; IEEE 9274.1.1, section 4.1.
 """
@@ -23,10 +24,10 @@ from django.views.decorators.csrf import csrf_exempt
 
 from gaia_site import cors, throttling
 from gaia_site.bodies import LIMIT_BYTES, check_declared_size, inflate, too_large
-from gaia_site.keys import Principal, bearer, principal_of
+from gaia_site.keys import TOKEN_MARK, Principal, bearer, principal_of
 from gaia_site.models import Scope
 from gaia_site.problems import FieldError, Problem, from_exception, response, validation
-from usability.xapi import versions
+from usability.xapi import pupils, versions
 from usability.xapi.values import Wrong
 from usability.xapi.versions import Version
 
@@ -97,8 +98,9 @@ class Allowed:
 
 @method_decorator(csrf_exempt, name="dispatch")  # no cookie is looked at: there is nothing to forge
 class Resource(View):
-    """One address. A subclass has `allowed`, and a method `do_get`, `do_put` … for each of its names."""
+    """One address. A subclass has its `name`, `allowed`, and a method `do_get`, `do_put` … for each that is allowed."""
 
+    name: ClassVar[str]
     allowed: ClassVar[Mapping[str, Allowed]] = {}
     is_public: ClassVar[bool] = False
 
@@ -142,15 +144,13 @@ class Resource(View):
         principal = _caller(call)
         version = versions.asked_for(call.headers.get(versions.HEADER.lower()))
         call = replace(call, principal=principal, version=version or versions.last_of(principal.subject))
-        allowance = throttling.take("default", principal.subject)
+        allowance = throttling.take("pupil" if principal.is_pupil else "default", principal.subject)
         extra |= allowance.headers
-        allowance.check()
         origin = call.headers.get("origin")
-        cors.check(principal, origin)
         if page := cors.headers(principal, origin):
             extra |= page | {"Access-Control-Expose-Headers": EXPOSED_HEADERS}
-        if principal.kind != "key":
-            raise Problem("permission-denied", "A session token only writes its own student's metrics.")
+        allowance.check()
+        cors.check(principal, origin)
         if self.is_public:
             return call
         if version is None:
@@ -169,7 +169,7 @@ class Resource(View):
                 headers={"Allow": ", ".join(self.allowed)},
             )
         if not self.is_public:
-            call.caller.demand(Scope.METRICS_READ if method == "GET" else Scope.METRICS_WRITE)
+            self._permit(call, method)
         for name in call.parameters:
             if name not in allowed.known:
                 known = ", ".join(sorted(allowed.known)) or "none"
@@ -178,6 +178,13 @@ class Resource(View):
             if not call.parameters.get(name):
                 raise Wrong(("query", name), "required")
         return getattr(self, f"do_{method.lower()}")(call)
+
+    def _permit(self, call: Call, method: str) -> None:
+        """Raises a Problem unless the caller may use this method here."""
+        if call.caller.is_pupil:
+            pupils.check_call(call.caller, resource=self.name, method=method, body=call.body)
+        else:
+            call.caller.demand(Scope.METRICS_READ if method == "GET" else Scope.METRICS_WRITE)
 
     def _preflight(self, request: HttpRequest) -> HttpResponse:
         """A browser's question before it sends; asked without credentials."""
@@ -276,6 +283,9 @@ def _caller(call: Call) -> Principal:
 def _secret(authorization: str) -> str:
     scheme, _, rest = authorization.partition(" ")
     if scheme.lower() == "basic":
+        # cmi5 content puts its auth-token behind the word as it got it. Base64 has no underscore.
+        if rest.strip().startswith(f"{TOKEN_MARK}_"):
+            return rest.strip()
         try:
             _, colon, password = base64.b64decode(rest.strip(), validate=True).decode().partition(":")
         except (binascii.Error, ValueError) as error:

@@ -11,6 +11,7 @@ from usability.xapi.web import Allowed, Call, Resource, json_answer
 class About(Resource):
     """`about`."""
 
+    name = "about"
     allowed = {"GET": Allowed()}
     is_public = True
 

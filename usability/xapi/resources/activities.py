@@ -11,6 +11,7 @@ from usability.xapi.web import Allowed, Call, Resource, json_answer
 class Activities(Resource):
     """`activities`."""
 
+    name = "activities"
     allowed = {"GET": Allowed(frozenset({"activityId"}), ("activityId",))}
 
     def do_get(self, call: Call) -> HttpResponse:

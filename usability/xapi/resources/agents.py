@@ -11,6 +11,7 @@ from usability.xapi.web import Allowed, Call, Resource, json_answer
 class Agents(Resource):
     """`agents`."""
 
+    name = "agents"
     allowed = {"GET": Allowed(frozenset({"agent"}), ("agent",))}
 
     def do_get(self, call: Call) -> HttpResponse:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any, ClassVar
 
 from django.http import HttpResponse
@@ -10,13 +11,13 @@ from django.utils.http import http_date
 from gaia_site.bodies import decode_json
 from gaia_site.problems import Problem
 from usability.ingest.adapters.ids import student_id
-from usability.xapi import asking, documents
+from usability.xapi import asking, documents, pupils
 from usability.xapi.actors import identifier_of, pseudonym_of
 from usability.xapi.documents import ConditionFailed, Conditions, Exists, Owner, Unconditional
 from usability.xapi.models import DocumentKind, XapiDocument
 from usability.xapi.values import Wrong
 from usability.xapi.versions import Version
-from usability.xapi.web import Allowed, Call, Resource, done, json_answer
+from usability.xapi.web import WRITING, Allowed, Call, Resource, done, json_answer
 
 CONTENT_TYPE_LIMIT = 255
 _UNSAID_TYPE = "application/octet-stream"
@@ -47,7 +48,7 @@ class Documents(Resource):
 
     def do_get(self, call: Call) -> HttpResponse:
         """The document, or the ids of all where none is named."""
-        name, owner = asking.name_of(call, self.id_name), self.owner(call)
+        owner, name = self._named(call)
         if name is not None:
             found = documents.find(owner, name)
             if found is None:
@@ -68,15 +69,22 @@ class Documents(Resource):
 
     def do_delete(self, call: Call) -> HttpResponse:
         """Take it out; a learner's states all at once where none is named."""
-        name = asking.name_of(call, self.id_name)
-        return self._obeyed(documents.delete, self.owner(call), name, self.conditions(call))
+        return self._obeyed(documents.delete, *self._named(call), self.conditions(call))
+
+    def _named(self, call: Call) -> tuple[Owner, str | None]:
+        """Whose documents and which of them. Raises permission-denied where they are not the caller's to ask for."""
+        name, owner = asking.name_of(call, self.id_name), self.owner(call)
+        if call.caller.is_pupil:
+            pupils.check_document(call.caller, owner, name, is_changing=call.method in WRITING)
+        return owner, name
 
     def _written(self, write: Any, call: Call) -> HttpResponse:
-        name = asking.name_of(call, self.id_name)
+        owner, name = self._named(call)
         content_type = call.headers.get("content-type", "")[:CONTENT_TYPE_LIMIT] or _UNSAID_TYPE
         if call.content_type == documents.JSON:
             decode_json(call.body)
-        return self._obeyed(write, self.owner(call), name, content_type, call.body, self.conditions(call))
+        with pupils.within_room(call.caller) if call.caller.is_pupil else nullcontext():
+            return self._obeyed(write, owner, name, content_type, call.body, self.conditions(call))
 
     @staticmethod
     def _obeyed(change: Any, *told: Any) -> HttpResponse:
@@ -129,6 +137,7 @@ def _allowed(
 class State(Documents):
     """`activities/state`."""
 
+    name = "activities/state"
     kind = DocumentKind.STATE
     id_name = "stateId"
     allowed = _allowed(("activityId", "agent"), "stateId", "registration", may_delete_all=True)
@@ -149,6 +158,7 @@ class State(Documents):
 class ActivityProfile(Documents):
     """`activities/profile`."""
 
+    name = "activities/profile"
     kind = DocumentKind.ACTIVITY_PROFILE
     id_name = "profileId"
     allowed = _allowed(("activityId",), "profileId")
@@ -161,6 +171,7 @@ class ActivityProfile(Documents):
 class AgentProfile(Documents):
     """`agents/profile`."""
 
+    name = "agents/profile"
     kind = DocumentKind.AGENT_PROFILE
     id_name = "profileId"
     allowed = _allowed(("agent",), "profileId")

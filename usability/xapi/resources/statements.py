@@ -46,6 +46,7 @@ _MANY = frozenset(
 class Statements(Resource):
     """`statements`."""
 
+    name = "statements"
     allowed = {
         "PUT": Allowed(frozenset({"statementId"}), ("statementId",)),
         "POST": Allowed(),
