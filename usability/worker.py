@@ -88,6 +88,8 @@ SET_UP_ROOMS = 100
 IN_A_LESSON = dt.timedelta(seconds=15)
 # A room whose state could not be folded at all is built again from its rows, but not at once.
 BROKEN_FOR_S = 30.0
+# A room begins anew no more often: while one web process is ahead of another, it seems set back all the time.
+SET_BACK_EVERY_S = 600.0
 # A room whose row is locked rests for as long as it has been so: a tap has it for a moment, an import for a minute.
 LOCKED_REST_MOST_S = 1.0
 # Decisions so much older than what the predecessor had judged were written by it.
@@ -139,6 +141,7 @@ class Room:
     left_behind_s: float | None = None
     locked_since_s: float | None = None
     rests_until_s: float = float("-inf")
+    set_back_s: float = float("-inf")
 
     def has_work(self, until_ms: int) -> bool:
         """Whether a fold up to then would do more than move its clock."""
@@ -382,11 +385,14 @@ class Worker:
         return rows
 
     def _prepare(self, working: list[Room], now: dt.datetime) -> None:
-        """These are about to be folded: by a policy that is fresh, and to be saved soon."""
+        """These are about to be folded: by a policy that is fresh, anew if the clock was set back, and to be saved soon."""
         at_s = self._monotonic_s()
         for room in working:
             room.worked_s = at_s
             room.checkpoint_due_s = min(room.checkpoint_due_s, at_s + CHECKPOINT_EVERY_S)
+            if at_s - room.set_back_s >= SET_BACK_EVERY_S and _is_set_back(room, now):
+                log.warning("room_set_back", extra={"classroom": str(room.classroom_id)})
+                room.state, room.set_back_s = room_fold.start(str(room.classroom_id)), at_s
         stale = [room.classroom_id for room in working if at_s - room.policy_read_s >= POLICIES_EVERY_S]
         if not stale:
             return
@@ -553,7 +559,7 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
     if later or room.unread_after is not None:
         until_ms = min(now_ms, now_slice[-1].received_ms if now_slice else room.state.clock_ms)
     state, found = room_fold.step(
-        _going_on_from(room, waiting, now_ms),
+        room.state,
         map(observation_of, now_slice),
         now_ms=until_ms,
         roster=room.policy.roster,
@@ -566,12 +572,14 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
     return Folded(room, state, _not_repeated(decided, room.repeated_before), left_out, later)
 
 
-def _going_on_from(room: Room, waiting: list[StreamRow], now_ms: int) -> ClassroomState:
-    """The room's state; a new one where the clock was set back, for all that comes would be too late for the old."""
-    if waiting and room.state.clock_ms > to_ms(from_ms(max(now_ms, waiting[-1].received_ms)) + CLOCK_AHEAD):
-        log.warning("room_set_back", extra={"classroom": str(room.classroom_id)})
-        return room_fold.start(str(room.classroom_id))
-    return room.state
+def _is_set_back(room: Room, now: dt.datetime) -> bool:
+    """Whether the room's clock is so far ahead that all which comes would be too late for it."""
+    limit_ms = room.state.clock_ms - CLOCK_AHEAD // dt.timedelta(milliseconds=1)
+    return (
+        to_ms(now) < limit_ms
+        and bool(room.waiting)
+        and all(row.received_ms < limit_ms for row in room.waiting)
+    )
 
 
 def _tell_left_out(room: Room, left_out: room_fold.LeftOut) -> None:

@@ -14,6 +14,7 @@ from usability_lessons import APP, Clock, Lesson, arriving, run_until, settle, w
 from usability import ownership, services
 from usability.ingest import direct
 from usability.ingest.decode import Rules, judge_values
+from usability.ingest.rows import rows_with_ids
 from usability.models import (
     Classroom,
     DetectionWorker,
@@ -274,6 +275,23 @@ def test_who_worked_while_the_clock_was_ahead_is_judged_when_it_is_put_right(roo
 
     assert TeacherDashboardAlert.objects.open().filter(student="p1", alert_type="accuracy").exists()
     assert StreamPartition.objects.filter(cursor_received_at__gt=timezone.now()).count() == 0
+
+
+def test_a_web_process_that_stays_ahead_does_not_have_the_class_begin_anew_all_the_time(room):
+    lesson = Lesson(room, begin_of_lesson())
+    clock, leads_s = Clock(lesson.begin), itertools.cycle([0, 600])
+    worker = worker_at(clock)
+    worker.step()
+
+    def answer_wrong(now: dt.datetime) -> None:
+        """Through each of the two in turn. Only the stream brings what is received in the future."""
+        row = Lesson(room, now).does(next(leads_s) - 1, "p1", "answer", 0, item="8")
+        row.save()
+        worker.rooms[room.pk].waiting += rows_with_ids([row.id], at_oldest=lesson.begin)
+
+    run_until(worker, clock, lesson.at(90), before_step=answer_wrong)
+
+    assert TeacherDashboardAlert.objects.filter(student="p1", alert_type="accuracy").exists()
 
 
 def test_a_successor_does_not_take_for_judged_what_a_clock_that_was_ahead_had_passed(room):
