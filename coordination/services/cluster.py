@@ -93,7 +93,7 @@ def _member(member: dict[str, Any]) -> ClusterMember:
         role=member["role"],
         match_index=member["match_index"] or 0,
         lag=member["lag"] or 0,
-        last_seen_s=member["last_seen_s"],
+        last_seen_s=member["last_seen_s"] and round(member["last_seen_s"], 3),
     )
 
 
