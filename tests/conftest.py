@@ -101,6 +101,13 @@ def empty_all_tables() -> None:
 TransactionTestCase._fixture_teardown = staticmethod(empty_all_tables)
 
 
+@pytest.fixture
+def no_time_believed(db: None) -> None:
+    """The test's first clock is believed. The shared node notes the real one each minute, and waits for the test's end."""
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("LOCK gaia_site_believedtime IN EXCLUSIVE MODE; DELETE FROM gaia_site_believedtime")
+
+
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
     """For `no_cover` pytest-cov stops the newest of its measurements; a worker of xdist has another one below."""

@@ -6,7 +6,7 @@ import pytest
 
 from gaia_site.clock import is_believed
 
-pytestmark = pytest.mark.django_db
+pytestmark = pytest.mark.usefixtures("no_time_believed")
 
 START = dt.datetime(2027, 3, 1, tzinfo=dt.UTC)
 

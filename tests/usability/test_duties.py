@@ -48,7 +48,7 @@ from usability.models import (
 from usability.partitions import existing_days, partition_name
 from usability.snapshots import window_before
 
-pytestmark = pytest.mark.usefixtures("days")
+pytestmark = pytest.mark.usefixtures("days", "no_time_believed")
 
 
 def all_turns(duties, room, now, *, held):
