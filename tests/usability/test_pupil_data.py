@@ -113,7 +113,11 @@ def test_the_export_has_every_row_about_that_pupil_and_none_about_another(kept):
 
 
 def test_the_export_is_the_same_in_however_small_parts_it_is_read(kept, monkeypatch):
-    UsabilityMetric.objects.update(timestamp=UsabilityMetric.objects.latest("timestamp").timestamp)
+    rows = list(UsabilityMetric.objects.all())
+    UsabilityMetric.objects.all().delete()  # a hypertable moves no row to another day
+    for row in rows:
+        row.timestamp = max(one.timestamp for one in rows)
+    UsabilityMetric.objects.bulk_create(rows)
     whole = [line for line in exported("p0") if line["record"] != "look"]
     monkeypatch.setattr("usability.services.pupil_data.ROWS_A_READ", 1)
 
