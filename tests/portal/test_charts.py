@@ -115,6 +115,12 @@ def test_a_moment_outside_an_axis_stays_on_its_edge():
     assert axis.x(NOON + dt.timedelta(days=1)) == charts.TIMELINE_RIGHT
 
 
+def test_the_scale_of_the_shares_has_round_numbers():
+    chart = trend_charts.share_chart(trends(5, 5))
+
+    assert [row.words for row in chart.rows] == ["0 %", "15 %", "30 %", "45 %", "60 %"]
+
+
 def test_an_unknown_span_is_the_shortest():
     assert timeline.span_of("century").key == "hour"
 

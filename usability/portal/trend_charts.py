@@ -86,10 +86,9 @@ class ShareChart:
 
 def share_chart(found: Trends) -> ShareChart:
     """The chart of `found.spans`."""
-    top_share = max([0.1, *(one.high for one in found.spans if one.high is not None)])
-    top = next(
-        step for step in (0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.8, 1.0) if step >= min(1.0, top_share) - 1e-9
-    )
+    top_share = max((one.high or 0.0 for one in found.spans), default=0.0)
+    # Those whose quarters are round.
+    top = next(step for step in (0.2, 0.4, 0.6, 0.8, 1.0) if step >= min(1.0, top_share) - 1e-9)
     count = max(1, len(found.spans) - 1)
     places = [round(LEFT + 26 + (RIGHT - LEFT - 52) * index / count, 1) for index in range(len(found.spans))]
 
