@@ -70,14 +70,16 @@ def in_one_thread(get_response: Callable[P, R]) -> Callable[P, R]:
     return get_response
 
 
-async def _in_thread_of(pool: ThreadPoolExecutor, work: Callable[[], R]) -> R:
-    def returning_connection() -> R:
-        try:
-            return work()
-        finally:
-            connections.close_all()
+def returning_connection(work: Callable[[], R]) -> R:
+    """The result of `work`, for a thread of an executor: its connection goes back to the pool afterwards."""
+    try:
+        return work()
+    finally:
+        connections.close_all()
 
-    return await asyncio.get_running_loop().run_in_executor(pool, returning_connection)
+
+async def _in_thread_of(pool: ThreadPoolExecutor, work: Callable[[], R]) -> R:
+    return await asyncio.get_running_loop().run_in_executor(pool, returning_connection, work)
 
 
 async def in_database(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:

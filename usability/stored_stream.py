@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 import redis
-from django.db import connections
 from prometheus_client import Counter, Gauge
 from redis.exceptions import RedisError
 
+from gaia_site.background import returning_connection
 from usability import floods
 from usability.ingest.rows import SETTLE, ids_received, rows_with_ids
 from usability.ingest.stream import FIELD, StreamRow, decode_entry, key_of, ms_of
@@ -277,7 +277,7 @@ class StoredStream:
             return rows
         if is_due:
             self._swept_at_s, since = at_s, self._unsettled_since(now)
-            found = self._sweeper.submit(_on_a_connection_of_its_own, self._search(classroom_ids, since, now))
+            found = self._sweeper.submit(returning_connection, self._search(classroom_ids, since, now))
             self._under_way = _Sweep(found, since, now)
         if self._reader.is_up or at_s - self._polled_at_s < POLL_EVERY_S:
             return []
@@ -345,10 +345,3 @@ def _of_classes(rows: list[StreamRow], classroom_ids: Collection[uuid.UUID]) -> 
     named = {row.classroom_id for row in rows}
     wanted = {key for key in named if key is not None and uuid.UUID(bytes=key) in classroom_ids}
     return (row for row in rows if row.classroom_id in wanted)
-
-
-def _on_a_connection_of_its_own(search: Callable[[], Found]) -> Found:
-    try:
-        return search()
-    finally:
-        connections.close_all()
