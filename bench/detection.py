@@ -17,6 +17,8 @@ from datetime import datetime
 from pathlib import Path
 from uuid import UUID
 
+from msgspec.structs import replace
+
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from usability.detection import classroom
@@ -30,7 +32,7 @@ from usability.detection.classroom import (
 )
 from usability.detection.kinds import SEVERITY_RANK, AlertSeverity, SignalFamily
 from usability.detection.observations import Observation, from_metric
-from usability.detection.policy import DEFAULT, REFERENCE, Profile, only
+from usability.detection.policy import DEFAULT, REFERENCE, Profile, from_dict, only
 from usability.simulator import KINDS, LESSON_S, ClassSimulator, Struggle
 
 START_MS = 1_760_000_000_000
@@ -53,6 +55,7 @@ ONSET_S: dict[str, tuple[float, SignalFamily]] = {
     "help": (8.0, SignalFamily.HELP),
 }
 ONLY_CLICKS = only("clicks", "rage_click", "dead_click", "error_click")
+NO_LULL = from_dict({"episodes": {"lull_minimum": 10_000}})
 # Struggles in which the pupil goes on working: a ranking by idleness does not see them.
 QUIET = frozenset({"stuck", "guessing", "wheel", "corrections", "hints"})
 TOP = 5  # of a ranking, about what a teacher looks at
@@ -147,6 +150,25 @@ def volume(seeds: range) -> None:
     for name, profile in (("reference_thresholds", REFERENCE), ("click_rules", ONLY_CLICKS)):
         above = sum(above_info(judged(each, profile)) for each in calm)
         report(f"calm_above_info_{name}", above / hours, "1/class-hour", lessons=len(seeds))
+
+
+def bell(seeds: range) -> None:
+    """Episodes in the quarter of an hour after a calm lesson whose pupils close the app within a minute."""
+    end_ms = START_MS + LESSON_MS
+    opened = {"lull": 0, "none": 0}
+    for seed in seeds:
+        observations, _ = lesson(seed, struggles=0)
+        for place, last in enumerate({each.student_id: each for each in observations}.values()):
+            at_ms = end_ms + place * 60_000 // len(PUPILS)
+            closing = {"id": f"blur-{place}", "metric_type": "blur", "value": 1.0}
+            observations.append(replace(last, **closing, at_ms=at_ms, received_ms=at_ms + DELAY_MS))
+        for name, profile in (("lull", DEFAULT), ("none", NO_LULL)):
+            _, decisions = classroom.rebuild("bench", observations, now_ms=end_ms + 900_000, profile=profile)
+            opened[name] += sum(
+                isinstance(each, EpisodeOpened) and each.episode.opened_ms > end_ms for each in decisions
+            )
+    lessons = len(seeds)
+    report("after_the_bell", opened["lull"] / lessons, "1/lesson", without_the_rule=opened["none"] / lessons)
 
 
 def found(struggle: Struggle, decisions: list[Decision]) -> float | None:
@@ -262,6 +284,7 @@ def main() -> None:
     speed(options.runs)
     state_size()
     volume(range(100, 100 + options.lessons))
+    bell(range(100, 100 + options.lessons))
     recall(range(200, 200 + options.lessons))
     ranking(range(200, 200 + options.lessons))
 

@@ -342,7 +342,7 @@ def test_pupils_who_are_stuck_without_doing_anything_count_among_the_class():
     pupils = stuck(5)
     pupils[4].does(480, "answer", 1, item="7")
 
-    _, decisions = run(*pupils, *working(1), until_s=500)
+    _, decisions = run(*pupils, *working(3), until_s=500)
 
     cards = [each.card for each in decisions if isinstance(each, ClassStuckOpened | ClassStuckUpdated)]
     assert cards[-1].reason.text == "4 of 5 pupils have a struggle signal on item 7"
@@ -376,7 +376,7 @@ def test_app_health_is_told_as_such_and_a_rating_joins_what_is_open(monkeypatch)
     joined = engine._heard(student, [heard(SignalFamily.RATING, 60)], ready)
     health = engine._heard(student, [heard(SignalFamily.APP_HEALTH, 60)], ready)
     nobody = engine.new_student("x", "y")
-    engine.run_timers(nobody, 0, ready)
+    engine.run_timers(nobody, 0, ready, lambda *_: False)
     alone = engine._heard(nobody, [heard(SignalFamily.RATING, 60)], ready)
 
     assert [finding.detector for finding in joined[0].episode.findings] == ["error_streak", "extra"]
@@ -525,14 +525,15 @@ def lessons(draw, kinds=KINDS, most=60):
 
 END_MS = START_MS + 12_000_000
 SEEDS = st.integers(0, 10_000)
+TWO_MAKE_A_LULL = from_dict({"episodes": {"lull_minimum": 2}})
 
 
 @pytest.mark.no_cover
 @settings(max_examples=40, deadline=None)
-@given(lessons(), SEEDS)
-def test_rebuilding_gives_the_undisturbed_state_however_the_lesson_was_cut_into_steps(lesson, seed):
+@given(lessons(), SEEDS, st.sampled_from([DEFAULT, TWO_MAKE_A_LULL]))
+def test_rebuilding_gives_the_undisturbed_state_however_the_lesson_was_cut_into_steps(lesson, seed, profile):
     rng = random.Random(seed)
-    whole_state, whole = classroom.rebuild("room-1", lesson, now_ms=END_MS)
+    whole_state, whole = classroom.rebuild("room-1", lesson, now_ms=END_MS, profile=profile)
     state, decisions = classroom.start("room-1"), []
     rest = list(lesson)
     while rest:
@@ -541,11 +542,11 @@ def test_rebuilding_gives_the_undisturbed_state_however_the_lesson_was_cut_into_
         rng.shuffle(batch)
         until_ms = batch[0].received_ms if not rest else rest[0].received_ms - rng.randint(0, 90)
         now_ms = max(until_ms, *(each.received_ms for each in batch))
-        state, more = classroom.step(state, batch, now_ms=now_ms)
+        state, more = classroom.step(state, batch, now_ms=now_ms, profile=profile)
         decisions += more
     while state.clock_ms < END_MS:
         state, more = classroom.step(
-            state, [], now_ms=min(END_MS, state.clock_ms + rng.randint(1, 2_000_000))
+            state, [], now_ms=min(END_MS, state.clock_ms + rng.randint(1, 2_000_000)), profile=profile
         )
         decisions += more
 
@@ -602,7 +603,9 @@ def test_delays_within_the_bound_change_nothing(lesson, seed):
     )
 
 
-PROFILES = st.sampled_from([DEFAULT, REFERENCE, from_dict({"episodes": {"left_s": 300, "cooldown_s": 30}})])
+PROFILES = st.sampled_from(
+    [DEFAULT, REFERENCE, TWO_MAKE_A_LULL, from_dict({"episodes": {"left_s": 300, "cooldown_s": 30}})]
+)
 POLICIES = st.fixed_dictionaries(
     {
         "profile": PROFILES,

@@ -210,6 +210,7 @@ def explained(status: str, **changed) -> why.Answers:
         ("held", "", "not lasted long enough to be shown: that would be from 10:42:25"),
         ("cooldown", "", "not shown before 10:42:25"),
         ("closing", "", "about to end, at 10:42:25"),
+        ("lull", "", "Most of the class had stopped"),
         ("gone", "", "Nothing came after 10:42:00"),
         ("unknown", "", "not started, on paper, or in another class"),
     ],

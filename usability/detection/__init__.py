@@ -21,7 +21,7 @@ Nothing in here reads a clock, draws a random number, does I/O or logs. A worker
     EpisodeOpened(episode, alert, interrupts, held_back)     -> insert event + alert
     EpisodeUpdated(episode, alert, interrupts, held_back)    -> new words or evidence, same severity
     EpisodeEscalated(episode, alert, interrupts, held_back)  -> higher severity
-    EpisodeClosed(episode)                                   -> ended at episode.closed_ms, by "evidence" or "left"
+    EpisodeClosed(episode)                                   -> ended at episode.closed_ms, by "evidence", "left" or "lull"
     Recovered(student_id, app_name, at_ms, reason, evidence) -> a positive card, never interrupts
     AppHealth(student_id, app_name, signal)                  -> about the app, no alert
     ClassStuckOpened(card, interrupts, held_back) / ClassStuckUpdated(card) / ClassStuckClosed(card, at_ms)

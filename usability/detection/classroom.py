@@ -19,7 +19,7 @@ from heapq import heapify, heappop, heappush
 
 import msgspec
 
-from usability.detection import class_stuck, engine
+from usability.detection import class_stuck, engine, lull
 from usability.detection.answer_times import ITEMS_KEPT, TIMES_KEPT, usual_ms
 from usability.detection.budget import Budget, Controls, HeldBack, Verdict, decide, full
 from usability.detection.class_stuck import ClassCard, Topic
@@ -35,7 +35,7 @@ from usability.detection.kinds import (
     SignalFamily,
 )
 from usability.detection.observations import Observation
-from usability.detection.policy import DEFAULT, Profile
+from usability.detection.policy import DEFAULT, EpisodePolicy, Profile
 from usability.detection.practice import NO_NORMS, Norms, learned
 from usability.detection.registry import DETECTORS
 from usability.detection.signals import Evidence, Reason, Signal
@@ -398,7 +398,7 @@ class _Room:
             self._fold_next(desk, plan)
         student, horizon_ms = desk.student, clock_ms - REORDER_MS
         if student.due_ms <= horizon_ms or student.plan is not plan:
-            happenings = engine.run_timers(student, horizon_ms, plan)
+            happenings = engine.run_timers(student, horizon_ms, plan, self._is_lull)
             if happenings:
                 self._tell(desk, happenings)
         if _forget_at(desk) <= clock_ms:
@@ -419,7 +419,7 @@ class _Room:
         observation, student = self._beside_others(desk.pending.pop(0)), desk.student
         norms = self.state.norms.get(student.app_name, NO_NORMS)
         if student.due_ms <= observation.at_ms or student.plan is not plan:
-            happenings = engine.run_timers(student, observation.at_ms, plan)
+            happenings = engine.run_timers(student, observation.at_ms, plan, self._is_lull)
         else:
             happenings = []
         try:
@@ -467,6 +467,15 @@ class _Room:
             there = self._desk(key)
             self._tell(there, engine.end_absence(there.student, observation.at_ms, self._plan(app_name)))
             self._schedule(key, there, _due(there))
+
+    def _is_lull(self, signal: Signal, policy: EpisodePolicy) -> bool:
+        """Each pupil counts once, by the app in which they last did something."""
+        pupils: dict[str, lull.Classmate] = {}
+        for (student_id, app_name), desk in self.state.desks.items():
+            if not self.roster or student_id in self.roster:
+                pupil = engine.as_classmate(desk.student, self._plan(app_name))
+                pupils[student_id] = max(pupil, pupils.get(student_id, pupil))
+        return lull.is_lull(signal, pupils.values(), policy)
 
     def _desk(self, key: Key) -> Desk:
         if key in self.copied:

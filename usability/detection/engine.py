@@ -4,18 +4,19 @@ Timers run before each observation up to its time, in the order in which they ar
 depend on how often a worker looks.
 """
 
+from collections.abc import Callable, Container
 from copy import copy
 from functools import lru_cache
 from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from usability.detection import episodes
+from usability.detection import episodes, lull
 from usability.detection.detector import ACTIVITY, Detector, Params
-from usability.detection.episodes import EpisodeChange, FamilyState, Subject
+from usability.detection.episodes import ClosedBy, EpisodeChange, FamilyState, Subject
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
-from usability.detection.policy import Profile
+from usability.detection.policy import EpisodePolicy, Profile
 from usability.detection.practice import NO_PRACTICE, Norms, Practice
 from usability.detection.registry import DETECTORS, AnyDetector
 from usability.detection.signals import Signal
@@ -33,6 +34,8 @@ ABSENCE = (SignalFamily.PAUSE, SignalFamily.AWAY)
 ABSENCE_SLOTS = tuple(slot for slot, detector in enumerate(DETECTORS) if detector.family in ABSENCE)
 
 Happening = EpisodeChange | Signal
+IsLull = Callable[[Signal, EpisodePolicy], bool]
+"""The class's answer to whether it shares an absence."""
 
 
 class StudentState(msgspec.Struct, array_like=True):
@@ -54,6 +57,7 @@ class StudentState(msgspec.Struct, array_like=True):
     # When each detector's timer is due, and in the last place the families'; they hold for the plan below only.
     dues: list[int] = []
     plan: Any = None
+    lull_ms: int = 0  # when the class was last seen to share this pupil's absence
 
     def copied(self) -> "StudentState":
         """A copy whose lists may be changed."""
@@ -180,6 +184,16 @@ def is_waited_for(student: StudentState) -> bool:
     return any(student.states[slot] != DETECTORS[slot].start() for slot in ABSENCE_SLOTS)
 
 
+def as_classmate(student: StudentState, ready: Plan) -> lull.Classmate:
+    """What a lull is judged by: work is unfinished where silence leads to a signal, or has led to leaving."""
+    is_unfinished = student.has_left or any(
+        detector.due_ms(student.states[slot], params) is not None
+        for slot, detector, params, _ in ready.timers
+        if slot in ABSENCE_SLOTS
+    )
+    return lull.Classmate(student.last_activity_ms, is_unfinished)
+
+
 def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
     """The pupil is at another app: until something is done in this one, silence here says nothing."""
     if student.plan is not ready:
@@ -196,13 +210,13 @@ def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happenin
     return happenings
 
 
-def run_timers(student: StudentState, until_ms: int, ready: Plan) -> list[Happening]:
+def run_timers(student: StudentState, until_ms: int, ready: Plan, is_lull: IsLull) -> list[Happening]:
     """Let time pass for `student` up to `until_ms`, each timer at the moment it is due."""
     if student.plan is not ready:
         _plan_timers(student, ready)
     happenings: list[Happening] = []
     while student.due_ms <= until_ms:
-        happenings += _run_due(student, student.due_ms, ready)
+        happenings += _run_due(student, student.due_ms, ready, is_lull)
         student.due_ms = _next_due(student, ready)
     return happenings
 
@@ -238,7 +252,7 @@ def _plan_families(student: StudentState, ready: Plan) -> None:
     student.dues[-1] = min((due for due in dues if due is not None), default=NEVER)
 
 
-def _run_due(student: StudentState, now_ms: int, ready: Plan) -> list[Happening]:
+def _run_due(student: StudentState, now_ms: int, ready: Plan, is_lull: IsLull) -> list[Happening]:
     signals: list[Signal] = []
     for listener in ready.timers:
         slot = listener.slot
@@ -248,9 +262,14 @@ def _run_due(student: StudentState, now_ms: int, ready: Plan) -> list[Happening]
             )
             _plan_timer(student, listener)
             signals += found
-    happenings = _heard(student, signals, ready) if signals else []
+    happenings: list[Happening] = []
+    policy = ready.profile.episodes
+    if any(_is_absence(signal) and is_lull(signal, policy) for signal in signals):
+        student.lull_ms = now_ms
+        happenings += _close(student, ABSENCE, now_ms, "lull", ready)
+    if signals:
+        happenings += _heard(student, signals, ready)
     if student.dues[-1] <= now_ms:
-        policy = ready.profile.episodes
         for family, state in list(student.families.items()):
             due = episodes.due_ms(state, policy, family)
             if due is not None and due <= now_ms:
@@ -306,12 +325,29 @@ def _heard(student: StudentState, signals: list[Signal], ready: Plan) -> list[Ha
         if signal.family in WITHOUT_EPISODES - {SignalFamily.RATING} and signal.raised
     ]
     policy = ready.profile.episodes
+    if student.lull_ms:
+        signals = _since_lull(signals, student.lull_ms)
     for family, heard in _by_family(student, signals).items():
         state = student.families.get(family, FamilyState())
         after, changes = episodes.hear(state, heard, policy, _subject(student, family, ready))
         happenings += _changed(student, family, after, changes)
     _plan_families(student, ready)
     return happenings
+
+
+def _is_absence(signal: Signal) -> bool:
+    return signal.raised and signal.family in ABSENCE
+
+
+def _since_lull(signals: list[Signal], lull_ms: int) -> list[Signal]:
+    """Without what tells of the lull, such as the long pause that ends with it; an absence that outlasts it counts from it."""
+    return [
+        msgspec.structs.replace(signal, since_ms=max(signal.since_ms, lull_ms))
+        if _is_absence(signal)
+        else signal
+        for signal in signals
+        if not _is_absence(signal) or signal.at_ms >= lull_ms + lull.AFTER_MS
+    ]
 
 
 def _by_family(student: StudentState, signals: list[Signal]) -> dict[SignalFamily, list[Signal]]:
@@ -362,13 +398,20 @@ def _new_session(student: StudentState, observation: Observation, ready: Plan) -
 
 def _close_all(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
     """End what is open and let every detector begin a new session. A request for help outlives a reload."""
-    happenings: list[Happening] = []
     for slot, detector in enumerate(DETECTORS):
         if not detector.at_once:
             student.states[slot] = detector.new_session(student.states[slot])
-    for family, state in list(student.families.items()):
-        if family != SignalFamily.HELP:
-            after, changes = episodes.close(state, at_ms, "left", _subject(student, family, ready))
-            happenings += _changed(student, family, after, changes)
+    happenings = _close(student, student.families.keys() - {SignalFamily.HELP}, at_ms, "left", ready)
     _plan_timers(student, ready)
+    return happenings
+
+
+def _close(
+    student: StudentState, families: Container[SignalFamily], at_ms: int, closed_by: ClosedBy, ready: Plan
+) -> list[Happening]:
+    happenings: list[Happening] = []
+    for family, state in list(student.families.items()):
+        if family in families:
+            after, changes = episodes.close(state, at_ms, closed_by, _subject(student, family, ready))
+            happenings += _changed(student, family, after, changes)
     return happenings

@@ -33,7 +33,7 @@ SEVERITY_FROM: tuple[tuple[float, Severity], ...] = (
     (2.0, Severity.MEDIUM),
 )
 
-ClosedBy = Literal["evidence", "left"]
+ClosedBy = Literal["evidence", "left", "lull"]
 Change = Literal["opened", "updated", "escalated", "closed"]
 
 

@@ -8,7 +8,7 @@ from typing import Literal, cast
 
 import msgspec
 
-from usability.detection import engine, episodes
+from usability.detection import engine, episodes, lull
 from usability.detection.budget import Controls, HeldBack, decide, full
 from usability.detection.classroom import REORDER_MS, ClassroomState, Desk, topics_of
 from usability.detection.engine import Listener
@@ -25,6 +25,7 @@ Status = Literal[
     "held",  # something is raised, but not for long enough yet: until `until_ms`
     "cooldown",  # something is raised, soon after an episode of its family: until `until_ms`
     "closing",  # nothing is raised any more; the episode closes at `until_ms` unless it comes back
+    "lull",  # most of the class had stopped too, last seen at `since_ms`: no silence counts before `until_ms`
     "below",  # the rule is below its threshold, by the numbers of `evidence`
     "gone",  # nothing was received for so long that the pupil counts as gone
     "unknown",  # nothing of this pupil is known at that moment
@@ -74,10 +75,14 @@ def _of_desk(
     ]
     if student.has_left:
         found.append(Explanation("gone", student.app_name, since_ms=student.watermark_ms))
+    until_ms = student.lull_ms + lull.AFTER_MS
+    is_lull = now_ms < until_ms and not student.has_left
+    if is_lull:
+        found.append(Explanation("lull", student.app_name, since_ms=student.lull_ms, until_ms=until_ms))
     raised = {signal.detector.partition(".")[0] for signal in engine.raised_signals(student)}
     norms = state.norms.get(student.app_name, NO_NORMS)
     for listener in engine.plan(own).enabled:
-        if listener.detector.name in raised:
+        if listener.detector.name in raised or (is_lull and listener.detector.family in engine.ABSENCE):
             continue
         evidence = _near(desk, listener, now_ms - REORDER_MS, norms)
         if evidence.numbers:

@@ -47,6 +47,8 @@ class EpisodePolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     clear_s: Seconds = 10  # nothing raised for so long ends it; shorter gaps do not
     cooldown_s: Seconds = 300
     left_s: Annotated[int, msgspec.Meta(ge=60, le=86_400)] = 900  # nothing received: the pupil has left
+    lull_minimum: Annotated[int, msgspec.Meta(ge=2, le=10_000)] = 5  # so many must stop together; see lull.py
+    lull_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.66
     weights: Weights = Weights()
 
 

@@ -82,7 +82,7 @@ BELOW = {
 }
 
 # What a teacher could see comes first, then what was on its way, then what was not there.
-_ORDER = ("interrupted", "listed", "closing", "cooldown", "held", "gone", "unknown", "below")
+_ORDER = ("interrupted", "listed", "closing", "cooldown", "held", "lull", "gone", "unknown", "below")
 _FOR_COMPARISON = "reference"
 
 
@@ -173,6 +173,11 @@ def _answer(one: Why) -> Answer:
         return Answer(
             _("Not working"),
             (_("Nothing came after %(since)s, so this pupil counted as gone.") % last,),
+        )
+    if one.status == "lull":
+        return Answer(
+            _("Most of the class had stopped"),
+            (_("So it says nothing of this pupil that the app was out of sight or nothing was done."),),
         )
     title = words.family(one.family)
     seen = (one.reason,) if one.reason else ()

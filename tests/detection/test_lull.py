@@ -1,0 +1,121 @@
+"""A class that stops together: the bell, a teacher who explains, a network that is down."""
+
+import pytest
+
+from tests.detection.lesson import START_MS, Pupil, run
+from usability.detection.classroom import EpisodeClosed, EpisodeOpened
+from usability.detection.explain import explain
+from usability.detection.policy import from_dict
+
+STOP_S = 900
+
+
+def works(pupil, from_s, until_s):
+    for at_s in range(from_s, until_s, 10):
+        pupil.does(at_s, "click", item="7")
+    return pupil
+
+
+def at_work(count, until_s=STOP_S, *, name="pupil"):
+    """They stop within twenty seconds of one another, with an item open."""
+    return [works(Pupil(f"{name}-{index}"), 0, until_s + index % 3 * 10) for index in range(count)]
+
+
+def looking_away(pupils):
+    return [pupil.does((pupil.observations[-1].at_ms - START_MS) / 1000 + 1, "blur") for pupil in pupils]
+
+
+def told_of(decisions):
+    return {each.episode.student_id for each in decisions if isinstance(each, EpisodeOpened)}
+
+
+@pytest.mark.parametrize("leave", [looking_away, list], ids=["the app is closed", "nothing more comes"])
+def test_the_end_of_a_lesson_is_no_signal_of_anybody(leave):
+    assert run(*leave(at_work(24)), until_s=STOP_S + 3600)[1] == []
+
+
+def test_nor_is_a_teacher_who_explains_for_six_minutes_or_the_pause_that_ends_then():
+    pupils = [works(pupil, STOP_S + 360 + index, STOP_S + 900) for index, pupil in enumerate(at_work(24))]
+
+    assert run(*pupils, until_s=STOP_S + 900)[1] == []
+
+
+def test_who_does_not_come_back_with_the_others_is_told_within_three_minutes_as_absent_since_the_lull():
+    back_s = STOP_S + 360
+    stays, *others = looking_away(at_work(24))
+
+    _, decisions = run(stays, *(works(one, back_s, back_s + 400) for one in others), until_s=back_s + 180)
+
+    assert told_of(decisions) == {stays.student_id}
+    assert decisions[0].episode.onset_ms >= START_MS + (back_s - 60) * 1000
+
+
+def test_who_was_absent_alone_is_told_and_that_ends_without_success_when_the_class_has_gone_too():
+    (early,) = looking_away(at_work(1, STOP_S - 200, name="early"))
+
+    _, decisions = run(early, *looking_away(at_work(23)), until_s=STOP_S + 300)
+
+    assert told_of(decisions) == {early.student_id}
+    assert [each.episode.closed_by for each in decisions if isinstance(each, EpisodeClosed)] == ["lull"]
+
+
+def test_the_last_ones_at_a_quiz_are_told_though_the_others_do_nothing_either():
+    finished = [pupil.does(STOP_S + 30, "completion") for pupil in at_work(18, name="finished")]
+    last = at_work(6)
+
+    _, decisions = run(*finished, *last, until_s=STOP_S + 400)
+
+    assert told_of(decisions) == {pupil.student_id for pupil in last}
+
+
+def test_who_works_on_alone_after_the_lesson_is_looked_after_as_before():
+    (alone,) = at_work(1, STOP_S + 400, name="alone")
+
+    _, decisions = run(alone, *looking_away(at_work(23)), until_s=STOP_S + 600)
+
+    assert told_of(decisions) == {alone.student_id}
+
+
+def test_wrong_answers_and_requests_for_help_are_told_in_a_lull():
+    wrong, asks, *others = looking_away(at_work(24))
+    wrong.answers("---", from_s=STOP_S + 100)
+    asks.does(STOP_S + 100, "help_request")
+
+    assert told_of(run(wrong, asks, *others, until_s=STOP_S + 200)[1]) == {"pupil-0", "pupil-1"}
+
+
+@pytest.mark.parametrize(("stop", "go_on", "told"), [(4, 0, 4), (5, 0, 0), (15, 9, 15), (16, 8, 0)])
+def test_it_takes_five_pupils_and_two_thirds(stop, go_on, told):
+    pupils = [*looking_away(at_work(stop)), *at_work(go_on, STOP_S + 300, name="busy")]
+
+    assert len(told_of(run(*pupils, until_s=STOP_S + 300)[1])) == told
+
+
+def test_pupils_who_went_on_in_another_app_have_not_stopped():
+    alone, *others = looking_away(at_work(24))
+    elsewhere = [works(Pupil(one.student_id, "reading"), STOP_S + 30, STOP_S + 300) for one in others]
+
+    assert told_of(run(alone, *others, *elsewhere, until_s=STOP_S + 300)[1]) == {alone.student_id}
+
+
+def test_pupils_who_are_no_longer_on_the_roster_make_no_lull():
+    pupils = looking_away(at_work(24))
+
+    _, decisions = run(*pupils, until_s=STOP_S + 300, roster=frozenset({"pupil-0", "pupil-1"}))
+
+    assert "pupil-0" in told_of(decisions)
+
+
+def test_a_profile_can_have_every_absence_told():
+    profile = from_dict({"episodes": {"lull_minimum": 10_000}})
+
+    assert len(told_of(run(*looking_away(at_work(24)), until_s=STOP_S + 300, profile=profile)[1])) == 24
+
+
+def test_why_nobody_was_told_has_the_lull_for_an_answer_and_no_rule_of_absence_below_its_threshold():
+    state, _ = run(*looking_away(at_work(24)), until_s=STOP_S + 300)
+
+    found = explain(state, "pupil-0", now_ms=state.clock_ms)
+
+    assert [each.status for each in found if each.status != "below"] == ["lull"]
+    assert not {"away", "idle"} & {each.detector for each in found}
