@@ -485,6 +485,25 @@ def test_days_and_weeks_of_trends_are_those_of_the_schools_pages(
     assert found.spans[-1].with_signal == 1
 
 
+def test_slight_signals_make_no_trend(room, alice):
+    since = dt.datetime(2026, 9, 7, tzinfo=dt.UTC)
+    signalled("2026-09-08T10:00Z")
+    for student_id in ("p1", "p2", "p3"):
+        services.record_event(
+            student_id=student_id,
+            app_name=APP,
+            event_type="pause",
+            severity="low",
+            details={},
+            detected_at=since,
+        )
+
+    found = selectors.trends(room.pk, who=alice, since=since, until=since + dt.timedelta(days=6))
+
+    assert [week.with_signal for week in found.spans] == [1]
+    assert [one.family for one in found.families] == ["accuracy"]
+
+
 def test_who_joined_later_is_not_among_the_pupils_of_earlier_weeks(room, alice):
     room.enrollments.update(created_at=dt.datetime(2026, 9, 1, tzinfo=dt.UTC))
     room.enrollments.filter(student="p5").update(created_at=dt.datetime(2026, 9, 16, tzinfo=dt.UTC))

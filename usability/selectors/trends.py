@@ -13,6 +13,7 @@ from django.db import connection
 from django.db.models import Count, Q
 
 from usability import access
+from usability.detection.kinds import Severity
 from usability.effect_measures import RIGHT_ANSWERS, BeforeAfter, measure_of
 from usability.effects import comparison_of, landmark_of, pooled_moments, verdict_of
 from usability.models import (
@@ -93,7 +94,7 @@ class Ratings:
 class Trends:
     """What the days or weeks of a class show. Groups under five are left out: they would name a pupil.
 
-    `pupils` are those who were in the class in this time, also where it is over.
+    `pupils` are those who were in the class in this time, also where it is over. Signals count from medium severity on.
     """
 
     classroom_id: uuid.UUID
@@ -143,14 +144,16 @@ def trends(
     )
 
 
-_SPANS = """
+# Nearly everybody stops to think once in a lesson: with slight signals a calm class would look like any other.
+_COUNTS = "event_type <> 'reference' AND severity <> 'low'"
+_SPANS = f"""
 WITH spans AS (
   SELECT * FROM unnest(%(days)s::date[]) WITH ORDINALITY AS one (starts_on, span)
 ), signals AS (
   SELECT width_bucket(detected_at, %(begins)s::timestamptz[]) AS span, count(DISTINCT student_id) AS pupils
   FROM frustration_events
   WHERE classroom_id = %(room)s AND detected_at >= %(since)s AND detected_at < %(until)s
-    AND event_type <> 'reference'
+    AND {_COUNTS}
   GROUP BY 1
 ), alerts AS (
   SELECT width_bucket(created_at, %(begins)s::timestamptz[]) AS span, count(*) AS alerts
@@ -179,7 +182,7 @@ SELECT starts_on,
        ratings.mean, coalesce(ratings.n, 0), work.error_rate, coalesce(work.active, 0)
 FROM spans LEFT JOIN signals USING (span) LEFT JOIN alerts USING (span) LEFT JOIN helped USING (span)
 LEFT JOIN ratings USING (span) LEFT JOIN work USING (span) ORDER BY span
-"""
+"""  # noqa: S608 - constants alone
 
 
 def _spans(classroom: Classroom, since: dt.datetime, until: dt.datetime, step: str) -> list[Week]:
@@ -337,15 +340,17 @@ def _families(
     )
     counted = {
         row["alert_type"]: row
-        for row in alerts.values("alert_type").annotate(
+        for row in alerts.exclude(event__severity=Severity.LOW)
+        .values("alert_type")
+        .annotate(
             visits=Count("interventions"), dismissed=Count("id", filter=Q(state="dismissed"), distinct=True)
         )
     }
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT event_type, count(*), sum(extract(epoch FROM coalesce(ended_at, resolved_at, least(%s, now()))"
+            "SELECT event_type, count(*), sum(extract(epoch FROM coalesce(ended_at, resolved_at, least(%s, now()))"  # noqa: S608
             " - detected_at))::float / 60 FROM frustration_events"
-            " WHERE classroom_id = %s AND detected_at >= %s AND detected_at < %s AND event_type <> 'reference'"
+            f" WHERE classroom_id = %s AND detected_at >= %s AND detected_at < %s AND {_COUNTS}"
             " GROUP BY 1 ORDER BY 3 DESC, 1",
             [until, classroom_id, since, until],
         )
