@@ -87,7 +87,8 @@ def measure_helped(*, now: dt.datetime, limit: int = 100) -> int:
 def _stretch_of(intervention: Intervention) -> Stretch:
     alert = intervention.alert
     pupils = [alert.student_id] if alert.student_id else list(alert.details.get("students", ()))
-    return Stretch(tuple(pupils), alert.app_name, intervention.at, WINDOW, measure_of(alert.alert_type))
+    measure = measure_of(alert.alert_type)
+    return Stretch(tuple(pupils), alert.app_name, intervention.at, WINDOW, measure, alert.classroom_id)
 
 
 def _effect(intervention: Intervention, own: BeforeAfter) -> dict[str, Any]:
@@ -177,6 +178,7 @@ def measure_unhelped(*, now: dt.datetime, limit: int = 100) -> int:
                 event.detected_at + dt.timedelta(seconds=landmark),
                 WINDOW,
                 measure_of(event.event_type),
+                event.classroom_id,
             )
             for event, landmark in moments
         ]

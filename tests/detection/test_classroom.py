@@ -376,7 +376,7 @@ def test_app_health_is_told_as_such_and_a_rating_joins_what_is_open(monkeypatch)
     joined = engine._heard(student, [heard(SignalFamily.RATING, 60)], ready)
     health = engine._heard(student, [heard(SignalFamily.APP_HEALTH, 60)], ready)
     nobody = engine.new_student("x", "y")
-    engine.run_timers(nobody, 0, ready, lambda *_: False)
+    engine.run_timers(nobody, 0, ready, lambda *_: "lesson")
     alone = engine._heard(nobody, [heard(SignalFamily.RATING, 60)], ready)
 
     assert [finding.detector for finding in joined[0].episode.findings] == ["error_streak", "extra"]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.detection.lesson import START_MS, Pupil, run
+from tests.detection.lesson import START_MS, Pupil, run, story
 from usability.detection.classroom import EpisodeClosed, EpisodeOpened
 from usability.detection.explain import explain
 from usability.detection.policy import from_dict
@@ -104,6 +104,16 @@ def test_pupils_who_are_no_longer_on_the_roster_make_no_lull():
     _, decisions = run(*pupils, until_s=STOP_S + 300, roster=frozenset({"pupil-0", "pupil-1"}))
 
     assert "pupil-0" in told_of(decisions)
+
+
+@pytest.mark.parametrize(("others", "gravest"), [(4, "low"), (5, "high")])
+def test_an_app_that_is_closed_outside_a_lesson_stays_information(others, gravest):
+    roster = frozenset(f"{name}-{index}" for name in ("pupil", "busy") for index in range(12))
+    pupils = [*looking_away(at_work(1)), *at_work(others, STOP_S + 900, name="busy")]
+
+    _, decisions = run(*pupils, until_s=STOP_S + 800, roster=roster)
+
+    assert story(decisions)[-1][2] == gravest
 
 
 def test_a_profile_can_have_every_absence_told():

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from usability_lessons import APP, Lesson
 
+from tests.plans import execute, most_read
 from usability import effects, selectors, services
 from usability.effect_measures import BeforeAfter, Stretch, measure_of, measured
 from usability.effects import comparison_of, landmark_of, similar_severities
@@ -78,6 +79,48 @@ def test_work_is_counted_in_half_minutes_and_silence_of_the_app_is_nothing(room,
 
     assert found.before == Share(3, 20)
     assert found.after == Share(0, 0)
+
+
+def at_work(room, pupils, begin: dt.datetime, minutes: int, *, every_s: int = 10) -> None:
+    lesson = Lesson(room, begin)
+    for second in range(0, minutes * 60, every_s):
+        for pupil in pupils:
+            lesson.does(second, pupil, "keypress", 5)
+    lesson.store()
+
+
+@pytest.mark.parametrize(("begins", "shares"), [(-10, [(20, 20), (6, 6)]), (-3, [(6, 6), (20, 20)])])
+def test_what_lies_before_a_lesson_or_after_it_is_no_silence_of_the_pupil(room, alice, noon, begins, shares):
+    at_work(room, ("p0", "p1", "p2"), noon + begins * MINUTE, 13)
+    alert = alert_of(episode(room, "p0", noon, event_type="pause"))
+    helped = services.record_intervention(alert.pk, who=alice, kind="explained", now=noon)
+
+    effects.measure_helped(now=noon + 30 * MINUTE)
+
+    helped.refresh_from_db()
+    assert [Share.from_json(helped.effect[part]) for part in ("before", "after")] == [
+        Share(*one) for one in shares
+    ]
+    assert helped.effect["verdict"] == "unclear"
+
+
+def test_silence_counts_while_a_quarter_of_the_classmates_work(room, noon):
+    at_work(room, ("p0",), noon - 2 * MINUTE, 3)
+    at_work(room, ("p1",), noon - 10 * MINUTE, 20)
+    at_work(room, ("p2",), noon - 5 * MINUTE, 9)
+
+    (found,) = measured([Stretch(("p0",), APP, noon, 10 * MINUTE, "working", room.pk)])
+
+    assert (found.before, found.after) == (Share(4, 10), Share(2, 8))
+
+
+def test_to_know_when_there_was_a_lesson_few_rows_of_classmates_are_read(room, noon):
+    at_work(room, ("p1", "p2", "p3", "p4", "p5"), noon - 10 * MINUTE, 20, every_s=1)
+    at_work(room, ("p0",), noon, 1)
+    execute("ANALYZE usability_metrics")
+    stretch = Stretch(("p0",), APP, noon, 10 * MINUTE, "working", room.pk)
+
+    assert most_read("usability_metrics", lambda: measured([stretch])) < 200
 
 
 def test_corrections_are_a_mean_of_half_minutes_in_which_something_was_typed(room, noon):

@@ -398,7 +398,7 @@ class _Room:
             self._fold_next(desk, plan)
         student, horizon_ms = desk.student, clock_ms - REORDER_MS
         if student.due_ms <= horizon_ms or student.plan is not plan:
-            happenings = engine.run_timers(student, horizon_ms, plan, self._is_lull)
+            happenings = engine.run_timers(student, horizon_ms, plan, self._setting_of)
             if happenings:
                 self._tell(desk, happenings)
         if _forget_at(desk) <= clock_ms:
@@ -419,7 +419,7 @@ class _Room:
         observation, student = self._beside_others(desk.pending.pop(0)), desk.student
         norms = self.state.norms.get(student.app_name, NO_NORMS)
         if student.due_ms <= observation.at_ms or student.plan is not plan:
-            happenings = engine.run_timers(student, observation.at_ms, plan, self._is_lull)
+            happenings = engine.run_timers(student, observation.at_ms, plan, self._setting_of)
         else:
             happenings = []
         try:
@@ -468,14 +468,14 @@ class _Room:
             self._tell(there, engine.end_absence(there.student, observation.at_ms, self._plan(app_name)))
             self._schedule(key, there, _due(there))
 
-    def _is_lull(self, signal: Signal, policy: EpisodePolicy) -> bool:
+    def _setting_of(self, signal: Signal, policy: EpisodePolicy) -> lull.Setting:
         """Each pupil counts once, by the app in which they last did something."""
         pupils: dict[str, lull.Classmate] = {}
         for (student_id, app_name), desk in self.state.desks.items():
             if not self.roster or student_id in self.roster:
                 pupil = engine.as_classmate(desk.student, self._plan(app_name))
                 pupils[student_id] = max(pupil, pupils.get(student_id, pupil))
-        return lull.is_lull(signal, pupils.values(), policy)
+        return lull.setting_of(signal, pupils.values(), len(self.roster), policy)
 
     def _desk(self, key: Key) -> Desk:
         if key in self.copied:

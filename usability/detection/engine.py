@@ -19,7 +19,7 @@ from usability.detection.observations import Observation
 from usability.detection.policy import EpisodePolicy, Profile
 from usability.detection.practice import NO_PRACTICE, Norms, Practice
 from usability.detection.registry import DETECTORS, AnyDetector
-from usability.detection.signals import Signal
+from usability.detection.signals import Signal, Strength
 from usability.detection.skill_detector import AnySkillDetector, Standing
 from usability.detection.strip import StripPoint, extended
 
@@ -34,8 +34,8 @@ ABSENCE = (SignalFamily.PAUSE, SignalFamily.AWAY)
 ABSENCE_SLOTS = tuple(slot for slot, detector in enumerate(DETECTORS) if detector.family in ABSENCE)
 
 Happening = EpisodeChange | Signal
-IsLull = Callable[[Signal, EpisodePolicy], bool]
-"""The class's answer to whether it shares an absence."""
+SettingOf = Callable[[Signal, EpisodePolicy], lull.Setting]
+"""Asks the class what it does while a pupil is absent."""
 
 
 class StudentState(msgspec.Struct, array_like=True):
@@ -210,13 +210,13 @@ def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happenin
     return happenings
 
 
-def run_timers(student: StudentState, until_ms: int, ready: Plan, is_lull: IsLull) -> list[Happening]:
+def run_timers(student: StudentState, until_ms: int, ready: Plan, setting_of: SettingOf) -> list[Happening]:
     """Let time pass for `student` up to `until_ms`, each timer at the moment it is due."""
     if student.plan is not ready:
         _plan_timers(student, ready)
     happenings: list[Happening] = []
     while student.due_ms <= until_ms:
-        happenings += _run_due(student, student.due_ms, ready, is_lull)
+        happenings += _run_due(student, student.due_ms, ready, setting_of)
         student.due_ms = _next_due(student, ready)
     return happenings
 
@@ -252,7 +252,7 @@ def _plan_families(student: StudentState, ready: Plan) -> None:
     student.dues[-1] = min((due for due in dues if due is not None), default=NEVER)
 
 
-def _run_due(student: StudentState, now_ms: int, ready: Plan, is_lull: IsLull) -> list[Happening]:
+def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: SettingOf) -> list[Happening]:
     signals: list[Signal] = []
     for listener in ready.timers:
         slot = listener.slot
@@ -264,9 +264,13 @@ def _run_due(student: StudentState, now_ms: int, ready: Plan, is_lull: IsLull) -
             signals += found
     happenings: list[Happening] = []
     policy = ready.profile.episodes
-    if any(_is_absence(signal) and is_lull(signal, policy) for signal in signals):
-        student.lull_ms = now_ms
-        happenings += _close(student, ABSENCE, now_ms, "lull", ready)
+    for place, signal in enumerate(signals):
+        setting = setting_of(signal, policy) if _is_absence(signal) else "lesson"
+        if setting == "lull":
+            student.lull_ms = now_ms
+            happenings += _close(student, ABSENCE, now_ms, "lull", ready)
+        elif setting == "no_lesson" and signal.family == SignalFamily.AWAY:
+            signals[place] = msgspec.structs.replace(signal, strength=Strength.WEAK)
     if signals:
         happenings += _heard(student, signals, ready)
     if student.dues[-1] <= now_ms:

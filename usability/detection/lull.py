@@ -1,22 +1,29 @@
-"""A lull: most of the class has stopped with this pupil, so the silence is the lesson's and no signal of anybody.
+"""Whether an absence is the pupil's own, judged by what the class does meanwhile.
 
-The bell has rung, the teacher explains, the network is down. Rule: when idle or away would be raised, look at the
-pupils who were active in the five minutes before this one stopped, or since. It is a lull where at least
-`max(lull_minimum, lull_share x these)` (5, two thirds) have stopped in the middle of their work, with an item open or
-the app out of sight, for half as long at least. Who has finished has not stopped: the last ones at a quiz are told.
-Idle and away are said again each minute, and so this is asked again. Who does not come back with the others is told
-`AFTER_MS` (2 min) after the lull was last seen.
+Asked whenever idle or away is said, which is each minute. It looks at the pupils who were active in the five minutes
+before this one stopped, or since.
+
+A *lull*: at least `max(lull_minimum, lull_share x these)` (5, two thirds) have stopped in the middle of their work, with
+an item open or the app out of sight, for half as long at least. The bell has rung, the teacher explains, the network is
+down: the silence is no signal of anybody. Who has finished has not stopped, so the last ones at a quiz are told. Who
+does not come back with the others is told `AFTER_MS` (2 min) after the lull was last seen.
+
+*No lesson*: they are fewer than a quarter of the roster. Homework ends by closing the app, so away stays weak.
+
 Source: alarms that follow from one known state of the plant are suppressed together (state-based alarming, ISA-18.2).
 """
 
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from usability.detection.policy import EpisodePolicy
 from usability.detection.signals import Signal
 
 BEFORE_MS = 300_000
 AFTER_MS = 120_000
+LESSON_SHARE = 0.25
+
+Setting = Literal["lesson", "lull", "no_lesson"]
 
 
 class Classmate(NamedTuple):
@@ -26,9 +33,11 @@ class Classmate(NamedTuple):
     is_unfinished: bool
 
 
-def is_lull(signal: Signal, pupils: Iterable[Classmate], policy: EpisodePolicy) -> bool:
-    """Whether the class shares the absence that `signal` tells of; `pupils` has each once, the signal's own too."""
+def setting_of(signal: Signal, pupils: Iterable[Classmate], enrolled: int, policy: EpisodePolicy) -> Setting:
+    """Of the absence that `signal` tells of. `pupils` has each once, the signal's own too; `enrolled` 0: no roster."""
     halfway_ms = (signal.since_ms + signal.at_ms) // 2
     there = [pupil for pupil in pupils if pupil.last_activity_ms >= signal.since_ms - BEFORE_MS]
     stopped = sum(pupil.is_unfinished and pupil.last_activity_ms <= halfway_ms for pupil in there)
-    return stopped >= max(policy.lull_minimum, policy.lull_share * len(there))
+    if stopped >= max(policy.lull_minimum, policy.lull_share * len(there)):
+        return "lull"
+    return "no_lesson" if len(there) < LESSON_SHARE * enrolled else "lesson"
