@@ -38,6 +38,7 @@ SHORTER = {
     "ingest": ("--seconds", "6"),
     "inserts": ("--runs", "1"),
     "peers": ("--seconds", "1"),
+    "placebo": ("--lessons", "12", "--trials", "3"),
     "pressure": ("--seconds", "20"),
     "snapshots": ("--replay", "200000"),
     "storage": ("--rows", "3000000"),

@@ -10,23 +10,28 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Sequence
-from typing import Any
+from statistics import fmean, stdev
+from typing import Any, NamedTuple
 
 from django.db.models import Exists, OuterRef, Q
 
-from usability.effect_measures import BeforeAfter, Stretch, measure_of, measured
+from usability.effect_measures import WINDOW, BeforeAfter, Stretch, measure_of, measured
 from usability.models import FrustrationEvent, Intervention, TeacherDashboardAlert, UnhelpedMoment
 from usability.proportions import Share, gap, gap_of_gaps, pooled
 from usability.querysets import EVENT_SEVERITY_RANK
 
-WINDOW = dt.timedelta(minutes=10)
 # Rows that were on their way at the end of the window have come by then.
 GRACE = dt.timedelta(seconds=30)
 COUNTED_AT_LEAST = 5
 EPISODES_AT_LEAST = 5
-# How long an episode had lasted when it is looked at (landmark analysis: Anderson, Cain and Gelber 1983). Help
-# that came after four minutes is compared with episodes that went on for three at least, from that moment on.
-LANDMARKS_S = (0, 60, 180, 600)
+# How long an episode had lasted when it is looked at (landmark analysis: Anderson, Cain and Gelber 1983): help is
+# compared with episodes that went on until the nearest, from that moment on. They lie close together: the later one looks,
+# the more of a struggle lies before and the less after, which would pass for an effect (`python -m bench.placebo`).
+LANDMARKS_S = (0, 30, 60, 90, 120, 150, 180, 240, 300, 420, 600)
+# An episode ends where its last signal did, and its card stands a moment longer.
+STILL_SHOWN = dt.timedelta(seconds=30)
+# One moment is unlike the others only so many of their standard deviations from their mean.
+UNUSUAL = 2
 COMPARED_BACK = dt.timedelta(days=90)
 COMPARED_MOST = 500
 # Metrics must still be there to measure; what a stopped system has missed for longer is left out.
@@ -38,6 +43,33 @@ NOTE = (
     "What came after is not proof of what helped: help comes when things are worst, and the worst mostly gets "
     "better by itself. Compare with what came after where nobody helped."
 )
+
+
+class Likeness(NamedTuple):
+    """What makes a moment without help like one with it."""
+
+    family: str
+    after_s: int
+    severities: tuple[str, ...]
+
+    def moments(self) -> Q:
+        """Those of `UnhelpedMoment`."""
+        return Q(family=self.family, after_s=self.after_s, severity__in=self.severities)
+
+
+def began_at(intervention: Intervention) -> dt.datetime:
+    """Help is noted when it is over: it began with *On my way*, where that was said shortly before."""
+    came = intervention.alert.helping_at
+    return came if came is not None and came <= intervention.at <= came + WINDOW else intervention.at
+
+
+def likeness_of(intervention: Intervention) -> Likeness | None:
+    """None where there was no episode, or it was over by then: those that go on are no measure for that."""
+    alert, event, began = intervention.alert, intervention.alert.event, began_at(intervention)
+    if event is None or (event.ended_at is not None and began > event.ended_at + STILL_SHOWN):
+        return None
+    landmark = landmark_of((began - event.detected_at).total_seconds())
+    return Likeness(alert.alert_type, landmark, similar_severities(event.severity))
 
 
 def verdict_of(before: Share, after: Share) -> str:
@@ -78,8 +110,8 @@ def measure_helped(*, now: dt.datetime, limit: int = 100) -> int:
     )
     found = measured([_stretch_of(one) for one in due])
     count = 0
-    for intervention, own in zip(due, found, strict=True):
-        effect = _effect(intervention, own)
+    for intervention, course in zip(due, found, strict=True):
+        effect = _effect(intervention, course.around())
         count += Intervention.objects.filter(pk=intervention.pk, effect__isnull=True).update(effect=effect)
     return count
 
@@ -88,7 +120,7 @@ def _stretch_of(intervention: Intervention) -> Stretch:
     alert = intervention.alert
     pupils = [alert.student_id] if alert.student_id else list(alert.details.get("students", ()))
     measure = measure_of(alert.alert_type)
-    return Stretch(tuple(pupils), alert.app_name, intervention.at, WINDOW, measure, alert.classroom_id)
+    return Stretch(tuple(pupils), alert.app_name, began_at(intervention), measure, alert.classroom_id)
 
 
 def _effect(intervention: Intervention, own: BeforeAfter) -> dict[str, Any]:
@@ -108,54 +140,82 @@ def _effect(intervention: Intervention, own: BeforeAfter) -> dict[str, Any]:
 
 
 def _compared(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, Any] | None, str]:
-    alert = intervention.alert
-    if alert.event is None:
+    alert, likeness = intervention.alert, likeness_of(intervention)
+    if likeness is None:
         return None, INSUFFICIENT
-    lasted_s = (intervention.at - alert.event.detected_at).total_seconds()
-    landmark = landmark_of(lasted_s)
-    moments = UnhelpedMoment.objects.filter(
-        family=alert.alert_type,
-        after_s=landmark,
-        severity__in=similar_severities(alert.event.severity),
-        at__gte=intervention.at - COMPARED_BACK,
-    ).exclude(event=alert.event)
+    moments = UnhelpedMoment.objects.filter(likeness.moments(), at__gte=intervention.at - COMPARED_BACK)
     # The class itself if it has enough, else its school: pooled either way, so nobody can be told from it.
     for among, where in (
         ("class", Q(classroom=alert.classroom)),
         ("school", Q(classroom__school=alert.classroom.school_id)),
     ):
-        found = list(moments.filter(where).order_by("-at", "id")[:COMPARED_MOST])
+        found = list(moments.filter(where).exclude(event=alert.event).order_by("-at", "id")[:COMPARED_MOST])
         if len(found) >= EPISODES_AT_LEAST:
-            both = pooled_moments(found)
-            change = gap(both.before, both.after)
+            others = [counts_of(one) for one in found]
+            both = together(others)
+            change, compared = gap(both.before, both.after), comparison_of(own, both, len(found))
             return {
                 "before": both.before.as_json(),
                 "after": both.after.as_json(),
                 "change": change.as_json() if change else None,
                 "episodes": len(found),
-                "lasted_s": landmark,
+                "lasted_s": likeness.after_s,
                 "among": among,
-            }, comparison_of(own, both, len(found))
+            }, LIKE if compared in (MORE, LESS) and not _is_unusual(own, others) else compared
     return None, INSUFFICIENT
 
 
+def _is_unusual(own: BeforeAfter, others: Sequence[BeforeAfter]) -> bool:
+    """Moments differ from one another by more than their counts do by chance: whether this one stands out even so."""
+    mine, *theirs = (change.value for one in (own, *others) if (change := gap(one.before, one.after)))
+    return len(theirs) >= EPISODES_AT_LEAST and abs(mine - fmean(theirs)) > UNUSUAL * stdev(theirs)
+
+
 def landmark_of(lasted_s: float) -> int:
-    """The longest landmark an episode has reached."""
-    return max(one for one in LANDMARKS_S if one <= max(0.0, lasted_s))
+    """The nearest landmark."""
+    return min(LANDMARKS_S, key=lambda one: abs(one - lasted_s))
 
 
-def similar_severities(severity: str) -> list[str]:
+def similar_severities(severity: str) -> tuple[str, ...]:
     """The severity and its neighbours."""
     rank = EVENT_SEVERITY_RANK.get(severity, 0)
-    return [name for name, other in EVENT_SEVERITY_RANK.items() if abs(other - rank) <= 1]
+    return tuple(name for name, other in EVENT_SEVERITY_RANK.items() if abs(other - rank) <= 1)
 
 
-def pooled_moments(moments: Sequence[UnhelpedMoment]) -> BeforeAfter:
-    """Many moments together."""
-    return BeforeAfter(
-        pooled([Share(one.before_good, one.before_n) for one in moments]),
-        pooled([Share(one.after_good, one.after_n) for one in moments]),
-    )
+def counts_of(moment: UnhelpedMoment) -> BeforeAfter:
+    """What was counted around a moment without help."""
+    return BeforeAfter(Share(moment.before_good, moment.before_n), Share(moment.after_good, moment.after_n))
+
+
+def together(moments: Sequence[BeforeAfter]) -> BeforeAfter:
+    """Many moments as one."""
+    return BeforeAfter(pooled([one.before for one in moments]), pooled([one.after for one in moments]))
+
+
+def matched(
+    helped: Sequence[Intervention], moments: Sequence[UnhelpedMoment]
+) -> list[tuple[Intervention, UnhelpedMoment]]:
+    """Each help with the moment like it that is nearest in time, where there is one; no episode serves twice.
+
+    So both sides have the same mixture of signals (matching without replacement: Stuart 2010, section 3.1).
+    """
+    by_landmark: dict[tuple[str, int], list[UnhelpedMoment]] = {}
+    for moment in moments:
+        by_landmark.setdefault((moment.family, moment.after_s), []).append(moment)
+    pairs, taken = [], set()
+    for one in helped:
+        if (likeness := likeness_of(one)) is None:
+            continue
+        free = [
+            (abs(moment.at - one.at), moment.pk, moment)
+            for moment in by_landmark.get((likeness.family, likeness.after_s), ())
+            if moment.severity in likeness.severities and moment.event_id not in taken
+        ]
+        if free:
+            *_, nearest = min(free)
+            taken.add(nearest.event_id)
+            pairs.append((one, nearest))
+    return pairs
 
 
 # ---------------------------------------------------------------- where nobody did
@@ -164,42 +224,44 @@ def pooled_moments(moments: Sequence[UnhelpedMoment]) -> BeforeAfter:
 def measure_unhelped(*, now: dt.datetime, limit: int = 100) -> int:
     """Measure episodes that are over and that nobody came to; how many moments were written."""
     events = list(_unhelped_events(now).select_related("classroom").order_by("resolved_at", "id")[:limit])
-    moments = [
-        (event, landmark)
-        for event in events
-        for landmark in LANDMARKS_S
-        if landmark == 0 or event.detected_at + dt.timedelta(seconds=landmark) <= event.ended_at
-    ]
-    found = measured(
-        [
-            Stretch(
-                (event.student_id,),
-                event.app_name,
-                event.detected_at + dt.timedelta(seconds=landmark),
-                WINDOW,
-                measure_of(event.event_type),
-                event.classroom_id,
-            )
-            for event, landmark in moments
-        ]
-    )
-    rows = [
-        UnhelpedMoment(
-            event=event,
-            classroom_id=event.classroom_id,
-            family=event.event_type,
-            severity=event.severity,
-            after_s=landmark,
-            at=event.detected_at + dt.timedelta(seconds=landmark),
-            measure=measure_of(event.event_type),
-            before_good=both.before.right,
-            before_n=both.before.n,
-            after_good=both.after.right,
-            after_n=both.after.n,
+    stretches = [
+        Stretch(
+            (event.student_id,),
+            event.app_name,
+            event.detected_at,
+            measure_of(event.event_type),
+            event.classroom_id,
+            _landmarks_reached(event)[-1],
         )
-        for (event, landmark), both in zip(moments, found, strict=True)
+        for event in events
+    ]
+    rows = [
+        _moment(event, landmark, course.around(landmark))
+        for event, course in zip(events, measured(stretches), strict=True)
+        for landmark in _landmarks_reached(event)
     ]
     return len(UnhelpedMoment.objects.bulk_create(rows, ignore_conflicts=True))
+
+
+def _landmarks_reached(event: Any) -> list[int]:
+    lasted_s = max(0.0, (event.ended_at - event.detected_at).total_seconds())
+    return [one for one in LANDMARKS_S if one <= lasted_s]
+
+
+def _moment(event: Any, after_s: int, counted: BeforeAfter) -> UnhelpedMoment:
+    return UnhelpedMoment(
+        event=event,
+        classroom_id=event.classroom_id,
+        family=event.event_type,
+        severity=event.severity,
+        after_s=after_s,
+        at=event.detected_at + dt.timedelta(seconds=after_s),
+        measure=measure_of(event.event_type),
+        before_good=counted.before.right,
+        before_n=counted.before.n,
+        after_good=counted.after.right,
+        after_n=counted.after.n,
+    )
 
 
 def _unhelped_events(now: dt.datetime) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+from dataclasses import replace
 from uuid import uuid4
 
 import pytest
@@ -12,7 +13,7 @@ from django.utils import timezone
 from usability.portal import charts, timeline, trend_charts
 from usability.proportions import Share
 from usability.selectors.shapes import Effect, Mark, Strip
-from usability.selectors.trends import Trends, Week
+from usability.selectors.trends import HelpKind, Trends, Week
 
 NOON = dt.datetime(2026, 11, 24, 12, 0, tzinfo=dt.UTC)
 
@@ -144,6 +145,21 @@ def test_a_week_that_has_only_begun_is_no_trend():
     assert chart.caution == "From 75 % (2 Nov) to 75 % (16 Nov): the difference may be chance."
     assert [dot.words for dot in chart.dots] == ["75 %", "70 %", "75 %", "0 % so far"]
     assert [line.count("L") for line in chart.lines] == [2]
+
+
+@pytest.mark.parametrize(
+    ("verdict", "finding"),
+    [
+        ("better", "After “Gave a hint” more answers were right, more so than without help"),
+        ("unclear", "No clear change in right answers after help"),
+    ],
+)
+def test_a_title_says_more_were_right_only_where_they_were(verdict, finding):
+    effect = Effect(verdict, 0.5, 50, 0.4, 0.6, 0.6, 50, 0.5, 0.7, 600, compared="more_than_without_help")
+
+    (chart,) = trend_charts.help_charts(replace(trends(1), help_kinds=(HelpKind("hinted", 12, effect),)))
+
+    assert chart.finding == finding
 
 
 def test_weeks_that_are_over_are_compared():

@@ -91,7 +91,7 @@ def history(classroom, alice):
                     classroom=classroom,
                     family="accuracy",
                     severity="high",
-                    after_s=60,
+                    after_s=120,
                     at=at,
                     measure="right_answers",
                     before_good=4,

@@ -55,6 +55,10 @@ def answers_around(room, student_id: str, middle: dt.datetime, before: str, afte
     lesson.store()
 
 
+def around(stretch: Stretch) -> BeforeAfter:
+    return measured([stretch])[0].around()
+
+
 # ---------------------------------------------------------------- what is measured
 
 
@@ -63,7 +67,7 @@ def test_answers_are_counted_before_and_after_for_the_pupil_and_app_alone(room, 
     answers_around(room, "p2", noon, "++++", "++++")
     Lesson(room, noon).answers("p1", "----", app_name="other-app").store()
 
-    (found,) = measured([Stretch(("p1",), APP, noon, 10 * MINUTE, "right_answers")])
+    found = around(Stretch(("p1",), APP, noon, "right_answers"))
 
     assert (found.before, found.after) == (Share(1, 5), Share(5, 6))
 
@@ -75,7 +79,7 @@ def test_work_is_counted_in_half_minutes_and_silence_of_the_app_is_nothing(room,
     lesson.does(100, "p1", "hesitation", 20)
     lesson.store()
 
-    (found,) = measured([Stretch(("p1",), APP, noon, 10 * MINUTE, "working")])
+    found = around(Stretch(("p1",), APP, noon, "working"))
 
     assert found.before == Share(3, 20)
     assert found.after == Share(0, 0)
@@ -109,7 +113,7 @@ def test_silence_counts_while_a_quarter_of_the_classmates_work(room, noon):
     at_work(room, ("p1",), noon - 10 * MINUTE, 20)
     at_work(room, ("p2",), noon - 5 * MINUTE, 9)
 
-    (found,) = measured([Stretch(("p0",), APP, noon, 10 * MINUTE, "working", room.pk)])
+    found = around(Stretch(("p0",), APP, noon, "working", room.pk))
 
     assert (found.before, found.after) == (Share(4, 10), Share(2, 8))
 
@@ -118,7 +122,7 @@ def test_to_know_when_there_was_a_lesson_few_rows_of_classmates_are_read(room, n
     at_work(room, ("p1", "p2", "p3", "p4", "p5"), noon - 10 * MINUTE, 20, every_s=1)
     at_work(room, ("p0",), noon, 1)
     execute("ANALYZE usability_metrics")
-    stretch = Stretch(("p0",), APP, noon, 10 * MINUTE, "working", room.pk)
+    stretch = Stretch(("p0",), APP, noon, "working", room.pk)
 
     assert most_read("usability_metrics", lambda: measured([stretch])) < 200
 
@@ -130,7 +134,7 @@ def test_corrections_are_a_mean_of_half_minutes_in_which_something_was_typed(roo
         lesson.does(begin + 1, "p1", "backspace", backspaces)
     lesson.store()
 
-    (found,) = measured([Stretch(("p1",), APP, noon, 10 * MINUTE, "uncorrected_typing")])
+    found = around(Stretch(("p1",), APP, noon, "uncorrected_typing"))
 
     assert (found.before.right, found.before.n) == (pytest.approx(1.5), 2)
 
@@ -140,11 +144,11 @@ def test_many_stretches_are_measured_together_in_their_order(room, noon):
     answers_around(room, "p2", noon, "+++++", "-----")
 
     stretches = [
-        Stretch((pupil,), "", noon, 10 * MINUTE, measure)
+        Stretch((pupil,), "", noon, measure)
         for pupil in ("p2", "p1", "p3")
         for measure in ("right_answers", "working")
     ]
-    found = measured(stretches)
+    found = [course.around() for course in measured(stretches)]
 
     assert [one.after.right for one in found[::2]] == [0, 5, 0]
     assert all(one.before.n == 20 for one in found[1:4:2])
@@ -173,7 +177,7 @@ def test_an_episode_nobody_came_to_is_measured_at_each_landmark_it_reached(room,
     effects.measure_unhelped(now=noon + 30 * MINUTE)
 
     moments = UnhelpedMoment.objects.order_by("after_s")
-    assert [one.after_s for one in moments] == [0, 60, 180]
+    assert [one.after_s for one in moments] == [0, 30, 60, 90, 120, 150, 180, 240]
     assert (moments[0].before_good, moments[0].before_n, moments[0].after_good, moments[0].after_n) == (
         0,
         5,
@@ -202,7 +206,7 @@ def test_help_for_the_pupil_for_the_class_and_a_visit_are_no_moments_without_hel
     assert effects.measure_unhelped(now=noon + 60 * MINUTE) == 0
 
     alone = episode(room, "p3", noon)
-    assert effects.measure_unhelped(now=noon + 60 * MINUTE) == 3
+    assert effects.measure_unhelped(now=noon + 60 * MINUTE) == 9
     assert set(UnhelpedMoment.objects.values_list("event", flat=True)) == {alone.pk}
 
     card = services.raise_alert(
@@ -227,10 +231,18 @@ def helped_and_unhelped(room, alice, noon, *, without: str, others: int = 6) -> 
         pupil = f"p{1 + number % 5}"
         begin = noon - (number // 5) * 45 * MINUTE
         episode(room, pupil, begin, severity=("high", "medium", "critical")[number % 3])
-        answers_around(room, pupil, begin + MINUTE, "-" * 20, without)
+        answers_around(room, pupil, begin + 2 * MINUTE, "-" * 20, without)
     effects.measure_due(now=noon + 30 * MINUTE)
     intervention.refresh_from_db()
     return intervention
+
+
+def unhelped(room, begin: dt.datetime, *, after_s: int = 0, after_good: int = 0) -> None:
+    """A measured moment without help: none of twenty answers right before it, so many after."""
+    counts = {"before_good": 0, "before_n": 20, "after_good": after_good, "after_n": 20}
+    kind = {"family": "accuracy", "severity": "high", "measure": "right_answers"}
+    event = episode(room, "p1", begin)
+    UnhelpedMoment.objects.create(event=event, classroom=room, after_s=after_s, at=begin, **kind, **counts)
 
 
 def test_an_effect_is_told_beside_moments_without_help(room, alice, noon):
@@ -239,7 +251,7 @@ def test_an_effect_is_told_beside_moments_without_help(room, alice, noon):
     assert effect["verdict"] == "better"
     assert (effect["before"]["n"], effect["after"]["n"]) == (20, 20)
     assert effect["unhelped"]["episodes"] == 6
-    assert effect["unhelped"]["lasted_s"] == 60
+    assert effect["unhelped"]["lasted_s"] == 120
     assert effect["unhelped"]["after"]["share"] == pytest.approx(0.2)
     assert effect["compared"] == "more_than_without_help"
     assert effect["change"]["low"] > 0
@@ -251,6 +263,69 @@ def test_what_gets_better_by_itself_is_no_more_than_without_help(room, alice, no
 
     assert effect["verdict"] == "better"
     assert effect["compared"] == "like_without_help"
+
+
+def test_one_moment_is_no_more_than_without_help_where_those_differ_as_much_among_themselves(
+    room, alice, noon
+):
+    helped = services.record_intervention(
+        alert_of(episode(room, "p0", noon)).pk, who=alice, kind="hinted", now=noon
+    )
+    answers_around(room, "p0", noon, "-" * 20, "+" * 20)
+    for number in range(40):
+        unhelped(room, noon - number * MINUTE, after_good=20 * (number % 2))
+
+    effects.measure_helped(now=noon + 30 * MINUTE)
+
+    helped.refresh_from_db()
+    assert helped.effect["unhelped"]["after"]["high"] < helped.effect["after"]["low"]
+    assert helped.effect["compared"] == "like_without_help"
+
+
+def test_help_is_measured_from_on_my_way_and_not_from_when_it_was_noted(room, alice, noon):
+    alert = alert_of(episode(room, "p0", noon))
+    TeacherDashboardAlert.objects.filter(pk=alert.pk).update(helping_at=noon)
+    helped = services.record_intervention(alert.pk, who=alice, kind="explained", now=noon + 4 * MINUTE)
+    answers_around(room, "p0", noon, "-" * 20, "+" * 20)
+
+    effects.measure_helped(now=noon + 30 * MINUTE)
+
+    helped.refresh_from_db()
+    assert (helped.effect["before"]["share"], helped.effect["after"]["share"]) == (0, 1)
+
+
+def test_help_noted_when_its_episode_was_over_is_not_held_against_episodes_that_went_on(room, alice, noon):
+    alert = alert_of(episode(room, "p0", noon, minutes=1))
+    helped = services.record_intervention(alert.pk, who=alice, kind="hinted", now=noon + 2 * MINUTE)
+    answers_around(room, "p0", noon + 2 * MINUTE, "-" * 20, "+" * 20)
+    for number in range(6):
+        unhelped(room, noon - number * MINUTE, after_s=120)
+
+    effects.measure_helped(now=noon + 30 * MINUTE)
+
+    helped.refresh_from_db()
+    assert (helped.effect["verdict"], helped.effect["compared"]) == ("better", "insufficient_data")
+
+
+def test_a_kind_of_help_is_held_against_the_same_mixture_of_moments(room, alice, noon):
+    """Early in an episode nothing gets better, late everything does, and moments without help are mostly early ones."""
+    for number, (after_s, good) in enumerate([(0, 0)] * 11 + [(240, 20)] * 10):
+        begin = noon - number * MINUTE
+        alert = alert_of(episode(room, "p0", begin))
+        one = services.record_intervention(
+            alert.pk, who=alice, kind="hinted", now=begin + dt.timedelta(seconds=after_s)
+        )
+        effect = {"before": Share(0, 20).as_json(), "after": Share(good, 20).as_json()}
+        Intervention.objects.filter(pk=one.pk).update(effect=effect)
+        for _ in range(1 if good else 5):
+            unhelped(room, begin, after_s=after_s, after_good=good)
+
+    found = selectors.trends(room.pk, who=alice, since=noon - 60 * MINUTE, until=noon + 60 * MINUTE)
+
+    (kind,) = found.help_kinds
+    assert (kind.effect.verdict, kind.effect.compared) == ("better", "like_without_help")
+    assert kind.effect.unhelped_after == pytest.approx(kind.effect.after)
+    assert [one.episodes for one in found.unhelped] == [21]
 
 
 def test_too_few_moments_without_help_compare_with_nothing(room, alice, noon):
@@ -300,14 +375,14 @@ def test_an_effect_measured_by_an_earlier_version_is_read(room, alice, noon):
     assert (given_help.effect.verdict, given_help.effect.measure) == ("insufficient_data", "right_answers")
 
 
-@pytest.mark.parametrize(("lasted_s", "landmark"), [(-5, 0), (59, 0), (60, 60), (599, 180), (4000, 600)])
-def test_help_is_compared_from_the_landmark_its_episode_had_reached(lasted_s, landmark):
+@pytest.mark.parametrize(("lasted_s", "landmark"), [(-5, 0), (59, 60), (170, 180), (350, 300), (4000, 600)])
+def test_help_is_compared_from_the_landmark_nearest_to_it(lasted_s, landmark):
     assert landmark_of(lasted_s) == landmark
 
 
 def test_severities_are_similar_to_their_neighbours():
-    assert similar_severities("high") == ["medium", "high", "critical"]
-    assert similar_severities("low") == ["low", "medium"]
+    assert similar_severities("high") == ("medium", "high", "critical")
+    assert similar_severities("low") == ("low", "medium")
 
 
 # ---------------------------------------------------------------- intervals

@@ -16,6 +16,7 @@ from usability.errors import Invalid, NotFound
 from usability.models import (
     AppHealthCount,
     Classroom,
+    ClassroomMetricsSnapshot,
     ClassroomTeacher,
     DetectorProfile,
     Intervention,
@@ -502,6 +503,29 @@ def test_slight_signals_make_no_trend(room, alice):
 
     assert [week.with_signal for week in found.spans] == [1]
     assert [one.family for one in found.families] == ["accuracy"]
+
+
+def test_a_week_of_many_lessons_is_no_worse_than_one_of_a_single_lesson(room, alice):
+    since = dt.datetime(2026, 9, 7, tzinfo=dt.UTC)
+    for day, student_id, active in ((0, "p0", 6), (7, "p0", 6), (8, "p1", 6), (9, "p2", 6), (12, None, 2)):
+        at = since + dt.timedelta(days=day, hours=10)
+        window = {"window_start": at, "window_end": at + 5 * MINUTE}
+        ClassroomMetricsSnapshot.objects.create(
+            classroom=room, app_name=APP, student_count=6, active_count=active, **window
+        )
+        if student_id:
+            services.record_event(
+                student_id=student_id,
+                app_name=str(day),
+                event_type="accuracy",
+                severity="high",
+                details={},
+                detected_at=at,
+            )
+
+    found = selectors.trends(room.pk, who=alice, since=since, until=since + dt.timedelta(days=13))
+
+    assert [week.with_signal for week in found.spans] == pytest.approx([1, 0.9])
 
 
 def test_who_joined_later_is_not_among_the_pupils_of_earlier_weeks(room, alice):

@@ -268,12 +268,13 @@ def _points_of(share: Share) -> tuple[float, float, float]:
 def _help_finding(measure: str, kinds: list[tuple[str, Effect]]) -> str:
     """A title that says no more than the intervals and the comparison allow."""
     of_all, of_one, went_up, unclear = FINDINGS[measure]
-    more = [label for label, effect in kinds if effect.compared == "more_than_without_help"]
+    better = [(label, effect) for label, effect in kinds if effect.verdict == "better"]
+    more = [label for label, effect in better if effect.compared == "more_than_without_help"]
     if more and len(more) == len(kinds) > 1:
         return str(of_all)
     if more:
         return str(of_one) % {"kind": more[0]}
-    return str(went_up if any(effect.verdict == "better" for _label, effect in kinds) else unclear)
+    return str(went_up if better else unclear)
 
 
 # ---------------------------------------------------------------- kinds of signals, ratings

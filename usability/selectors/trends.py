@@ -6,7 +6,7 @@ import datetime as dt
 import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
-from statistics import median
+from math import ceil
 from typing import Any
 
 from django.db import connection
@@ -15,7 +15,7 @@ from django.db.models import Count, Q
 from usability import access
 from usability.detection.kinds import Severity
 from usability.effect_measures import RIGHT_ANSWERS, BeforeAfter, measure_of
-from usability.effects import comparison_of, landmark_of, pooled_moments, verdict_of
+from usability.effects import comparison_of, counts_of, likeness_of, matched, together, verdict_of
 from usability.models import (
     Classroom,
     Enrollment,
@@ -25,21 +25,25 @@ from usability.models import (
     UnhelpedMoment,
 )
 from usability.policies import zone_of
-from usability.proportions import Share, pooled
+from usability.proportions import Share
 from usability.selectors.shapes import Effect
 
 GROUP_AT_LEAST = 5
 EXPORTED_MOST = 50_000
+MOMENTS_MOST = 5_000
 DAY, WEEK = "day", "week"
 
 
 @dataclass(frozen=True, slots=True)
 class Week:
-    """One day or week (from Monday) of a class: how many of its pupils had a signal, with the 95 % interval."""
+    """One day or week (from Monday) of a class: how many of its pupils had a signal, with the 95 % interval.
+
+    Of a week that is the mean of its days, each weighed by how much was worked: five lessons are no worse than one.
+    """
 
     starts_on: dt.date
     pupils: int
-    with_signal: int
+    with_signal: float
     share: float | None
     low: float | None
     high: float | None
@@ -124,7 +128,7 @@ def trends(
         .order_by("kind", "at", "id")
     )
     measured = [row for row in helped if row.effect is not None]
-    unhelped = tuple(_unhelped(classroom, measured, since, until))
+    help_kinds, unhelped = _help(measured, _moments_like(measured, classroom, since, until))
     was_there = Q(ended_on=None) | Q(ended_on__gt=since.date())
     pupils = Enrollment.objects.filter(was_there, classroom=classroom).values("student").distinct().count()
     return Trends(
@@ -136,7 +140,7 @@ def trends(
         pupils=pupils,
         class_hours=class_hours(classroom, since, until),
         spans=tuple(_spans(classroom, since, until, step)),
-        help_kinds=tuple(_help_kinds(measured, unhelped)),
+        help_kinds=help_kinds,
         help_times=len(helped),
         unhelped=unhelped,
         families=tuple(_families(who, classroom.pk, since, until)),
@@ -149,12 +153,20 @@ _COUNTS = "event_type <> 'reference' AND severity <> 'low'"
 _SPANS = f"""
 WITH spans AS (
   SELECT * FROM unnest(%(days)s::date[]) WITH ORDINALITY AS one (starts_on, span)
-), signals AS (
-  SELECT width_bucket(detected_at, %(begins)s::timestamptz[]) AS span, count(DISTINCT student_id) AS pupils
+), signalled AS (
+  SELECT width_bucket(detected_at, %(mornings)s::timestamptz[]) AS day, count(DISTINCT student_id) AS pupils
   FROM frustration_events
-  WHERE classroom_id = %(room)s AND detected_at >= %(since)s AND detected_at < %(until)s
-    AND {_COUNTS}
+  WHERE classroom_id = %(room)s AND detected_at >= %(since)s AND detected_at < %(until)s AND {_COUNTS}
   GROUP BY 1
+), worked AS (
+  SELECT width_bucket(window_start, %(mornings)s::timestamptz[]) AS day, sum(active_count) AS work
+  FROM classroom_metrics_snapshots
+  WHERE classroom_id = %(room)s AND window_start >= %(since)s AND window_start < %(until)s AND active_count > 0
+  GROUP BY 1
+), signals AS (
+  SELECT (day - 1) / %(length)s + 1 AS span,
+         (sum(coalesce(pupils, 0) * greatest(work, pupils)) / sum(greatest(work, pupils)))::float AS pupils
+  FROM signalled FULL JOIN worked USING (day) GROUP BY 1
 ), alerts AS (
   SELECT width_bucket(created_at, %(begins)s::timestamptz[]) AS span, count(*) AS alerts
   FROM teacher_dashboard_alerts
@@ -190,9 +202,10 @@ def _spans(classroom: Classroom, since: dt.datetime, until: dt.datetime, step: s
     zone, length = zone_of(classroom.school.time_zone), 7 if step == WEEK else 1
     first, last = since.astimezone(zone).date(), until.astimezone(zone).date()
     first -= dt.timedelta(days=first.weekday() % length)
-    days = [first + dt.timedelta(days=n) for n in range(0, (last - first).days + 1, length)]
-    begins = [dt.datetime.combine(day, dt.time(), zone) for day in days]
-    asked = {"room": classroom.pk, "since": since, "until": until, "days": days, "begins": begins}
+    days = [first + dt.timedelta(days=n) for n in range((last - first).days + 1)]
+    mornings = [dt.datetime.combine(day, dt.time(), zone) for day in days]
+    asked = {"room": classroom.pk, "since": since, "until": until, "mornings": mornings, "length": length}
+    asked |= {"days": days[::length], "begins": mornings[::length]}
     with connection.cursor() as cursor:
         cursor.execute(_SPANS, asked)
         rows = cursor.fetchall()
@@ -202,7 +215,7 @@ def _spans(classroom: Classroom, since: dt.datetime, until: dt.datetime, step: s
 def _span(
     starts_on: dt.date,
     enrolled: int,
-    with_signal: int,
+    with_signal: float,
     alerts: int,
     helped: int,
     average_rating: float | None,
@@ -213,7 +226,7 @@ def _span(
     """A day or week in which nobody worked has no share: nothing seen is not nobody struggling."""
     had_work = active > 0 or with_signal > 0
     share = (
-        Share(with_signal, max(enrolled, with_signal))
+        Share(with_signal, max(enrolled, ceil(with_signal)))
         if had_work and enrolled >= GROUP_AT_LEAST
         else Share(0, 0)
     )
@@ -252,81 +265,71 @@ def _measure(row: Intervention) -> str:
     return measure_of(row.alert.alert_type)
 
 
-def _help_kinds(rows: list[Intervention], unhelped: tuple[Unhelped, ...]) -> list[HelpKind]:
+def _counts(row: Intervention) -> BeforeAfter:
+    return BeforeAfter(*(Share.from_json((row.effect or {}).get(part)) for part in ("before", "after")))
+
+
+def _moments_like(
+    helped: list[Intervention], classroom: Classroom, since: dt.datetime, until: dt.datetime
+) -> list[UnhelpedMoment]:
+    alike = [one.moments() for one in {likeness_of(row) for row in helped} if one is not None]
+    if not alike:
+        return []
+    moments = UnhelpedMoment.objects.filter(classroom=classroom, at__gte=since, at__lt=until)
+    return list(moments.filter(Q(*alike, _connector=Q.OR)).order_by("-at", "id")[:MOMENTS_MOST])
+
+
+def _help(
+    rows: list[Intervention], moments: list[UnhelpedMoment]
+) -> tuple[tuple[HelpKind, ...], tuple[Unhelped, ...]]:
+    """Each kind beside moments that are matched to it, and of each measure all these moments together."""
     groups: dict[tuple[str, str], list[Intervention]] = {}
     for row in rows:
         groups.setdefault((row.kind, _measure(row)), []).append(row)
-    others = {one.measure: one for one in unhelped}
-    return [
-        HelpKind(kind, len(found), _pooled_effect(found, measure, others.get(measure)))
-        for (kind, measure), found in sorted(
-            groups.items(), key=lambda pair: (pair[0][1] != RIGHT_ANSWERS, pair[0][1], -len(pair[1]))
-        )
-        if len(found) >= GROUP_AT_LEAST
-    ]
-
-
-def _pooled_effect(rows: list[Intervention], measure: str, other: Unhelped | None) -> Effect:
-    """All these moments together, before and after, beside those without help."""
-    parts = {
-        part: pooled([Share.from_json((row.effect or {}).get(part)) for row in rows])
-        for part in ("before", "after")
-    }
-    counted = {
-        part: sum(Share.from_json((row.effect or {}).get(part)).n for row in rows)
-        for part in ("before", "after")
-    }
-    before, after = parts["before"], parts["after"]
-    before_low, before_high = before.interval() or (None, None)
-    after_low, after_high = after.interval() or (None, None)
-    compared = (
-        comparison_of(BeforeAfter(before, after), BeforeAfter(other.before, other.after), other.episodes)
-        if other
-        else "insufficient_data"
+    kinds: list[HelpKind] = []
+    beside: dict[str, dict[UnhelpedMoment, BeforeAfter]] = {}
+    for (kind, measure), found in sorted(
+        groups.items(), key=lambda pair: (pair[0][1] != RIGHT_ANSWERS, pair[0][1], -len(pair[1]))
+    ):
+        if len(found) < GROUP_AT_LEAST:
+            continue
+        pairs = matched(found, moments)
+        if len(pairs) < GROUP_AT_LEAST:
+            pairs = []
+        kinds.append(HelpKind(kind, len(found), _pooled_effect(found, measure, pairs)))
+        beside.setdefault(measure, {}).update((moment, counts_of(moment)) for _, moment in pairs)
+    all_of = {measure: together(list(some.values())) for measure, some in beside.items() if some}
+    return tuple(kinds), tuple(
+        Unhelped(measure, len(beside[measure]), both.before, both.after) for measure, both in all_of.items()
     )
+
+
+def _pooled_effect(
+    rows: list[Intervention], measure: str, pairs: list[tuple[Intervention, UnhelpedMoment]]
+) -> Effect:
+    """All these moments together, before and after; those that have a match are compared with their matches."""
+    each = [_counts(row) for row in rows]
+    own, other = together(each), together([counts_of(moment) for _, moment in pairs])
+    before_low, before_high = own.before.interval() or (None, None)
+    after_low, after_high = own.after.interval() or (None, None)
     return Effect(
-        verdict=verdict_of(before, after),
-        before=before.value,
-        before_n=counted["before"],
+        verdict=verdict_of(own.before, own.after),
+        before=own.before.value,
+        before_n=sum(one.before.n for one in each),
         before_low=before_low,
         before_high=before_high,
-        after=after.value,
-        after_n=counted["after"],
+        after=own.after.value,
+        after_n=sum(one.after.n for one in each),
         after_low=after_low,
         after_high=after_high,
         window_s=600,
         measure=measure,
-        compared=compared,
-        unhelped_before=other.before.value if other else None,
-        unhelped_after=other.after.value if other else None,
-        unhelped_episodes=other.episodes if other else 0,
-        unhelped_among="class" if other else "",
+        compared=comparison_of(together([_counts(row) for row, _ in pairs]), other, len(pairs)),
+        unhelped_before=other.before.value,
+        unhelped_after=other.after.value,
+        unhelped_episodes=len(pairs),
+        unhelped_among="class" if pairs else "",
     )
-
-
-def _unhelped(
-    classroom: Classroom, helped: list[Intervention], since: dt.datetime, until: dt.datetime
-) -> Iterator[Unhelped]:
-    """Of each measure: episodes of the families that were helped, from when they had lasted as long as those."""
-    lasted: dict[str, list[float]] = {}
-    for row in helped:
-        if row.alert.event is not None:
-            seconds = (row.at - row.alert.event.detected_at).total_seconds()
-            lasted.setdefault(row.alert.alert_type, []).append(seconds)
-    found: dict[str, list[UnhelpedMoment]] = {}
-    for family, seconds in sorted(lasted.items()):
-        moments = UnhelpedMoment.objects.filter(
-            classroom=classroom,
-            family=family,
-            after_s=landmark_of(median(seconds)),
-            at__gte=since,
-            at__lt=until,
-        )
-        found.setdefault(measure_of(family), []).extend(moments.order_by("at", "id"))
-    for measure, moments_of in found.items():
-        if len(moments_of) >= GROUP_AT_LEAST:
-            both = pooled_moments(moments_of)
-            yield Unhelped(measure, len(moments_of), both.before, both.after)
 
 
 # ---------------------------------------------------------------- kinds of signals, ratings
