@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import tracemalloc
 import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
 
 from tests.xapi.conftest import VERB, Store, statement
+from usability.xapi import query, references
 from usability.xapi.models import XapiStatement
 
 pytestmark = pytest.mark.django_db
@@ -15,6 +19,15 @@ pytestmark = pytest.mark.django_db
 
 def new_id() -> str:
     return str(uuid.uuid4())
+
+
+@contextmanager
+def traced() -> Iterator[None]:
+    tracemalloc.start()
+    try:
+        yield
+    finally:
+        tracemalloc.stop()
 
 
 def ref(statement_id: str) -> dict[str, str]:
@@ -136,8 +149,6 @@ def test_pages_show_every_statement_once(store: Store, ascending: str) -> None:
 
 
 def test_a_page_ends_at_its_size(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    from usability.xapi import query
-
     monkeypatch.setattr(query, "PAGE_BYTES", 5_000)
     store.put([statement(result={"response": "x" * 2_000}) for _ in range(5)])
     store.put(statement(result={"response": "x" * 9_000}))
@@ -146,6 +157,15 @@ def test_a_page_ends_at_its_size(store: Store, monkeypatch: pytest.MonkeyPatch) 
 
     assert len(first["statements"]) == 1  # a single one may be larger
     assert len(store("GET", first["more"]).json()["statements"]) == 2
+
+
+def test_the_names_in_a_statement_do_not_stay_in_memory() -> None:
+    with traced():
+        for number in range(200):
+            references.keys_of(statement(object={"id": f"a:{number:03000}"}))
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+
+    assert kept_bytes < 100_000
 
 
 FILTERS = {
