@@ -149,7 +149,7 @@ def test_pages_show_every_statement_once(store: Store, ascending: str) -> None:
 
 
 def test_a_page_ends_at_its_size(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(query, "PAGE_BYTES", 5_000)
+    monkeypatch.setattr(query, "PAGE_BYTES", 6_000)
     store.put([statement(result={"response": "x" * 2_000}) for _ in range(5)])
     store.put(statement(result={"response": "x" * 9_000}))
 
@@ -157,6 +157,25 @@ def test_a_page_ends_at_its_size(store: Store, monkeypatch: pytest.MonkeyPatch) 
 
     assert len(first["statements"]) == 1  # a single one may be larger
     assert len(store("GET", first["more"]).json()["statements"]) == 2
+
+
+def test_a_statement_weighs_what_it_is_answered_with(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    """PostgreSQL gives 1e308 back with all its digits."""
+    monkeypatch.setattr(query, "PAGE_BYTES", 50_000)
+    store.put([statement(result={"extensions": {"a:b": [1e308] * 100}})] * 10)
+
+    assert len(store("GET", "statements").content) <= 50_000
+
+
+def test_what_does_not_fit_a_page_is_not_fetched(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(query, "PAGE_BYTES", 1)
+    store.put([statement(result={"response": "x" * 100_000})] * 30)
+
+    with traced():
+        query.page("maths", query.Filter())
+        _, most_bytes = tracemalloc.get_traced_memory()
+
+    assert most_bytes < 1_000_000
 
 
 def test_the_names_in_a_statement_do_not_stay_in_memory() -> None:

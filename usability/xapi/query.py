@@ -93,10 +93,10 @@ def page(app_name: str, asked: Filter) -> Page:
         values += asked.after
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT id, stored, body, attachments, is_within FROM ("  # noqa: S608 - constants
+            "SELECT id, stored, CASE WHEN is_within THEN body::text END, attachments, is_within FROM ("  # noqa: S608 - constants
             " SELECT p.id, p.stored, p.body, p.attachments, p.place,"
             " p.place <= %s AND (p.place = 1 OR sum(p.size_bytes) OVER (ORDER BY p.place) <= %s) AS is_within FROM ("
-            " SELECT s.id, s.stored, s.body::text AS body, s.attachments, s.size_bytes,"
+            " SELECT s.id, s.stored, s.body, s.attachments, s.size_bytes,"
             f" row_number() OVER (ORDER BY s.stored{order}, s.id{order}) AS place FROM ("
             f" SELECT * FROM xapi_statement s WHERE {' AND '.join(conditions)}"
             f" ORDER BY s.stored{order}, s.id{order} LIMIT %s) s) p) q ORDER BY place",

@@ -166,10 +166,12 @@ def _insert(
             "INSERT INTO xapi_statement (app_name, statement_id, stored, student_id, verb, body, digest,"
             " timestamp_given, keys, target_id, is_voiding, attachments, size_bytes)"
             " SELECT %s, u.statement_id, u.stored, u.student_id, u.verb, u.body, decode(u.digest, 'hex'),"
-            " u.timestamp_given, u.keys, u.target_id, u.is_voiding, u.attachments, u.size_bytes"
+            " u.timestamp_given, u.keys, u.target_id, u.is_voiding, u.attachments,"
+            # As it will be answered: 1e308 comes back with all its digits.
+            " octet_length(u.body::text) + u.attached_bytes"
             " FROM json_to_recordset(%s::json) AS u (statement_id uuid, stored timestamptz, student_id text, verb text,"
             " body jsonb, digest text, timestamp_given timestamptz, keys uuid[], target_id uuid, is_voiding boolean,"
-            " attachments varchar[], size_bytes bigint)"
+            " attachments varchar[], attached_bytes bigint)"
             " ON CONFLICT (app_name, statement_id) DO NOTHING RETURNING statement_id",
             [app_name, _encode(rows).decode()],
         )
@@ -190,25 +192,24 @@ class _Row(msgspec.Struct):
     target_id: uuid.UUID | None
     is_voiding: bool
     attachments: list[str]
-    size_bytes: int
+    attached_bytes: int
 
 
 def _row(one: Arrival, stored: dt.datetime, contents: Mapping[str, bytes]) -> _Row:
-    body = _encode(one.statement)
     pseudonym = pseudonym_of(one.statement["actor"])
     return _Row(
         statement_id=one.id,
         stored=stored,
         student_id=pseudonym if is_id(pseudonym, STUDENT_ID_LIMIT) else "",
         verb=one.statement["verb"]["id"],
-        body=msgspec.Raw(body),
+        body=msgspec.Raw(_encode(one.statement)),
         digest=one.digest.hex(),
         timestamp_given=one.given,
         keys=keys_of(one.statement),
         target_id=one.target,
         is_voiding=one.is_voiding,
         attachments=one.attachments,
-        size_bytes=len(body) + sum(len(contents.get(sha2, b"")) for sha2 in one.attachments),
+        attached_bytes=sum(len(contents.get(sha2, b"")) for sha2 in one.attachments),
     )
 
 
