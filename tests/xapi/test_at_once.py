@@ -166,3 +166,29 @@ def test_two_requests_of_a_pupil_do_not_both_take_the_last_room(
         until_waited_for()
 
     assert (first.status_code, second.result().status_code) == (204, 403)
+
+
+def test_two_requests_of_a_pupil_do_not_both_send_the_last_of_a_day(
+    key: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pupils, "DAY_LIMIT", 1)
+    token, _ = issue_session_token(principal_of(key()), student_id="ada", app_name="maths", ttl_s=60)
+
+    with transaction.atomic():
+        first = Store(token)("POST", "statements", statement())
+        second = beside(Store(token), "POST", "statements", statement())
+        until_waited_for()
+
+    assert (first.status_code, second.result().status_code) == (200, 429)
+
+
+def test_an_id_that_another_writer_is_just_taking_is_a_conflict(store: Store) -> None:
+    taken = str(uuid.uuid4())
+
+    with transaction.atomic():
+        store.put(statement("ben", "liked", id=taken))
+        second = beside(store, "POST", "statements", [statement(), statement(id=taken)])
+        until_waited_for()
+
+    assert second.result().json()["errors"][0]["loc"] == ["body", 1, "id"]
+    assert store.ids() == [taken]

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
+from django.db import connection
 
 from tests.xapi.conftest import VERB, Store, statement
 from usability.xapi import query, references
@@ -185,6 +186,23 @@ def test_the_names_in_a_statement_do_not_stay_in_memory() -> None:
         kept_bytes, _ = tracemalloc.get_traced_memory()
 
     assert kept_bytes < 100_000
+
+
+def test_a_batch_that_is_refused_for_an_id_leaves_nothing_in_the_index(store: Store) -> None:
+    """What is rolled back is counted by no bound, and no vacuum takes a name out of this index."""
+
+    def index_bytes() -> int:
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT pg_relation_size('statement_by_key')")
+            return cursor.fetchone()[0]
+
+    (taken,) = store.put(statement())
+    many = {"contextActivities": {"other": [{"id": f"a:{new_id()}"} for _ in range(10_000)]}}
+    before = index_bytes()
+
+    answer = store("POST", "statements", [statement(context=many), statement(did="passed", id=taken)])
+
+    assert (answer.status_code, index_bytes()) == (409, before)
 
 
 FILTERS = {

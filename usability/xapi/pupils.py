@@ -73,15 +73,17 @@ def check_call(pupil: Principal, *, resource: str, method: str, body: bytes) -> 
 
 
 def check_statements(
-    statements: Sequence[dict[str, Any]], place: Callable[[int], Place], *, app_name: str, student_id: str
+    statements: Sequence[dict[str, Any]], place: Callable[[int], Place], *, student_id: str
 ) -> None:
-    """Raises permission-denied unless all, found right before, are of this pupil alone; rate-limited after a full day.
-
-    Requests that are under way when the day fills up still pass.
-    """
+    """Raises permission-denied unless all, found right before, are of this pupil alone."""
     for index, statement in enumerate(statements):
         for loc, reason in _beyond_the_pupil(statement, student_id):
             raise _refused(reason, (*place(index), *loc))
+
+
+def check_day(*, app_name: str, student_id: str) -> None:
+    """Raises rate-limited after a full day. In the transaction that stores: the pupil's next request waits for it."""
+    _take_turn(app_name, student_id)
     day = XapiStatement.objects.filter(
         student_id=student_id, app_name=app_name, stored__gt=timezone.now() - dt.timedelta(days=1)
     ).aggregate(count=Count("id"), size_bytes=Sum("size_bytes", default=0))
@@ -124,8 +126,7 @@ def within_room(pupil: Principal) -> Iterator[None]:
     """
     limits = (DOCUMENTS_LIMIT, DOCUMENTS_LIMIT_BYTES, BODY_LIMIT_BYTES)
     with transaction.atomic():
-        with connection.cursor() as cursor:
-            cursor.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", [f"xapi {pupil.subject}"])
+        _take_turn(pupil.app_name, pupil.student_id)
         before = _room_taken(pupil)
         yield
         if any(
@@ -144,6 +145,13 @@ def _room_taken(pupil: Principal) -> tuple[int, int, int]:
         count=Count("id"), total=Sum(size, default=0), largest=Max(size, default=0)
     )
     return found["count"], found["total"], found["largest"]
+
+
+def _take_turn(app_name: str, student_id: str) -> None:
+    """Until the transaction ends no other request of this pupil writes."""
+    name = f"xapi student:{app_name} {student_id}"
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", [name])
 
 
 def _refused(reason: str, loc: Place = ()) -> Problem:

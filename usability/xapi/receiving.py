@@ -29,9 +29,7 @@ def receive(body: Body, sender: Sender, request: HttpRequest) -> Taken:
     try:
         arrivals = taking.judged(body, sender.version)
         if sender.student_id:
-            pupils.check_statements(
-                body.statements, body.place, app_name=sender.app_name, student_id=sender.student_id
-            )
+            pupils.check_statements(body.statements, body.place, student_id=sender.student_id)
         return taking.take(arrivals, body, sender, handing_over(request))
     except SeveralWrong as several:
         raise validation([FieldError(wrong.loc, wrong.msg) for wrong in several.wrongs]) from several

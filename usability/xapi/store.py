@@ -102,11 +102,14 @@ def store(
     """
     assert connection.in_atomic_block
     begin = _begin(app_name, is_alone=any(one.target for one in arrivals))
-    for place, one in enumerate(arrivals):
+    # Before anything is written: names that are rolled back stay in their index for ever.
+    known = _known(arrivals, {one.id for one in arrivals if "id" in one.statement}, app_name)
+    unknown = [one for one in arrivals if one.id not in known]
+    for place, one in enumerate(unknown):
         _complete(one, begin + dt.timedelta(microseconds=place), authority, version)
-    new_ids = _insert(arrivals, contents, app_name, begin)
-    _refuse_others(arrivals, new_ids, app_name)
-    new = [one for one in arrivals if one.id in new_ids]
+    new_ids = _insert(unknown, contents, app_name, begin)
+    _known(arrivals, {one.id for one in unknown} - new_ids, app_name)  # another writer was quicker
+    new = [one for one in unknown if one.id in new_ids]
     if new:
         _pass_on_keys(new, app_name)
         _keep_attachments(new, contents, app_name)
@@ -213,22 +216,24 @@ def _row(one: Arrival, stored: dt.datetime, contents: Mapping[str, bytes]) -> _R
     )
 
 
-def _refuse_others(arrivals: Sequence[Arrival], new_ids: set[uuid.UUID], app_name: str) -> None:
-    """Raises Conflict where a statement with the id of one that arrived says something else."""
-    old = {one.id: (place, one) for place, one in enumerate(arrivals) if one.id not in new_ids}
-    if not old:
-        return
+def _known(arrivals: Sequence[Arrival], ids: set[uuid.UUID], app_name: str) -> set[uuid.UUID]:
+    """Which of these ids are stored. Raises Conflict where one says something else than what arrived with it."""
+    if not ids:
+        return set()
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT statement_id, digest, timestamp_given FROM xapi_statement"
             " WHERE app_name = %s AND statement_id = ANY(%s)",
-            [app_name, list(old)],
+            [app_name, list(ids)],
         )
-        for statement_id, digest, given in cursor.fetchall():
-            place, one = old[statement_id]
-            is_other_time = one.given is not None and given is not None and one.given != given
-            if bytes(digest) != one.digest or is_other_time:
-                raise Conflict(place)
+        rows = cursor.fetchall()
+    arrived = {one.id: (place, one) for place, one in enumerate(arrivals)}
+    for statement_id, digest, given in rows:
+        place, one = arrived[statement_id]
+        is_other_time = one.given is not None and given is not None and one.given != given
+        if bytes(digest) != one.digest or is_other_time:
+            raise Conflict(place)
+    return {row[0] for row in rows}
 
 
 def _pass_on_keys(new: Sequence[Arrival], app_name: str) -> None:

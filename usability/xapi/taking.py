@@ -22,7 +22,7 @@ from usability.ingest import direct, health
 from usability.ingest.adapters import xapi as adapter
 from usability.ingest.copy import Encoded
 from usability.ingest.decode import Decoded, Rules, judge_values
-from usability.xapi import multipart, signatures, statement, store
+from usability.xapi import multipart, pupils, signatures, statement, store
 from usability.xapi.statement import attachments_of
 from usability.xapi.store import Arrival
 from usability.xapi.values import Place, Wrong
@@ -163,9 +163,11 @@ def _check_attachments(found: dict[str, Any], body: Body, loc: Place, version: V
 
 
 def take(arrivals: list[Arrival], body: Body, sender: Sender, committed: Committed | None = None) -> Taken:
-    """Store the statements and their metrics, all or nothing. Raises store.Conflict."""
+    """Store the statements and their metrics, all or nothing. Raises store.Conflict; rate-limited for a pupil."""
     received_at = dt.datetime.now(tz=dt.UTC)
     with transaction.atomic():
+        if sender.student_id:
+            pupils.check_day(app_name=sender.app_name, student_id=sender.student_id)
         new = arrivals
         if settings.GAIA.xapi_lrs_enabled:
             new = store.store(
