@@ -190,9 +190,22 @@ def test_a_signature_that_its_certificate_did_not_make_is_refused(store: Store) 
     assert answer.status_code == 400
 
 
-@pytest.mark.parametrize("algorithm", ["none", "HS256", "ES256", 7])
+@pytest.mark.parametrize("algorithm", ["none", "HS256", "ES256", 7, ["RS256"]])
 def test_only_rsa_signatures_are_taken(store: Store, algorithm: Any) -> None:
     assert store("POST", "statements", **signed(statement(), alg=algorithm)).status_code == 400
+
+
+@pytest.mark.parametrize(
+    ("usual", "odd"),
+    [("a003020102", "a003020107"), ("2a864886f70d010101", "2a864886f70d012f01")],
+    ids=["version", "kind of key"],
+)
+def test_a_certificate_that_nobody_can_read_is_refused(store: Store, usual: str, odd: str) -> None:
+    changed = base64.b64decode(certificate()).replace(bytes.fromhex(usual), bytes.fromhex(odd))
+
+    answer = store("POST", "statements", **signed(statement(), x5c=[base64.b64encode(changed).decode()]))
+
+    assert answer.status_code == 400
 
 
 def test_a_signature_must_be_in_the_request(store: Store) -> None:

@@ -8,12 +8,11 @@ the signer is, nobody vouches for: no chain is followed and no certificate is fe
 from __future__ import annotations
 
 import base64
-import binascii
 from typing import Any
 
 import msgspec
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
@@ -46,7 +45,7 @@ def check(
         raise Wrong(loc, "a signature is a JWS in its compact form")
     header = _json(parts[0], loc, "the header of the JWS")
     algorithm = header.get("alg")
-    if algorithm not in ALGORITHMS:
+    if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
         raise Wrong(loc, f"a signature needs one of the algorithms {', '.join(ALGORITHMS)}")
     payload = _json(parts[1], loc, "the payload of the JWS")
     if sameness.digest(_as_told(statement(payload, loc, version))) != sameness.digest(_as_told(signed)):
@@ -83,7 +82,7 @@ def _check_key(
     try:
         certificate = x509.load_der_x509_certificate(base64.b64decode(chain[0], validate=True))
         key = certificate.public_key()
-    except (ValueError, TypeError, LookupError, binascii.Error) as error:
+    except (ValueError, TypeError, LookupError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
         raise Wrong(loc, "x5c of the JWS must hold a certificate") from error
     if not isinstance(key, rsa.RSAPublicKey) or key.key_size > KEY_BITS_LIMIT:
         raise Wrong(loc, f"the certificate needs an RSA key of at most {KEY_BITS_LIMIT:,} bits")
