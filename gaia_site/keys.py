@@ -52,6 +52,7 @@ READ_TIMEOUT_S = 2.0
 USED_RESOLUTION_S = 60
 TOKEN_TTL_LIMIT_S = 86_400
 
+_PREFIX = re.compile(r"[0-9a-f]{12}")
 _ORIGIN = re.compile(r"\*|[a-z][a-z0-9+.-]*://[^/\s]+")  # pages inside apps have schemes of their own
 
 _IMPLIED: dict[str, frozenset[str]] = {
@@ -214,7 +215,7 @@ def _prefix(secret: str) -> str:
     """The key prefix inside a key or a session token; raises not-authenticated for anything else."""
     mark, _, rest = secret.partition("_")
     prefix, _, tail = rest.partition("_")
-    if mark not in (KEY_MARK, TOKEN_MARK) or len(prefix) != 12 or not tail or len(secret) > 2_000:
+    if mark not in (KEY_MARK, TOKEN_MARK) or not _PREFIX.fullmatch(prefix) or not tail or len(secret) > 2_000:
         raise Problem("not-authenticated", "This is not an API key of this system.")
     return prefix
 

@@ -58,6 +58,10 @@ def test_what_is_no_key_is_refused(secret):
     refused(secret)
 
 
+def test_a_key_with_nul_in_it_is_refused_and_not_taken_for_a_database_that_is_away():
+    refused("gaia_0123456789a\0_x")
+
+
 def test_a_revoked_key_is_refused_within_a_second(owner, monkeypatch):
     key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     principal_of(secret)
