@@ -64,6 +64,8 @@ def test_some_parameters_can_be_changed_alone():
         ({"budget": {"burst": -1}}, ("budget", "burst"), ">= 0"),
         ({"late_s": 5}, ("late_s",), ">= 30"),
         ({"quiet_hours": [{"start": "25:00", "end": "06:00"}]}, ("quiet_hours", "0", "start"), "regex"),
+        ({"quiet_hours": [{"start": "12:00", "end": "13:00\n"}]}, ("quiet_hours", "0", "end"), "regex"),
+        ({"quiet_hours": [{"start": "12:00", "end": "1\u0663:00"}]}, ("quiet_hours", "0", "end"), "regex"),
         ({"episodes": {"weights": {"help": 11}}}, ("episodes", "weights", "help"), "<= 10"),
     ],
 )

@@ -11,7 +11,7 @@ from usability.detection.registry import BY_NAME, DETECTORS
 
 Seconds = Annotated[int, msgspec.Meta(ge=0, le=86_400)]
 Weight = Annotated[float, msgspec.Meta(ge=0, le=10)]
-Clock = Annotated[str, msgspec.Meta(pattern=r"^([01]\d|2[0-3]):[0-5]\d$")]
+Clock = Annotated[str, msgspec.Meta(pattern=r"\A([01][0-9]|2[0-3]):[0-5][0-9]\Z")]
 
 
 class InvalidProfile(ValueError):
