@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import tracemalloc
 import uuid
 from collections.abc import Iterator
@@ -13,7 +14,9 @@ from django.db import connection
 
 from tests.xapi.conftest import VERB, Store, statement
 from usability.xapi import query, references
-from usability.xapi.models import XapiStatement
+from usability.xapi import store as records
+from usability.xapi.models import XapiActivity, XapiStatement
+from usability.xapi.versions import Version
 
 pytestmark = pytest.mark.django_db
 
@@ -186,6 +189,27 @@ def test_the_names_in_a_statement_do_not_stay_in_memory() -> None:
         kept_bytes, _ = tracemalloc.get_traced_memory()
 
     assert kept_bytes < 100_000
+
+
+def test_long_addresses_that_go_wrong_at_their_end_are_refused_at_once(store: Store) -> None:
+    """While a pattern is tried, the whole process stands still."""
+    actor = {"account": {"homePage": "https://" + "a" * 3_990 + " ", "name": "ada"}}
+    store.put(statement())
+    begun_s = time.process_time()
+
+    assert store("POST", "statements", [statement(actor=actor)] * 20).status_code == 400
+    assert time.process_time() - begun_s < 1  # to the square of their length it is several seconds
+
+
+def test_many_definitions_of_one_activity_are_joined_in_one_pass() -> None:
+    told = [{"id": "a:b", "definition": {"name": {f"x-{number}": ""}}} for number in range(50_000)]
+    one = records.arrival(statement(context={"contextActivities": {"other": told}}), uuid.uuid4())
+    begun_s = time.process_time()
+
+    records.store([one], {}, app_name="maths", authority=statement()["actor"], version=Version.V1)
+
+    assert time.process_time() - begun_s < 4  # to the square of their number it is ten seconds
+    assert len(XapiActivity.objects.get().definition["name"]) == len(told)
 
 
 def test_a_batch_that_is_refused_for_an_id_leaves_nothing_in_the_index(store: Store) -> None:

@@ -90,10 +90,10 @@ def _components(value: Any, loc: Place) -> None:
             values.language_map(found["description"], (*place, "description"))
 
 
-def joined(known: dict[str, Any], newer: dict[str, Any]) -> dict[str, Any]:
-    """Two definitions of one activity: of equal properties the newer counts, languages are gathered."""
-    both = known | newer
-    for name in (*_MAPS, "extensions"):
-        if name in known and name in newer:
-            both[name] = known[name] | newer[name]
-    return both
+def join(known: dict[str, Any], newer: dict[str, Any]) -> None:
+    """Add a definition to `known`, which began empty: of equal properties the newer counts, languages are gathered."""
+    for name, told in newer.items():
+        if name in (*_MAPS, "extensions"):
+            known.setdefault(name, {}).update(told)
+        else:
+            known[name] = told

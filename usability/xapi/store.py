@@ -20,7 +20,7 @@ from django.db import connection, transaction
 from gaia_site.bodies import too_large
 from usability.ingest.decode import STUDENT_ID_LIMIT, is_id
 from usability.xapi import sameness, values
-from usability.xapi.activities import joined
+from usability.xapi.activities import join
 from usability.xapi.actors import pseudonym_of
 from usability.xapi.query import PAGE_BYTES
 from usability.xapi.references import Role, activities_in, key, keys_of
@@ -284,7 +284,7 @@ def _keep_definitions(new: Sequence[Arrival], app_name: str) -> None:
     for one in new:
         for activity in activities_in(one.statement):
             if activity.get("definition"):
-                told[activity["id"]] = joined(told.get(activity["id"], {}), activity["definition"])
+                join(told.setdefault(activity["id"], {}), activity["definition"])
     if not told:
         return
     ordered = sorted((key(Role.ACTIVITY, iri), iri, _encode(told[iri]).decode()) for iri in told)

@@ -17,7 +17,7 @@ IRI_LIMIT = 4_000
 SHOWN_LIMIT = 60
 
 _IRI = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:[^\s<>\"{}|\\^`\x00-\x1f]+")
-_IRL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://[^\s<>\"{}|\\^`\x00-\x1f/?#]+[^\s<>\"{}|\\^`\x00-\x1f]*")
+_IRL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://[^\s<>\"{}|\\^`\x00-\x1f/?#][^\s<>\"{}|\\^`\x00-\x1f]*")
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[1-8][0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}", re.IGNORECASE)
 _MBOX = re.compile(r"mailto:[^\s@:/?#<>\"]+@[^\s@:/?#<>\"]+", re.IGNORECASE)
 _SHA1 = re.compile(r"[0-9a-f]{40}", re.IGNORECASE)
