@@ -166,7 +166,7 @@ def test_a_signed_statement_is_stored(store: Store) -> None:
 def test_a_signature_that_is_attached_a_thousand_times_is_checked_once(monkeypatch: Any) -> None:
     jws = b"header.payload.signature"
     attachment = described(jws, usageType=SIGNATURE, contentType="application/octet-stream")
-    body = taking.Body([statement() | {"attachments": [attachment] * 1_000}], {attachment["sha2"]: jws})
+    body = taking.Body([statement() | {"attachments": [attachment] * 10}] * 100, {attachment["sha2"]: jws})
     checked = []
     monkeypatch.setattr(taking.signatures, "check", lambda *told: checked.append(told))
 
@@ -180,6 +180,16 @@ def test_a_signature_of_another_statement_is_refused(store: Store) -> None:
 
     assert answer.status_code == 400
     assert "not this statement" in answer.json()["detail"]
+
+
+def test_a_signature_that_is_right_for_one_statement_does_not_pass_for_the_next(store: Store) -> None:
+    sent = signed(statement())
+    body = taking.body_of(sent["content_type"], sent["body"])
+    (hers,), (jws,) = body.statements, body.contents.values()
+
+    answer = store("POST", "statements", **mixed([hers, hers | statement("ben")], part(jws)))
+
+    assert [error["loc"] for error in answer.json()["errors"]] == [["body", 1, "attachments", 0]]
 
 
 def test_a_signature_that_its_certificate_did_not_make_is_refused(store: Store) -> None:

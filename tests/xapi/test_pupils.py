@@ -17,6 +17,7 @@ from gaia_site import cors, throttling
 from gaia_site.keys import issue_session_token, principal_of, revoke_key
 from gaia_site.models import ApiKey
 from tests.xapi.conftest import VERB, Store, statement
+from tests.xapi.test_attachments import signed
 from usability.models import UsabilityMetric
 from usability.services.pupil_data import erase_pupil, export_pupil
 from usability.xapi import pupils
@@ -166,6 +167,10 @@ def test_a_batch_is_refused_whole_for_a_statement(ada: Store, which: str) -> Non
     (loc,) = (error["loc"] for error in answer.json()["errors"])
     assert (loc[1], loc[-1]) == (1, part)
     assert not XapiStatement.objects.exists()
+
+
+def test_her_signature_is_refused_before_anybody_checks_it(ada: Store) -> None:
+    assert ada("POST", "statements", **signed(statement(), alg="none")).status_code == 403
 
 
 # ---------------------------------------------------------------- her statements

@@ -11,7 +11,7 @@ In the scopes of xAPI 1.0.3, part three, section 4.2: `statements/write`, `state
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -70,6 +70,12 @@ def check_call(pupil: Principal, *, resource: str, method: str, body: bytes) -> 
 
 
 # ---------------------------------------------------------------- statements
+
+
+def check_parts(contents: Mapping[str, bytes]) -> None:
+    """Raises permission-denied where attachments came along; before a signature is checked, which may take long."""
+    if contents:
+        raise _refused("sends no attachments")
 
 
 def check_statements(

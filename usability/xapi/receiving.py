@@ -26,6 +26,8 @@ def sender_of(caller: Principal, base_url: str, version: Version) -> Sender:
 
 def receive(body: Body, sender: Sender, request: HttpRequest) -> Taken:
     """Judge and store what a request brought. Raises a Problem that names every place that is wrong."""
+    if sender.student_id:
+        pupils.check_parts(body.contents)
     try:
         arrivals = taking.judged(body, sender.version)
         if sender.student_id:

@@ -34,12 +34,14 @@ def is_signature(attachment: dict[str, Any]) -> bool:
     return attachment["usageType"] == SIGNATURE
 
 
-def check(
-    signed: dict[str, Any], attachment: dict[str, Any], content: bytes, loc: Place, version: Version
-) -> None:
-    """Raises Wrong unless `content` is a signature of this very statement."""
+def check_type(attachment: dict[str, Any], loc: Place) -> None:
+    """Raises Wrong unless it has the media type of a signature."""
     if attachment["contentType"].partition(";")[0].strip().lower() != "application/octet-stream":
         raise Wrong((*loc, "contentType"), "a signature has the type application/octet-stream")
+
+
+def check(signed_digest: bytes, content: bytes, loc: Place, version: Version) -> None:
+    """Raises Wrong unless `content` is a signature of the very statement that has this `digest_of`."""
     parts = content.split(b".")
     if len(parts) != 3:
         raise Wrong(loc, "a signature is a JWS in its compact form")
@@ -48,14 +50,14 @@ def check(
     if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
         raise Wrong(loc, f"a signature needs one of the algorithms {', '.join(ALGORITHMS)}")
     payload = _json(parts[1], loc, "the payload of the JWS")
-    if sameness.digest(_as_told(statement(payload, loc, version))) != sameness.digest(_as_told(signed)):
+    if digest_of(statement(payload, loc, version)) != signed_digest:
         raise Wrong(loc, "what was signed is not this statement")
     _check_key(header, parts, ALGORITHMS[algorithm](), loc)
 
 
-def _as_told(whole: dict[str, Any]) -> dict[str, Any]:
-    """Without attachments: the signature was made before it became one."""
-    return {name: inner for name, inner in whole.items() if name != "attachments"}
+def digest_of(whole: dict[str, Any]) -> bytes:
+    """Of a statement without attachments: the signature was made before it became one."""
+    return sameness.digest({name: inner for name, inner in whole.items() if name != "attachments"})
 
 
 def _json(part: bytes, loc: Place, what: str) -> dict[str, Any]:

@@ -117,10 +117,11 @@ def _body(value: Any, contents: dict[str, bytes]) -> Body:
 def judged(body: Body, version: Version) -> list[Arrival]:
     """The statements of a body, each obeying the rules. Raises Wrong or SeveralWrong."""
     arrivals, wrongs = [], []
+    checked: set[tuple[str, bytes]] = set()
     for index, value in enumerate(body.statements):
         try:
             found = statement.statement(value, body.place(index), version)
-            _check_attachments(found, body, body.place(index), version)
+            _check_attachments(found, body, body.place(index), version, checked)
             # Not version 7 as elsewhere: clients that go by RFC 4122 refuse it, and every page it is on.
             arrivals.append(store.arrival(found, uuid.uuid4()))
         except Wrong as wrong:
@@ -139,13 +140,15 @@ def judged(body: Body, version: Version) -> list[Arrival]:
     return arrivals
 
 
-def _check_attachments(found: dict[str, Any], body: Body, loc: Place, version: Version) -> None:
+def _check_attachments(
+    found: dict[str, Any], body: Body, loc: Place, version: Version, checked: set[tuple[str, bytes]]
+) -> None:
     """Every attachment came along or says where it is, and signatures are right.
 
     The digest proves the content; a `length` that differs from it is the client's word and stays. To check a signature
-    takes as long as its statement is large: each is checked once, however often it is attached.
+    takes as long as it is large: however often a request attaches it, it is `checked` once for statements that are the same.
     """
-    signed: set[str] = set()
+    digest = b""
     for index, one in enumerate(attachments_of(found)):
         place = (*loc, "attachments", index)
         sha2 = one["sha2"].lower()
@@ -154,9 +157,12 @@ def _check_attachments(found: dict[str, Any], body: Body, loc: Place, version: V
             if "fileUrl" not in one:
                 raise Wrong(place, "neither a part of this request nor a fileUrl has its content")
             continue
-        if signatures.is_signature(one) and sha2 not in signed:
-            signatures.check(found, one, content, place, version)
-            signed.add(sha2)
+        if signatures.is_signature(one):
+            signatures.check_type(one, place)
+            digest = digest or signatures.digest_of(found)
+            if (sha2, digest) not in checked:
+                signatures.check(digest, content, place, version)
+                checked.add((sha2, digest))
     for index, one in enumerate(found.get("attachments", ())):
         if signatures.is_signature(one) and one["sha2"].lower() not in body.contents:
             raise Wrong((*loc, "attachments", index), "a signature must be a part of the request")
