@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import io
 import json
+import time
 import zipfile
 from typing import TYPE_CHECKING, Any
 
@@ -753,6 +754,33 @@ def test_a_damaged_zip_is_refused_in_a_sentence(run: Any) -> None:
 
     with pytest.raises(CommandError, match="is not a zip that can be read"):
         run(bytes(raw))
+
+
+def test_a_zip_whose_names_are_not_the_utf_8_they_claim_is_refused_in_a_sentence(run: Any) -> None:
+    raw = zipped(BULK | {"\xe9.txt": ""}).replace(b"\xc3\xa9.txt", b"\xff\xff.txt")
+
+    with pytest.raises(CommandError, match="is not a zip that can be read"):
+        run(raw)
+
+
+@pytest.mark.parametrize("method", [zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA])
+def test_what_cannot_be_unpacked_within_a_bound_is_not_unpacked(run: Any, method: int) -> None:
+    out = io.BytesIO()
+    with zipfile.ZipFile(out, "w", method) as archive:
+        archive.writestr("manifest.csv", manifest({}))
+
+    with pytest.raises(CommandError, match="is not packed by deflate"):
+        run(out.getvalue())
+
+
+def test_a_header_of_very_many_columns_is_read_in_one_pass(written: Any) -> None:
+    header = "sourcedId,name,type," + ",".join(f"c{number}" for number in range(30_000))
+    path = written(zipped({"orgs": header}))
+    begun_s = time.process_time()
+
+    parse.read_roster(path)
+
+    assert time.process_time() - begun_s < 2  # to the square of their number it is a quarter of a minute
 
 
 def test_a_file_that_is_not_there_is_told(db: None, tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ import io
 import re
 import zipfile
 import zlib
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -363,7 +364,7 @@ def _texts(path: Path, issues: _Issues) -> dict[str, str]:
     try:
         with zipfile.ZipFile(path) as archive:
             return _members(path.name, archive, issues)
-    except (zipfile.BadZipFile, zlib.error, EOFError, NotImplementedError) as error:
+    except (zipfile.BadZipFile, zlib.error, EOFError, NotImplementedError, UnicodeDecodeError) as error:
         raise RosterError([Issue(path.name, 0, "", f"is not a zip that can be read ({error})")]) from error
 
 
@@ -384,6 +385,9 @@ def _members(zip_name: str, archive: zipfile.ZipFile, issues: _Issues) -> dict[s
             issues.add(entry.filename, 0, "", "is in the zip twice")
         elif entry.flag_bits & 1:
             issues.add(entry.filename, 0, "", "is encrypted")
+        elif entry.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
+            # Python unpacks the other kinds whole, however little is asked for.
+            issues.add(entry.filename, 0, "", "is not packed by deflate, as OneRoster asks")
         else:
             raw = _bytes(archive, entry, min(FILE_LIMIT_BYTES, room))
             room -= len(raw)
@@ -516,8 +520,8 @@ def _is_header(file: str, line: int, header: list[str], needed: tuple[str, ...],
     if not set(needed).intersection(header):
         issues.add(file, line, "", f"is no header; the first line names the columns: {', '.join(needed)}")
         return False
-    for column in dict.fromkeys(header):
-        if header.count(column) > 1:
+    for column, count in Counter(header).items():
+        if count > 1:
             issues.add(file, line, column, "is there more than once")
     for column in needed:
         if column not in header:
