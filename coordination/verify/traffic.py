@@ -685,7 +685,14 @@ async def _work_as(client: Client, name: str, token: int) -> None:
 
 
 async def _claim(client: Client, name: str, token: int) -> Answer | None:
-    body = {"session_name": name, "lease_token": token, "max": 1, "wait_s": CLAIM_WAIT_S}
+    """Of the run's own type: a task of a running system that asks for no capability fits any session."""
+    body = {
+        "session_name": name,
+        "lease_token": token,
+        "max": 1,
+        "wait_s": CLAIM_WAIT_S,
+        "task_types": [client.traffic.names.task_type],
+    }
     return await client.do(
         "task.claim",
         None,
