@@ -17,6 +17,12 @@ from gaia_site.background import hand_back_connection
 
 PROBE_TIMEOUT_S = 2.0
 
+# It fails where a write would, but locks no table: behind a migration the probes of all web processes would wait at once.
+_WOULD_WRITE = """DO $$ BEGIN
+    PERFORM 'django_session'::regclass;
+    IF current_setting('transaction_read_only')::bool THEN RAISE read_only_sql_transaction; END IF;
+END $$"""
+
 
 @require_safe
 def healthz(request: HttpRequest) -> JsonResponse:
@@ -45,10 +51,10 @@ def metrics(request: HttpRequest) -> HttpResponse:
 
 
 def _database_answers() -> bool:
-    """To a write, though it is of no row: a standby answers reads."""
+    """With our tables, and to writes: a standby answers reads."""
     try:
         with connection.cursor() as cursor:
-            cursor.execute("DELETE FROM django_session WHERE false")
+            cursor.execute(_WOULD_WRITE)
     except DatabaseError:
         return False
     finally:

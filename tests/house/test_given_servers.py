@@ -101,6 +101,23 @@ def test_with_a_standby_it_is_not_ready_until_it_has_connected_anew(monkeypatch:
         assert [health._database_answers(), health._database_answers()] == [False, True]
 
 
+def test_a_migration_that_holds_every_table_does_not_hold_up_readiness(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with database_with(options="-c lock_timeout=1s") as own, connection.cursor() as migration:
+        monkeypatch.setattr(health, "connection", own)
+        migration.execute(f"LOCK {', '.join(connection.introspection.table_names())}")
+
+        assert health._database_answers()
+
+
+def test_without_its_tables_it_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    with database_with(options="-c search_path=nowhere") as own:
+        monkeypatch.setattr(health, "connection", own)
+
+        assert not health._database_answers()
+
+
 @pytest.mark.parametrize("encoding", ["LATIN1", "SQL_ASCII"])
 def test_no_tables_are_made_in_a_database_that_cannot_hold_every_name(
     encoding: str, monkeypatch: pytest.MonkeyPatch
