@@ -95,6 +95,8 @@ _POOL = {
     "connection_class": WatchedConnection,
     "min_size": 1,
     "max_size": GAIA.database_pool_max,
+    # So often one that nobody needed is ended. Where connections are few, ingest finds none while others lie idle.
+    "max_idle": 10,
     "timeout": 5,
     "reconnect_timeout": 5,
 }

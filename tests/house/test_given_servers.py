@@ -20,6 +20,7 @@ from django.db.utils import ConnectionHandler
 from gaia_site import env, health, throttling
 from gaia_site.env import WrongSetting
 from gaia_site.statements import Statement
+from tests.cluster import eventually
 from usability.stored_stream import StreamReader
 
 pytestmark = pytest.mark.django_db
@@ -70,6 +71,15 @@ def test_connections_that_the_server_ended_while_they_were_idle_cost_no_wait() -
         assert asked(connection, ending) == 5
 
         assert asked(own, "SELECT 1") == 1
+
+
+def test_a_connection_that_nobody_needs_is_left_to_others() -> None:
+    with database_with() as own:
+        own.pool.open(wait=True)
+        with own.pool.connection(), own.pool.connection():
+            most = own.pool.get_stats()["pool_size"]
+
+        eventually(lambda: own.pool.get_stats()["pool_size"] < most, timeout_s=30)
 
 
 def test_a_write_to_a_standby_is_an_outage_and_its_connection_is_not_used_again() -> None:

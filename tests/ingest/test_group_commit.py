@@ -314,6 +314,31 @@ async def test_what_a_standby_refuses_is_to_be_sent_again_by_another_connection(
     assert isinstance(refused.done.exception(), buffer.Unavailable)
 
 
+@pytest.fixture
+def role_with_one_connection(stored: None) -> Iterator[str]:
+    role = f"one_{uuid7().hex}"
+    with psycopg.connect(_conninfo(), autocommit=True) as admin:
+        admin.execute(
+            f"CREATE ROLE {role} LOGIN PASSWORD '{role}' CONNECTION LIMIT 1"
+            " IN ROLE pg_read_all_data, pg_write_all_data"
+        )
+        yield f"{_conninfo()} user={role} password={role}"
+        admin.execute(f"DROP ROLE {role}")
+
+
+async def test_where_there_is_no_second_connection_the_first_stores_all(
+    role_with_one_connection: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(buffer, "ROWS_A_COMMIT", 1)  # so that something is left for the second
+    commits = buffer.GroupCommit(role_with_one_connection, lambda batches: None)
+    await commits.store(batch(0))
+
+    answers = await asyncio.gather(*(commits.store(batch(1)) for _ in range(50)), return_exceptions=True)
+    await commits.close()
+
+    assert answers == [False] * 50
+
+
 async def test_the_log_says_why_no_connection_was_made(
     stored: None, caplog: pytest.LogCaptureFixture
 ) -> None:

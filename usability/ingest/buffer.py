@@ -133,6 +133,7 @@ class GroupCommit:
         self._arrived = asyncio.Event()
         self._gathered = asyncio.Event()
         self._writers: list[asyncio.Task[None]] = []
+        self._connected: set[asyncio.Task[None] | None] = set()
         self._closing = False
         self._counts: Counter[CountKey] = Counter()
         self._counts_due_s = 0.0
@@ -184,12 +185,20 @@ class GroupCommit:
 
     async def _write_for_ever(self) -> None:
         connection: psycopg.AsyncConnection | None = None
+        writer = asyncio.current_task()
         try:
             while True:
+                if connection is None:
+                    self._connected.discard(writer)
+                else:
+                    self._connected.add(writer)
                 while not self._waiting and not self._has_counts_due():
                     if self._closing and not self._counts:
                         return
                     await self._wait_for_work()
+                if connection is None and self._connected:
+                    connection = await self._second_connection()
+                    continue
                 if self._committing:
                     await self._gather()
                 group = self._take()
@@ -200,8 +209,19 @@ class GroupCommit:
                     self._committing -= 1
                     self._gathered.set()
         finally:
+            self._connected.discard(writer)
             if connection is not None:
                 await connection.close()
+
+    async def _second_connection(self) -> psycopg.AsyncConnection | None:
+        """Made before anything is taken: where the database has none to spare, the first stores all."""
+        try:
+            async with asyncio.timeout(COMMIT_TIMEOUT_S):
+                return await self._connect()
+        except (psycopg.Error, OSError) as error:
+            log.warning("ingest_has_one_connection", extra={"reason": str(error)})
+            await asyncio.sleep(RECONNECT_PAUSE_S)
+            return None
 
     async def _gather(self) -> None:
         """Let more arrive while the other connection is busy."""
