@@ -145,6 +145,6 @@ async def _result_of(lent: WatchedConnection) -> PGresult:
     results = await wait_async(lent.watched(execute(lent.pgconn)), lent.pgconn.socket, interval=WAKE_EVERY_S)
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:
-            with lent.left_if_read_only():
+            with lent.left_if_unfit():
                 raise error_from_result(result)
     return results[0]

@@ -47,21 +47,30 @@ class WatchedConnection(psycopg.Connection):
     def wait(self, gen: PQGen[RV], *args: Any, **kwargs: Any) -> RV:
         """Where psycopg waits, for whatever it is. Raises Silence, and the connection is then broken."""
         try:
-            with self.left_if_read_only():
+            with self.left_if_unfit():
                 return super().wait(self.watched(gen), *args, **kwargs)
         except Silence:
             self.pgconn.finish()
             raise
 
     @contextmanager
-    def left_if_read_only(self) -> Iterator[None]:
-        """A server that takes no writes is as good as away. After a failover the next connection may find one that does."""
+    def left_if_unfit(self) -> Iterator[None]:
+        """A refusal that this connection would get again and again, and the next one may not, is as good as an outage.
+
+        After a failover the next may find a server that takes writes; after a migration it prepares its statements anew.
+        """
         try:
             yield
         except psycopg.errors.ReadOnlySqlTransaction as error:
             log.error("database_read_only")  # noqa: TRY400  whoever gets the error has its traceback
             self.pgconn.finish()
             raise psycopg.OperationalError("PostgreSQL is read-only") from error
+        except psycopg.errors.FeatureNotSupported as error:
+            if error.diag.source_function != "RevalidateCachedQuery":  # its words depend on the language
+                raise
+            log.warning("database_plan_outdated")
+            self.pgconn.finish()
+            raise psycopg.OperationalError("the type of a column has changed") from error
 
     def watched(self, exchange: PQGen[RV]) -> PQGen[RV]:
         """The same exchange, which raises Silence. Whoever waits for it wakes it now and then with nothing ready."""

@@ -6,7 +6,7 @@ import datetime as dt
 import itertools
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -80,6 +80,26 @@ def test_a_connection_that_nobody_needs_is_left_to_others() -> None:
             most = own.pool.get_stats()["pool_size"]
 
         eventually(lambda: own.pool.get_stats()["pool_size"] < most, timeout_s=30)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_plan_that_a_migration_has_outdated_fails_once_and_as_an_outage() -> None:
+    def read() -> str:
+        with closing(own):
+            return asked(own, "SELECT name FROM widened")
+
+    pool = connection.settings_dict["OPTIONS"]["pool"] | {"max_size": 1}
+    with database_with(pool=pool, prepare_threshold=0) as own, connection.cursor() as migration:
+        migration.execute("CREATE TABLE widened AS SELECT 'ada'::varchar(10) AS name")
+        try:
+            read()
+            migration.execute("ALTER TABLE widened ALTER name TYPE varchar(20)")
+
+            with pytest.raises(OperationalError, match="has changed"):
+                read()
+            assert read() == "ada"
+        finally:
+            migration.execute("DROP TABLE widened")
 
 
 def test_a_write_to_a_standby_is_an_outage_and_its_connection_is_not_used_again() -> None:
