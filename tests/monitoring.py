@@ -26,6 +26,7 @@ def queries() -> list[tuple[str, str]]:
     """Each expression of an alert or a panel, with the text in which labels of its result are shown."""
     panels = json.loads((FOLDER / "dashboard.json").read_text())["panels"]
     targets = [target for panel in panels for target in panel.get("targets", ())]
+    targets = [target for target in targets if "ALERTS{" not in target["expr"]]  # of no process
     return [
         *((rule["expr"], rule["annotations"]["summary"]) for rule in rules()),
         *((target["expr"], target.get("legendFormat", "")) for target in targets),
