@@ -29,6 +29,8 @@ from coordination.machine.outcomes import Accepted
 POSTS = 8
 PACED_RATE = 100
 PACED_S = 4.0
+OVERSLEPT_S = 0.0025
+"""An event loop wakes up to two milliseconds late, which would be counted against the nodes: the rest is slept exactly."""
 IDLE_S = 10.0
 IDLE_AGENTS = 100
 SINGLE_S = 3.0
@@ -92,11 +94,15 @@ async def paced(work: Work, rate: int, seconds: float) -> list[float]:
     started, taken = time.perf_counter(), list[float]()
 
     async def call(due: float) -> None:
-        await asyncio.sleep(due - time.perf_counter())
         assert await work(0)
         taken.append(time.perf_counter() - due)
 
-    await asyncio.gather(*(call(started + turn / rate) for turn in range(int(seconds * rate))))
+    async with asyncio.TaskGroup() as calls:
+        for turn in range(int(seconds * rate)):
+            due = started + turn / rate
+            await asyncio.sleep(due - OVERSLEPT_S - time.perf_counter())
+            time.sleep(max(0.0, due - time.perf_counter()))  # noqa: ASYNC251  see OVERSLEPT_S
+            calls.create_task(call(due))
     return taken
 
 
