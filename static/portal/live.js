@@ -170,10 +170,11 @@ function addCard(message, fresh) {
 function show(fresh, parts, card) {
   const isPast = document.getElementById("signals").getBoundingClientRect().bottom < 0;
   const before = topOf("rest");
-  for (const id of parts) swap(id, fresh);
+  for (const id of parts) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
   if (card !== null) replaceCard(card, fresh);
   if (frozen()) hold(fresh); else release(fresh);
   showMinutes();
+  stopAtSeat();
   // Who reads further down stays there, whatever came or went in the list above.
   if (isPast) scrollBy({ top: topOf("rest") - before, behavior: "instant" });
 }
@@ -183,17 +184,6 @@ function hold(fresh) {
   held = count > 0 ? fresh : null;
   pill.querySelector("[data-words]").textContent = `${count} ${count === 1 ? pill.dataset.one : pill.dataset.many}`;
   pill.hidden = count === 0;
-}
-
-function swap(id, fresh) {
-  const mine = document.getElementById(id);
-  const theirs = fresh.querySelector(`#${id}`);
-  if (mine.outerHTML === theirs.outerHTML) return;
-  const link = mine.contains(document.activeElement) ? document.activeElement.getAttribute("href") : null;
-  mine.replaceWith(theirs);
-  if (link === null) return;
-  const same = theirs.querySelector(`a[href="${CSS.escape(link)}"]`) ?? theirs.querySelector("a");
-  same?.focus({ preventScroll: true });
 }
 
 function keys(element) {
@@ -209,40 +199,67 @@ function changed(fresh) {
   return count;
 }
 
+const cardIn = (picture, key) => picture.querySelector(`#signals [data-card="${CSS.escape(key)}"]`);
+
 function replaceCard(key, fresh) {
-  const pattern = `#signals [data-card="${CSS.escape(key)}"]`;
-  const mine = root.querySelector(pattern);
-  const theirs = fresh.querySelector(pattern)?.cloneNode(true);
+  const mine = cardIn(root, key);
+  const theirs = cardIn(fresh, key);
   if (!mine) return;
-  if (theirs) {
-    const focused = mine.contains(document.activeElement);
-    const menu = mine.querySelector("details[open]") && theirs.querySelector("details");
-    mine.replaceWith(theirs);
-    window.htmx?.process(theirs);
-    if (menu) menu.open = true; // opened while the answer was on its way
-    if (focused) (menu?.querySelector("summary") ?? theirs).focus({ preventScroll: true });
-  } else {
-    const place = mine.closest("li");
-    const next = place.nextElementSibling ?? place.previousElementSibling;
-    const focused = place.contains(document.activeElement);
-    place.remove();
-    if (focused) (next?.querySelector("[data-card]") ?? main).focus({ preventScroll: true });
-  }
+  if (theirs) { redraw(mine, theirs); return; }
+  const place = mine.closest("li");
+  const next = place.nextElementSibling ?? place.previousElementSibling;
+  const focused = place.contains(document.activeElement);
+  place.remove();
+  if (focused) (next?.querySelector("[data-card]") ?? main).focus({ preventScroll: true });
 }
 
 function release(fresh) {
   held = null;
   pill.hidden = true;
-  const mine = document.getElementById("signals");
-  const theirs = fresh.querySelector("#signals");
-  const card = document.activeElement?.closest?.("[data-card]")?.dataset.card;
-  const verb = document.activeElement?.dataset?.verb;
-  mine.replaceWith(theirs);
-  window.htmx?.process(theirs);
-  if (!card) return;
-  const same = theirs.querySelector(`[data-card="${CSS.escape(card)}"]`);
-  const next = same?.querySelector(`[data-verb="${verb}"]`) ?? same ?? theirs.querySelector("[data-card]") ?? main;
-  next.focus({ preventScroll: true });
+  redraw(document.getElementById("signals"), fresh.querySelector("#signals"));
+}
+
+// Where what had the focus is gone, its card takes it, or else the first that can.
+function redraw(mine, theirs) {
+  const focused = document.activeElement;
+  const card = focused?.closest("[data-card]");
+  patch(mine, theirs);
+  window.htmx?.process(mine);
+  if (!focused || focused.isConnected) return;
+  (card?.isConnected ? card : mine.querySelector("[data-card], a") ?? main).focus({ preventScroll: true });
+}
+
+// What stays is changed where it stands: a screen reader loses its place in what is replaced, and reads it out again.
+function patch(mine, theirs) {
+  if (mine.isEqualNode(theirs)) return;
+  if (!(mine instanceof Element)) { mine.nodeValue = theirs.nodeValue; return; }
+  for (const name of new Set([...mine.getAttributeNames(), ...theirs.getAttributeNames()])) {
+    const value = theirs.getAttribute(name);
+    if (name === "open" || value === mine.getAttribute(name)) continue; // a menu is the teacher's to shut
+    if (value === null) mine.removeAttribute(name); else mine.setAttribute(name, value);
+  }
+  const left = [...mine.childNodes];
+  const identities = left.map(identity);
+  const wanted = [...theirs.childNodes].map((node) => {
+    const at = identities.indexOf(identity(node));
+    if (at < 0) return node.cloneNode(true);
+    identities.splice(at, 1);
+    patch(left[at], node);
+    return left.splice(at, 1)[0];
+  });
+  for (const node of left) node.remove();
+  wanted.forEach((node, at) => {
+    // To be moved is to lose the focus: the others make way, and come back after it.
+    if (node.contains(document.activeElement)) while (mine.childNodes[at] !== node) mine.childNodes[at].remove();
+    else if (mine.childNodes[at] !== node) mine.insertBefore(node, mine.childNodes[at] ?? null);
+  });
+}
+
+// No card becomes another pupil's, and no button another verb's.
+function identity(node) {
+  if (!(node instanceof Element)) return node.nodeName;
+  const named = node.matches("li, form") ? node.querySelector("[data-card], [data-verb], a") : null;
+  return `${node.nodeName} ${named?.dataset.card ?? named?.dataset.verb ?? named?.getAttribute("href") ?? node.classList[0]}`;
 }
 
 function announce(sentence) {
@@ -366,10 +383,14 @@ function onSeat(event) {
   else if (step) for (let i = at + step; i >= 0 && i < all.length; i += step) if (all[i].querySelector("a")) { next = i; break; }
   if (next === null || next === undefined) return;
   event.preventDefault();
-  const link = all[next].querySelector("a");
-  for (const other of document.querySelectorAll("#map .seats a")) other.tabIndex = -1;
-  link.tabIndex = 0;
-  link.focus();
+  all[next].querySelector("a").focus();
+  stopAtSeat();
+}
+
+// The map is one stop of Tab: the seat that has the focus.
+function stopAtSeat() {
+  if (!document.activeElement?.matches("#map .seats a")) return;
+  for (const seat of document.querySelectorAll("#map .seats a")) seat.tabIndex = seat === document.activeElement ? 0 : -1;
 }
 
 // ---- projector mode: names go, for as long as the switch is on in this tab, also when the page is loaded anew

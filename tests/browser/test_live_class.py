@@ -436,6 +436,58 @@ def test_by_keyboard_the_updates_are_reached_and_lead_back_to_the_cards(teacher:
     expect(page.locator("#signals [data-card]").first).to_be_focused()
 
 
+def drawn_anew_after_a_while(page: Page, demo: Demo) -> None:
+    """As for somebody who listens or thinks, and presses no key. Whatever takes the focus meanwhile is read out."""
+    page.evaluate("movedAt -= ASIDE_MS; window.readOut = 0; addEventListener('focusin', () => readOut++)")
+    asking(page, demo, demo.student_ids[20])
+    expect(page.locator("#map .seat-help")).to_have_count(2)
+
+
+def test_a_new_picture_leaves_the_focus_where_it_is_in_a_card(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    card.focus()
+    page.keyboard.press("h")
+    page.keyboard.press("Tab")
+
+    drawn_anew_after_a_while(page, demo)
+
+    expect(card.get_by_role("button", name="Gave a hint")).to_be_focused()
+    assert page.evaluate("readOut") == 0
+
+
+def test_a_new_picture_leaves_the_focus_on_its_seat_and_the_map_one_stop(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    asking(page, demo, demo.student_ids[5])
+    page.locator("#map a").first.focus()
+    page.keyboard.press("ArrowRight")
+
+    drawn_anew_after_a_while(page, demo)
+
+    expect(page.locator("#map a[tabindex='0']")).to_be_focused()
+    assert page.evaluate("readOut") == 0
+
+
+def test_a_card_that_changes_its_place_keeps_the_focus(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    first, second = (asking(page, demo, pupil) for pupil in demo.student_ids[:2])
+    expect(page.locator("#map .seat-help")).to_have_count(2)
+    page.route("**/fragment/", lambda one: one.abort())
+    link = card_of(page, second).get_by_role("link")
+    link.focus()
+
+    page.evaluate(
+        """() => {
+          const fresh = root.cloneNode(true);
+          fresh.querySelector("#signals").append(fresh.querySelector("#signals > li"));
+          release(fresh);
+        }"""
+    )
+
+    expect(page.locator("#signals .signal__name")).to_have_text([second, first])
+    expect(link).to_be_focused()
+
+
 def test_a_menu_opened_while_an_answer_is_on_its_way_stays_open(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     pupil = demo.student_ids[13]
