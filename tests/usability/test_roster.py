@@ -279,6 +279,50 @@ def test_a_pseudonym_stays_when_the_identifier_changes(run: Any) -> None:
     assert Student.objects.get(sourced_id="u1").student_id == "S-001"
 
 
+def test_an_identifier_that_is_not_the_pseudonym_is_told(run: Any) -> None:
+    assert run(zipped(BULK))["skipped"] == []
+
+    told = run(zipped(edited("users", "S-001", "S-999")))
+
+    assert [(row["sourced_id"], row["reason"]) for row in told["skipped"]] == [
+        ("u1", "the pseudonym stays S-001: what an app sends as S-999 is not this pupil's")
+    ]
+
+
+def renumbered(name: str = "Amara,Obi") -> dict[str, str]:
+    """The roster with another sourcedId for the pupil S-001."""
+    return {file: text.replace("u1,", "u7,").replace("Amara,Obi", name) for file, text in BULK.items()}
+
+
+def test_a_pupil_whose_sourced_id_changes_is_known_by_identifier_and_name(run: Any) -> None:
+    run(zipped(BULK))
+    before = places()
+
+    run(zipped(renumbered()))
+
+    assert Student.objects.get(sourced_id="u7").student_id == "S-001"
+    assert places() == before
+
+
+def test_who_is_given_the_identifier_of_a_leaver_inherits_nothing(run: Any) -> None:
+    run(zipped(BULK))
+
+    run(zipped(renumbered("Zara,Quist")))
+
+    assert Student.objects.get(student_id="S-001").display_name == "Amara Obi"
+    assert ("c1", "S-001") not in places()
+
+
+def test_a_namesake_with_the_same_identifier_at_another_school_is_another_pupil(run: Any) -> None:
+    run(zipped(BULK))
+
+    elsewhere = {file: text.replace("o1", "o2").replace("c1", "k1") for file, text in renumbered().items()}
+
+    run(zipped({file: text.replace("c2", "k2") for file, text in elsewhere.items()}))
+
+    assert Student.objects.get(student_id="S-001").sourced_id == "u1"
+
+
 # ---------------------------------------------------------------- again, and dry
 
 
@@ -497,6 +541,27 @@ def test_a_teacher_who_is_disabled_sees_no_class_any_more(run: Any) -> None:
     run(zipped(BULK))
 
     run(zipped(edited("users", "true,ms.novak", "false,ms.novak")))
+
+    assert teachers() == {("c1", "mr.aide", "assistant")}
+
+
+@pytest.mark.parametrize(
+    "users",
+    [edited("users", "true,ms.novak", "false,ms.novak")["users"], without("users", "t1")["users"]],
+    ids=["disabled", "not in the file"],
+)
+@pytest.mark.parametrize("is_archived_before", [False, True])
+def test_a_teacher_who_has_left_the_school_keeps_no_archived_class(
+    run: Any, users: str, *, is_archived_before: bool
+) -> None:
+    run(zipped(BULK))
+    next_year = without("classes", "c1") | {
+        "enrollments": without("enrollments", "e1", "e2", "e4", "e5")["enrollments"]
+    }
+    if is_archived_before:
+        run(zipped(next_year))
+
+    run(zipped(next_year | {"users": users}))
 
     assert teachers() == {("c1", "mr.aide", "assistant")}
 

@@ -8,7 +8,9 @@ Rules:
   in them end, and a class it has is taught by whom it says alone. A delta changes what it names.
 - Rows are never deleted: a class is archived, a place in a class ends; only the right to see a class goes.
 - A row that points to something neither the file nor the database has is an orphan: told, and passed over.
-- A pseudonym once given stays, whatever identifier or username a later file has.
+- A teacher keeps an archived class until the roster says that this person has left the school.
+- A pseudonym once given stays, whatever identifier or username a later file has; with the name it tells who a pupil
+  of a new sourcedId is.
 """
 
 from __future__ import annotations
@@ -359,10 +361,15 @@ class _Planner:
             row = PupilRow(
                 user.sourced_id,
                 student_ids[user.sourced_id],
-                " ".join(filter(None, (user.given_name, user.family_name))),
+                _name_of(user),
                 school if school in self.school_ids else "",
             )
             self._pupil(row, by_pseudonym.get(row.student_id))
+            if (ids := _ids_of(user)) and row.student_id not in ids:
+                why = (
+                    f"the pseudonym stays {row.student_id}: what an app sends as {ids[0]} is not this pupil's"
+                )
+                self._skip("users.csv", user, why)
         return student_ids
 
     def _pupil(self, row: PupilRow, there: Student | None) -> None:
@@ -394,17 +401,28 @@ class _Planner:
         """The pseudonyms of pupils who have none: identifier, else username, else the hash."""
         wished = {user.sourced_id: _ids_of(user) for user in users}
         holders = Counter(name for names in wished.values() for name in set(names))
-        taken = set(
-            Student.objects.filter(student_id__in=holders)
-            .exclude(sourced_id=None)
-            .values_list("student_id", flat=True)
-        )
+        rostered = Student.objects.filter(student_id__in=holders).exclude(sourced_id=None)
+        taken = {row.student_id: row for row in rostered.select_related("school")}
+
+        def is_free(name: str, user: User) -> bool:
+            return holders[name] == 1 and (name not in taken or self._is_renumbered(taken[name], user))
+
         return {
-            key: next(
-                (name for name in names if holders[name] == 1 and name not in taken), self.pseudonym(key)
+            user.sourced_id: next(
+                (name for name in wished[user.sourced_id] if is_free(name, user)),
+                self.pseudonym(user.sourced_id),
             )
-            for key, names in wished.items()
+            for user in users
         }
+
+    def _is_renumbered(self, there: Student, user: User) -> bool:
+        """Whether a pupil's old sourcedId is gone and this user has the name: an id alone may be a leaver's, given anew."""
+        old = self.roster.users.rows.get(there.sourced_id or "")
+        is_gone = old.is_deleted if old else self._has_all_users_of(there.school)
+        return is_gone and there.display_name == _name_of(user)
+
+    def _has_all_users_of(self, school: School | None) -> bool:
+        return self.roster.users.mode == "bulk" and school is not None and school.sourced_id in self.scope
 
     # ------------------------------------------------------------ places
 
@@ -523,9 +541,9 @@ class _Planner:
         diff = self.made.teachers
         there = {
             (row.classroom.sourced_id, row.user.get_username()): row
-            for row in ClassroomTeacher.objects.filter(
-                classroom__sourced_id__in=self.live_classes
-            ).select_related("classroom__school", "user")
+            for row in ClassroomTeacher.objects.exclude(classroom__sourced_id=None).select_related(
+                "classroom__school", "user"
+            )
         }
         for pair, row in wanted.items():
             if pair in there:
@@ -540,11 +558,15 @@ class _Planner:
             for row in self.roster.enrollments.rows.values()
             if row.role in TEACHER_ROLES and not row.is_deleted and row.user not in self.roster.users.rows
         }
+        named = {user.username for user in self.roster.users.rows.values()}
         for (key, username), has in there.items():
-            in_scope = is_bulk and key not in unsure and has.classroom.school.sourced_id in self.scope
-            if (key, username) not in wanted and (
-                in_scope or (key, username) in leaving or (None, username) in leaving
-            ):
+            school = has.classroom.school
+            if key in self.live_classes:
+                in_scope = is_bulk and key not in unsure and school.sourced_id in self.scope
+                is_over = in_scope or (key, username) in leaving
+            else:
+                is_over = username not in named and self._has_all_users_of(school)
+            if (key, username) not in wanted and (is_over or (None, username) in leaving):
                 row = TeacherRow(str(key), username, has.role)
                 diff.ended.append(Ending(has.pk, row))
 
@@ -598,6 +620,10 @@ def _is_past(end: dt.date | None, today: dt.date) -> bool:
 
 def _pair_of(row: Enrollment) -> tuple[str | None, str]:
     return row.classroom.sourced_id, row.student_id
+
+
+def _name_of(user: User) -> str:
+    return " ".join(filter(None, (user.given_name, user.family_name)))
 
 
 def _ids_of(user: User) -> tuple[str, ...]:
