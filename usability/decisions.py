@@ -33,7 +33,7 @@ from usability.detection.classroom import (
 )
 from usability.detection.kinds import AlertSeverity, SignalFamily
 from usability.kinds import AlertState
-from usability.models import FrustrationEvent, HelpRequest, Student, TeacherDashboardAlert
+from usability.models import Enrollment, FrustrationEvent, HelpRequest, TeacherDashboardAlert
 from usability.policies import from_ms
 from usability.push import hint_after_commit
 from usability.services.numbering import take_seqs_of_free
@@ -66,8 +66,8 @@ def write(decided: Mapping[uuid.UUID, Sequence[Decision]], *, now: dt.datetime) 
     """Write the decisions of each classroom, in order; the classrooms for which that is done.
 
     One whose row somebody else has locked, as an import of the roster does, is not waited for; neither is one that is
-    gone. Must be called within a transaction; one hint a classroom leaves after the commit. Decisions about a pupil
-    whose row is gone meanwhile are left out, and so is one whose values PostgreSQL refuses. A row that is deleted in
+    gone. Must be called within a transaction; one hint a classroom leaves after the commit. Of a pupil who is
+    in the class no more, or erased, only what ends an episode is written; what PostgreSQL refuses is left out. A row that is deleted in
     this very moment fails the commit instead.
     """
     assert connection.in_atomic_block, "decisions are written within the transaction that checks the owner"
@@ -106,7 +106,7 @@ def _write_storable(numbered: list[Numbered], now: dt.datetime) -> list[Numbered
 
 def _write_together(numbered: list[Numbered], now: dt.datetime) -> list[Numbered]:
     decisions = [decision for *_, decision in numbered]
-    known = _known_students(decisions)
+    places = _places_of(decisions)
     rows = DecidedRows(
         episodes=[one.episode for one in decisions if isinstance(one, Told | EpisodeClosed)],
         alerts={_alert_id(one) for one in decisions if not isinstance(one, AppHealth)},
@@ -114,7 +114,7 @@ def _write_together(numbered: list[Numbered], now: dt.datetime) -> list[Numbered
     written = [
         (classroom_id, seq, decision)
         for classroom_id, seq, decision in numbered
-        if _student_of(decision) in known and _write_one(rows, classroom_id, decision, seq, now)
+        if _is_of_class(decision, classroom_id, places) and _write_one(rows, classroom_id, decision, seq, now)
     ]
     rows.store()
     return written
@@ -140,9 +140,16 @@ def _student_of(decision: Decision) -> str | None:
     return decision.student_id if isinstance(decision, Recovered | AppHealth) else None
 
 
-def _known_students(decisions: Iterable[Decision]) -> set[str | None]:
+def _places_of(decisions: Iterable[Decision]) -> set[tuple[uuid.UUID, str]]:
+    """(classroom, pupil) of those whom they are about, as it is now."""
     wanted = {student_id for decision in decisions if (student_id := _student_of(decision)) is not None}
-    return {None, *Student.objects.filter(student_id__in=wanted).values_list("student_id", flat=True)}
+    return set(Enrollment.objects.current().filter(student_id__in=wanted).values_list("classroom", "student"))
+
+
+def _is_of_class(decision: Decision, classroom_id: uuid.UUID, places: set[tuple[uuid.UUID, str]]) -> bool:
+    """A worker remembers a pupil for two hours, and would call one idle who has moved or was erased."""
+    student_id = _student_of(decision)
+    return student_id is None or isinstance(decision, EpisodeClosed) or (classroom_id, student_id) in places
 
 
 def _write_one(

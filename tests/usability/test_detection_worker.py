@@ -21,6 +21,7 @@ from usability.models import (
     FrustrationEvent,
     RoomCheckpoint,
     StreamPartition,
+    Student,
     TeacherDashboardAlert,
     UsabilityMetric,
 )
@@ -205,6 +206,25 @@ def test_a_class_that_is_deleted_in_its_lesson_ends_no_worker(room, other_room):
     run_until(worker, clock, lesson.at(12), step_s=0.5)
 
     assert set(worker.rooms) == {other_room.pk}
+
+
+@pytest.mark.parametrize("how", ["moved", "erased, and reported again"])
+def test_what_a_worker_remembers_of_a_pupil_who_is_gone_raises_nothing_in_the_class(room, operator, how):
+    lesson = Lesson(room, begin_of_lesson())
+    for pupil in ("p1", "p2"):
+        lesson.answers(pupil, "+-", item="8")
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(60), before_step=arriving(lesson.rows))
+    if how == "moved":
+        room.enrollments.filter(student="p1").update(ended_on=lesson.begin.date())
+    else:
+        list(services.erase_pupil("p1", who=operator))
+        Student.objects.ensure({"p1": APP})
+
+    run_until(worker, clock, lesson.at(300))
+
+    assert set(FrustrationEvent.objects.values_list("student_id", flat=True)) == {"p2"}
 
 
 def test_an_archived_class_leaves_the_worker_once_its_lesson_is_over(room, other_room):

@@ -17,7 +17,7 @@ from usability import decisions, services
 from usability.detection.classroom import EpisodeClosed, rebuild
 from usability.detection.observations import Observation
 from usability.errors import NotFound
-from usability.models import FrustrationEvent, HelpRequest
+from usability.models import Enrollment, FrustrationEvent, HelpRequest
 from usability.policies import to_ms
 from usability.services import pupil_data
 
@@ -100,6 +100,13 @@ def test_a_tap_that_waited_for_an_erasure_finds_no_alert(raised, alice, tap):
 
     with pytest.raises(NotFound):
         tapping.result(20)
+
+
+@pytest.fixture
+def other_room(other_room):
+    """8C, which p1 and p2 are in as well."""
+    Enrollment.objects.bulk_create(Enrollment(classroom=other_room, student_id=one) for one in ("p1", "p2"))
+    return other_room
 
 
 def opened(classroom, student_id, app_name=APP, *, ago_s=0):

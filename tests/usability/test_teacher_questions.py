@@ -297,6 +297,13 @@ def test_struggling_pupils_are_there_once_with_all_their_reasons(room, alice, ra
     assert selectors.struggling(room.pk, who=alice, app_name="other-app") == []
 
 
+def test_who_has_left_the_class_is_not_among_its_struggling_pupils(room, alice, raised, now):
+    raised("p1")
+    room.enrollments.filter(student="p1").update(ended_on=now.date())
+
+    assert selectors.struggling(room.pk, who=alice) == []
+
+
 # ---------------------------------------------------------------- one pupil
 
 

@@ -74,7 +74,7 @@ def struggling(
     """Pupils with an open signal, each once an app: the gravest first, among equals the longest."""
     classroom = access.get_classroom(who, classroom_id)
     pupils = roster_of(classroom.pk)
-    alerts = access.visible_alerts(who).filter(classroom=classroom, student__isnull=False).open()
+    alerts = access.visible_alerts(who).filter(classroom=classroom, student_id__in=pupils).open()
     alerts = alerts.exclude(alert_type="recovered")
     if app_name is not None:
         alerts = alerts.filter(app_name=app_name)
