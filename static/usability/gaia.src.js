@@ -154,16 +154,17 @@
   }
 
   const address = (path) => `${run.url}/api/v1/usability/${path}`;
+  const headersOf = ({ secret }, body) => ({ Authorization: `Bearer ${secret}`, ...(body && { "Content-Type": "application/json" }) });
 
   async function call(path, body, isSecond) {
     const mine = run;
-    if (typeof mine.token === "function" && (!mine.secret || isSecond)) mine.secret = await mine.token();
+    if (typeof mine.token === "function" && (!mine.secret || isSecond || mine.isRefused)) mine.secret = await mine.token();
     const patience = new AbortController(); // Safari 15 has no AbortSignal.timeout
     setTimeout(() => patience.abort(), TIMEOUT_MS);
     const answer = await fetch(address(path), {
       ...DISCREET,
       method: body ? "POST" : "GET",
-      headers: { Authorization: `Bearer ${mine.secret}`, ...(body && { "Content-Type": "application/json" }) },
+      headers: headersOf(mine, body),
       body,
       cache: "no-store",
       signal: patience.signal,
@@ -211,6 +212,7 @@
     const refused = code >= 300 ? size : (said && said.rejected || []).length;
     status.sent += size - refused;
     status.rejected += refused;
+    run.isRefused = refused === size; // the token may be that of a pupil who has signed in in another tab
     if (refused && run.debug) warn(`${refused} refused (${code})`, said);
     settle(batch, said && said.help_requests && said.help_requests[0]);
   }
@@ -220,12 +222,14 @@
     if (!run.secret) return;
     const to = `${address("metrics")}?key=${encodeURIComponent(run.secret)}`;
     let chars = 0;
-    for (const batch of queue.filter((one) => one.rows)) {
+    for (const batch of queue) {
       const body = bodyOf(batch);
       chars += body.length;
       if (chars > BEACON_CHARS) break;
+      const parting = { ...DISCREET, method: "POST", body, keepalive: true };
+      if (batch.rating) fetch(address("ratings"), { ...parting, headers: headersOf(run, body) }).catch(() => {});
       // Under a strict Referrer-Policy WebKit and Firefox give sendBeacon `Origin: null`, which no key lists.
-      if ("keepalive" in Request.prototype) fetch(to, { ...DISCREET, method: "POST", body, keepalive: true }).catch(() => {});
+      else if ("keepalive" in Request.prototype) fetch(to, parting).catch(() => {});
       else navigator.sendBeacon?.(to, body); // Firefox before 133
     }
     run.waitUntil = Math.max(run.waitUntil, now() + 5000);
@@ -427,6 +431,8 @@
     let session = newId();
     try {
       session = sessionStorage.getItem(prefix) || session;
+      // The sitting of who was here before is over.
+      for (const name of Object.keys(sessionStorage)) if (name.startsWith(`gaia|${app}|`)) sessionStorage.removeItem(name);
       sessionStorage.setItem(prefix, session);
     } catch { /* no storage here: one sitting a page */ }
     run = {

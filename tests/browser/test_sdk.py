@@ -811,6 +811,50 @@ def test_a_rating_is_stored_and_a_second_one_replaces_it(app: AppSite, context: 
     assert app.query("SELECT rating FROM satisfaction_ratings WHERE student_id = %s", student) == [(5,)]
 
 
+# ---------------------------------------------------------------- a device that pupils share
+
+
+def ratings_of(app: AppSite, student: str) -> list[int]:
+    rows = app.query("SELECT rating FROM satisfaction_ratings WHERE student_id = %s ORDER BY rating", student)
+    return [rating for (rating,) in rows]
+
+
+def test_a_rating_given_at_the_sign_out_is_handed_over(app: AppSite, context: BrowserContext) -> None:
+    student = pupil()
+    page = app.open(context, student)
+
+    page.evaluate("GAIA.attempt({ correct: true }); GAIA.flush(); GAIA.rate(2); GAIA.stop()")
+
+    eventually(app, student, {"answer": 1, "rating": 2})
+
+
+def test_who_comes_back_after_another_pupil_begins_a_new_sitting(
+    app: AppSite, context: BrowserContext
+) -> None:
+    student, page = pupil(), context.new_page()
+
+    for who, stars in ((student, 2), (pupil(), 3), (student, 5)):
+        app.open(context, who, page).evaluate("(stars) => GAIA.rate(stars)", stars)
+        settled(page)
+
+    assert ratings_of(app, student) == [2, 5]
+
+
+def test_the_token_of_who_signed_in_in_another_tab_stores_nothing_and_is_not_kept(
+    app: AppSite, context: BrowserContext
+) -> None:
+    student, other = pupil(), pupil()
+    page = app.open(context, student, tokens=[app.token(other), app.token(student)], auto=False)
+    page.evaluate("GAIA.attempt({ correct: true })")
+    settled(page)
+
+    page.evaluate("GAIA.hint()")
+    settled(page)
+
+    eventually(app, student, {"answer": 0, "hint": 1})
+    eventually(app, other, {"answer": 0})
+
+
 # ---------------------------------------------------------------- origins
 
 
