@@ -15,6 +15,7 @@ const DEAD_MS = 60000; // and only now takes another socket, which costs a busy 
 const LIVE_AGE_S = 5;
 const ASIDE_MS = 15000; // who has not moved for so long has put the tablet down: the list goes on
 const TAPPED_MS = 2000; // a finger that has left may come down again
+const SAID_MS = 10000;
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
 const TOKEN = "[name=csrfmiddlewaretoken]";
 
@@ -41,6 +42,8 @@ let again = false;
 let isBehind = false; // seats have changed, or the server has put a picture off
 let drawnAt = Date.now();
 let held = null;
+let calls = JSON.parse(root.dataset.calls);
+let announced = new Set(calls.map((call) => call.id));
 let lastAnnounced = 0;
 let touching = null; // the kind of pointer that is over the list, or touched it last
 let movedAt = 0; // when a finger, the pointer or a key was used last
@@ -137,11 +140,12 @@ const parsed = (html) => new DOMParser().parseFromString(html, "text/html").body
 
 function apply(html, card) {
   const fresh = parsed(html);
-  if (cursor !== fresh.dataset.cursor) announce(fresh.dataset.announcement);
   cursor = fresh.dataset.cursor;
   ahead = aheadOf(fresh);
   for (const [alert, message] of early) if (!addCard(message, fresh)) early.delete(alert);
   show(fresh, ["archived", "pause", "tally", "snoozed", "map", "rest", "projected"], card);
+  calls = JSON.parse(fresh.dataset.calls);
+  announce();
 }
 
 function showEarly(message) {
@@ -262,10 +266,15 @@ function identity(node) {
   return `${node.nodeName} ${named?.dataset.card ?? named?.dataset.verb ?? named?.getAttribute("href") ?? node.classList[0]}`;
 }
 
-function announce(sentence) {
-  if (!sentence || Date.now() - lastAnnounced < 10000) return;
+// Each call once: a request for help at once, others when the last sentence is ten seconds old.
+function announce() {
+  const news = calls.filter((call) => !announced.has(call.id));
+  if (news.length > 0 && !news.some((call) => call.isHelp) && Date.now() - lastAnnounced < SAID_MS) return;
+  announced = new Set(calls.map((call) => call.id));
+  if (news.length === 0) return;
   lastAnnounced = Date.now();
-  announcer.textContent = sentence;
+  // An element of its own: the same words once more would be no change.
+  announcer.replaceChildren(Object.assign(document.createElement("span"), { textContent: news.map((call) => call.words).join(" ") }));
 }
 
 // ---- the socket
@@ -406,7 +415,7 @@ function project(on) {
   document.getElementById("without-names").hidden = !on;
 }
 
-setInterval(() => { showMinutes(); showFreshness(); letGo(); }, 1000);
+setInterval(() => { showMinutes(); showFreshness(); letGo(); announce(); }, 1000);
 setInterval(() => {
   const isMute = seemsLive() && socketCursor < Number(cursor) && Date.now() - pictureAt > MUTE_MS;
   if (isMute || (socket !== null && Date.now() - heardAt > DEAD_MS)) connect();

@@ -628,6 +628,35 @@ def test_by_keyboard_the_next_card_follows_the_one_that_was_dealt_with(teacher: 
     expect(page.locator("#toasts .toast")).to_have_text([re.compile(f"you helped {re.escape(name)}")])
 
 
+def test_each_request_for_help_is_said_by_name_and_once(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    page.evaluate(
+        """() => {
+          window.said = [];
+          new MutationObserver(() => said.push(announcer.textContent)).observe(announcer, { childList: true });
+        }"""
+    )
+    for pupil in demo.student_ids[:2]:
+        expect(page.locator("#announcer")).to_contain_text(name := asking(page, demo, pupil))
+
+    page.evaluate("lastAnnounced = 0")
+    card_of(page, name).get_by_role("button", name="On my way").click()
+
+    expect(card_of(page, name)).to_contain_text("Helping")
+    assert page.evaluate("said") == ["Ada B., seat A1: Asked for help.", "Ben O., seat B1: Asked for help."]
+
+
+def test_a_signal_soon_after_another_is_said_later(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    expect(page.locator("#announcer")).to_contain_text(asking(page, demo, demo.student_ids[0]))
+    page.route("**/fragment/", lambda one: one.abort())
+
+    page.evaluate("calls = [{ id: 'new', isHelp: false, words: 'Ben O.: 5 wrong answers.' }]; announce()")
+
+    assert "Ben O." not in page.locator("#announcer").inner_text()
+    expect(page.locator("#announcer")).to_have_text("Ben O.: 5 wrong answers.")
+
+
 def test_a_phone_shows_every_count(teacher: Page, demo: Demo) -> None:
     teacher.set_viewport_size({"width": 390, "height": 844})
     page = opened(teacher, demo)

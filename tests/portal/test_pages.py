@@ -1,6 +1,7 @@
 """Every page of the portal renders, and is the caller's own."""
 
 import datetime as dt
+import json
 import re
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
@@ -366,13 +367,24 @@ def test_the_keyboard_reaches_the_seats_where_nobody_sits_in_the_first(as_alice,
     assert reached == ["Noor A."]  # C2, the first that is taken
 
 
-def test_the_most_urgent_pupil_is_announced_with_a_seat_only_where_there_is_one(as_alice, classroom, alert):
-    seated = as_alice.get(reverse("portal:live", args=[classroom.pk])).context["announcement"]
-    classroom.enrollments.update(seat="")
-    unseated = as_alice.get(reverse("portal:live", args=[classroom.pk])).context["announcement"]
+def said(client, classroom):
+    calls = client.get(reverse("portal:live", args=[classroom.pk])).context["calls"]
+    return [one["words"] for one in json.loads(calls)]
 
-    assert "Most urgent: Bartek W., seat B3, for" in seated
-    assert "Most urgent: Bartek W., for" in unseated
+
+def test_a_pupil_is_announced_with_a_seat_only_where_there_is_one(as_alice, classroom, alert):
+    seated = said(as_alice, classroom)
+    classroom.enrollments.update(seat="")
+
+    assert seated == ["Bartek W., seat B3: 5 wrong answers in a row on item 8."]
+    assert said(as_alice, classroom) == ["Bartek W.: 5 wrong answers in a row on item 8."]
+
+
+def test_what_waits_in_the_list_is_not_announced(as_alice, classroom, alert):
+    alert.is_interrupting = False
+    alert.save()
+
+    assert said(as_alice, classroom) == []
 
 
 def test_the_fragment_is_what_the_page_shows(as_alice, classroom, alert):

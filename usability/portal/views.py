@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from dataclasses import astuple
 from datetime import datetime, timedelta
@@ -19,13 +20,14 @@ from django.utils.dateparse import parse_datetime
 from django.utils.decorators import method_decorator
 from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import gettext_lazy
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_GET, require_POST
 
 from gaia_site.sign_in import PasswordStep, SignInForm
 from usability import access, selectors, services
 from usability.errors import UsabilityError
+from usability.kinds import AlertState
 from usability.models import InterventionKind, TeacherDashboardAlert
 from usability.portal import timeline, why
 from usability.portal.cards import Card, cards_of
@@ -132,29 +134,28 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
         # Tab comes to this one, the arrow keys to the others.
         "first_taken": next((seat.place for seat in picture.seats if seat.pupil), ""),
         "pupil_count": sum(astuple(picture.tally)),
-        "announcement": _announcement(picture, now),
+        "calls": _calls(picture),
         "intervention_kinds": HELP_KINDS.items(),
         "section": "live",
     }
 
 
-def _announcement(picture: LiveClass, now: datetime) -> str:
-    """One sentence for a screen reader: how many signals, and the most urgent."""
-    if not picture.signals:
-        return _("No signals.")
-    first = picture.signals[0]
-    who = first.pupil.short_name if first.pupil else first.reason
-    if first.pupil and first.pupil.seat:
-        who = _("%(name)s, seat %(seat)s") % {"name": who, "seat": first.pupil.seat}
-    minutes = max(0, int((now - first.since).total_seconds() // 60))
-    count = len(picture.signals)
-    signals = ngettext("%(count)d signal.", "%(count)d signals.", count) % {"count": count}
-    since = ngettext("%(minutes)d minute", "%(minutes)d minutes", minutes) % {"minutes": minutes}
-    return _("%(signals)s Most urgent: %(who)s, for %(since)s.") % {
-        "signals": signals,
-        "who": who,
-        "since": since,
-    }
+def _calls(picture: LiveClass) -> str:
+    """As JSON, the signals that interrupt and that nobody has answered: the page says each once to a screen reader."""
+    shown = [one for card in cards_of(picture.signals) for one in (card.signal, *card.also)]
+    calling = [one for one in shown if one.interrupts and one.state == AlertState.NEW]
+    return json.dumps(
+        [{"id": str(one.alert_id), "isHelp": one.kind == "help", "words": _spoken(one)} for one in calling]
+    )
+
+
+def _spoken(signal: Signal) -> str:
+    if signal.pupil is None:
+        return f"{signal.reason}."
+    who = signal.pupil.short_name
+    if signal.pupil.seat:
+        who = _("%(name)s, seat %(seat)s") % {"name": who, "seat": signal.pupil.seat}
+    return f"{who}: {signal.reason}."
 
 
 # What a verb does with an alert; the one that was helped about is told apart in `act`.
