@@ -177,6 +177,7 @@ function show(fresh, parts, card) {
   for (const id of parts) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
   if (card !== null) replaceCard(card, fresh);
   if (frozen()) hold(fresh); else release(fresh);
+  if (card !== null && document.activeElement === toasts) cardIn(root, card)?.focus({ preventScroll: true });
   showMinutes();
   stopAtSeat();
   // Who reads further down stays there, whatever came or went in the list above.
@@ -331,6 +332,9 @@ function letGo() {
 }
 
 // ---- actions: htmx posts the form, the answer is a toast; then the picture is fetched at once
+
+// An undo goes with its toast: a keyboard's focus waits there for the card.
+toasts.addEventListener("htmx:beforeRequest", () => { if (toasts.querySelector(":focus-visible")) toasts.focus(); });
 
 document.body.addEventListener("htmx:afterRequest", (event) => {
   if (event.detail.requestConfig.verb === "get") return;

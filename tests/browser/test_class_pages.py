@@ -75,6 +75,16 @@ def test_trends_and_their_periods(as_teacher: Page, demo: Demo) -> None:
     assert fits(as_teacher)
 
 
+def test_the_keyboard_stays_at_the_period_it_chose(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}trends/")
+    year = teacher.get_by_role("link", name="School year")
+
+    year.press("Enter")
+
+    expect(year).to_have_attribute("aria-current", "page")
+    expect(year).to_be_focused()
+
+
 def a_full_year() -> str:
     """The trends of a class that has something for every chart, with the longest names."""
     effect = Effect("better", 0.3, 50, 0.2, 0.45, 0.9, 50, 0.8, 1.0, 600)

@@ -657,6 +657,32 @@ def test_a_signal_soon_after_another_is_said_later(teacher: Page, demo: Demo) ->
     expect(page.locator("#announcer")).to_have_text("Ben O.: 5 wrong answers.")
 
 
+def test_after_an_undo_the_keyboard_is_at_the_card_again(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    card.press("h")
+    page.keyboard.press("Enter")
+    expect(card).to_be_hidden()
+
+    page.locator("#toasts").get_by_role("button", name="Undo").press("Enter")
+
+    expect(card).to_be_focused()
+
+
+def test_at_four_times_the_size_no_toast_covers_what_has_the_focus(teacher: Page, demo: Demo) -> None:
+    teacher.set_viewport_size({"width": 320, "height": 200})
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    card.press("w")
+    expect(card).to_contain_text("Helping")
+    page.keyboard.press("h")
+
+    for _ in range(6):
+        page.keyboard.press("Tab")
+        focused, toast = (page.locator(one).bounding_box() for one in (":focus", ".toast"))
+        assert focused["y"] + focused["height"] / 2 < toast["y"]
+
+
 def test_a_phone_shows_every_count(teacher: Page, demo: Demo) -> None:
     teacher.set_viewport_size({"width": 390, "height": 844})
     page = opened(teacher, demo)
