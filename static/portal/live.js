@@ -143,7 +143,7 @@ function apply(html, card) {
   cursor = fresh.dataset.cursor;
   ahead = aheadOf(fresh);
   for (const [alert, message] of early) if (!addCard(message, fresh)) early.delete(alert);
-  show(fresh, ["archived", "pause", "tally", "snoozed", "map", "rest", "projected"], card);
+  show(fresh, ["archived", "pause", "tally", "elsewhere", "snoozed", "map", "rest", "projected"], card);
   calls = JSON.parse(fresh.dataset.calls);
   announce();
 }

@@ -16,11 +16,19 @@ from django.core.exceptions import PermissionDenied
 from django.db import connection, connections
 from django.test import Client
 from django.urls import reverse
+from django.utils import timezone
 
 from gaia_site import problems, sign_in
 from usability import services
 from usability.consumers import card_html
-from usability.models import Classroom, ClassroomTeacher, DetectorProfile, Enrollment, StudentAccess
+from usability.models import (
+    Classroom,
+    ClassroomTeacher,
+    DetectorProfile,
+    Enrollment,
+    StudentAccess,
+    UsabilityMetric,
+)
 from usability.selectors import live_signal
 
 pytestmark = pytest.mark.django_db
@@ -385,6 +393,23 @@ def test_what_waits_in_the_list_is_not_announced(as_alice, classroom, alert):
     alert.save()
 
     assert said(as_alice, classroom) == []
+
+
+def test_the_page_names_pupils_whose_work_counts_in_another_class(as_alice, classroom):
+    science = Classroom.objects.create(school=classroom.school, name="7B Science")
+    for student_id, counts_in in (("s-0", science), ("s-1", classroom)):
+        UsabilityMetric.objects.create(
+            student_id=student_id,
+            classroom=counts_in,
+            app_name="fractions-lab",
+            metric_type="keypress",
+            metric_value=1,
+            timestamp=timezone.now(),
+        )
+
+    page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
+
+    assert "go to another of their classes: Bartek W.</b>" in page
 
 
 def test_the_fragment_is_what_the_page_shows(as_alice, classroom, alert):

@@ -17,6 +17,7 @@ from usability.models import MetricHour, UsabilityMetric
 from usability.selectors.shapes import Bucket, Mark, Strip
 
 if TYPE_CHECKING:
+    import uuid
     from collections.abc import Iterable, Mapping, Sequence
 
     from django.db.models import QuerySet
@@ -30,10 +31,14 @@ TYPED_AT_LEAST = 10
 
 @dataclass(frozen=True, slots=True)
 class Presence:
-    """When a pupil's app last sent anything, and since when the app has not been in front (None: it is)."""
+    """When a pupil's app last sent anything, and since when the app has not been in front (None: it is).
+
+    `classroom_id`: the class in which that counted.
+    """
 
     last_seen: dt.datetime
     away_since: dt.datetime | None
+    classroom_id: uuid.UUID | None
 
 
 _OF_PUPIL = """
@@ -42,9 +47,9 @@ _OF_PUPIL = """
 """
 # `|| ''` keeps the type from the planner: where one pupil's pauses are the whole day, it would read the day for each pupil.
 _PRESENCE = f"""
-SELECT pupil.student_id, newest.received_at, blurred.at
+SELECT pupil.student_id, newest.received_at, blurred.at, newest.classroom_id
 FROM unnest(%(students)s::text[]) AS pupil (student_id)
-CROSS JOIN LATERAL (SELECT received_at {_OF_PUPIL} ORDER BY timestamp DESC LIMIT 1) AS newest
+CROSS JOIN LATERAL (SELECT received_at, classroom_id {_OF_PUPIL} ORDER BY timestamp DESC LIMIT 1) AS newest
 LEFT JOIN LATERAL (
   SELECT timestamp AS at {_OF_PUPIL} AND metric_type || '' NOT IN ('blur', 'pause', 'hesitation')
   ORDER BY timestamp DESC LIMIT 1
@@ -71,7 +76,7 @@ def presence_of(student_ids: Iterable[str], *, since: dt.datetime, until: dt.dat
     # A kept plan is for all days. Where pupils send little it expects one row in each, and sorts all that there are.
     with planned_anew():
         rows = _rows(_PRESENCE, asked)
-    return {student_id: Presence(seen, blurred) for student_id, seen, blurred in rows}
+    return {student_id: Presence(*found) for student_id, *found in rows}
 
 
 def strips_of(student_ids: Iterable[str], *, until: dt.datetime) -> dict[str, Strip]:

@@ -73,6 +73,9 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
             tally=_tally(pupils, signals, presence, now),
             seats=_seats(pupils, signals, presence, now),
             working=_working(pupils, signals, presence, helped_at, now),
+            elsewhere=tuple(
+                pupil for key, pupil in pupils.items() if _is_elsewhere(presence.get(key), classroom, now)
+            ),
             freshness=_freshness(classroom, presence.values(), now),
             pause=_pause(classroom, active_profiles([classroom]).get(classroom.pk), now),
         )
@@ -86,6 +89,11 @@ def _open_alerts(classroom: Classroom, who: Any) -> list[TeacherDashboardAlert]:
 def _is_here(alert: TeacherDashboardAlert, pupils: Container[str]) -> bool:
     """Whether it is about the class or one of these pupils: who has moved to another class needs nobody here."""
     return alert.student_id is None or alert.student_id in pupils
+
+
+def _is_elsewhere(presence: Presence | None, classroom: Classroom, now: dt.datetime) -> bool:
+    is_at_work = presence is not None and now - presence.last_seen <= SILENT_AFTER
+    return is_at_work and presence.classroom_id not in (None, classroom.pk)
 
 
 def _is_snoozed(signal: Signal, now: dt.datetime) -> bool:

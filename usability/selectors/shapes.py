@@ -135,7 +135,10 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class LiveClass:
-    """The whole picture of one class at `at`; `cursor` is the last alert seq in it."""
+    """The whole picture of one class at `at`; `cursor` is the last alert seq in it.
+
+    `elsewhere` are pupils at work whose reports count in another of their classes.
+    """
 
     classroom_id: UUID
     name: str
@@ -146,6 +149,7 @@ class LiveClass:
     tally: Tally
     seats: tuple[Seat, ...]
     working: tuple[Working, ...]
+    elsewhere: tuple[Pupil, ...]
     freshness: Freshness
     pause: Pause | None
 
