@@ -10,6 +10,7 @@ import re
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.db.models import F
 from django.template.loader import render_to_string
 from django.urls import reverse
 from django.utils import timezone
@@ -178,6 +179,21 @@ def test_trends_of_a_class_without_data_say_unknown(as_alice, classroom):
 
     assert "Nothing to draw yet" in page
     assert "Too few ratings to show" in page
+
+
+def test_the_periods_of_an_archived_class_end_with_its_last_lesson(as_alice, classroom, history):
+    long_ago = 320 * DAY
+    ClassroomMetricsSnapshot.objects.update(
+        window_start=F("window_start") - long_ago, window_end=F("window_end") - long_ago
+    )
+    classroom.alerts.update(detected_at=F("detected_at") - long_ago)
+    classroom.is_archived = True
+    classroom.save()
+
+    found = page_of(as_alice, classroom, "trends", period="year").context["found"]
+    lines = page_of(as_alice, classroom, "signals-csv", period="year").content.splitlines()
+
+    assert (found.class_hours, len(lines)) == (2.5, 1 + 15)
 
 
 def test_few_ratings_are_not_shown_and_enough_are(as_alice, classroom, history):

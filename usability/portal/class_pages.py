@@ -23,6 +23,7 @@ from usability.portal.doors import teacher_page
 from usability.portal.forms import CUSTOM, BudgetForm, RulesForm, initial_of
 from usability.selectors.live import ROOM_ROWS, places_of, room_of
 from usability.selectors.settings import ClassSettings
+from usability.selectors.trends import end_of
 
 PAUSE_MINUTES_MAX = 120
 SEAT_FIELD = "seat:"
@@ -37,10 +38,10 @@ _FORMULA = re.compile(r"(\A|;)([=+\-@\t\r])")
 @teacher_page
 def trends(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     """What the days or weeks of a class show; htmx asks for the part that changes with the period."""
-    now = timezone.now()
+    end = end_of(request.classroom, timezone.now())
     period = trend_charts.period_of(request.GET.get("period", ""))
     found = selectors.trends(
-        classroom_id, who=request.user, since=period.since(now), until=now, step=period.step
+        classroom_id, who=request.user, since=period.since(end), until=end, step=period.step
     )
     context = {
         "classroom": request.classroom,
@@ -76,9 +77,10 @@ HEAD = (
 def signals_csv(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     """The class's signals of the period as CSV; whose they are is recorded as looked at."""
     now = timezone.now()
+    end = end_of(request.classroom, now)
     period = trend_charts.period_of(request.GET.get("period", ""))
     found = list(
-        selectors.exported_signals(classroom_id, who=request.user, since=period.since(now), until=now)
+        selectors.exported_signals(classroom_id, who=request.user, since=period.since(end), until=end)
     )
     pupils = sorted({alert.student_id for alert, _name, _seat in found if alert.student_id})
     services.record_looks(request.user, student_ids=pupils, action="export_signals")

@@ -10,7 +10,7 @@ from math import ceil
 from typing import Any
 
 from django.db import connection
-from django.db.models import Count, Q
+from django.db.models import Count, Max, Q
 
 from usability import access
 from usability.detection.kinds import Severity
@@ -18,6 +18,7 @@ from usability.effect_measures import RIGHT_ANSWERS, BeforeAfter, measure_of
 from usability.effects import comparison_of, counts_of, likeness_of, matched, together, verdict_of
 from usability.models import (
     Classroom,
+    ClassroomMetricsSnapshot,
     Enrollment,
     Intervention,
     SatisfactionRating,
@@ -244,6 +245,16 @@ def _span(
         ratings=ratings,
         error_rate=error_rate,
     )
+
+
+def end_of(classroom: Classroom, now: dt.datetime) -> dt.datetime:
+    """Where the periods of a class end: now, or for one that is archived with the day of its last lesson."""
+    lessons = ClassroomMetricsSnapshot.objects.filter(classroom=classroom, active_count__gt=0)
+    last = lessons.aggregate(last=Max("window_end"))["last"] if classroom.is_archived else None
+    if last is None:
+        return now
+    zone = zone_of(classroom.school.time_zone)
+    return min(now, dt.datetime.combine(last.astimezone(zone), dt.time.max, zone))
 
 
 def class_hours(classroom: Classroom, since: dt.datetime, until: dt.datetime) -> float:
