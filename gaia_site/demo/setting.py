@@ -144,9 +144,9 @@ def _login(name: str, known: dict[str, Any]) -> Login:
 
 
 def _classroom(school: School, name: str, teacher: User, pupils: tuple[str, ...], prefix: str) -> Classroom:
-    classroom, _ = Classroom.objects.get_or_create(
-        school=school, name=name, defaults={"subject": SUBJECT, "app_names": [APP_NAME]}
-    )
+    classroom = Classroom.objects.filter(school=school, name=name).order_by("created_at").first()
+    if classroom is None:
+        classroom = Classroom.objects.create(school=school, name=name, subject=SUBJECT, app_names=[APP_NAME])
     ClassroomTeacher.objects.get_or_create(classroom=classroom, user=teacher)
     for index, display_name in enumerate(pupils):
         student, _ = Student.objects.update_or_create(

@@ -82,6 +82,13 @@ def test_made_again_it_changes_nothing(made: dict[str, Any]) -> None:
     assert [model.objects.count() for model in (User, ApiKey, Classroom, Student, Enrollment)] == counts
 
 
+def test_a_later_class_of_the_same_name_does_not_keep_it_from_starting(made: dict[str, Any]) -> None:
+    first = Classroom.objects.get(pk=made["classroom_id"])
+    Classroom.objects.create(school=first.school, name=first.name)
+
+    assert setting.prepare(made, url=URL) == made
+
+
 def test_after_its_file_was_lost_new_secrets_replace_the_old_ones(made: dict[str, Any]) -> None:
     again = setting.prepare({}, url=URL)
 
