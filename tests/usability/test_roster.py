@@ -313,6 +313,25 @@ def test_who_is_given_the_identifier_of_a_leaver_inherits_nothing(run: Any) -> N
     assert ("c1", "S-001") not in places()
 
 
+def test_pupils_without_names_are_no_namesakes(run: Any) -> None:
+    run(zipped(edited("users", "Amara,Obi", ",")))
+
+    run(zipped(renumbered(",")))
+
+    assert Student.objects.get(student_id="S-001").sourced_id == "u1"
+
+
+def test_a_file_that_gives_the_sourced_id_of_a_pupil_to_another_is_refused(run: Any) -> None:
+    run(zipped(BULK))
+    before = everything()
+    shifted = {file: text.replace("u2,", "u1,") for file, text in renumbered().items()}
+
+    with pytest.raises(CommandError, match=r"line 3.*so far that of the pupil in line 2"):
+        run(zipped(shifted))
+
+    assert everything() == before
+
+
 def test_a_namesake_with_the_same_identifier_at_another_school_is_another_pupil(run: Any) -> None:
     run(zipped(BULK))
 
@@ -564,6 +583,28 @@ def test_a_teacher_who_has_left_the_school_keeps_no_archived_class(
     run(zipped(next_year | {"users": users}))
 
     assert teachers() == {("c1", "mr.aide", "assistant")}
+
+
+@pytest.mark.parametrize(
+    "later",
+    [
+        {"users": without("users", "t1")["users"], "orgs": BULK["orgs"]},
+        {"users": BULK["users"] + "t0,,,false,ms.novak,Nina,Novak,,o1\n", "orgs": BULK["orgs"]},
+        {
+            "users": edited("users", "true,ms.novak", "false,ms.novak")["users"].replace("o1", "o2"),
+            "orgs": BULK["orgs"].replace("o1", "o2"),
+        },
+    ],
+    ids=["she still teaches there", "a second record of hers is disabled", "she has left another school"],
+)
+def test_a_teacher_who_stays_keeps_an_archived_class(run: Any, later: dict[str, str]) -> None:
+    """No later file would give it back."""
+    run(zipped(BULK))
+    run(zipped(without("classes", "c1") | {"enrollments": BULK["enrollments"].replace("c1", "c2")}))
+
+    run(zipped(later))
+
+    assert ("c1", "ms.novak", "lead") in teachers()
 
 
 def test_a_bulk_file_that_cannot_tell_who_teaches_takes_nobody_away(run: Any) -> None:

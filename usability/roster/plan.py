@@ -176,7 +176,7 @@ class Plan:
 
 
 def plan_import(roster: RosterFile, *, now: dt.datetime, pseudonym: Pseudonym) -> Plan:
-    """Compare a roster with the database. Raises RosterError where an account could not be made of a row."""
+    """Compare a roster with the database. Raises RosterError where a row makes no account, or mixes up pupils."""
     return _Planner(roster, now, pseudonym).plan()
 
 
@@ -349,6 +349,7 @@ class _Planner:
                 sourced_id__in=enrolled | {user.sourced_id for user in users.values()}
             ).select_related("school")
         }
+        _check_sourced_ids(pupils, known)
         student_ids = {key: row.student_id for key, row in known.items()}
         student_ids |= self._pseudonyms([user for user in pupils if user.sourced_id not in known])
         by_pseudonym = {
@@ -419,7 +420,7 @@ class _Planner:
         """Whether a pupil's old sourcedId is gone and this user has the name: an id alone may be a leaver's, given anew."""
         old = self.roster.users.rows.get(there.sourced_id or "")
         is_gone = old.is_deleted if old else self._has_all_users_of(there.school)
-        return is_gone and there.display_name == _name_of(user)
+        return is_gone and there.display_name == _name_of(user) != ""
 
     def _has_all_users_of(self, school: School | None) -> bool:
         return self.roster.users.mode == "bulk" and school is not None and school.sourced_id in self.scope
@@ -558,17 +559,24 @@ class _Planner:
             for row in self.roster.enrollments.rows.values()
             if row.role in TEACHER_ROLES and not row.is_deleted and row.user not in self.roster.users.rows
         }
-        named = {user.username for user in self.roster.users.rows.values()}
-        for (key, username), has in there.items():
+        staying = {user.username for user in self.roster.users.rows.values()}
+        # Live classes first: who keeps one has not left.
+        for (key, username), has in sorted(there.items(), key=lambda one: one[0][0] not in self.live_classes):
             school = has.classroom.school
             if key in self.live_classes:
                 in_scope = is_bulk and key not in unsure and school.sourced_id in self.scope
                 is_over = in_scope or (key, username) in leaving
             else:
-                is_over = username not in named and self._has_all_users_of(school)
-            if (key, username) not in wanted and (is_over or (None, username) in leaving):
+                is_over = username not in staying and self._has_all_users_of(school)
+            has_left = (None, username) in leaving and not self._is_of_other_schools_than(school)
+            if (key, username) not in wanted and (is_over or has_left):
                 row = TeacherRow(str(key), username, has.role)
                 diff.ended.append(Ending(has.pk, row))
+            elif key in self.live_classes and school.sourced_id in self.scope:
+                staying.add(username)
+
+    def _is_of_other_schools_than(self, school: School) -> bool:
+        return self.roster.users.mode == "bulk" and bool(self.scope) and school.sourced_id not in self.scope
 
     def _leaving(self) -> set[tuple[str | None, str]]:
         """Who leaves which class by name: (class, username); no class is all of them."""
@@ -577,11 +585,16 @@ class _Planner:
         pupils = set(
             Student.objects.filter(sourced_id__in=self.roster.users.rows).values_list("sourced_id", flat=True)
         )
-        leaving: set[tuple[str | None, str]] = set()
-        for user in self.roster.users.rows.values():
-            is_pupil = (user.sourced_id, "student") in roles or user.sourced_id in pupils
-            if user.username and not is_pupil and (user.is_deleted or not user.is_enabled):
-                leaving.add((None, user.username))
+        staff = [
+            user
+            for user in self.roster.users.rows.values()
+            if user.username and (user.sourced_id, "student") not in roles and user.sourced_id not in pupils
+        ]
+        # One person may have two records, the old one disabled.
+        active = {user.username for user in staff if user.is_enabled and not user.is_deleted}
+        leaving: set[tuple[str | None, str]] = {
+            (None, user.username) for user in staff if user.username not in active
+        }
         for row in self.roster.enrollments.rows.values():
             is_over = row.is_deleted or _is_past(row.end_date, self._today_in(row.classroom))
             if not is_over or row.role not in TEACHER_ROLES:
@@ -637,6 +650,21 @@ def _ids_of(user: User) -> tuple[str, ...]:
         and re.match(ID_PATTERN, value)
         and not any(name in value.casefold() for name in names)
     )
+
+
+def _check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
+    """Raises RosterError where a pupil is in the file by id and name, and another has that pupil's sourcedId."""
+    lines = {(one, _name_of(user)): user.line for user in pupils for one in _ids_of(user)}
+    issues = []
+    for user in pupils:
+        there = known.get(user.sourced_id)
+        if there is None or there.display_name in ("", _name_of(user)):
+            continue
+        if line := lines.get((there.student_id, there.display_name)):
+            msg = f"was so far that of the pupil in line {line}, whose data would become this one's"
+            issues.append(Issue("users.csv", user.line, "sourcedId", msg))
+    if issues:
+        raise RosterError(issues)
 
 
 def _wrong_username(user: User, accounts: dict[str, User]) -> str:
