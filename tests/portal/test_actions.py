@@ -32,6 +32,18 @@ def test_on_my_way_is_seen_by_co_teachers(as_alice, classroom, alert, bob, clien
     assert "On the way: Alice" in page
 
 
+@pytest.mark.parametrize(("name", "pupil"), [("live", ()), ("student", ("s-0",))])
+def test_not_now_is_offered_to_who_is_on_the_way_alone(as_alice, alice, bob, classroom, alert, name, pupil):
+    def is_offered_after(who):
+        services.on_my_way(alert.pk, who=who)
+        page = as_alice.get(reverse(f"portal:{name}", args=[classroom.pk, *pupil]))
+        services.undo(alert.pk, who=who)
+        return "Not now" in page.content.decode()
+
+    assert is_offered_after(alice)
+    assert not is_offered_after(bob)
+
+
 def test_who_comes_second_is_told_who_is_on_the_way(as_alice, classroom, alert, bob):
     services.on_my_way(alert.pk, who=bob)
 

@@ -72,6 +72,7 @@ class Signal:
     interrupts: bool
     snoozed_until: datetime | None = None
     helpers: tuple[str, ...] = ()
+    helper_id: int | None = None
     helping_since: datetime | None = None
     undo_until: datetime | None = None
     closed_at: datetime | None = None

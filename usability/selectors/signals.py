@@ -106,6 +106,7 @@ def signal_of(
         interrupts=alert.is_interrupting,
         snoozed_until=alert.snoozed_until,
         helpers=(name_of(alert.helping_by),) if alert.helping_by else (),
+        helper_id=alert.helping_by_id,
         helping_since=alert.helping_at,
         undo_until=step_at + dt.timedelta(seconds=UNDO_S) if step_at else None,
         closed_at=alert.closed_at,
