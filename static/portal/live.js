@@ -143,7 +143,7 @@ function apply(html, card) {
   cursor = fresh.dataset.cursor;
   ahead = aheadOf(fresh);
   for (const [alert, message] of early) if (!addCard(message, fresh)) early.delete(alert);
-  show(fresh, ["archived", "pause", "tally", "elsewhere", "snoozed", "map", "rest", "projected"], card);
+  show(fresh, ["archived", "pause", "tally", "snoozed", "map", "rest", "projected"], card);
   calls = JSON.parse(fresh.dataset.calls);
   announce();
 }
@@ -221,7 +221,8 @@ function replaceCard(key, fresh) {
 function release(fresh) {
   held = null;
   pill.hidden = true;
-  redraw(document.getElementById("signals"), fresh.querySelector("#signals"));
+  // The note comes and goes by itself, and moves the list.
+  for (const id of ["elsewhere", "signals"]) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
 }
 
 // Where what had the focus is gone, its card takes it, or else the first that can.
@@ -269,6 +270,7 @@ function identity(node) {
 
 // Each call once: a request for help at once, others when the last sentence is ten seconds old.
 function announce() {
+  if (announcer.hidden) return; // projected: who still waits afterwards is said then
   const news = calls.filter((call) => !announced.has(call.id));
   if (news.length > 0 && !news.some((call) => call.isHelp) && Date.now() - lastAnnounced < SAID_MS) return;
   announced = new Set(calls.map((call) => call.id));
@@ -415,7 +417,8 @@ project(sessionStorage.getItem("projected") === "true");
 function project(on) {
   sessionStorage.setItem("projected", String(on));
   projector.setAttribute("aria-checked", String(on));
-  document.getElementById("with-names").hidden = on;
+  announcer.replaceChildren();
+  for (const named of [document.getElementById("with-names"), announcer, toasts]) named.hidden = on;
   document.getElementById("without-names").hidden = !on;
 }
 

@@ -387,6 +387,22 @@ def test_nothing_moves_under_a_finger(teacher: Page, demo: Demo) -> None:
     expect(page.locator("#signals")).to_contain_text(names[1])
 
 
+def test_a_note_above_the_list_waits_for_the_finger_too(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    card.hover()
+    before = card.bounding_box()
+    noted = page.request.get(f"{demo.live_path}fragment/").text().replace('"elsewhere" hidden', '"elsewhere"')
+    page.route("**/fragment/", lambda one: one.fulfill(body=noted))
+
+    page.evaluate("(html) => apply(html, null)", noted)
+
+    assert card.bounding_box() == before
+    page.mouse.move(0, 0)
+    page.evaluate("refresh()")
+    expect(page.locator("#elsewhere")).to_be_visible()
+
+
 def test_the_list_goes_on_once_nobody_touches_it(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     newcomer = demo.student_ids[10]
@@ -720,6 +736,32 @@ def test_projector_mode_hides_every_name_also_when_the_page_is_loaded_anew(teach
     expect(page.locator("#without-names")).to_be_visible()
     expect(page.locator("#without-names")).not_to_contain_text(name)
     expect(page.locator("#with-names")).to_be_hidden()
+
+
+def test_projector_mode_speaks_no_name_and_tells_afterwards_who_waits(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    expect(page.locator("#announcer")).to_contain_text(asking(page, demo, demo.student_ids[0]))
+    name = name_of(page, demo, demo.student_ids[1])
+    switch = page.get_by_role("switch", name="Projector mode")
+
+    switch.click()
+    demo.asks_for_help(demo.student_ids[1])
+
+    expect(page.locator("#map .seat-help")).to_have_count(2)
+    assert page.locator("#announcer").text_content() == ""
+    switch.click()
+    expect(page.locator("#announcer")).to_contain_text(name)
+
+
+def test_projector_mode_hides_the_toast_of_the_last_tap(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    name = asking(page, demo, demo.student_ids[0])
+    card_of(page, name).get_by_role("button", name="On my way").click()
+    expect(page.locator("#toasts")).to_contain_text(name)
+
+    page.get_by_role("switch", name="Projector mode").click()
+
+    assert name not in page.locator("body").inner_text()
 
 
 def test_another_teacher_sees_nothing_of_it(tablet, demo: Demo) -> None:
