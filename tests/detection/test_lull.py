@@ -1,8 +1,11 @@
 """A class that stops together: the bell, a teacher who explains, a network that is down."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from tests.detection.lesson import START_MS, Pupil, run, story
+from usability.detection import engine
 from usability.detection.classroom import EpisodeClosed, EpisodeOpened
 from usability.detection.explain import explain
 from usability.detection.policy import from_dict
@@ -129,3 +132,13 @@ def test_why_nobody_was_told_has_the_lull_for_an_answer_and_no_rule_of_absence_b
 
     assert [each.status for each in found if each.status != "below"] == ["lull"]
     assert not {"away", "idle"} & {each.detector for each in found}
+
+
+def test_a_classmate_is_looked_at_anew_only_after_a_change(monkeypatch):
+    """Else the bell costs a class of a thousand fifty seconds, in which its worker does nothing else."""
+    as_classmate = Mock(wraps=engine.as_classmate)
+    monkeypatch.setattr(engine, "as_classmate", as_classmate)
+
+    run(*looking_away(at_work(100, 30)), until_s=120)
+
+    assert 100 <= as_classmate.call_count < 400

@@ -15,6 +15,7 @@ passes the receipt stamp of the last entry it has read as `now_ms`.
 import math
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping
+from functools import partial
 from heapq import heapify, heappop, heappush
 
 import msgspec
@@ -333,6 +334,9 @@ class _Room:
         self.decisions: list[Decision] = []
         self.plans: dict[str, Plan] = {}
         self.copied: set[Key] = set()
+        # Made when first asked for, and then anew of those alone whose desks were touched since.
+        self.classmates: dict[str, lull.Classmate] = {}
+        self.touched: set[str] = set()
         self.app_names = sorted({app_name for _, app_name in self.state.desks})
         # (clock ms, key); an entry that is no longer a desk's next moment is skipped when it comes up.
         self.agenda: list[tuple[int, Key]] = [(desk.due_ms, key) for key, desk in self.state.desks.items()]
@@ -398,7 +402,7 @@ class _Room:
             self._fold_next(desk, plan)
         student, horizon_ms = desk.student, clock_ms - REORDER_MS
         if student.due_ms <= horizon_ms or student.plan is not plan:
-            happenings = engine.run_timers(student, horizon_ms, plan, self._setting_of)
+            happenings = self._run_timers(student, horizon_ms, plan)
             if happenings:
                 self._tell(desk, happenings)
         if _forget_at(desk) <= clock_ms:
@@ -419,7 +423,7 @@ class _Room:
         observation, student = self._beside_others(desk.pending.pop(0)), desk.student
         norms = self.state.norms.get(student.app_name, NO_NORMS)
         if student.due_ms <= observation.at_ms or student.plan is not plan:
-            happenings = engine.run_timers(student, observation.at_ms, plan, self._setting_of)
+            happenings = self._run_timers(student, observation.at_ms, plan)
         else:
             happenings = []
         try:
@@ -468,16 +472,29 @@ class _Room:
             self._tell(there, engine.end_absence(there.student, observation.at_ms, self._plan(app_name)))
             self._schedule(key, there, _due(there))
 
-    def _setting_of(self, signal: Signal, policy: EpisodePolicy) -> lull.Setting:
-        """Each pupil counts once, by the app in which they last did something."""
-        pupils: dict[str, lull.Classmate] = {}
-        for (student_id, app_name), desk in self.state.desks.items():
-            if not self.roster or student_id in self.roster:
-                pupil = engine.as_classmate(desk.student, self._plan(app_name))
-                pupils[student_id] = max(pupil, pupils.get(student_id, pupil))
-        return lull.setting_of(signal, pupils.values(), len(self.roster), policy)
+    def _run_timers(self, student: StudentState, until_ms: int, plan: Plan) -> list[Happening]:
+        return engine.run_timers(student, until_ms, plan, partial(self._setting_of, student.student_id))
+
+    def _setting_of(self, absent_id: str, signal: Signal, policy: EpisodePolicy) -> lull.Setting:
+        for student_id in self.touched if self.classmates else {one for one, _ in self.state.desks}:
+            self._look_at(student_id)
+        self.touched = {absent_id}  # this pupil's turn is not over
+        return lull.setting_of(signal, self.classmates.values(), len(self.roster), policy)
+
+    def _look_at(self, student_id: str) -> None:
+        """Each pupil of the class counts once, by the app in which they last did something."""
+        in_apps = [
+            engine.as_classmate(desk.student, self._plan(app_name))
+            for app_name in self.app_names
+            if (desk := self.state.desks.get((student_id, app_name)))
+        ]
+        if in_apps and (not self.roster or student_id in self.roster):
+            self.classmates[student_id] = max(in_apps)
+        else:
+            self.classmates.pop(student_id, None)
 
     def _desk(self, key: Key) -> Desk:
+        self.touched.add(key[0])
         if key in self.copied:
             return self.state.desks[key]
         desk = self.state.desks.get(key)
