@@ -342,7 +342,7 @@ def test_pupils_who_are_stuck_without_doing_anything_count_among_the_class():
     pupils = stuck(5)
     pupils[4].does(480, "answer", 1, item="7")
 
-    _, decisions = run(*pupils, *working(3), until_s=500)
+    _, decisions = run(*pupils, *working(1), until_s=500)
 
     cards = [each.card for each in decisions if isinstance(each, ClassStuckOpened | ClassStuckUpdated)]
     assert cards[-1].reason.text == "4 of 5 pupils have a struggle signal on item 7"

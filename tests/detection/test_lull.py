@@ -6,7 +6,7 @@ import pytest
 
 from tests.detection.lesson import START_MS, Pupil, run, story
 from usability.detection import engine
-from usability.detection.classroom import EpisodeClosed, EpisodeOpened
+from usability.detection.classroom import ClassStuckOpened, EpisodeClosed, EpisodeOpened
 from usability.detection.explain import explain
 from usability.detection.policy import from_dict
 
@@ -62,13 +62,24 @@ def test_who_was_absent_alone_is_told_and_that_ends_without_success_when_the_cla
     assert [each.episode.closed_by for each in decisions if isinstance(each, EpisodeClosed)] == ["lull"]
 
 
-def test_the_last_ones_at_a_quiz_are_told_though_the_others_do_nothing_either():
-    finished = [pupil.does(STOP_S + 30, "completion") for pupil in at_work(18, name="finished")]
+@pytest.mark.parametrize("then", [looking_away, list], ids=["closed the app", "sit still"])
+def test_the_last_ones_at_a_quiz_are_told_until_they_leave_whatever_those_do_who_have_finished(then):
+    finished = [pupil.does(STOP_S - 170, "completion") for pupil in at_work(18, STOP_S - 200, name="done")]
     last = at_work(6)
 
-    _, decisions = run(*finished, *last, until_s=STOP_S + 400)
+    _, decisions = run(*then(finished), *last, until_s=STOP_S + 1000)
 
     assert told_of(decisions) == {pupil.student_id for pupil in last}
+    assert {each.episode.closed_by for each in decisions if isinstance(each, EpisodeClosed)} == {"left"}
+
+
+def test_a_class_that_stops_at_a_wrong_answer_is_stuck_and_gets_its_card():
+    stuck = [pupil.does(STOP_S + 15, "answer", 0, item="7") for pupil in at_work(16)]
+
+    _, decisions = run(*stuck, *at_work(8, STOP_S + 300, name="busy"), until_s=STOP_S + 300)
+
+    assert told_of(decisions) == {pupil.student_id for pupil in stuck}
+    assert any(isinstance(each, ClassStuckOpened) for each in decisions)
 
 
 def test_who_works_on_alone_after_the_lesson_is_looked_after_as_before():

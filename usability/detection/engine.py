@@ -58,6 +58,7 @@ class StudentState(msgspec.Struct, array_like=True):
     dues: list[int] = []
     plan: Any = None
     lull_ms: int = 0  # when the class was last seen to share this pupil's absence
+    has_own_reason: bool = False  # to stop: the last activity was a completion or a wrong answer
 
     def copied(self) -> "StudentState":
         """A copy whose lists may be changed."""
@@ -158,6 +159,9 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
     student.watermark_ms, student.watermark_id = at_ms, observation.id
     if audience.is_activity and (observation.value > 0 or kind == MetricType.ANSWER):
         student.last_activity_ms = at_ms
+        student.has_own_reason = (
+            not observation.correct if kind == MetricType.ANSWER else kind == MetricType.COMPLETION
+        )
     student.strip = extended(student.strip, observation)
     signals = _told(student, audience.in_turn, observation)
     if kind == MetricType.ANSWER and observation.skill:
@@ -191,7 +195,7 @@ def as_classmate(student: StudentState, ready: Plan) -> lull.Classmate:
         for slot, detector, params, _ in ready.timers
         if slot in ABSENCE_SLOTS
     )
-    return lull.Classmate(student.last_activity_ms, is_unfinished)
+    return lull.Classmate(student.last_activity_ms, is_unfinished, student.has_own_reason)
 
 
 def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:

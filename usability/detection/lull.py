@@ -5,8 +5,9 @@ before this one stopped, or since.
 
 A *lull*: at least `max(lull_minimum, lull_share x these)` (5, two thirds) have stopped in the middle of their work, with
 an item open or the app out of sight, for half as long at least. The bell has rung, the teacher explains, the network is
-down: the silence is no signal of anybody. Who has finished has not stopped, so the last ones at a quiz are told. Who
-does not come back with the others is told `AFTER_MS` (2 min) after the lull was last seen.
+down: the silence is no signal of anybody. Who stopped at a completion or a wrong answer has a reason of their own and
+excuses nobody's idling: the last ones at a quiz are told, and so is a class that is stuck. Who does not come back with
+the others is told `AFTER_MS` (2 min) after the lull was last seen.
 
 *No lesson*: they are fewer than a quarter of the roster. Homework ends by closing the app, so away stays weak.
 
@@ -16,6 +17,7 @@ Source: alarms that follow from one known state of the plant are suppressed toge
 from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
+from usability.detection.kinds import SignalFamily
 from usability.detection.policy import EpisodePolicy
 from usability.detection.signals import Signal
 
@@ -27,17 +29,20 @@ Setting = Literal["lesson", "lull", "no_lesson"]
 
 
 class Classmate(NamedTuple):
-    """When a pupil last did something, in unix ms, and whether that left work unfinished."""
+    """When a pupil last did something, in unix ms; whether that left work unfinished, and was a reason to stop."""
 
     last_activity_ms: int
     is_unfinished: bool
+    has_own_reason: bool
 
 
 def setting_of(signal: Signal, pupils: Iterable[Classmate], enrolled: int, policy: EpisodePolicy) -> Setting:
     """Of the absence that `signal` tells of. `pupils` has each once, the signal's own too; `enrolled` 0: no roster."""
     halfway_ms = (signal.since_ms + signal.at_ms) // 2
     there = [pupil for pupil in pupils if pupil.last_activity_ms >= signal.since_ms - BEFORE_MS]
-    stopped = sum(pupil.is_unfinished and pupil.last_activity_ms <= halfway_ms for pupil in there)
-    if stopped >= max(policy.lull_minimum, policy.lull_share * len(there)):
+    stopped = [pupil for pupil in there if pupil.is_unfinished and pupil.last_activity_ms <= halfway_ms]
+    if signal.family == SignalFamily.PAUSE:
+        stopped = [pupil for pupil in stopped if not pupil.has_own_reason]
+    if len(stopped) >= max(policy.lull_minimum, policy.lull_share * len(there)):
         return "lull"
     return "no_lesson" if len(there) < LESSON_SHARE * enrolled else "lesson"
