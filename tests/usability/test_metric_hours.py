@@ -328,7 +328,16 @@ def test_a_continuous_aggregate_is_made_where_the_licence_has_them_and_a_table_e
         assert hours.create_statements(timescale=timescale, licence=licence)[0].startswith("CREATE TABLE")
 
 
+@pytest.fixture
+def hours_emptied_afterwards(transactional_db):
+    """The flush between tests knows tables, and no continuous aggregate."""
+    yield
+    with connection.cursor() as cursor:
+        cursor.execute(f"TRUNCATE {hours.TABLE}")
+
+
 @pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("hours_emptied_afterwards")
 @pytest.mark.no_cover
 @pytest.mark.parametrize("seed", range(3))
 def test_on_either_store_hours_say_what_rows_say_after_each_refresh(monkeypatch, seed):
