@@ -14,6 +14,7 @@ from typing import Any
 
 from django.db import connection
 
+from gaia_site.database.plans import along_btrees, planned_anew
 from usability.detection.detector import ACTIVITY
 from usability.detection.lull import LESSON_SHARE
 from usability.proportions import Share
@@ -21,6 +22,8 @@ from usability.proportions import Share
 BIN_S = 30
 WINDOW = dt.timedelta(minutes=10)
 STROKES_AT_LEAST = 10
+# Of a larger class a sample tells when there was a lesson: else the cost grows with the square of its size.
+CLASSMATES_MOST = 40
 
 RIGHT_ANSWERS = "right_answers"
 WORKING = "working"
@@ -115,8 +118,10 @@ _LESSON = f"""
 SELECT s.k, (extract(epoch FROM bin - s.start) / {BIN_S})::int
 FROM {_GIVEN}
 CROSS JOIN LATERAL (
-  SELECT array_agg(student_id) AS pupils, ceil(count(*) * {LESSON_SHARE}) AS needed FROM usability_enrollment
-  WHERE classroom_id = s.room AND student_id <> s.student AND (ended_on IS NULL OR ended_on > s.start::date)
+  SELECT array_agg(student_id) AS pupils, ceil(count(*) * {LESSON_SHARE}) AS needed FROM (
+    SELECT student_id FROM usability_enrollment
+    WHERE classroom_id = s.room AND student_id <> s.student AND (ended_on IS NULL OR ended_on > s.start::date)
+    ORDER BY hashtext(student_id) LIMIT {CLASSMATES_MOST}) AS sample
 ) AS others
 CROSS JOIN generate_series(s.begins, s.ends - interval '1 s', interval '{BIN_S} s') AS bin
 WHERE others.needed > 0 AND others.needed = (SELECT count(*) FROM (
@@ -164,6 +169,7 @@ def _rows(query: str, stretches: Sequence[Stretch], measure: str) -> list[tuple[
         "last": max(ends),
         "activity": sorted(str(name) for name in ACTIVITY),
     }
-    with connection.cursor() as cursor:
+    # On TimescaleDB a kept plan may read the whole day, and a bitmap all of a half minute where one row would do.
+    with planned_anew(), along_btrees(), connection.cursor() as cursor:
         cursor.execute(query, asked)
         return cursor.fetchall()

@@ -13,7 +13,14 @@ from tests.plans import execute, most_read
 from usability import effects, selectors, services
 from usability.effect_measures import BeforeAfter, Stretch, measure_of, measured
 from usability.effects import comparison_of, landmark_of, similar_severities
-from usability.models import FrustrationEvent, Intervention, TeacherDashboardAlert, UnhelpedMoment
+from usability.models import (
+    Enrollment,
+    FrustrationEvent,
+    Intervention,
+    Student,
+    TeacherDashboardAlert,
+    UnhelpedMoment,
+)
 from usability.proportions import Gap, Share, gap, gap_of_gaps, pooled
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("days")]
@@ -125,6 +132,18 @@ def test_to_know_when_there_was_a_lesson_few_rows_of_classmates_are_read(room, n
     stretch = Stretch(("p0",), APP, noon, "working", room.pk)
 
     assert most_read("usability_metrics", lambda: measured([stretch])) < 200
+
+
+def test_of_a_large_class_a_sample_tells_when_there_was_a_lesson(room, noon):
+    pupils = [f"many-{index}" for index in range(400)]
+    Student.objects.ensure(dict.fromkeys(pupils, APP))
+    Enrollment.objects.bulk_create(Enrollment(classroom=room, student_id=pupil) for pupil in pupils)
+    at_work(room, pupils[200:], noon, 1, every_s=30)
+    execute("ANALYZE usability_metrics")
+    stretch = Stretch(("p0",), APP, noon, "working", room.pk)
+
+    assert measured([stretch])[0].lesson == {0, 1}
+    assert most_read("usability_metrics", lambda: measured([stretch])) < 50
 
 
 def test_corrections_are_a_mean_of_half_minutes_in_which_something_was_typed(room, noon):
