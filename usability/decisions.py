@@ -67,8 +67,8 @@ def write(decided: Mapping[uuid.UUID, Sequence[Decision]], *, now: dt.datetime) 
 
     One whose row somebody else has locked, as an import of the roster does, is not waited for; neither is one that is
     gone. Must be called within a transaction; one hint a classroom leaves after the commit. Of a pupil who is
-    in the class no more, or erased, only what ends an episode is written; what PostgreSQL refuses is left out. A row that is deleted in
-    this very moment fails the commit instead.
+    in the class no more, or erased, only what ends an episode is written; what PostgreSQL refuses is left out.
+    A row that is deleted in this very moment fails the commit instead.
     """
     assert connection.in_atomic_block, "decisions are written within the transaction that checks the owner"
     first_seqs = take_seqs_of_free({classroom_id: len(some) for classroom_id, some in decided.items()})
