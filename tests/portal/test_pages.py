@@ -551,6 +551,21 @@ def test_every_span_of_an_earlier_moment_ends_there(as_alice, classroom):
     assert 'href="?span=hour"' in page
 
 
+def test_a_pupil_who_has_only_clicked_is_not_said_to_have_not_started(as_alice, classroom):
+    address = reverse("portal:student", args=[classroom.pk, "s-0"])
+    before = as_alice.get(address).content.decode()
+    at = timezone.now() - dt.timedelta(minutes=2)
+    UsabilityMetric.objects.create(
+        student_id="s-0", app_name="maths", metric_type="click", metric_value=1, timestamp=at, received_at=at
+    )
+
+    page = as_alice.get(address).content.decode()
+
+    assert "Not started" in before
+    assert "Not started" not in page
+    assert "The app was open" in page
+
+
 def test_a_pupils_page_of_now_names_no_moment(as_alice, classroom):
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
 
