@@ -43,6 +43,15 @@ def test_nor_is_a_teacher_who_explains_for_six_minutes_or_the_pause_that_ends_th
     assert run(*pupils, until_s=STOP_S + 900)[1] == []
 
 
+def test_a_stop_that_is_too_short_for_a_lull_interrupts_nobody():
+    pupils = [works(pupil, STOP_S + 70 + index, STOP_S + 400) for index, pupil in enumerate(at_work(24))]
+
+    _, decisions = run(*pupils, until_s=STOP_S + 400)
+
+    assert told_of(decisions)
+    assert not any(getattr(each, "interrupts", False) for each in decisions)
+
+
 def test_who_does_not_come_back_with_the_others_is_told_within_three_minutes_as_absent_since_the_lull():
     back_s = STOP_S + 360
     stays, *others = looking_away(at_work(24))

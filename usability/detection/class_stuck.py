@@ -14,8 +14,10 @@ from uuid import UUID
 
 import msgspec
 
+from usability.detection.detectors.hesitation import Hesitation
+from usability.detection.kinds import STRUGGLE_FAMILIES
 from usability.detection.policy import ClassStuckPolicy
-from usability.detection.signals import Reason, Signal
+from usability.detection.signals import Reason, Signal, Strength
 from usability.detection.words import named_item, say
 
 SubjectKind = Literal["item", "skill"]
@@ -46,6 +48,12 @@ class ClassCard(msgspec.Struct, frozen=True):
 def needed(active_pupils: int, policy: ClassStuckPolicy) -> int:
     """How many pupils make a card."""
     return max(policy.minimum, ceil(policy.share * active_pupils))
+
+
+def counts(signal: Signal) -> bool:
+    """Whether it speaks of the work. A single pause that has ended does not: all have one when the teacher has spoken."""
+    is_one_pause = signal.detector == Hesitation.name and signal.strength == Strength.WEAK
+    return signal.family in STRUGGLE_FAMILIES and not is_one_pause
 
 
 def stuck_on(

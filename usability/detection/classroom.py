@@ -632,7 +632,7 @@ class _Room:
             (desk.student.student_id, signal)
             for desk in self.state.desks.values()
             for signal in engine.raised_signals(desk.student)
-            if signal.family in STRUGGLE_FAMILIES
+            if class_stuck.counts(signal)
         )
         return class_stuck.stuck_on(
             topic, signals, self.state.clock_ms - REORDER_MS, self.profile.class_stuck
