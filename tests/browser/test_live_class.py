@@ -659,7 +659,9 @@ def test_each_request_for_help_is_said_by_name_and_once(teacher: Page, demo: Dem
     card_of(page, name).get_by_role("button", name="On my way").click()
 
     expect(card_of(page, name)).to_contain_text("Helping")
-    assert page.evaluate("said") == ["Ada B., seat A1: Asked for help.", "Ben O., seat B1: Asked for help."]
+    # Other tests change the seating of this class.
+    said = [re.sub(r"seat [A-Z]\d+", "seat N", one) for one in page.evaluate("said")]
+    assert said == ["Ada B., seat N: Asked for help.", "Ben O., seat N: Asked for help."]
 
 
 def test_a_signal_soon_after_another_is_said_later(teacher: Page, demo: Demo) -> None:
