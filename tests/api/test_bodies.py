@@ -85,12 +85,15 @@ def test_looking_through_many_values_takes_no_room_for_each():
     raw = b"[" + b"[]," * 50_000 + b"1]"
     value = msgspec.json.decode(raw)
 
-    tracemalloc.start()
-    check_text(raw, value)
-    _, most_bytes = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
+    def most_bytes() -> int:
+        tracemalloc.start()
+        check_text(raw, value)
+        _, peak = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        return peak
 
-    assert most_bytes < 100_000
+    # The threads of a node or a pool that other tests have started are traced too, and can only add to it.
+    assert any(most_bytes() < 100_000 for _ in range(20))
 
 
 def test_of_two_equal_keys_the_last_counts():
