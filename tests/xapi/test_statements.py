@@ -184,11 +184,11 @@ def test_what_does_not_fit_a_page_is_not_fetched(store: Store, monkeypatch: pyte
 
 def test_the_names_in_a_statement_do_not_stay_in_memory() -> None:
     with traced():
-        for number in range(200):
+        for number in range(2_000):
             references.keys_of(statement(object={"id": f"a:{number:03000}"}))
         kept_bytes, _ = tracemalloc.get_traced_memory()
 
-    assert kept_bytes < 100_000
+    assert kept_bytes < 1_000_000  # of 6 MB; other threads are traced too
 
 
 def test_long_addresses_that_go_wrong_at_their_end_are_refused_at_once(store: Store) -> None:
