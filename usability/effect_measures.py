@@ -17,6 +17,7 @@ from django.db import connection
 from gaia_site.database.plans import along_btrees, planned_anew
 from usability.detection.detector import ACTIVITY
 from usability.detection.lull import LESSON_SHARE
+from usability.hours import IS_RIGHT
 from usability.proportions import Share
 
 BIN_S = 30
@@ -101,7 +102,7 @@ _IS_WORK = (
 _COUNTS = {
     # Right of all answers.
     RIGHT_ANSWERS: f"""
-SELECT s.k, {_BIN}, count(*) FILTER (WHERE coalesce((m.metadata->>'correct')::boolean, m.metric_value >= 0.5)), count(*)
+SELECT s.k, {_BIN}, count(*) FILTER (WHERE {IS_RIGHT}), count(*)
 {_ROWS} AND m.metric_type = 'answer' GROUP BY 1, 2
 """,
     # Half minutes in which the pupil did something.

@@ -14,7 +14,7 @@ from django.db.models import Count, Max, Q
 
 from usability import access
 from usability.detection.kinds import Severity
-from usability.effect_measures import RIGHT_ANSWERS, BeforeAfter, measure_of
+from usability.effect_measures import RIGHT_ANSWERS, WINDOW, BeforeAfter, measure_of
 from usability.effects import comparison_of, counts_of, likeness_of, matched, together, verdict_of
 from usability.models import (
     Classroom,
@@ -150,14 +150,14 @@ def trends(
 
 
 # Nearly everybody stops to think once in a lesson: with slight signals a calm class would look like any other.
-_COUNTS = "event_type <> 'reference' AND severity <> 'low'"
+_IS_NOT_SLIGHT = "event_type <> 'reference' AND severity <> 'low'"
 _SPANS = f"""
 WITH spans AS (
   SELECT * FROM unnest(%(days)s::date[]) WITH ORDINALITY AS one (starts_on, span)
 ), signalled AS (
   SELECT width_bucket(detected_at, %(mornings)s::timestamptz[]) AS day, count(DISTINCT student_id) AS pupils
   FROM frustration_events
-  WHERE classroom_id = %(room)s AND detected_at >= %(since)s AND detected_at < %(until)s AND {_COUNTS}
+  WHERE classroom_id = %(room)s AND detected_at >= %(since)s AND detected_at < %(until)s AND {_IS_NOT_SLIGHT}
   GROUP BY 1
 ), worked AS (
   SELECT width_bucket(window_start, %(mornings)s::timestamptz[]) AS day, sum(active_count) AS work
@@ -181,9 +181,9 @@ WITH spans AS (
   SELECT width_bucket(created_at, %(begins)s::timestamptz[]) AS span, avg(rating)::float AS mean, count(*) AS n
   FROM satisfaction_ratings
   WHERE classroom_id = %(room)s AND created_at >= %(since)s AND created_at < %(until)s GROUP BY 1
-), work AS (
+), errors AS (
   SELECT width_bucket(window_start, %(begins)s::timestamptz[]) AS span,
-         avg(error_rate) AS error_rate, max(active_count) AS active
+         avg(error_rate) AS error_rate
   FROM classroom_metrics_snapshots
   WHERE classroom_id = %(room)s AND window_start >= %(since)s AND window_start < %(until)s GROUP BY 1
 )
@@ -191,10 +191,10 @@ SELECT starts_on,
        (SELECT count(DISTINCT student_id) FROM usability_enrollment
         WHERE classroom_id = %(room)s AND (ended_on IS NULL OR ended_on > starts_on)
           AND width_bucket(created_at, %(begins)s::timestamptz[]) <= span),
-       coalesce(signals.pupils, 0), coalesce(alerts.alerts, 0), coalesce(helped.helped, 0),
-       ratings.mean, coalesce(ratings.n, 0), work.error_rate, coalesce(work.active, 0)
+       signals.pupils, coalesce(alerts.alerts, 0), coalesce(helped.helped, 0),
+       ratings.mean, coalesce(ratings.n, 0), errors.error_rate
 FROM spans LEFT JOIN signals USING (span) LEFT JOIN alerts USING (span) LEFT JOIN helped USING (span)
-LEFT JOIN ratings USING (span) LEFT JOIN work USING (span) ORDER BY span
+LEFT JOIN ratings USING (span) LEFT JOIN errors USING (span) ORDER BY span
 """  # noqa: S608 - constants alone
 
 
@@ -216,26 +216,24 @@ def _spans(classroom: Classroom, since: dt.datetime, until: dt.datetime, step: s
 def _span(
     starts_on: dt.date,
     enrolled: int,
-    with_signal: float,
+    with_signal: float | None,
     alerts: int,
     helped: int,
     average_rating: float | None,
     ratings: int,
     error_rate: float | None,
-    active: int,
 ) -> Week:
-    """A day or week in which nobody worked has no share: nothing seen is not nobody struggling."""
-    had_work = active > 0 or with_signal > 0
+    """`with_signal` None: nobody worked. That has no share: nothing seen is not nobody struggling."""
     share = (
         Share(with_signal, max(enrolled, ceil(with_signal)))
-        if had_work and enrolled >= GROUP_AT_LEAST
+        if with_signal is not None and enrolled >= GROUP_AT_LEAST
         else Share(0, 0)
     )
     low, high = share.interval() or (None, None)
     return Week(
         starts_on=starts_on,
         pupils=share.n,
-        with_signal=with_signal,
+        with_signal=with_signal or 0.0,
         share=share.value,
         low=low,
         high=high,
@@ -333,7 +331,7 @@ def _pooled_effect(
         after_n=sum(one.after.n for one in each),
         after_low=after_low,
         after_high=after_high,
-        window_s=600,
+        window_s=WINDOW.seconds,
         measure=measure,
         compared=comparison_of(together([_counts(row) for row, _ in pairs]), other, len(pairs)),
         unhelped_before=other.before.value,
@@ -364,7 +362,7 @@ def _families(
         cursor.execute(
             "SELECT event_type, count(*), sum(extract(epoch FROM coalesce(ended_at, resolved_at, least(%s, now()))"  # noqa: S608
             " - detected_at))::float / 60 FROM frustration_events"
-            f" WHERE classroom_id = %s AND detected_at >= %s AND detected_at < %s AND {_COUNTS}"
+            f" WHERE classroom_id = %s AND detected_at >= %s AND detected_at < %s AND {_IS_NOT_SLIGHT}"
             " GROUP BY 1 ORDER BY 3 DESC, 1",
             [until, classroom_id, since, until],
         )
