@@ -168,6 +168,19 @@ def test_weeks_that_are_over_are_compared():
     assert chart.finding == "Fewer pupils had a signal than at first"
 
 
+def test_one_hard_week_at_the_end_is_no_trend():
+    chart = trend_charts.share_chart(trends(5, 7, 6, 5, 4, 14, 0))
+
+    assert chart.finding == "No clear change in how many pupils had a signal"
+
+
+def test_a_change_too_small_for_two_weeks_shows_over_many():
+    chart = trend_charts.share_chart(trends(*[10] * 6, *[6] * 6, 0))
+
+    assert chart.finding == "Fewer pupils had a signal than at first"
+    assert chart.caution.startswith("From 50 % (31 Aug – 11 Oct) to 30 % (12 Oct – 22 Nov)")
+
+
 @pytest.mark.parametrize(
     ("period", "begins"), [("days", "2026-11-12T00:00:00+13:00"), ("weeks", "2026-10-05T00:00:00+13:00")]
 )

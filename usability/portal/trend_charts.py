@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from usability.portal import words
-from usability.proportions import Share, gap
+from usability.proportions import Share, gap, pooled
 from usability.selectors.shapes import Effect
 from usability.selectors.trends import DAY, WEEK, Ratings, SignalFamily, Trends, Week
 
@@ -138,30 +138,37 @@ def _share_finding(spans: list[Week], step: str) -> tuple[str, str]:
             if step == "day"
             else _("A trend needs at least three whole weeks with work in the app.")
         )
-    first, last = spans[0], spans[-1]
-    change = gap(Share(first.with_signal, first.pupils), Share(last.with_signal, last.pupils))
+    # Not the first against the last: lessons differ among themselves, and only several show by how much.
+    halves = spans[: len(spans) // 2], spans[-(len(spans) // 2) :]
+    first, last = (pooled([Share(one.with_signal, one.pupils) for one in half]) for half in halves)
+    change = gap(first, last)
     facts = {
-        "first": round(100 * (first.share or 0)),
-        "last": round(100 * (last.share or 0)),
-        "when": _span_words(first.starts_on),
-        "then": _span_words(last.starts_on),
+        "first": round(100 * (first.value or 0)),
+        "last": round(100 * (last.value or 0)),
+        "when": _half_words(halves[0], step),
+        "then": _half_words(halves[1], step),
     }
-    if change is not None and change.high < 0:
+    if change is None or change.low <= 0 <= change.high:
         return (
-            _("Fewer pupils had a signal than at first"),
-            _("From %(first)d %% (%(when)s) to %(last)d %% (%(then)s): more than chance between these two.")
-            % facts,
-        )
-    if change is not None and change.low > 0:
-        return (
-            _("More pupils had a signal than at first"),
-            _("From %(first)d %% (%(when)s) to %(last)d %% (%(then)s): more than chance between these two.")
+            _("No clear change in how many pupils had a signal"),
+            _("From %(first)d %% (%(when)s) to %(last)d %% (%(then)s): the difference may be chance.")
             % facts,
         )
     return (
-        _("No clear change in how many pupils had a signal"),
-        _("From %(first)d %% (%(when)s) to %(last)d %% (%(then)s): the difference may be chance.") % facts,
+        _("Fewer pupils had a signal than at first")
+        if change.value < 0
+        else _("More pupils had a signal than at first"),
+        _("From %(first)d %% (%(when)s) to %(last)d %% (%(then)s): more than chance between these two.")
+        % facts,
     )
+
+
+def _half_words(spans: list[Week], step: str) -> str:
+    since = _span_words(spans[0].starts_on)
+    if len(spans) == 1:
+        return since
+    last_day = spans[-1].starts_on + dt.timedelta(days=6 if step == WEEK else 0)
+    return f"{since} – {_span_words(last_day)}"
 
 
 # ---------------------------------------------------------------- before and after help
