@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from urllib.parse import urlsplit
 
 import pytest
@@ -54,6 +55,19 @@ def test_a_help_request_comes_up_without_a_reload_and_within_two_seconds(teacher
     demo.asks_for_help(pupil)
 
     expect(card_of(page, name)).to_contain_text("Asked for help", timeout=4 * SECONDS)
+
+
+def test_a_single_pause_is_not_headed_as_a_pupil_who_needs_the_teacher(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    heading = page.locator("#now-h")
+    ended = datetime.now(UTC) - timedelta(seconds=25)
+    pause = {"metric_type": "hesitation", "metric_value": 40, "timestamp": ended.isoformat()}
+
+    demo.post("usability/metrics", {"student_id": demo.student_ids[0], "app_name": "fractions-lab"} | pause)
+    expect(heading).to_have_accessible_name("Worth a look", timeout=10 * SECONDS)
+
+    asking(page, demo, demo.student_ids[1])
+    expect(heading).to_have_accessible_name("Needs you now")
 
 
 def test_a_card_does_not_wait_for_its_picture_and_stays_in_one_that_is_older(
