@@ -16,7 +16,7 @@ import os
 import random
 from collections import Counter
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import django
@@ -24,56 +24,16 @@ from django.db import connection, transaction
 
 from bench.figures import report
 from bench.system import running_system
-from usability.detection import classroom
-from usability.detection.kinds import AlertSeverity
-from usability.detection.observations import from_metric
-from usability.simulator import KINDS, LESSON_S, ClassSimulator
+from usability.simulator import KINDS
 
-LESSON = timedelta(seconds=LESSON_S)
-UNTIL_ALL_IS_OVER = timedelta(minutes=30)
-HELPED_SHARE = 0.4
-COMES_AFTER_S = (15, 180)
-HELP = ("explained", "hinted")
+if TYPE_CHECKING:
+    from gaia_site.demo.past import Shown
+
 _PUT_RIGHT = """
 UPDATE usability_metrics SET metric_value = 1, metadata = metadata || '{"correct": true}'
 WHERE student_id = %(pupil)s AND metric_type = 'answer' AND extract(microseconds FROM timestamp)::int %% 2000 = 0
   AND timestamp >= %(at)s AND timestamp < %(at)s + interval '10 minutes'
 """
-
-Shown = dict[UUID, tuple[datetime, datetime]]
-"""By alert, from when it was more than information until it was over, or the lesson was."""
-
-
-def play(demo: dict[str, Any], begin: datetime, seed: int) -> Shown:
-    """Store one lesson of the demonstration's class, with what detection makes of it."""
-    from usability import decisions
-    from usability.importing import import_metrics
-    from usability.policies import from_ms, to_ms
-
-    end = begin + LESSON
-    simulator = ClassSimulator(demo["student_ids"], seed=seed, start_ms=to_ms(begin), struggles=len(KINDS))
-    timed = [
-        (to_ms(datetime.fromisoformat(one.pop("timestamp"))), one) for one in simulator.until(to_ms(end))
-    ]
-    for _ in import_metrics(timed):
-        pass
-    observations = [
-        from_metric(id=str(UUID(int=at_ms << 80 | place)), at_ms=at_ms, received_ms=at_ms, **one)
-        for place, (at_ms, one) in enumerate(timed)
-    ]
-    _, decided = classroom.rebuild(demo["classroom_id"], observations, now_ms=to_ms(end + UNTIL_ALL_IS_OVER))
-    with transaction.atomic():
-        decisions.write({UUID(demo["classroom_id"]): decided}, now=end)
-    shown: Shown = {}
-    for one in decided:
-        if isinstance(one, decisions.Told) and one.alert != AlertSeverity.INFO:
-            shown.setdefault(decisions.alert_id_of(one.episode.id), (from_ms(one.episode.changed_ms), end))
-        elif (
-            isinstance(one, classroom.EpisodeClosed)
-            and (key := decisions.alert_id_of(one.episode.id)) in shown
-        ):
-            shown[key] = shown[key][0], min(end, from_ms(one.episode.changed_ms))
-    return shown
 
 
 def trial(
@@ -82,23 +42,19 @@ def trial(
     """How often each comparison with no help is told, of visits and of the kinds of help on the page of trends."""
     from django.contrib.auth import get_user_model
 
-    from usability import effects, selectors, services
+    from gaia_site.demo import past
+    from usability import selectors, services
     from usability.models import Intervention
 
     teacher = get_user_model().objects.get(username=demo["logins"]["teacher"]["username"])
     rng = random.Random(seed)
     with transaction.atomic(), connection.cursor() as cursor:
         for begin, shown in term.items():
-            for alert_id, (since, until) in shown.items():
-                comes = since + timedelta(seconds=rng.uniform(*COMES_AFTER_S))
-                if rng.random() < HELPED_SHARE and comes < until:
-                    given = services.record_intervention(
-                        alert_id, who=teacher, kind=rng.choice(HELP), now=comes
-                    )
-                    if helps:
-                        cursor.execute(_PUT_RIGHT, {"pupil": given.alert.student_id, "at": comes})
-            while effects.measure_due(now=begin + LESSON + UNTIL_ALL_IS_OVER):
-                pass
+            for alert_id, comes, kind in past.visits(shown, rng):
+                given = services.record_intervention(alert_id, who=teacher, kind=kind, now=comes)
+                if helps:
+                    cursor.execute(_PUT_RIGHT, {"pupil": given.alert.student_id, "at": comes})
+            past.measure(begin)
         trends = selectors.trends(demo["classroom_id"], who=teacher, since=min(term), until=datetime.now(UTC))
         said = [
             ("visits", *one)
@@ -127,9 +83,14 @@ def main() -> None:
     with running_system(FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):
         os.environ |= {"GAIA_DATA_DIR": str(system.data), "DJANGO_SETTINGS_MODULE": "gaia_site.settings"}
         django.setup()
+        from gaia_site.demo import past
+
         today = datetime.now(UTC).replace(hour=9, minute=0, second=0, microsecond=0)
         begins = [today - timedelta(days=back) for back in range(options.lessons, 0, -1)]
-        term = {begin: play(demo, begin, seed) for seed, begin in enumerate(begins)}
+        term = {
+            begin: past.play(UUID(demo["classroom_id"]), begin, seed=seed, struggles=len(KINDS))
+            for seed, begin in enumerate(begins)
+        }
         for helps in (False, True):
             trials = (trial(demo, term, seed, helps=helps) for seed in range(options.trials))
             tell(sum(trials, Counter()), helps=helps)

@@ -1,4 +1,4 @@
-"""Storing recorded metrics at their original times, whatever their age, for trends and back-tests.
+"""Storing recorded metrics at their original times, whatever their age, for timelines and back-tests.
 
 They are judged by the rules of the door, but nothing is handed over to detection and nobody is alerted: each
 row's receipt is its own time (to the second), which lies behind every worker's cursor.

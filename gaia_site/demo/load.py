@@ -30,9 +30,9 @@ METRICS_EVERY_S = 2.0
 METRICS_A_BATCH = 2_000
 BATCHES_WAITING = 300
 """Batches kept while the site does not answer (ten minutes of them); then the oldest are given up."""
-STRUGGLES_A_LESSON = 9
-ALREADY_AT_WORK_MS = 225_000
-"""The class has been at it this long when the demonstration begins: the first struggle is seconds away."""
+STRUGGLES_A_LESSON = 14
+ALREADY_AT_WORK_MS = 360_000
+"""The class has been at it this long when the demonstration begins: the first struggle has lasted long enough for a card."""
 REQUEST_TIMEOUT_S = 10.0
 DRAIN_S = 3
 """How long an agent's errand may go on when the demonstration ends; none takes longer."""

@@ -19,6 +19,7 @@ import psycopg
 import pytest
 import urllib3
 
+from gaia_site.demo.setting import APP_NAME
 from gaia_site.embedded import processes
 from tests import monitoring
 from tests.running import (
@@ -208,7 +209,7 @@ def test_its_demonstration_lives(running: Up) -> None:
         return bool(get("tasks?status=completed&task_type=survey", "agent")["results"])
 
     def the_class_is_at_work() -> bool:
-        metrics = get(f"usability/students/{demo['student_ids'][0]}/metrics", "metrics")
+        metrics = get(f"usability/students/{demo['student_ids'][0]}/metrics?app_name={APP_NAME}", "metrics")
         return bool(metrics["results"])
 
     wait_for(an_agent_has_completed_a_survey, "a survey", 90, running.lines)

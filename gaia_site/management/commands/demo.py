@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import os
+import threading
 from typing import Any
+from uuid import UUID
 
 from django.conf import settings
+from django.contrib.auth.models import User
 from django.core.management.base import BaseCommand, CommandError
+from django.db import Error as DatabaseError
+from django.db import connection
+from django.utils import timezone
 
-from gaia_site.demo import load
+from gaia_site.demo import load, past
 from gaia_site.embedded.console import Console
 from gaia_site.embedded.data_folder import DataFolder
 from gaia_site.embedded.supervisor import PartFailed, Supervisor
@@ -32,6 +38,7 @@ class Command(BaseCommand):
         }
         supervisor = Supervisor(Console(), lambda: None)
         supervisor.listen_to_signals()
+        threading.Thread(target=_fill_in_the_past, args=(content,), name="gaia-past", daemon=True).start()
         try:
             load.run(content, supervisor, environment)
         except PartFailed as error:
@@ -39,3 +46,14 @@ class Command(BaseCommand):
         finally:
             supervisor.ask_to_stop()
             supervisor.stop(("agent",))
+
+
+def _fill_in_the_past(content: dict[str, Any]) -> None:
+    """Beside today's lesson, which does not wait for it. What is left undone the next start does."""
+    try:
+        teacher = User.objects.get(username=content["logins"]["teacher"]["username"])
+        past.fill_in(UUID(content["classroom_id"]), teacher, now=timezone.now())
+    except DatabaseError as error:
+        load.log.warning("demo_past_incomplete", reason=type(error).__name__)
+    finally:
+        connection.close()
