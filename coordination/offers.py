@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
+from typing import Any
 from uuid import UUID
 
 from coordination.machine.commands import TaskEnqueue, TaskSpec
@@ -44,12 +45,19 @@ def offer_of(
         actor=actor,
         task_id=str(task.pk),
         spec=spec_of(task),
-        depends_on=tuple(str(pk) for pk, _ in dependencies),
-        done_depends=tuple(str(pk) for pk, status in dependencies if status == "completed"),
-        failed_depends=tuple(str(pk) for pk, status in dependencies if status in FINAL_OTHERWISE),
         delay_ms=delay_ms,
         seen_revision=seen_revision,
+        **depends_of(dependencies),
     )
+
+
+def depends_of(dependencies: Sequence[tuple[UUID, str]]) -> dict[str, Any]:
+    """The fields by which a command tells of these dependencies."""
+    return {
+        "depends_on": tuple(str(pk) for pk, _ in dependencies),
+        "done_depends": tuple(str(pk) for pk, status in dependencies if status == "completed"),
+        "failed_depends": tuple(str(pk) for pk, status in dependencies if status in FINAL_OTHERWISE),
+    }
 
 
 def dependencies_of(task_ids: Iterable[UUID]) -> Mapping[UUID, list[tuple[UUID, str]]]:

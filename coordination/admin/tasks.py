@@ -188,11 +188,11 @@ class TaskAdmin(Window):
 
     @admin.action(description="Requeue: try again, retries counted anew", permissions=["act"])
     def requeue(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> None:
-        """Retry each; one that a session holds is told how to get free."""
+        """Retry each, the oldest first and so before those that depend on it; one that is held is told how to get free."""
         held = list(tasks.filter(claimed_by__isnull=False).select_related("claimed_by"))
         for task in held:
             messages.warning(request, f"Task {task.idempotency_key} is with {task.claimed_by}. {WAY_OUT}")
-        tasks = tasks.exclude(pk__in=[task.pk for task in held])
+        tasks = tasks.exclude(pk__in=[task.pk for task in held]).order_by("created_at", "id")
         self.perform(request, tasks, lambda row, by: services.retry(row.pk, by=by), done="requeued")
 
     @admin.action(description="Cancel", permissions=["act"])

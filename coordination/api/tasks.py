@@ -637,7 +637,8 @@ class Retry(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Queue a failed or cancelled task again",
-        about="Its retries are counted anew.",
+        about="Its retries are counted anew, and it waits for what it depends on. "
+        "409 while a dependency that would fail it is failed or cancelled: retry that first.",
         request=TaskReasonSerializer,
         answers={200: TaskChangeSerializer},
         errors=(404, 409),

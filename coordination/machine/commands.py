@@ -223,7 +223,8 @@ class TaskCancel(Command, frozen=True, array_like=True, kw_only=True, tag=27):
 class TaskRetry(Command, frozen=True, array_like=True, kw_only=True, tag=28):
     """Queue a failed or cancelled task again, its retries counted anew. `row_status` is what the row
     says and `attempts` how many it has seen, used (with `seen_revision`, as in `TaskEnqueue`) where the
-    machine has forgotten the task. Its dependencies are not asked again.
+    machine has forgotten the task. It waits for its dependencies, which are told as in `TaskEnqueue`, and is
+    refused where one that failed would fail it again.
     """
 
     task_id: str
@@ -231,6 +232,9 @@ class TaskRetry(Command, frozen=True, array_like=True, kw_only=True, tag=28):
     row_status: TaskStatus = TaskStatus.FAILED
     attempts: int = 0
     seen_revision: int = 0
+    depends_on: tuple[str, ...] = ()
+    done_depends: tuple[str, ...] = ()
+    failed_depends: tuple[str, ...] = ()
 
 
 class TaskUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=29):

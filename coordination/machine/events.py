@@ -322,13 +322,14 @@ class TaskCancelled(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=4
 
 
 class TaskRetried(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=41):
-    """A failed or cancelled task is pending again, its retries counted anew."""
+    """A failed or cancelled task is pending again, its retries counted anew; `waiting_on` as in `TaskEnqueued`."""
 
     spec: TaskSpec
     was: TaskStatus
     attempt: int
     order_ms: int
     order_seq: int
+    waiting_on: tuple[str, ...] = ()
 
 
 class TaskDeleted(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=42):

@@ -285,7 +285,7 @@ def _task_retried(state: State, event: e.TaskRetried) -> None:
         order_ms=event.order_ms,
         order_seq=event.order_seq,
         run_after_ms=0,
-        waiting_on=(),
+        waiting_on=event.waiting_on,
         attempt=event.attempt,
         retry_count=0,
         handbacks=0,

@@ -209,7 +209,7 @@ _FREES_TASK: dict[type, Callable[[Any], bool]] = {
     happened.TaskUpdated: lambda event: not event.run_after_ms,
     happened.DependencyMet: lambda event: not event.waiting,
     happened.TaskReady: lambda _: True,
-    happened.TaskRetried: lambda _: True,
+    happened.TaskRetried: lambda event: not event.waiting_on,
 }
 _FREES_SESSION = frozenset(
     {

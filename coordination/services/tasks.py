@@ -24,7 +24,7 @@ from coordination.machine import commands
 from coordination.machine.kinds import RejectionCode, TaskStatus
 from coordination.machine.outcomes import ClaimAnswer, CompletedAnswer, Grant, Rejected, TaskAnswer
 from coordination.models import DistributedTask
-from coordination.offers import spec_of
+from coordination.offers import dependencies_of, depends_of, spec_of
 from coordination.selectors import projected_revision, wait_until_projected
 from coordination.services.enqueueing import sessions_named
 from coordination.services.submitting import (
@@ -171,7 +171,10 @@ def _delete_unknown(task_id: uuid.UUID) -> bool:
 
 
 def retry(task_id: uuid.UUID, *, by: Caller) -> TaskChange:
-    """Queue a failed or cancelled task again, its retries counted anew."""
+    """Queue a failed or cancelled task again, its retries counted anew; it waits for what it depends on.
+
+    Raises RejectedError `conflict` while a dependency that would fail it is failed or cancelled itself.
+    """
     # An old one may be about to be deleted: changed now, it is old no more.
     DistributedTask.objects.filter(pk=task_id).update(updated_at=timezone.now())
     seen_revision = projected_revision()  # before the row is read
@@ -184,6 +187,7 @@ def retry(task_id: uuid.UUID, *, by: Caller) -> TaskChange:
         row_status=TaskStatus(task.status),
         seen_revision=seen_revision,
         attempts=task.attempts.count(),
+        **depends_of(dependencies_of([task_id])[task_id]),
     )
     return _change(submit([command], by)[0])
 

@@ -69,6 +69,25 @@ def test_a_task_is_explained_cancelled_and_requeued(site, operator, name):
     assert (cancelled, requeued) == ("cancelled", "pending")
 
 
+def test_a_chain_that_failed_is_requeued_at_once_and_runs_in_its_order(site, operator, name):
+    kind, session = name("step"), site.session(name("s"))
+    chain: list[str] = []
+    for step in ("build", "test", "deploy"):
+        chain.append(site.task(name(step), task_type=kind, depends_on=chain[-1:])["id"])
+    broken = {"claim_token": site.claimed(session, kind)["claim_token"], "error_message": "529"}
+    site.agent("POST", f"tasks/{chain[0]}/fail", broken | {"retryable": False})
+    projected(site)
+
+    text = act(operator, "distributedtask", "requeue", chain[0], _selected_action=chain)
+
+    assert "3 tasks were requeued" in text
+    wish = {"session_name": session["session_name"], "lease_token": session["lease_token"], "max": 3}
+    for task_id in chain:
+        tasks = site.agent("POST", "tasks/claim", wish | {"task_types": [kind]}).json()["tasks"]
+        assert [task["id"] for task in tasks] == [task_id]
+        site.agent("POST", f"tasks/{task_id}/complete", {"claim_token": tasks[0]["claim_token"]})
+
+
 def test_a_refused_verb_says_why(site, operator, name):
     made = site.task(name("t"))
     projected(site)

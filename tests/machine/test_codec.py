@@ -115,7 +115,7 @@ def test_the_golden_log_replays_to_the_golden_bytes(name):
 
 
 def test_a_log_of_an_earlier_version_replays_to_the_same_bytes():
-    """Its sessions could not choose their lease."""
+    """Its sessions could not choose their lease, and its retries named no dependencies."""
     machine, fixed = Machine(), json.loads((FOLDER / "golden.json").read_text())
 
     applied = machine.apply(bytes.fromhex(fixed["earlier_batch"]))

@@ -76,7 +76,7 @@ def _step(history: Histories, chance: random.Random) -> None:
         lambda: history.release(key, ago, name, force=chance.random() < 0.1): 3,
         lambda: history.stop_waiting(key, name): 1,
         lambda: history.cancel(chance.choice(live)): 1,
-        lambda: history.retry(task_id, lesson): 2,
+        lambda: history.retry(task_id, lesson, chance.sample(live, chance.randint(0, 1))): 2,
         lambda: history.delete(task_id): 1,
         lambda: history.update_task(
             chance.choice(live), chance.randint(-2, 2), chance.choice([None, 0, 3_000])

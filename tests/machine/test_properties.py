@@ -339,12 +339,12 @@ class Histories(RuleBasedStateMachine):
     def cancel(self, task_id):
         self.wish(commands.TaskCancel(task_id=task_id, reason="test"))
 
-    @rule(task_id=task_ids, lesson=lessons)
-    def retry(self, task_id, lesson):
+    @rule(task_id=task_ids, lesson=lessons, after=st.lists(task_ids, max_size=2, unique=True))
+    def retry(self, task_id, lesson, after):
         if task_id not in self.machine.state.finals:
             return
         spec = TaskSpec(task_type="work", lesson_id=self.machine.state.finals[task_id].lesson_id)
-        self.wish(commands.TaskRetry(task_id=task_id, spec=spec))
+        self.wish(commands.TaskRetry(task_id=task_id, spec=spec, depends_on=tuple(after)))
 
     @rule(task_id=task_ids, priority=st.integers(-2, 2), delay_ms=st.sampled_from([None, 0, 3_000]))
     def update_task(self, task_id, priority, delay_ms):

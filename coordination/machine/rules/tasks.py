@@ -127,7 +127,7 @@ def _why_not_enqueue(state: State, command: TaskEnqueue) -> Refusal | None:
     return _why_not_depend(state, command)
 
 
-def _why_not_depend(state: State, command: TaskEnqueue) -> Refusal | None:
+def _why_not_depend(state: State, command: TaskEnqueue | TaskRetry) -> Refusal | None:
     """Every dependency must be known, so a cycle cannot be built: its first task would name an unknown one."""
     if not command.depends_on:
         return None
@@ -145,7 +145,7 @@ def _why_not_depend(state: State, command: TaskEnqueue) -> Refusal | None:
     return None
 
 
-def _sort_dependencies(state: State, command: TaskEnqueue) -> tuple[tuple[str, ...], list[str]]:
+def _sort_dependencies(state: State, command: TaskEnqueue | TaskRetry) -> tuple[tuple[str, ...], list[str]]:
     """The dependencies to wait for, and those that failed or were cancelled. The machine's word goes
     before the row's, which may be older.
     """
@@ -209,7 +209,7 @@ def update(state: State, command: TaskUpdate) -> Decision:
 
 
 def retry(state: State, command: TaskRetry) -> Decision:
-    """Queue a failed or cancelled task again."""
+    """Queue a failed or cancelled task again, behind what it depends on. Nothing waits for a final task, so no cycle closes."""
     final = state.finals.get(command.task_id)
     status = final.status if final is not None else command.row_status
     if command.task_id in state.tasks:
@@ -218,15 +218,16 @@ def retry(state: State, command: TaskRetry) -> Decision:
         return Refusal(
             RejectionCode.CONFLICT, f"task {command.task_id} is {status}", {"status": status.value}
         )
-    problem = _why_invalid(command.task_id, command.spec)
-    if problem:
-        return invalid(problem)
-    if not 0 <= command.attempts <= MAX_ATTEMPTS:
-        return invalid(f"attempts must be 0 to {MAX_ATTEMPTS}")
-    if final is None and _is_forgotten(state, command.seen_revision):
-        return _read_again(state, command.task_id)
-    if len(state.tasks) >= state.policy.max_tasks:
-        return Refusal(RejectionCode.OVERLOADED, f"{len(state.tasks)} live tasks are all there can be")
+    refusal = _why_not_retry(state, command)
+    if refusal is not None:
+        return refusal
+    waiting_on, failed = _sort_dependencies(state, command)
+    if failed and command.spec.on_dependency_failure is DependencyPolicy.FAIL:
+        return Refusal(
+            RejectionCode.CONFLICT,
+            f"task {command.task_id} depends on {failed[0]}, which did not complete: retry that first",
+            {"depends_on": failed[0]},
+        )
     yield TaskRetried(
         task_id=command.task_id,
         spec=command.spec,
@@ -234,10 +235,26 @@ def retry(state: State, command: TaskRetry) -> Decision:
         attempt=max(final.attempt if final else 0, command.attempts),
         order_ms=order_ms(state, command.spec.priority, state.clock_ms),
         order_seq=state.at,
+        waiting_on=waiting_on,
     )
     yield from uncount_final(state, final.lesson_id if final else command.spec.lesson_id, status)
     yield from count_lesson(state, command.spec.lesson_id, total=1)
     return _answer(state, state.tasks[command.task_id])
+
+
+def _why_not_retry(state: State, command: TaskRetry) -> Refusal | None:
+    problem = _why_invalid(command.task_id, command.spec)
+    if problem:
+        return invalid(problem)
+    if not 0 <= command.attempts <= MAX_ATTEMPTS:
+        return invalid(f"attempts must be 0 to {MAX_ATTEMPTS}")
+    if not are_ids(command.depends_on, state.policy.max_dependencies):
+        return invalid(f"depends_on must be at most {state.policy.max_dependencies} ids")
+    if command.task_id not in state.finals and _is_forgotten(state, command.seen_revision):
+        return _read_again(state, command.task_id)
+    if len(state.tasks) >= state.policy.max_tasks:
+        return Refusal(RejectionCode.OVERLOADED, f"{len(state.tasks)} live tasks are all there can be")
+    return _why_not_depend(state, command)
 
 
 # Out of the queue
