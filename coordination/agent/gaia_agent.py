@@ -521,6 +521,12 @@ class Session:
         body = {"lease_token": self.lease_token, "progress": progress}
         return self.client("POST", f"sessions/{_in_path(self.name)}/heartbeat", body, **more)
 
+    def stand_down(self, status: str, **more: Any) -> None:
+        """Become `paused` or `failed`."""
+        verb = "pause" if status == "paused" else "fail"
+        body = {"lease_token": self.lease_token, "reason": f"was {status} when its last lease ran out"}
+        self.client("POST", f"sessions/{_in_path(self.name)}/{verb}", body, **more)
+
     def claim(self, most: int, wait_s: float, task_types: list[str], **more: Any) -> dict[str, Any]:
         """Claim up to so many tasks, waiting for the first; the answer has `tasks`, and a `reason` if none."""
         body = {"session_name": self.name, "lease_token": self.lease_token, "max": most, "wait_s": wait_s}
@@ -796,7 +802,7 @@ class Worker:
         self._running: dict[str, Work] = {}
         self._claiming_stops = threading.Event()
         self._everything_stops = threading.Event()
-        self._stood_down = threading.Event()  # paused or failed: wait for the word to go on
+        self._stood_down = ""  # "paused" or "failed": wait for the word to go on
         self._left = arguments.max_tasks or None
         self._idle_since = time.monotonic()
         self._nothing_at = 0.0  # when the server last said that there is no task
@@ -839,7 +845,10 @@ class Worker:
         granted = self._session.register(session_options(self._arguments), stop=self._must_stop)
         self._interval_s = float(granted["heartbeat_interval_s"])
         self._tell("registered", session=granted["session_name"], lease_token=granted["lease_token"])
-        self._follow(granted["status"], [])
+        if self._stood_down:  # a new lease begins idle, and nobody has said to go on
+            self._session.stand_down(self._stood_down, stop=self._must_stop)
+        else:
+            self._follow(granted["status"], [])
 
     def _heed_signals(self) -> None:
         if self._signals:
@@ -917,7 +926,7 @@ class Worker:
 
     def _next_task(self) -> dict[str, Any] | None:
         """One claimed task, or None after a while without."""
-        if self._stood_down.is_set():
+        if self._stood_down:
             self._claiming_stops.wait(0.5)
             self._nothing_at = time.monotonic()
             return None
@@ -1054,11 +1063,11 @@ class Worker:
 
     def _follow(self, status: str, directives: list[dict[str, Any]]) -> None:
         """Do what a heartbeat's answer says; the status says it as well, and for as long as it holds."""
-        if status in ("paused", "failed") and not self._stood_down.is_set():
-            self._stood_down.set()
+        if status in ("paused", "failed") and status != self._stood_down:
+            self._stood_down = status
             self._tell("paused", status=status, until=f"POST sessions/{self._session.name}/resume")
-        if status in ("idle", "busy") and self._stood_down.is_set():
-            self._stood_down.clear()
+        if status in ("idle", "busy") and self._stood_down:
+            self._stood_down = ""
             self._tell("resumed")
         if status == "draining" and not self._claiming_stops.is_set():
             self._tell("draining")

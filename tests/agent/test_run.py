@@ -347,6 +347,21 @@ def test_a_paused_session_claims_nothing_until_it_is_resumed(server, agent):
     assert events[1]["until"] == "POST sessions/ann/resume"
 
 
+@pytest.mark.parametrize(("status", "verb"), [("paused", "pause"), ("failed", "fail")])
+def test_a_worker_that_was_stood_down_stays_so_under_its_next_lease(server, agent, status, verb):
+    """As a laptop that slept: to the cluster a new lease is a new beginning."""
+    server.works(task(1))
+    server.on(
+        "POST sessions", (201, {}, GRANTED | {"status": status}), (201, {}, GRANTED | {"lease_token": 50})
+    )
+    server.on("POST sessions/ann/heartbeat", problem(409, "lease-expired"), ALIVE | {"status": status}, ALIVE)
+
+    events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
+
+    assert [request.body["lease_token"] for request in server.heard(f"POST sessions/ann/{verb}")] == [50]
+    assert kinds(events)[:6] == ["registered", "paused", "lease_lost", "registered", "resumed", "claimed"]
+
+
 def test_sigterm_lets_the_task_finish(server, agent, tmp_path):
     pid = tmp_path / "pid"
     server.works(task(1), task(2))
