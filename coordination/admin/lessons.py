@@ -28,8 +28,9 @@ class LessonAdmin(Window):
 
     @admin.display(description="status", ordering="status")
     def state(self, lesson: Lesson) -> SafeString:
-        """The status as a badge."""
-        return badge(lesson.status)
+        """The status as a badge. `completed` says that no task is left, also where all have failed."""
+        has_failed = lesson.status == "completed" and lesson.tasks_failed
+        return badge("ended_with_failures" if has_failed else lesson.status)
 
     @admin.display(description="progress", ordering="tasks_completed")
     def progress(self, lesson: Lesson) -> SafeString:

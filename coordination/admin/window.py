@@ -34,6 +34,7 @@ BADGES = {
     "assigned": ("badge-info", "user"),
     "in_progress": ("badge-info", "play"),
     "completed": ("badge-calm", "check"),
+    "ended_with_failures": ("badge-needs-now", "cross"),
     "cancelled": ("", "pause"),
     "archived": ("", "download"),
     "running": ("badge-info", "play"),

@@ -173,6 +173,15 @@ def test_tasks_are_found_by_key_id_and_session(client, operator, fleet):
     assert "k1</a>" not in page(client, "coordination_distributedtask_changelist", q="nothing")
 
 
+@pytest.mark.parametrize(("failed", "words"), [(0, "completed"), (5, "ended with failures")])
+def test_a_lesson_looks_completed_only_where_no_task_failed(client, operator, failed, words):
+    Lesson.objects.create(
+        title="release", status="completed", tasks_total=5, tasks_completed=5 - failed, tasks_failed=failed
+    )
+
+    assert f"</svg>{words}</span>" in page(client, "coordination_lesson_changelist", q="release")
+
+
 def test_the_index_leads_to_what_has_waited_longest_and_that_to_why(client, operator, fleet):
     old, _ = (
         DistributedTask.objects.create(
