@@ -20,6 +20,7 @@ from coordination.log import protocol
 from coordination.log.contract import BUSY, Answer, Committed, NotApplied, Outcome
 from coordination.log.raft import Member
 from coordination.machine.commands import AnyCommand, LockAcquire, TaskClaim
+from coordination.machine.kinds import SessionStatus
 from coordination.machine.outcomes import Accepted, Rejected
 from coordination.machine.scoring import explain
 from coordination.machine.state import State
@@ -291,10 +292,12 @@ def observe(member: Member, replica: Replica, projected_revision: int) -> None:
     with replica.reading() as state:
         revision = state.revision
         claimed = sum(len(tasks) for tasks in state.claims_index.values())
+        failed = [session.status for session in state.sessions.values()].count(SessionStatus.FAILED)
         counts = (len(state.sessions) - len(state.offline_index), len(state.tasks), len(state.locks))
     meters.REVISION.set(revision)
     meters.PROJECTION_LAG.set(max(0, revision - projected_revision))
     meters.SESSIONS_ONLINE.set(counts[0])
+    meters.SESSIONS_FAILED.set(failed)
     meters.TASKS_LIVE.labels("claimed").set(claimed)
     meters.TASKS_LIVE.labels("waiting").set(counts[1] - claimed)
     meters.LOCKS_HELD.set(counts[2])

@@ -33,6 +33,7 @@ RAFT_MEMBER_LAG = Gauge(
 
 REVISION = Gauge("gaia_machine_revision", "The machine's revision here")
 SESSIONS_ONLINE = Gauge("gaia_machine_sessions_online", "Sessions with a live lease")
+SESSIONS_FAILED = Gauge("gaia_machine_sessions_failed", "Those of them that take no task until resumed")
 TASKS_LIVE = Gauge("gaia_machine_tasks_live", "Tasks that are not final", ["state"])
 LOCKS_HELD = Gauge("gaia_machine_locks_held", "Locks held")
 

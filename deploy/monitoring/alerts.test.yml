@@ -78,6 +78,26 @@ tests:
           - {labels: '{alertname="GaiaServerErrors"}', value: 1}
           - {labels: '{alertname="GaiaIngestFails"}', value: 1}
 
+  - name: one agent of twenty has failed, and after an outage of their model all have
+    interval: 1m
+    input_series:
+      - *web
+      - *leader
+      - *partitions
+      - {series: 'gaia_machine_sessions_online{job="gaia-node", instance="a"}', values: 20+0x40}
+      - {series: 'gaia_machine_sessions_failed{job="gaia-node", instance="a"}', values: 0+0x9 1+0x19 20+0x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - expr: *firing
+        eval_time: 29m
+        exp_samples:
+          - {labels: '{alertname="GaiaSessionsFailed"}', value: 1}
+      - expr: *firing
+        eval_time: 33m
+        exp_samples:
+          - {labels: '{alertname="GaiaSessionsFailed"}', value: 1}
+          - {labels: '{alertname="GaiaFleetFailed"}', value: 1}
+
   - name: more comes than web and the worker can take
     interval: 1m
     input_series:

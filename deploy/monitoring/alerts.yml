@@ -68,6 +68,19 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations: {summary: The rows in PostgreSQL are more than a minute behind the cluster.}
+      # A failed session stays online, and does not come back by itself.
+      - alert: GaiaSessionsFailed
+        expr: max(gaia_machine_sessions_failed{job="gaia-node"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: Some agents have failed and take no tasks until they are resumed.}
+      - alert: GaiaFleetFailed
+        expr: >-
+          max(gaia_machine_sessions_failed{job="gaia-node"})
+          > max(gaia_machine_sessions_online{job="gaia-node"}) / 2
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: Most agents have failed and take no tasks until they are resumed.}
 
   - name: gaia-detection
     rules:

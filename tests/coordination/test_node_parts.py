@@ -48,6 +48,7 @@ from coordination.machine.commands import (
     LockAcquire,
     LockRelease,
     PolicySet,
+    SessionFailure,
     SessionHeartbeat,
     SessionRegister,
     SessionUpdate,
@@ -1063,6 +1064,16 @@ def test_the_lag_of_the_rows_grows_while_none_is_written():
     observe(SimpleNamespace(status=lambda: seen), log.replica, projected_revision=1)
 
     assert REGISTRY.get_sample_value("gaia_projection_lag_revisions") == 2
+
+
+def test_sessions_that_failed_are_counted_though_they_are_online():
+    log, seen = Log(), MemberStatus("n1", "leader", "n1", 1, 1, 1, members=())
+    log.submit([register("a"), register("b"), register("c"), SessionFailure(session_name="b")])
+
+    observe(SimpleNamespace(status=lambda: seen), log.replica, projected_revision=1)
+
+    assert REGISTRY.get_sample_value("gaia_machine_sessions_online") == 3
+    assert REGISTRY.get_sample_value("gaia_machine_sessions_failed") == 1
 
 
 def test_a_member_that_was_removed_is_no_longer_behind():
