@@ -19,6 +19,8 @@ from gaia_site import window
 from gaia_site.icons import icon
 
 REASON_MOST = 500
+ASKED_MOST = 2_000
+"""Rows of one verb that asks for a reason: each is a field of the form, and a command of its own."""
 
 BADGES = {
     "idle": ("badge-calm", "check"),
@@ -101,7 +103,7 @@ class Window(window.Window):
             "warning": warning,
             "verb": verb,
             "action": action,
-            "rows": rows[:100],
+            "rows": list(rows[:ASKED_MOST]),
             "count": rows.count(),
             "checkbox_name": ACTION_CHECKBOX_NAME,
             "is_missing": bool(request.POST.get("confirmed")),

@@ -220,6 +220,24 @@ def test_what_cannot_be_undone_asks_for_a_reason(client, operator, fleet, model,
     assert 'aria-invalid="true"' in again.content.decode()
 
 
+@pytest.mark.parametrize(("selected", "carried"), [(150, 150), (2_001, 2_000)])
+def test_the_page_that_asks_carries_all_that_was_selected_or_says_how_many(
+    client, operator, selected, carried
+):
+    first, *_ = DistributedTask.objects.bulk_create(
+        DistributedTask(idempotency_key=f"bad-{number}", task_type="bad") for number in range(selected)
+    )
+
+    asked = client.post(
+        reverse("admin:coordination_distributedtask_changelist") + "?task_type=bad",
+        {"action": "cancel", "_selected_action": [str(first.pk)], "select_across": "1", "index": "0"},
+    ).content.decode()
+
+    assert asked.count('name="_selected_action"') == carried
+    assert f"and {carried - 100} more" in asked
+    assert (f"the first {carried} of {selected}" in asked) == (carried < selected)
+
+
 def test_without_a_cluster_an_action_says_that_nothing_was_changed(client, operator, fleet, settings):
     import dataclasses
 
