@@ -282,6 +282,20 @@ async def test_a_learner_keeps_the_class_when_the_roster_is_forgotten_under_way(
     assert {row.classroom_id for row in await rows() if row.student_id == "ada"} == {room.pk}
 
 
+async def test_who_has_just_been_moved_asks_for_help_in_the_new_class(ingest: Ingest) -> None:
+    """In the old one nothing is raised about who has gone."""
+    school = await School.objects.acreate(name="A school")
+    old, new = [await Classroom.objects.acreate(school=school, name=name) for name in ("7a", "7b")]
+    await Enrollment.objects.acreate(student=await Student.objects.acreate(student_id="ada"), classroom=old)
+    await sent(ingest, metric(student_id="ada"))
+    await Enrollment.objects.aupdate(classroom=new)
+
+    await sent(ingest, metric(student_id="ada", metric_type="help_request", metric_value=1))
+
+    assert [row.classroom_id for row in await rows()] == [old.pk, new.pk]
+    assert (await HelpRequest.objects.aget()).classroom_id == new.pk
+
+
 async def test_who_asks_for_help_need_not_wait_for_an_import_that_changes_the_pupil(ingest: Ingest) -> None:
     """All whose metrics were in the same group once waited along, until they were refused."""
     await sync_to_async(Student.objects.create)(student_id="ada")

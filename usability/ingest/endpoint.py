@@ -196,12 +196,17 @@ class Ingest:
         return judged(request.content_type, request.body, received_at=received_at, rules=rules)
 
     async def _learn(self, decoded: Decoded) -> None:
-        """Ask the roster about learners that are not remembered."""
+        """Ask the roster about learners that are not remembered, and about those who ask for help."""
         apps = {student_id: app_name for student_id, app_name, _ in decoded.sittings}
         if len(self._sent) < RENEWED_MOST:
             self._sent.update(apps)
         age_s = time.monotonic() - self._roster_read_s
         await self._readings.fresher("roster", age_s, ROSTER_MOST_S, self._read_roster)
+        if asking := dict(who_asks(decoded)):
+            # In a class that the learner has just left, nobody would be told.
+            found = await _look_up(asking)
+            self._roster.learn(found)
+            self._encoder.forget()
         # Again after each answer: meanwhile another reading may have begun the memory anew.
         while unknown := self._roster.unknown(apps):
             found = await _look_up(unknown)
