@@ -607,6 +607,50 @@ def test_a_teacher_who_stays_keeps_an_archived_class(run: Any, later: dict[str, 
     assert ("c1", "ms.novak", "lead") in teachers()
 
 
+def moved_in_the_district() -> dict[str, str]:
+    """The next year: c1 is over, and its teacher is at the second school of the file."""
+    return {
+        "orgs": BULK["orgs"] + "o2,,,Elm Lane School,school\n",
+        "classes": without("classes", "c1")["classes"],
+        "users": BULK["users"].replace("Novak,,o1", "Novak,,o2"),
+        "roles": BULK["roles"].replace("teacher,o1", "teacher,o2"),
+        "enrollments": without("enrollments", "e1", "e2", "e4", "e5")["enrollments"],
+    }
+
+
+def test_a_teacher_who_goes_on_at_another_school_of_the_district_keeps_no_archived_class(run: Any) -> None:
+    run(zipped(BULK))
+    later = moved_in_the_district()
+    later["classes"] += "k1,,,9A Maths,o2,,,\n"
+    later["enrollments"] += "e9,,,k1,o2,t1,teacher,true,,\n"
+
+    run(zipped(later))
+
+    assert teachers() == {("k1", "ms.novak", "lead"), ("c1", "mr.aide", "assistant")}
+
+
+@pytest.mark.parametrize(
+    ("file", "old", "new"),
+    [
+        ("roles", "r5,", "r9,,,t1,secondary,teacher,o1\nr5,"),
+        ("roles", "teacher,o2", "teacher,d1"),
+        ("enrollments", "e3,", "e9,,,c2,o1,t1,teacher,true,,\ne3,"),
+        ("users", "Novak,,o2", 'Novak,,"o2,o1"'),
+    ],
+    ids=["a second role", "the whole district", "a new class", "a second org"],
+)
+def test_a_teacher_of_two_schools_keeps_the_archived_classes_of_both(
+    run: Any, file: str, old: str, new: str
+) -> None:
+    run(zipped(BULK))
+    later = moved_in_the_district()
+    later["users"] = later["users"].replace("primaryOrgSourcedId", "orgSourcedIds")
+
+    run(zipped(later | {file: later[file].replace(old, new)}))
+
+    assert ("c1", "ms.novak", "lead") in teachers()
+
+
 def test_a_bulk_file_that_cannot_tell_who_teaches_takes_nobody_away(run: Any) -> None:
     run(zipped(BULK))
 

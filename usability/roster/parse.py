@@ -125,8 +125,13 @@ class User:
     identifier: str
     given_name: str
     family_name: str
-    school: str
+    orgs: tuple[str, ...]
     role: str
+
+    @property
+    def school(self) -> str:
+        """The first of their orgs; empty where the file names none."""
+        return next(iter(self.orgs), "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,7 +301,7 @@ def _user(row: _Cells) -> User:
         identifier=row.text("identifier"),
         given_name=row.text("preferredGivenName", limit=100) or row.text("givenName", limit=100),
         family_name=row.text("preferredFamilyName", limit=99) or row.text("familyName", limit=99),
-        school=row.text("primaryOrgSourcedId") or next(iter(row.names("orgSourcedIds")), ""),
+        orgs=(*filter(None, [row.text("primaryOrgSourcedId")]), *row.names("orgSourcedIds")),
         role=row.text("role").casefold(),
     )
 

@@ -28,7 +28,7 @@ from django.contrib.auth.validators import UnicodeUsernameValidator
 from usability.kinds import TeacherRole
 from usability.models import ID_PATTERN, Classroom, ClassroomTeacher, Enrollment, School, Student
 from usability.policies import zone_of
-from usability.roster.parse import Class, Enrolled, Issue, RosterError, RosterFile, User
+from usability.roster.parse import Class, Enrolled, Issue, Role, RosterError, RosterFile, User
 
 PSEUDONYM_LIMIT = 50
 USERNAME_LIMIT = 150
@@ -210,8 +210,11 @@ class _Planner:
         return self.now.astimezone(zone_of(there.time_zone if there else "UTC")).date()
 
     def _today_in(self, classroom: str) -> dt.date:
+        return self._today(self._school_of(classroom))
+
+    def _school_of(self, classroom: str) -> str | None:
         said, there = self.roster.classes.rows.get(classroom), self.classes.get(classroom)
-        return self._today(said.school if said else there.school.sourced_id if there else None)
+        return said.school if said else there.school.sourced_id if there else None
 
     def _orphan(self, file: str, row: Any, reason: str) -> None:
         self.made.orphans.append(PassedOver(file, row.line, row.sourced_id, reason))
@@ -392,11 +395,15 @@ class _Planner:
         }
         return of_users | {
             (row.user, row.role): row.org
-            for row in self.roster.roles.rows.values()
-            if not row.is_deleted
-            and not _is_past(row.end_date, self._today(row.org))
-            and not (row.begin_date and row.begin_date > self._today(row.org))
+            for row in self._roles_not_over()
+            if not (row.begin_date and row.begin_date > self._today(row.org))
         }
+
+    def _roles_not_over(self) -> list[Role]:
+        rows = self.roster.roles.rows.values()
+        return [
+            row for row in rows if not row.is_deleted and not _is_past(row.end_date, self._today(row.org))
+        ]
 
     def _pseudonyms(self, users: list[User]) -> dict[str, str]:
         """The pseudonyms of pupils who have none: identifier, else username, else the hash."""
@@ -559,7 +566,7 @@ class _Planner:
             for row in self.roster.enrollments.rows.values()
             if row.role in TEACHER_ROLES and not row.is_deleted and row.user not in self.roster.users.rows
         }
-        staying = {user.username for user in self.roster.users.rows.values()}
+        staying = self._staying() | {(self._school_of(key), username) for key, username in wanted}
         # Live classes first: who keeps one has not left.
         for (key, username), has in sorted(there.items(), key=lambda one: one[0][0] not in self.live_classes):
             school = has.classroom.school
@@ -567,13 +574,26 @@ class _Planner:
                 in_scope = is_bulk and key not in unsure and school.sourced_id in self.scope
                 is_over = in_scope or (key, username) in leaving
             else:
-                is_over = username not in staying and self._has_all_users_of(school)
+                stays = (school.sourced_id, username) in staying or (None, username) in staying
+                is_over = not stays and self._has_all_users_of(school)
             has_left = (None, username) in leaving and not self._is_of_other_schools_than(school)
             if (key, username) not in wanted and (is_over or has_left):
                 row = TeacherRow(str(key), username, has.role)
                 diff.ended.append(Ending(has.pk, row))
             elif key in self.live_classes and school.sourced_id in self.scope:
-                staying.add(username)
+                staying.add((school.sourced_id, username))
+
+    def _staying(self) -> set[tuple[str | None, str]]:
+        """Who belongs to which school: (school, username). No school is any: the file names a district, or nothing."""
+        users = self.roster.users.rows
+        orgs = {key: set(user.orgs) for key, user in users.items()}
+        for role in self._roles_not_over():
+            orgs.get(role.user, set()).add(role.org)
+        return {
+            (org if org in self.school_ids else None, users[key].username)
+            for key, theirs in orgs.items()
+            for org in theirs or {""}
+        }
 
     def _is_of_other_schools_than(self, school: School) -> bool:
         return self.roster.users.mode == "bulk" and bool(self.scope) and school.sourced_id not in self.scope
