@@ -36,6 +36,7 @@ memory."""
 _ESCAPED_NUL = re.compile(rb"\\u0000")
 _ESCAPED_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
 _SURROGATE = re.compile("[\ud800-\udfff]")
+_TEXT_OR_EXPONENT = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|e[+-]?(\d+)')
 _GZIP_WBITS = 31
 
 
@@ -89,6 +90,11 @@ def check_pupils(body: bytes) -> None:
     """Refuses more than a pupil's browser has to say."""
     if len(body) > PUPIL_LIMIT_BYTES:
         raise too_large(limit=f"{PUPIL_LIMIT_BYTES // 1024} KiB")
+
+
+def stored_bytes(encoded: bytes) -> int:
+    """About how long JSON of our own encoders is when PostgreSQL gives it back: it writes 1e308 out, and 1e-308."""
+    return len(encoded) + sum(map(int, filter(None, _TEXT_OR_EXPONENT.findall(encoded))))
 
 
 def decode_json(raw: bytes) -> Any:

@@ -15,6 +15,7 @@ from coordination.machine.commands import TimeWindow
 from coordination.models import SESSION_NAME_PATTERN
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField, StrictIntegerField
+from gaia_site.bodies import stored_bytes
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 INTEGER_MOST = 2**63 - 1
@@ -115,7 +116,7 @@ class ObjectField(serializers.Field):
         """The object unchanged."""
         if not isinstance(data, dict):
             self.fail("invalid")
-        if len(msgspec.json.encode(data)) > self.bytes_most:
+        if stored_bytes(msgspec.json.encode(data)) > self.bytes_most:
             self.fail("too_long", most=self.bytes_most)
         return data
 
@@ -136,7 +137,7 @@ class AnyJSONField(serializers.Field):
 
     def to_internal_value(self, data: Any) -> Any:
         """The value unchanged."""
-        if len(msgspec.json.encode(data)) > self.bytes_most:
+        if stored_bytes(msgspec.json.encode(data)) > self.bytes_most:
             self.fail("too_long", most=self.bytes_most)
         return data
 

@@ -27,7 +27,7 @@ from coordination.machine.kinds import SessionStatus
 from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site import cors
 from gaia_site.background import in_database
-from gaia_site.bodies import check_batch, decode_json
+from gaia_site.bodies import check_batch, decode_json, stored_bytes
 from gaia_site.hot import Handler, HotRequest, HotResponse, Route, decode
 from gaia_site.problems import FieldError, Problem, invalid, validation
 
@@ -378,7 +378,7 @@ def _decoded(request: HotRequest, decoder: msgspec.json.Decoder) -> Any:
 def _completion_of(part: bytes) -> Completion:
     """One of many. The service would refuse all of them for a result that is too long."""
     one: Completion = decode(part, _completion)
-    if len(part) > RESULT_BYTES_MAX and len(msgspec.json.encode(one.result)) > RESULT_BYTES_MAX:
+    if stored_bytes(msgspec.json.encode(one.result)) > RESULT_BYTES_MAX:
         raise invalid(("body", "result"), f"Must be at most {RESULT_BYTES_MAX} bytes as JSON.")
     return one
 

@@ -32,6 +32,7 @@ from coordination.services.submitting import (
     submit_one,
 )
 from gaia_site.background import Folded
+from gaia_site.bodies import stored_bytes
 from gaia_site.statements import Statement
 
 METADATA_BYTES_MAX = 16 * 1024
@@ -195,7 +196,7 @@ def metadata_text(metadata: Mapping[str, Any]) -> str:
         text = as_json_text(dict(metadata))
     except ValueError as error:
         raise InvalidError("metadata", str(error)) from error
-    if len(text.encode()) > METADATA_BYTES_MAX:
+    if stored_bytes(text.encode()) > METADATA_BYTES_MAX:
         raise InvalidError("metadata", f"longer than {METADATA_BYTES_MAX} bytes")
     return text
 

@@ -41,6 +41,7 @@ from coordination.services.submitting import (
     verb,
 )
 from gaia_site.background import Folded
+from gaia_site.bodies import stored_bytes
 from gaia_site.statements import Statement
 
 RESULT_BYTES_MAX = 1024 * 1024
@@ -455,7 +456,7 @@ def _result_rows(completions: Sequence[Completion], owner: str) -> list[_ResultR
             text = as_json_text(completion.result)
         except (ValueError, TypeError) as error:
             raise InvalidError("result", str(error)) from error
-        if len(text.encode()) > RESULT_BYTES_MAX:
+        if stored_bytes(text.encode()) > RESULT_BYTES_MAX:
             raise InvalidError("result", f"longer than {RESULT_BYTES_MAX} bytes")
         rows.append((completion.task_id, completion.claim_token, owner, msgspec.Raw(text)))
     return rows

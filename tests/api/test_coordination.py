@@ -498,6 +498,34 @@ def test_a_result_that_is_too_long_spoils_no_other(site, name):
     assert lines[0]["errors"][0]["loc"] == ["body", "completions", 0, "result"]
 
 
+@pytest.mark.parametrize("number", [1e308, 5e-324])
+def test_a_number_is_as_long_as_its_digits_written_out(site, name, number):
+    """So PostgreSQL gives it back: a result of 1 MB was answered as 43 MB."""
+    swelling, kind = {"a": [number] * 4000}, name("t")
+    task = site.task(kind) and site.claimed(site.session(name("s")), kind)
+    done = {"claim_token": task["claim_token"], "result": swelling}
+    few = {"a": [number] * 100}
+    calls = [
+        ("tasks", {"idempotency_key": name("k"), "task_type": kind, "task_data": swelling}),
+        (f"tasks/{task['id']}/complete", done),
+        ("sessions", {"session_name": name("s"), "tier": "worker", "provider": "claude", "metadata": few}),
+        ("lessons", {"title": "a lesson", "metadata": few}),
+        (f"locks/{name('l')}/acquire", {"owner_id": "me", "ttl_s": 5, "metadata": few}),
+    ]
+
+    assert [site.agent("POST", path, body).status for path, body in calls] == [400] * len(calls)
+    (line,) = site.agent("POST", "tasks/complete", {"completions": [{"id": task["id"], **done}]}).json()
+    assert line["errors"][0]["loc"] == ["body", "completions", 0, "result"]
+
+
+def test_what_looks_like_a_number_in_a_text_is_text(site, name):
+    data = {"1e308": ['\\"1e308'] * 4000, "rate": 1e-5, "most": 1e308}
+
+    made = site.task(name("t"), task_data=data)
+
+    assert site.agent("GET", f"tasks/{made['id']}").json()["task_data"] == data | {"most": 10**308}
+
+
 def test_text_about_an_escape_is_text(site, name):
     """What an agent writes about a NUL character is not one."""
     code = {"pattern": r"[\u0000-\u001f]"}
