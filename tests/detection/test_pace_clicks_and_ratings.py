@@ -5,6 +5,7 @@ import random
 import pytest
 
 from tests.detection.lesson import START_MS, Pupil, run, signals_of, story, told
+from usability.detection.answer_times import ITEMS_KEPT
 from usability.detection.classroom import AppHealth, EpisodeOpened, EpisodeUpdated
 from usability.detection.classroom import Recovered as GoodNews
 from usability.detection.kinds import SignalFamily
@@ -107,6 +108,33 @@ def test_pace_drop_is_silent_where_an_item_takes_the_class_as_long(item, is_told
         pupil.does(at_s, "answer", 0, item=item, duration_ms=took_s * 1000)
 
     _, decisions = run(*others, pupil, until_s=2500)
+
+    assert bool(story(decisions, SignalFamily.PACE)) is is_told
+
+
+@pytest.mark.parametrize(
+    ("item", "invented", "is_told"),
+    [
+        ("easy", [("easy", 1_800_000)] * 9, True),
+        ("hard", [("hard", 500)] * 9, False),
+        ("hard", [(f"made-up-{number}", 500) for number in range(ITEMS_KEPT)], False),
+    ],
+    ids=["slow answers", "quick answers", "other items"],
+)
+def test_one_pupil_does_not_decide_what_an_item_takes_the_class(item, invented, is_told):
+    others = [
+        Pupil(f"other-{number}")
+        .does(50, "answer", 1, item="easy", duration_ms=20_000)
+        .does(150, "answer", 1, item="hard", duration_ms=95_000)
+        for number in range(4)
+    ]
+    joker, pupil = Pupil("joker"), paced(USUAL)
+    for name, took_ms in invented:
+        joker.does(200, "answer", 1, item=name, duration_ms=took_ms)
+    for at_s, took_s in ((2200, 90), (2400, 100)):
+        pupil.does(at_s, "answer", 0, item=item, duration_ms=took_s * 1000)
+
+    _, decisions = run(*others, joker, pupil, until_s=2500)
 
     assert bool(story(decisions, SignalFamily.PACE)) is is_told
 

@@ -11,7 +11,8 @@ SHORTEST_MS = 500
 LONGEST_MS = 1_800_000  # longer than half an hour is an absence, not work
 BEGINS = frozenset({MetricType.NAVIGATION, MetricType.FOCUS, MetricType.COMPLETION, MetricType.HINT})
 ITEMS_KEPT = 512  # items of a class whose times are remembered, the latest answered
-TIMES_KEPT = 9  # the latest right answers to each
+ITEMS_A_PUPIL = 128  # items that one pupil's day adds a time to: too few to push out those of the others
+TIMES_KEPT = 9  # the latest right answers to each, one of a pupil a day
 TIMES_NEEDED = 4
 LISTENS = BEGINS | {MetricType.ANSWER, MetricType.BLUR}
 

@@ -21,7 +21,7 @@ from heapq import heapify, heappop, heappush
 import msgspec
 
 from usability.detection import class_stuck, engine, lull
-from usability.detection.answer_times import ITEMS_KEPT, TIMES_KEPT, usual_ms
+from usability.detection.answer_times import ITEMS_A_PUPIL, ITEMS_KEPT, TIMES_KEPT, usual_ms
 from usability.detection.budget import Budget, Controls, HeldBack, Verdict, decide, full
 from usability.detection.class_stuck import ClassCard, Topic
 from usability.detection.detector import is_activity
@@ -155,10 +155,13 @@ class Desk(msgspec.Struct, array_like=True):
     at_once_ids: tuple[str, ...] = ()
     seen_ms: int = 0  # last receipt
     due_ms: int = 0  # clock time of what comes next
+    timed: tuple[str, ...] = ()  # items whose times have one of this pupil's
 
     def copied(self) -> "Desk":
         """A copy whose lists may be changed."""
-        return Desk(self.student.copied(), list(self.pending), self.at_once_ids, self.seen_ms, self.due_ms)
+        return Desk(
+            self.student.copied(), list(self.pending), self.at_once_ids, self.seen_ms, self.due_ms, self.timed
+        )
 
 
 class ClassroomState(msgspec.Struct):
@@ -420,7 +423,7 @@ class _Room:
             self.state.norms[app_name] = learned(known, desk.student.practice)
 
     def _fold_next(self, desk: Desk, plan: Plan) -> None:
-        observation, student = self._beside_others(desk.pending.pop(0)), desk.student
+        observation, student = self._beside_others(desk, desk.pending.pop(0)), desk.student
         norms = self.state.norms.get(student.app_name, NO_NORMS)
         if student.due_ms <= observation.at_ms or student.plan is not plan:
             happenings = self._run_timers(student, observation.at_ms, plan)
@@ -442,14 +445,15 @@ class _Room:
         if len(self.app_names) > 1 and is_activity(observation):
             self._end_absence_elsewhere(observation)
 
-    def _beside_others(self, observation: Observation) -> Observation:
-        """An answer with what its item usually takes; a right one counts for those that follow."""
+    def _beside_others(self, desk: Desk, observation: Observation) -> Observation:
+        """An answer with what its item usually takes; a pupil's first right one counts for those that follow."""
         took_ms = observation.duration_ms
         if observation.metric_type != MetricType.ANSWER or took_ms is None or not observation.item:
             return observation
         times, name = self.state.item_times, f"{observation.app_name} {observation.item}"
         known = times.get(name, ())
-        if observation.correct:
+        if observation.correct and observation.item not in desk.timed and len(desk.timed) < ITEMS_A_PUPIL:
+            desk.timed += (observation.item,)
             times.pop(name, None)
             if len(times) >= ITEMS_KEPT:
                 del times[next(iter(times))]
