@@ -514,6 +514,8 @@
   /** What the pupil thinks of this sitting: 1 to 5. A second rating replaces the first. */
   function rate(stars) {
     if (!run || ![1, 2, 3, 4, 5].includes(stars)) return warn("rate needs a whole number from 1 to 5");
+    // When the page goes, all that waits is under way at once, and an earlier rating might arrive last.
+    queue.filter((one) => one.rating && one.session === run.session).forEach(forget);
     enqueue({ rating: stars });
     return hurry();
   }

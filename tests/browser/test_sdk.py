@@ -828,6 +828,19 @@ def test_a_rating_given_at_the_sign_out_is_handed_over(app: AppSite, context: Br
     eventually(app, student, {"answer": 1, "rating": 2})
 
 
+def test_of_two_ratings_that_wait_the_later_alone_is_sent(app: AppSite, context: BrowserContext) -> None:
+    """When the page goes both would be under way at once, and the earlier might arrive last."""
+    student = pupil()
+    page = app.open(context, student)
+    context.set_offline(True)
+    page.evaluate("GAIA.rate(2); GAIA.rate(5)")
+
+    context.set_offline(False)
+    settled(page)
+
+    eventually(app, student, {"rating": 5})
+
+
 def test_who_comes_back_after_another_pupil_begins_a_new_sitting(
     app: AppSite, context: BrowserContext
 ) -> None:
