@@ -1,4 +1,4 @@
-"""People in the admin: who has a second factor, and the way out for one who has lost it. Its row has no page."""
+"""People in the admin: who has a second factor, the way out for one who has lost it, and for a stolen account."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from django.db.models import Exists, OuterRef, QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 
-from gaia_site.account.factors import remove_factor
+from gaia_site.account.factors import lock_out, remove_factor
 from gaia_site.models import SecondFactor
 
 
@@ -18,7 +18,7 @@ class PersonAdmin(UserAdmin):
     """Django's own, with the second factor."""
 
     list_display = (*UserAdmin.list_display, "second_factor_state")
-    actions = ("remove_second_factor",)
+    actions = ("remove_second_factor", "lock_out")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[User]:
         """Each with whether they have one."""
@@ -39,14 +39,32 @@ class PersonAdmin(UserAdmin):
             self.message_user(request, words, messages.WARNING)
             return None
         if "confirmed" not in request.POST:
-            context = {
-                **self.admin_site.each_context(request),
-                "opts": self.opts,
-                "title": "Remove the second factor?",
-                "rows": rows,
-                "checkbox_name": ACTION_CHECKBOX_NAME,
-            }
-            return TemplateResponse(request, "admin/gaia_site/remove_second_factor.html", context)
+            return self._ask(request, "remove_second_factor", "Remove the second factor?", rows)
         count = sum(remove_factor(user, by=request.user) for user in rows)
         self.message_user(request, f"{count} second factor{'s' if count != 1 else ''} removed.")
         return None
+
+    @admin.action(description="Lock out: for a stolen account", permissions=["change"])
+    def lock_out(self, request: HttpRequest, users: QuerySet[User]) -> HttpResponse | None:
+        """Asks first. Never oneself, who might be the last to let anybody in."""
+        rows = list(users.exclude(pk=request.user.pk))
+        if not rows:
+            self.message_user(request, "Another admin has to lock you out.", messages.WARNING)
+            return None
+        if "confirmed" not in request.POST:
+            return self._ask(request, "lock_out", "Lock out?", rows)
+        for user in rows:
+            lock_out(user, by=request.user)
+        self.message_user(request, f"{len(rows)} locked out. A new password lets them in again.")
+        return None
+
+    def _ask(self, request: HttpRequest, action: str, title: str, rows: list[User]) -> HttpResponse:
+        context = {
+            **self.admin_site.each_context(request),
+            "opts": self.opts,
+            "title": title,
+            "action": action,
+            "rows": rows,
+            "checkbox_name": ACTION_CHECKBOX_NAME,
+        }
+        return TemplateResponse(request, f"admin/gaia_site/{action}.html", context)

@@ -18,6 +18,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from gaia_site.account import codes
+from gaia_site.keys import revoke_key
 from gaia_site.models import SecondFactor
 
 log = logging.getLogger("gaia.account")
@@ -112,6 +113,18 @@ def change_password(user: User, password: str) -> None:
     user.set_password(password)
     user.save(update_fields=["password"])
     _record("password_changed", user, by=user)
+
+
+def lock_out(user: User, *, by: User) -> None:
+    """End all that a thief may have or have made: password, logins, second factor, keys. A new password lets the person in."""
+    with held(user) as factor:
+        user.set_unusable_password()  # ends the logins, as any other password does
+        user.save(update_fields=["password"])
+        if factor is not None:
+            factor.delete()
+        for key in user.api_keys.all():
+            revoke_key(key)
+        _record("locked_out", user, by=by)
 
 
 def _save_with_new_codes(factor: SecondFactor) -> list[str]:
