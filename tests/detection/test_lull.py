@@ -91,6 +91,23 @@ def test_a_class_that_stops_at_a_wrong_answer_is_stuck_and_gets_its_card():
     assert any(isinstance(each, ClassStuckOpened) for each in decisions)
 
 
+def answering(count, until_s, *, name="pupil"):
+    """In content that sends nothing but answers; they stop within half a minute of one another."""
+    return [
+        Pupil(f"{name}-{index}").answers("+" * 10, from_s=until_s - 270 - index, every_s=30)
+        for index in range(count)
+    ]
+
+
+@pytest.mark.parametrize(("earlier_s", "told"), [(0, 0), (120, 4)], ids=["the bell", "they are done"])
+def test_who_stopped_at_a_right_answer_has_stopped_with_the_others_only_at_the_same_time(earlier_s, told):
+    wrong = [pupil.does(STOP_S + 10, "answer", 0) for pupil in answering(4, STOP_S, name="wrong")]
+
+    _, decisions = run(*wrong, *answering(20, STOP_S - earlier_s), until_s=STOP_S + 3600)
+
+    assert len(told_of(decisions)) == told
+
+
 def test_who_works_on_alone_after_the_lesson_is_looked_after_as_before():
     (alone,) = at_work(1, STOP_S + 400, name="alone")
 

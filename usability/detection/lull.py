@@ -6,7 +6,8 @@ before this one stopped, or since.
 A *lull*: at least `max(lull_minimum, lull_share x these)` (5, two thirds) have stopped in the middle of their work, with
 an item open or the app out of sight, for half as long at least. The bell has rung, the teacher explains, the network is
 down: the silence is no signal of anybody. Who stopped at a completion or a wrong answer has a reason of their own and
-excuses nobody's idling: the last ones at a quiz are told, and so is a class that is stuck. Who does not come back with
+excuses nobody's idling: the last ones at a quiz are told, and so is a class that is stuck. Who stopped at a right answer
+may be done as well, and excuses only those who went idle within `TOGETHER_MS` (1 min) of that. Who does not come back with
 the others is told `AFTER_MS` (2 min) after the lull was last seen.
 
 *No lesson*: they are fewer than a quarter of the roster. Homework ends by closing the app, so away stays weak.
@@ -23,6 +24,7 @@ from usability.detection.signals import Signal
 
 BEFORE_MS = 300_000
 AFTER_MS = 120_000
+TOGETHER_MS = 60_000
 LESSON_SHARE = 0.25
 
 Setting = Literal["lesson", "lull", "no_lesson"]
@@ -40,9 +42,16 @@ def setting_of(signal: Signal, pupils: Iterable[Classmate], enrolled: int, polic
     """Of the absence that `signal` tells of. `pupils` has each once, the signal's own too; `enrolled` 0: no roster."""
     halfway_ms = (signal.since_ms + signal.at_ms) // 2
     there = [pupil for pupil in pupils if pupil.last_activity_ms >= signal.since_ms - BEFORE_MS]
-    stopped = [pupil for pupil in there if pupil.is_unfinished and pupil.last_activity_ms <= halfway_ms]
+    stopped = [pupil for pupil in there if pupil.last_activity_ms <= halfway_ms]
     if signal.family == SignalFamily.PAUSE:
-        stopped = [pupil for pupil in stopped if not pupil.has_own_reason]
+        stopped = [
+            pupil
+            for pupil in stopped
+            if not pupil.has_own_reason
+            and (pupil.is_unfinished or abs(pupil.last_activity_ms - signal.since_ms) <= TOGETHER_MS)
+        ]
+    else:
+        stopped = [pupil for pupil in stopped if pupil.is_unfinished]
     if len(stopped) >= max(policy.lull_minimum, policy.lull_share * len(there)):
         return "lull"
     return "no_lesson" if len(there) < LESSON_SHARE * enrolled else "lesson"
