@@ -122,6 +122,13 @@ def room_policies(
     }
 
 
+def roster_at(classroom: Classroom, at: dt.datetime) -> frozenset[str]:
+    """The pupils who had not left the class by that day of its school."""
+    day = at.astimezone(zone_of(classroom.school.time_zone)).date()
+    places = Enrollment.objects.filter(classroom=classroom).exclude(ended_on__lte=day)
+    return frozenset(places.values_list("student_id", flat=True))
+
+
 def _for(rows: Iterable[DetectorProfile], classroom_id: uuid.UUID, app_name: str) -> Profile:
     """The most specific profile: classroom and app, then classroom, then app, then everybody's."""
     by_place = {(row.classroom_id, row.app_name): row for row in rows}

@@ -105,6 +105,17 @@ def test_the_present_profile_raises_what_the_worker_raised(room, lesson):
     }
 
 
+def test_a_lesson_is_judged_with_the_class_of_then(room, begin):
+    """With the two who are left today, its bell would be no lull."""
+    written = Lesson(room, begin)
+    for number in range(6):
+        written.does(5 + number, f"p{number}", "click")
+    written.store()
+    room.enrollments.filter(student_id__gte="p2").update(ended_on=begin.date() + dt.timedelta(days=1))
+
+    assert run(wish_for(room, written))[PRESENT]["alerts"] == 0
+
+
 def test_nothing_is_written_and_nobody_is_alerted(room, lesson):
     run(wish_for(room, lesson, "error_streak.warn=2", "error_streak.strong=3"))
 

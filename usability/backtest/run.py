@@ -12,7 +12,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from django.db import connection, connections
@@ -34,7 +34,7 @@ from usability.backtest.replay import Outcome, Raised, replay
 from usability.backtest.wish import Wish, version_of
 from usability.kinds import AlertState, ProfileState
 from usability.models import Classroom, DetectorProfile, Intervention, TeacherDashboardAlert
-from usability.policies import RoomPolicy, from_ms, room_policies, to_ms
+from usability.policies import RoomPolicy, from_ms, room_policies, roster_at, to_ms
 
 PRESENT, CANDIDATE = "present", "candidate"
 LIMIT_S = 600.0
@@ -170,11 +170,12 @@ def fold_class(wish: Wish, unit: Unit, deadline_s: float, add: Tell) -> Folded:
 
 
 def policies_of(wish: Wish, classroom_id: uuid.UUID) -> dict[str, RoomPolicy]:
-    """What holds in the class, and what is to be tried."""
+    """What holds in the class, and what is to be tried; both with the class as it was when the stretch began."""
     now, classroom = timezone.now(), Classroom.objects.get(pk=classroom_id)
+    roster = roster_at(classroom, wish.since)
     return {
-        PRESENT: room_policies([classroom_id], now)[classroom_id],
-        CANDIDATE: room_policies([classroom_id], now, trying=version_of(wish, classroom))[classroom_id],
+        side: replace(room_policies([classroom_id], now, trying=trying)[classroom_id], roster=roster)
+        for side, trying in ((PRESENT, None), (CANDIDATE, version_of(wish, classroom)))
     }
 
 

@@ -35,7 +35,7 @@ from usability.models import (
     Enrollment,
     TeacherDashboardAlert,
 )
-from usability.policies import RoomPolicy, from_ms, room_policies, to_ms, zone_of
+from usability.policies import RoomPolicy, from_ms, room_policies, roster_at, to_ms, zone_of
 
 # As far as a worker without a checkpoint looks back.
 LOOK_BACK = timedelta(hours=2)
@@ -184,8 +184,6 @@ def _in_class(
 def _policy(room: Classroom, student_id: str, at: datetime, *, is_present: bool) -> RoomPolicy:
     """The policy to judge by: today's rules, the roster of then, and of what teachers set what is known of then."""
     policy = room_policies([room.pk], at)[room.pk]
-    left = Q(ended_on__isnull=False, ended_on__lte=_day(room, at))
-    roster = Enrollment.objects.filter(classroom=room).exclude(left).values_list("student_id", flat=True)
     controls = policy.controls
     if not is_present:
         until_ms = _snoozed_until_ms(room.pk, student_id, at)
@@ -193,7 +191,7 @@ def _policy(room: Classroom, student_id: str, at: datetime, *, is_present: bool)
             snoozed_until_ms={student_id: until_ms} if until_ms else {},
             utc_offset_minutes=controls.utc_offset_minutes,
         )
-    return replace(policy, roster=frozenset(roster), controls=controls)
+    return replace(policy, roster=roster_at(room, at), controls=controls)
 
 
 def _snoozed_until_ms(classroom_id: uuid.UUID, student_id: str, at: datetime) -> int:
