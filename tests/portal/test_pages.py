@@ -26,6 +26,7 @@ from usability.models import (
     ClassroomTeacher,
     DetectorProfile,
     Enrollment,
+    Student,
     StudentAccess,
     UsabilityMetric,
 )
@@ -410,6 +411,25 @@ def test_the_page_names_pupils_whose_work_counts_in_another_class(as_alice, clas
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
     assert "go to another of their classes: Bartek W.</b>" in page
+
+
+def test_of_more_than_five_such_pupils_it_says_how_many(as_alice, classroom):
+    science = Classroom.objects.create(school=classroom.school, name="7B Science")
+    for number in range(6):
+        pupil = Student.objects.create(student_id=f"more-{number}")
+        Enrollment.objects.create(student=pupil, classroom=classroom)
+        UsabilityMetric.objects.create(
+            student_id=pupil.student_id,
+            classroom=science,
+            app_name="fractions-lab",
+            metric_type="keypress",
+            metric_value=1,
+            timestamp=timezone.now(),
+        )
+
+    page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
+
+    assert "of 6 pupils go to another of their classes.</b>" in page
 
 
 def test_the_fragment_is_what_the_page_shows(as_alice, classroom, alert):
