@@ -37,6 +37,7 @@ from coordination.services.submitting import (
     submit_async,
 )
 from gaia_site.background import Folded, in_database_aside
+from gaia_site.bodies import stored_bytes
 from gaia_site.statements import Statement
 
 LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED})
@@ -262,7 +263,7 @@ def _digest(task: NewTask) -> bytes:
         payload = as_json_text(dict(task.task_data))
     except (ValueError, TypeError) as error:
         raise InvalidError("task_data", str(error)) from error
-    if len(payload.encode()) > TASK_DATA_BYTES_MAX:
+    if stored_bytes(payload.encode()) > TASK_DATA_BYTES_MAX:
         raise InvalidError("task_data", f"longer than {TASK_DATA_BYTES_MAX} bytes")
     rest = {
         "task_type": task.task_type,
