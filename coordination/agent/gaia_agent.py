@@ -18,8 +18,9 @@ and claim tokens) is kept in GAIA_STATE_DIR, by default ~/.local/state/gaia-agen
 `run` gives CMD the task as JSON on its standard input, and in its environment GAIA_TASK_ID, GAIA_TASK_TYPE,
 GAIA_TASK_ATTEMPT, GAIA_CLAIM_TOKEN, GAIA_LESSON_ID, GAIA_SESSION and GAIA_PROGRESS_FILE, to which it may write
 lines such as "40 half of it is done". Exit status 0 completes the task: what CMD wrote to standard output is
-the result, as JSON if it parses, else as {"output": the end of it}. Exit status 100 fails it for good, any
-other fails it with a retry. On SIGTERM, SIGINT, or when its terminal closes (without nohup), `run` claims no
+the result, as JSON if it parses, else as {"output": the end of it}. Exit status 100 fails it for good. 75 says "not
+now", as in a rate limit or an outage: the claim is kept and CMD runs again after a pause, for --outage-s seconds.
+Any other fails it with a retry. On SIGTERM, SIGINT, or when its terminal closes (without nohup), `run` claims no
 more, lets running tasks finish for --drain-s seconds, stops what is left, hands it back, and says goodbye; a
 second signal does not wait.
 
@@ -67,6 +68,7 @@ VERSION = "1"
 
 DONE, UNEXPECTED, USAGE, NOTHING, REFUSED, STALE, DENIED, UNREACHED, MISSING, INVALID = range(10)
 PERMANENT_FAILURE = 100  # CMD's way to say that another attempt is of no use
+NOT_NOW = os.EX_TEMPFAIL  # and that neither it nor the task is at fault (sysexits.h)
 
 CALL_TIMEOUT_S = 30.0
 CONNECTION_KEPT_S = 15.0  # longer than from one heartbeat to the next, shorter than servers keep one
@@ -294,7 +296,7 @@ class Patience:
 
     def next_pause_s(self, retry_after_s: float) -> float | None:
         """None where the deadline would pass."""
-        ceiling = min(BACKOFF_MOST_S, BACKOFF_FIRST_S * 2**self.tries)
+        ceiling = min(BACKOFF_MOST_S, BACKOFF_FIRST_S * 2 ** min(self.tries, 20))  # no float holds 2**1024
         self.tries += 1
         pause_s = max(retry_after_s, random.uniform(0, ceiling))
         return pause_s if time.monotonic() + pause_s <= self._until else None
@@ -780,6 +782,11 @@ class Work:
                 found["note"] = matched.group(2).strip()[:255]
         return found
 
+    def note(self, words: str) -> None:
+        """Have the heartbeats say this, as if the command had."""
+        with contextlib.suppress(OSError):
+            self._progress_path.write_text(f"0 {' '.join(words.split())}", encoding="utf-8")
+
     def forget_progress(self) -> None:
         """Remove the progress file."""
         with contextlib.suppress(OSError):
@@ -887,8 +894,8 @@ class Worker:
             left = list(self._running.values())
         for work in left:
             work.cancelled.set()
-            if work.child is not None:
-                work.child.stop(self._arguments.grace_s)
+            if (child := work.child) is not None:
+                child.stop(self._arguments.grace_s)
             work.forget_progress()
             self._tell("handed_back", task=work.id)
         try:
@@ -1000,26 +1007,54 @@ class Worker:
 
     def _run_command(self, work: Work) -> None:
         self._session.client("POST", f"tasks/{work.id}/start", {"claim_token": work.token}, **work.patience)
+        status = self._run_once(work)
+        outage = Patience(self._arguments.outage_s)
+        while status == NOT_NOW and (pause_s := outage.next_pause_s(0)) is not None:
+            status = self._run_again(work, pause_s)
+        if status is not None:
+            self._report(work, status)
+
+    def _run_again(self, work: Work, pause_s: float) -> int | None:
+        """As `_run_once`, after a pause. A worker that is to end does not wait for an outage to pass."""
+        assert work.child is not None
+        said, work.child = work.child.last_words[-240:], None  # its process id may be another's soon
+        self._tell("waits", task=work.id, seconds=round(pause_s, 1), reason=said)
+        work.note(f"waits: {said}")
+        if self._claiming_stops.wait(pause_s):
+            if not self._everything_stops.is_set():
+                self._tell("handed_back", task=work.id)
+            return None
+        if work.cancelled.is_set():
+            self._drop(work)
+            return None
+        work.forget_progress()
+        return self._run_once(work)
+
+    def _run_once(self, work: Work) -> int | None:
+        """The command's exit status; None where nothing is to be reported."""
         given = json.dumps(work.task).encode()
         try:
             work.child = Child(self._arguments.command, work.environment(self._session.name), given)
         except OSError as error:  # no fault of the task: the goodbye hands it back, for a worker that can
             self._fatal = AgentError(USAGE, f"cannot run {self._arguments.command[0]}: {error}")
             self._claiming_stops.set()
-            return
+            return None
         status = None
         while status is None and not work.cancelled.is_set():
             status = work.child.wait(0.1)
         if status is None or work.cancelled.is_set():
             work.child.stop(self._arguments.grace_s)
-            self._session.memory.forget_claim(work.id)
-            if not self._everything_stops.is_set():  # else it is told as handed back, once
-                self._tell("stopped", task=work.id)
-            return
+            self._drop(work)
+            return None
         if status < 0 and self._signals:  # systemd signals all processes of a service: the task did not fail
             self._tell("handed_back", task=work.id)
-            return
-        self._report(work, status)
+            return None
+        return status
+
+    def _drop(self, work: Work) -> None:
+        self._session.memory.forget_claim(work.id)
+        if not self._everything_stops.is_set():  # else it is told as handed back, once
+            self._tell("stopped", task=work.id)
 
     def _report(self, work: Work, status: int) -> None:
         assert work.child is not None
@@ -1469,6 +1504,9 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
     run.add_argument("--grace-s", type=float, default=10.0, help="from SIGTERM to SIGKILL (default 10)")
     run.add_argument(
         "--drain-s", type=float, default=30.0, help="how long tasks may finish on SIGTERM (default 30)"
+    )
+    run.add_argument(
+        "--outage-s", type=float, default=3600.0, help="how long exit status 75 is no failure (default 3600)"
     )
 
 

@@ -461,6 +461,12 @@ def test_patience_doubles_heeds_the_server_and_ends():
     assert patience.next_pause_s(101.0) is None
 
 
+def test_who_waits_for_ever_still_does_after_a_night_without_a_server():
+    patience = gaia_agent.Patience(float("inf"))
+
+    assert max(patience.next_pause_s(0.0) for _ in range(6_000)) <= gaia_agent.BACKOFF_MOST_S
+
+
 def test_a_sandbox_without_network_is_told_of_at_once(monkeypatch):
     """Codex's: the model read a minute of repetitions, and nothing of what would help."""
 

@@ -97,6 +97,44 @@ def test_a_command_that_fails_fails_its_task_with_its_words(server, agent, statu
     assert "failed" in kinds(events)
 
 
+NOT_NOW = ("sh", "-c", "echo 'rate limit' >&2; exit 75")
+
+
+def test_a_command_that_says_not_now_runs_again_under_the_same_claim(server, agent, tmp_path):
+    server.works(task(1))
+    third_time = f"echo >> {tmp_path}/runs; [ $(wc -l < {tmp_path}/runs) = 3 ] && cat || exit 75"
+
+    events = agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", third_time).events()
+
+    assert kinds(events) == ["registered", "claimed", "waits", "waits", "completed", "goodbye"]
+    (complete,) = server.heard("POST tasks/t1/complete")
+    assert (complete.body["claim_token"], complete.body["result"]["id"]) == (101, "t1")
+
+
+def test_an_outage_that_does_not_end_fails_the_task_with_a_retry(server, agent):
+    server.works(task(1))
+
+    agent.begin("run", "--json", "--max-tasks", "1", "--outage-s", "0.5", "--", *NOT_NOW).events()
+
+    (failed,) = server.heard("POST tasks/t1/fail")
+    assert (failed.body["error_message"], failed.body["retryable"]) == ("exit status 75: rate limit", True)
+
+
+def test_a_task_that_waits_says_why_and_is_handed_back_when_the_worker_ends(server, agent):
+    server.works(task(1))
+    worker = agent.begin("run", "--json", "--drain-s", "600", "--", *NOT_NOW)
+
+    def notes():
+        beats = server.heard("POST sessions/ann/heartbeat")
+        return [step.get("note") for beat in beats for step in beat.body["progress"]]
+
+    eventually(lambda: "waits: rate limit" in notes(), "a heartbeat that says why")
+    worker.process.send_signal(signal.SIGTERM)
+
+    assert kinds(worker.events())[-2:] == ["handed_back", "goodbye"]
+    assert not server.heard("POST tasks/t1/fail")
+
+
 def test_a_command_that_does_not_exist_ends_the_worker_and_not_the_task(server, agent):
     server.works(task(1))
 
