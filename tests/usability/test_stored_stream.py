@@ -151,6 +151,17 @@ def test_a_hand_over_that_was_lost_is_found_in_the_rows(own_redis, lesson):
     assert len(found) == 3
 
 
+def test_a_row_put_in_by_hand_whose_id_is_no_time_holds_up_no_other(lesson):
+    clock = Clock(timezone.now())
+    by_hand, other = (lesson.does(n, "p1", "hint", delay_s=30 - n) for n in (1, 2))
+    by_hand.id = uuid.UUID("f47ac10b-58cc-4372-a567-0e02b2c3d479")
+    kept([by_hand, other])
+
+    assert ids(StoredStream(None, clock.monotonic_s).read([lesson.classroom.pk], clock(), block_ms=1)) == {
+        other.id
+    }
+
+
 class Sweeping:
     """A stream whose sweep is under way in another thread, which stands still until `go_on`; `lost` is in no entry."""
 

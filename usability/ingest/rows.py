@@ -151,11 +151,12 @@ def ids_received(
     """The ids of these classes' rows received in [`since`, `until`] whose event time is not before `at_oldest`.
 
     Series by series, each as one value: nearly all are known to who asks, and a row for each would cost the most.
+    A row put in by hand whose id is no time of receipt is not found again by it, and is left out.
     """
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT string_agg(uuid_send(id), '') FROM usability_metrics WHERE received_at >= %s AND received_at <= %s"
-            ' AND "timestamp" >= %s AND "timestamp" <= %s AND classroom_id = ANY(%s::uuid[])'
+            ' AND "timestamp" >= %s AND "timestamp" <= %s AND classroom_id = ANY(%s::uuid[]) AND id < %s'
             " AND (student_id, metric_type) NOT IN (SELECT * FROM unnest(%s::text[], %s::text[]))"
             " GROUP BY student_id, metric_type",
             [
@@ -164,6 +165,7 @@ def ids_received(
                 at_oldest,
                 until + TIMESTAMP_AFTER_RECEIPT,
                 list(classroom_ids),
+                least_id(until + CLOCKS_APART),
                 [student_id for student_id, _ in without],
                 [metric_type for _, metric_type in without],
             ],
