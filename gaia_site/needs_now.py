@@ -15,6 +15,7 @@ from coordination import selectors, services
 from coordination.admin.cluster import sentence_of
 from coordination.admin.tasks import TaskAdmin
 from coordination.errors import NotAvailable
+from coordination.models import LIVE_CLAIM
 from usability.models import Student, TeacherDashboardAlert
 
 ADDRESS = "admin:{}_changelist"
@@ -62,15 +63,23 @@ def _coordination(user: Any) -> list[Need]:
         found.append(
             _need(tasks.get("failed", 0), "tasks failed for good", "coordination_distributedtask", "failed")
         )
-        waiting = tasks.get("pending", 0)
-        stuck = waiting > 0 and fleet.sessions_available == 0
-        address = _address("coordination_distributedtask", f"status__exact=pending&{OLDEST_TASK_FIRST}")
-        found.append(Need(waiting, "tasks wait, nobody is free" if stuck else "tasks wait", address, stuck))
+        found.append(_waiting(fleet))
     if user.has_perm("coordination.view_distributedlock"):
         found.append(
             Need(fleet.locks_held, "locks held", _address("coordination_distributedlock"), is_bad=False)
         )
     return found
+
+
+def _waiting(fleet: selectors.Fleet) -> Need:
+    """A queue before a fleet that is at work is no trouble."""
+    waiting = fleet.tasks_by_status.get("pending", 0)
+    address = _address("coordination_distributedtask", f"status__exact=pending&{OLDEST_TASK_FIRST}")
+    if not waiting or fleet.sessions_available:
+        return Need(waiting, "tasks wait", address, is_bad=False)
+    if any(map(fleet.tasks_by_status.get, LIVE_CLAIM)):
+        return Need(waiting, "tasks wait, nobody is free", address, is_bad=False)
+    return Need(waiting, "tasks wait, nobody works", address, is_bad=True)
 
 
 def _usability(user: Any) -> list[Need]:

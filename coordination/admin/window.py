@@ -19,6 +19,7 @@ from gaia_site import window
 from gaia_site.icons import icon
 
 REASON_MOST = 500
+REFUSALS_TOLD = 5
 ASKED_MOST = 2_000
 """Rows of one verb that asks for a reason: each is a field of the form, and a command of its own."""
 
@@ -68,7 +69,7 @@ class Window(window.Window):
 
         Stops at the first failure of the log itself: the others would wait for it one by one.
         """
-        by, changed = caller_in_admin(request.user), 0
+        by, changed, refusals = caller_in_admin(request.user), 0, []
         for row in rows:
             try:
                 verb(row, by)
@@ -82,9 +83,13 @@ class Window(window.Window):
                 messages.error(request, f"No answer from the cluster: {known}. Try again in a moment.")
                 break
             except RejectedError as error:
-                messages.warning(request, f"{row}: {error.detail}.")
+                refusals.append(f"{row}: {error.detail}.")
             except CoordinationError as error:
-                messages.warning(request, f"{row}: {error}.")
+                refusals.append(f"{row}: {error}.")
+        for refusal in refusals[:REFUSALS_TOLD]:
+            messages.warning(request, refusal)
+        if untold := refusals[REFUSALS_TOLD:]:
+            messages.warning(request, f"And {len(untold)} more, which stay as they were.")
         if changed:
             name = self.opts.verbose_name if changed == 1 else self.opts.verbose_name_plural
             messages.success(request, f"{changed} {name} {'was' if changed == 1 else 'were'} {done}.")

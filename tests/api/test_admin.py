@@ -198,6 +198,16 @@ def test_the_index_leads_to_what_has_waited_longest_and_that_to_why(client, oper
     assert f'href="{why}">Why pending?</a>' in page(client, "coordination_distributedtask_change", old.pk)
 
 
+def test_a_queue_is_trouble_only_where_nobody_works(client, operator, fleet):
+    DistributedTask.objects.create(idempotency_key="waits", task_type="bug_fix")
+    ClaudeSession.objects.update(max_concurrent_tasks=1)
+    assert re.search(r'<a href="[^"]+"><b>1</b>tasks wait, nobody is free', page(client, "index"))
+
+    ClaudeSession.objects.update(status="failed")
+    DistributedTask.objects.update(status="pending", claimed_by=None, claim_expires_at=None)
+    assert 'class="is-bad"><b>2</b>tasks wait, nobody works' in page(client, "index")
+
+
 @pytest.mark.parametrize(
     ("model", "action", "title"),
     [

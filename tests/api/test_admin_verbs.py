@@ -20,10 +20,10 @@ def operator(site, client, name):
     user.delete()
 
 
-def act(client, model, action, pk, **more):
+def act(client, model, action, *keys, **more):
     answer = client.post(
         reverse(f"admin:coordination_{model}_changelist"),
-        {"action": action, "_selected_action": [str(pk)], **more},
+        {"action": action, "_selected_action": [str(key) for key in keys], **more},
         follow=True,
     )
     return answer.content.decode()
@@ -95,6 +95,16 @@ def test_a_refused_verb_says_why(site, operator, name):
     text = act(operator, "distributedtask", "requeue", made["id"])
 
     assert 'class="warning"' in text
+
+
+def test_of_many_refusals_the_first_are_told_and_how_many_more(site, operator, name):
+    made = [site.task(name("t"))["id"] for _ in range(8)]
+    projected(site)
+
+    text = act(operator, "distributedtask", "requeue", *made)
+
+    assert text.count('class="warning"') == 6
+    assert "And 3 more" in text
 
 
 def test_a_lock_is_freed_by_force(site, operator, name):
