@@ -1,7 +1,10 @@
 """What the clients of Redis share."""
 
+from typing import Any
+
 from redis import ConnectionError as Ended
 from redis import Redis
+from redis.asyncio.connection import DefaultParser
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
@@ -10,6 +13,21 @@ ONCE_MORE = Retry(NoBackoff(), 1, supported_errors=(Ended,))
 
 Not after a timeout: a Redis that hangs would be waited for twice.
 """
+
+
+class ListeningParser(DefaultParser):  # type: ignore[misc, valid-type]
+    """For who waits for messages in an event loop: a connection that the kernel has given up has ended.
+
+    redis-py takes that TimeoutError for its own, and says at once that no message came. The channel layer then asks again
+    for ever, and nothing else in the loop runs any more.
+    """
+
+    async def read_response(self, *args: Any, **kwargs: Any) -> Any:
+        """A time limit of the caller's comes here as a cancellation."""
+        try:
+            return await super().read_response(*args, **kwargs)
+        except TimeoutError as error:
+            raise Ended("Redis's host does not answer") from error
 
 
 def must_take_writes(client: Redis) -> None:

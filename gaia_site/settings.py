@@ -124,7 +124,16 @@ if GAIA.redis_url:
     CHANNEL_LAYERS = {
         "default": {
             "BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer",
-            "CONFIG": {"hosts": [{"address": GAIA.redis_url, "retry": broker.ONCE_MORE}], "prefix": "gaia"},
+            "CONFIG": {
+                "hosts": [
+                    {
+                        "address": GAIA.redis_url,
+                        "retry": broker.ONCE_MORE,
+                        "parser_class": broker.ListeningParser,
+                    }
+                ],
+                "prefix": "gaia",
+            },
         }
     }
     CACHES = {

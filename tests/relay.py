@@ -1,15 +1,22 @@
-"""A way to the tests' PostgreSQL that can stand still. Its sockets stay open, as those of a stopped server do."""
+"""A way to the tests' PostgreSQL or Redis that can stand still. Its sockets stay open, as those of a stopped server do."""
 
 from __future__ import annotations
 
+import ctypes
 import socket
+import struct
 import threading
 from contextlib import suppress
 
+from django.conf import settings
 from django.db import connection
+from redis.connection import parse_url
 
 KEY_DATA = b"K\0\0\0\x0c"
 """How the message begins in which a server tells the number of its process."""
+SO_ATTACH_FILTER = 26
+DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
+"""A socket filter of one instruction: return 0."""
 
 
 class Relay:
@@ -63,3 +70,26 @@ class Relay:
                 if source not in self._lost:
                     target.sendall(data)
             target.shutdown(socket.SHUT_WR)
+
+
+class RedisRelay(Relay):
+    """The same to Redis."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._to = parse_url(settings.GAIA.redis_url)
+        login = f"{self._to.get('username', '')}:{self._to.get('password', '')}"
+        self.url = f"redis://{login}@127.0.0.1:{self._listener.getsockname()[1]}"
+
+    def lose_power(self) -> None:
+        """Not even the kernel answers the connections there are; new ones work."""
+        program = struct.pack("HP", 1, ctypes.addressof(DROP_ALL))
+        for accepted in self._sockets[::2]:
+            accepted.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
+
+    def _connect(self) -> socket.socket:
+        if "path" not in self._to:
+            return socket.create_connection((self._to["host"], self._to.get("port", 6379)))
+        server = socket.socket(socket.AF_UNIX)
+        server.connect(self._to["path"])
+        return server

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import itertools
+import socket
 import traceback
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -14,6 +15,7 @@ import psycopg
 import pytest
 import redis
 from channels.layers import get_channel_layer
+from channels_redis.utils import create_pool
 from django.db import OperationalError, connection
 from django.db.utils import ConnectionHandler
 
@@ -21,6 +23,7 @@ from gaia_site import env, health, throttling
 from gaia_site.env import WrongSetting
 from gaia_site.statements import Statement
 from tests.cluster import eventually
+from tests.relay import RedisRelay
 from usability.stored_stream import StreamReader
 
 pytestmark = pytest.mark.django_db
@@ -174,6 +177,24 @@ async def test_connections_that_redis_ended_while_they_were_idle_cost_no_hint_an
         await send()
 
     await counter.aclose()
+
+
+async def test_who_listens_for_hints_subscribes_anew_when_the_kernel_gives_up_on_a_silent_redis(
+    settings: Any,
+) -> None:
+    """Not through the layer: told of no message at once, it would ask again for ever, and this test never end."""
+    (host,) = settings.CHANNEL_LAYERS["default"]["CONFIG"]["hosts"]
+    soon = dict.fromkeys((socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT), 1)  # else 45 s
+    with closing(RedisRelay()) as relay:
+        pool = create_pool(host | {"address": relay.url, "socket_keepalive_options": soon})
+        async with redis.asyncio.Redis.from_pool(pool) as client, client.pubsub() as listener:
+            await listener.subscribe("hints")
+            subscribed = await listener.get_message(timeout=20)
+
+            relay.lose_power()
+
+            assert subscribed is not None
+            assert await listener.get_message(timeout=20) == subscribed
 
 
 def test_with_a_redis_that_takes_no_writes_it_is_not_ready(settings: Any) -> None:
