@@ -76,7 +76,7 @@ REPEATABLE = ("/heartbeat", "/renew", "/start")
 BACKOFF_FIRST_S = 0.2
 BACKOFF_MOST_S = 15.0
 SERVER_ERRORS_MOST = 3  # a 500 may be a bug: repeating it for a minute helps nobody
-LATER = (429, 502, 503, 504)
+LATER = (429, 502, 503, 504, *range(520, 531))  # the last are Cloudflare's for a server that is away
 OUTPUT_BYTES_MOST = 4 * 2**20  # of a command's standard output, the end of it
 TEXT_RESULT_MOST = 64_000  # characters
 ERROR_TEXT_MOST = 4_000
@@ -214,6 +214,7 @@ class Client:
         self._retry_s = retry_s
         self._timeout_s = timeout_s
         self._log = log
+        self._was_reached = False
 
     def __call__(
         self,
@@ -271,10 +272,14 @@ class Client:
     ) -> tuple[int, float, dict[str, Any]]:
         path = path if path.startswith("/") else f"/api/v1/{path}"
         answer, raw = self._connections.exchange(method, path, data, headers, timeout_s)
-        is_ours = answer.status == 202 or answer.headers.get_content_type() == "application/json"
-        if 300 <= answer.status < 400 or (answer.status < 300 and not is_ours):
+        is_json = answer.headers.get_content_type().endswith("json")
+        is_ours = is_json or (answer.status, path) == (202, "/mcp")
+        # At first such a 404 is a wrong address. Later it is a gateway that has no route while the server is away.
+        must_be_ours = answer.status < 300 or (answer.status == 404 and self._was_reached)
+        if 300 <= answer.status < 400 or (must_be_ours and not is_ours):
             place = answer.headers.get("Location")
             raise OSError(f"it redirects to {place}" if place else "what answers there is not GAIA")
+        self._was_reached |= answer.status < 300
         return answer.status, _seconds(answer.headers.get("Retry-After")), _json_object(raw)
 
 
@@ -311,7 +316,7 @@ def _refusal(status: int, body: dict[str, Any]) -> AgentError:
     detail = str(
         body.get("detail") or body.get("title") or f"HTTP {status} without a reason; is GAIA_URL right?"
     )
-    errors = body.get("errors") or []
+    errors = [one for one in body.get("errors") or [] if isinstance(one, dict)]  # a gateway's may be text
     if errors:
         detail = "; ".join(
             f"{'.'.join(str(part) for part in one.get('loc', ()))}: {one.get('msg', '')}" for one in errors
@@ -814,7 +819,7 @@ class Worker:
         self._idle_since = time.monotonic()
         self._nothing_at = 0.0  # when the server last said that there is no task
         self._signals: list[int] = []
-        self._fatal: AgentError | None = None
+        self._fatal: Exception | None = None
         self._interval_s = 10.0
 
     def run(self) -> int:
@@ -825,10 +830,10 @@ class Worker:
         self._heed_signals()
         self._idle_since = time.monotonic()
         threads = [
-            threading.Thread(target=self._claim_and_work, daemon=True)
+            threading.Thread(target=self._or_end, args=(self._claim_and_work,), daemon=True)
             for _ in range(self._arguments.max_concurrent)
         ]
-        beat = threading.Thread(target=self._keep_alive, daemon=True)
+        beat = threading.Thread(target=self._or_end, args=(self._keep_alive,), daemon=True)
         for thread in [*threads, beat]:
             thread.start()
         try:
@@ -838,6 +843,15 @@ class Worker:
         if self._fatal is not None:
             raise self._fatal
         return DONE
+
+    def _or_end(self, loop: Callable[[], None]) -> None:
+        """Without this thread the worker would live on and do nothing, or end as if it were done."""
+        try:
+            loop()
+        except Exception as error:  # noqa: BLE001  the edge of a thread: the main one raises it
+            if not self._everything_stops.is_set():
+                self._fatal = error
+                self._everything_stops.set()
 
     def _hand_back_what_was_left(self) -> None:
         """A worker that was killed said no goodbye: its claims would fill this session until their time is over."""

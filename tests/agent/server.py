@@ -128,7 +128,8 @@ class Server:
     def reply_to(self, request: Request) -> Reply:
         with self._lock:
             self.requests.append(request)
-            replies = self._replies.get(request.verb, [(200, {}, {"status": "completed"})])
+            usual = ALIVE if request.verb.endswith("/heartbeat") else {"status": "completed"}
+            replies = self._replies.get(request.verb, [(200, {}, usual)])
             reply = replies.pop(0) if len(replies) > 1 else replies[0]
         return reply(request) if callable(reply) else reply
 

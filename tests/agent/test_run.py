@@ -569,6 +569,40 @@ def test_it_survives_a_server_that_is_away_for_a_while(server, agent):
     assert [request.key for request in server.heard("POST tasks/t1/start")] == [""]
 
 
+@pytest.mark.parametrize(
+    "answer",
+    [
+        (202, {}, b"<title>Are you human?</title>"),
+        (404, {}, b"404 page not found"),
+        (521, {}, b"<title>Web server is down</title>"),
+        (502, {}, {"errors": ["no upstream"]}),
+    ],
+)
+def test_it_works_on_while_a_gateway_answers_in_place_of_the_server(server, agent, tmp_path, answer):
+    server.works(task(1)).on("POST sessions/ann/heartbeat", *[answer] * 6, ALIVE)
+    until_back = f"until [ -e {tmp_path}/back ]; do sleep 0.05; done"
+    running = agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", until_back)
+
+    try:
+        eventually(lambda: len(server.heard("POST sessions/ann/heartbeat")) > 6, "heartbeats that go on")
+    finally:
+        (tmp_path / "back").touch()
+        told = [kind for kind in kinds(running.events()) if kind != "unreached"]
+
+    assert told == ["registered", "claimed", "completed", "goodbye"]
+
+
+@pytest.mark.parametrize("verb", ["POST tasks/claim", "POST sessions/ann/heartbeat"])
+def test_a_worker_one_of_whose_threads_fails_leaves_and_does_not_call_that_done(server, agent, verb):
+    server.works().on(verb, {"neither": "tasks nor a status"})
+
+    status, _, said = agent.begin("run", "--", "true").end()
+
+    assert status == gaia_agent.UNEXPECTED
+    assert "KeyError" in said
+    assert server.heard("DELETE sessions/ann")
+
+
 def test_a_result_waits_for_the_server_as_long_as_the_claim_lives(server, agent):
     away = problem(503, "no-leader", Retry_After="1")
     server.works(task(1)).on("POST tasks/t1/complete", away, away, {"status": "completed"})
