@@ -759,6 +759,7 @@ class Work:
         self.token = int(task["claim_token"])
         self.cancelled = threading.Event()  # the claim is void: stop, and report nothing
         self.child: Child | None = None
+        self.is_waiting = False  # its command said "not now"
         # What is said of it waits for the server as long as the claim lives: hours of work may depend on it.
         self.patience = {"retry_s": math.inf, "stop": self.cancelled.is_set}
         self._progress_path = folder / f"{self.id}-{self.token}.progress"
@@ -811,7 +812,7 @@ class Worker:
         self._tell = tell
         self._lock = threading.Lock()
         self._leasing = threading.Lock()
-        self._running: dict[str, Work] = {}
+        self._running: list[Work] = []  # of one task there may be two: the last attempt, and the next
         self._claiming_stops = threading.Event()
         self._everything_stops = threading.Event()
         self._stood_down = ""  # "paused" or "failed": wait for the word to go on
@@ -883,9 +884,10 @@ class Worker:
         while not self._must_stop():
             self._heed_signals()
             if self._claiming_stops.is_set():
-                # A claim thread may hang in its long poll: only running tasks are waited for.
-                if not self._running:
-                    return
+                # A claim thread may hang in its long poll: only running commands are waited for, and no outage.
+                with self._lock:
+                    if all(work.is_waiting for work in self._running):
+                        return
                 stop_at = stop_at or time.monotonic() + self._arguments.drain_s
                 if self._signals and time.monotonic() >= stop_at:
                     return
@@ -905,7 +907,7 @@ class Worker:
         self._claiming_stops.set()
         self._everything_stops.set()
         with self._lock:
-            left = list(self._running.values())
+            left = list(self._running)
         for work in left:
             work.cancelled.set()
             if (child := work.child) is not None:
@@ -993,7 +995,7 @@ class Worker:
                 return
             self._tell("lease_lost", reason=str(error))
             with self._lock:
-                for work in self._running.values():
+                for work in self._running:
                     work.cancelled.set()
             if self._claiming_stops.is_set():
                 return
@@ -1006,7 +1008,7 @@ class Worker:
 
     def _work_on(self, work: Work) -> None:
         with self._lock:
-            self._running[work.id] = work
+            self._running.append(work)
         self._tell("claimed", task=work.id, type=work.task["task_type"], attempt=work.task["attempt"])
         try:
             self._run_command(work)
@@ -1016,7 +1018,7 @@ class Worker:
         finally:
             work.forget_progress()
             with self._lock:
-                self._running.pop(work.id, None)
+                self._running.remove(work)
                 self._idle_since = time.monotonic()
 
     def _run_command(self, work: Work) -> None:
@@ -1029,18 +1031,16 @@ class Worker:
             self._report(work, status)
 
     def _run_again(self, work: Work, pause_s: float) -> int | None:
-        """As `_run_once`, after a pause. A worker that is to end does not wait for an outage to pass."""
+        """As `_run_once`, after a pause in which heartbeats go on renewing the claim."""
         assert work.child is not None
         said, work.child = work.child.last_words[-240:], None  # its process id may be another's soon
         self._tell("waits", task=work.id, seconds=round(pause_s, 1), reason=said)
         work.note(f"waits: {said}")
-        if self._claiming_stops.wait(pause_s):
-            if not self._everything_stops.is_set():
-                self._tell("handed_back", task=work.id)
-            return None
-        if work.cancelled.is_set():
+        work.is_waiting = True
+        if work.cancelled.wait(pause_s):
             self._drop(work)
             return None
+        work.is_waiting = False
         work.forget_progress()
         return self._run_once(work)
 
@@ -1097,7 +1097,7 @@ class Worker:
     def _keep_alive(self) -> None:
         while not self._everything_stops.wait(self._interval_s):
             with self._lock:
-                progress = [work.progress() for work in self._running.values()]
+                progress = [work.progress() for work in self._running]
             lease_token = self._session.lease_token
             try:
                 answer = self._session.heartbeat(
@@ -1127,12 +1127,12 @@ class Worker:
 
     def _cancel(self, directive: dict[str, Any]) -> None:
         with self._lock:
-            work = self._running.get(str(directive.get("task_id")))
-        if work is None or work.cancelled.is_set():  # said with every answer until the claim is gone
-            return
-        if directive.get("claim_token") in (None, work.token):
-            self._tell("cancelled", task=work.id, reason=directive.get("reason", ""))
-            work.cancelled.set()
+            works = [work for work in self._running if work.id == str(directive.get("task_id"))]
+        for work in works:
+            # It is said with every answer until the claim is gone.
+            if directive.get("claim_token") in (None, work.token) and not work.cancelled.is_set():
+                self._tell("cancelled", task=work.id, reason=directive.get("reason", ""))
+                work.cancelled.set()
 
 
 # Locks ---------------------------------------------------------------------------------------------------

@@ -135,6 +135,49 @@ def test_a_task_that_waits_says_why_and_is_handed_back_when_the_worker_ends(serv
     assert not server.heard("POST tasks/t1/fail")
 
 
+def test_a_task_that_waits_keeps_its_claim_while_a_draining_worker_finishes_another(server, agent, tmp_path):
+    """Only the goodbye hands it back. Before that, a claim that is not renewed runs out and counts as a failure."""
+    server.works(task(1), task(2))
+    script = f"[ $GAIA_TASK_ID = t1 ] && exit 75; until [ -e {tmp_path}/go ]; do sleep 0.05; done"
+    worker = agent.begin("run", "--json", "--parallel", "2", "--", "sh", "-c", script)
+    eventually(lambda: server.heard("POST tasks/t1/start") and server.heard("POST tasks/t2/start"), "both")
+    server.on("POST sessions/ann/heartbeat", ALIVE | {"status": "draining"})
+    before = len(server.heard("POST sessions/ann/heartbeat"))
+
+    later = eventually(lambda: server.heard("POST sessions/ann/heartbeat")[before + 3 :], "more heartbeats")
+    (tmp_path / "go").touch()
+
+    assert {step["task_id"] for step in later[0].body["progress"]} == {"t1", "t2"}
+    assert kinds(worker.events())[-1] == "goodbye"
+    assert not server.heard("POST tasks/t1/fail")
+
+
+def test_a_task_that_comes_again_while_its_last_attempt_runs_is_another_work(server, agent, tmp_path):
+    """As after `timeout_s`: a free thread has it anew before a heartbeat tells that the first claim is over."""
+
+    def beat(request):
+        cancel = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101}
+        both_run = (tmp_path / "101").exists() and (tmp_path / "150").exists()
+        return 200, {}, ALIVE | {"directives": [cancel] if both_run else []}
+
+    def renewed():
+        return [
+            step["claim_token"] for step in server.heard("POST sessions/ann/heartbeat")[-1].body["progress"]
+        ]
+
+    server.works(task(1), task(1, claim_token=150)).on("POST sessions/ann/heartbeat", beat)
+    script = f"echo $$ > {tmp_path}/$GAIA_CLAIM_TOKEN; exec sleep 30"
+    worker = agent.begin("run", "--json", "--parallel", "2", "--drain-s", "0", "--", "sh", "-c", script)
+    first, second = running_pid(tmp_path / "101"), running_pid(tmp_path / "150")
+
+    eventually(lambda: not gaia_agent.is_running(first), "an end of the first command", timeout_s=5)
+    eventually(lambda: renewed() == [150], "a heartbeat for the second claim alone")
+    worker.signal()
+
+    assert kinds(worker.events())[-4:] == ["cancelled", "stopped", "handed_back", "goodbye"]
+    assert not gaia_agent.is_running(second)
+
+
 def test_a_command_that_does_not_exist_ends_the_worker_and_not_the_task(server, agent):
     server.works(task(1))
 
