@@ -651,6 +651,31 @@ def test_a_teacher_of_two_schools_keeps_the_archived_classes_of_both(
     assert ("c1", "ms.novak", "lead") in teachers()
 
 
+@pytest.mark.parametrize(
+    ("enrollment", "stays"),
+    [
+        ("e4,,,c1,o1,t1,teacher,true,,2020-07-01", True),
+        ("e9,,,c2,o1,t1,teacher,true,2099-09-01,", True),
+        ("e9,,,c2,o1,t1,teacher,true,,2020-07-01", False),
+    ],
+    ids=["her class, whose term is over", "a class of the next term", "a class that goes on without her"],
+)
+def test_a_teacher_whom_only_enrollments_tell_to_be_of_two_schools_stays_over_the_holidays(
+    run: Any, enrollment: str, stays: bool
+) -> None:
+    """Many systems export one org of each user."""
+    run(zipped(BULK))
+    later = moved_in_the_district()
+    later["academicSessions"] = "sourcedId,status,dateLastModified,endDate\ny1,,,2020-07-01\n"
+    later["classes"] += "c1,,,7B Maths,o1,y1,,\n"
+    later["enrollments"] += f"{enrollment}\n"
+
+    run(zipped(later))
+
+    assert Classroom.objects.get(sourced_id="c1").is_archived
+    assert (("c1", "ms.novak", "lead") in teachers()) is stays
+
+
 def test_a_bulk_file_that_cannot_tell_who_teaches_takes_nobody_away(run: Any) -> None:
     run(zipped(BULK))
 

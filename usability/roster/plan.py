@@ -566,7 +566,7 @@ class _Planner:
             for row in self.roster.enrollments.rows.values()
             if row.role in TEACHER_ROLES and not row.is_deleted and row.user not in self.roster.users.rows
         }
-        staying = self._staying() | {(self._school_of(key), username) for key, username in wanted}
+        staying = self._staying()
         # Live classes first: who keeps one has not left.
         for (key, username), has in sorted(there.items(), key=lambda one: one[0][0] not in self.live_classes):
             school = has.classroom.school
@@ -589,11 +589,23 @@ class _Planner:
         orgs = {key: set(user.orgs) for key, user in users.items()}
         for role in self._roles_not_over():
             orgs.get(role.user, set()).add(role.org)
-        return {
+        teaching = {
+            (school, users[row.user].username)
+            for row in self.roster.enrollments.rows.values()
+            if row.user in users and self._is_teaching(row) and (school := self._school_of(row.classroom))
+        }
+        return teaching | {
             (org if org in self.school_ids else None, users[key].username)
             for key, theirs in orgs.items()
             for org in theirs or {""}
         }
+
+    def _is_teaching(self, row: Enrolled) -> bool:
+        """Also in a term that is over or yet to come, for many files name one org of each user. Not who left a class that goes on."""
+        if row.role not in TEACHER_ROLES or row.is_deleted:
+            return False
+        is_over = _is_past(row.end_date, self._today_in(row.classroom))
+        return not (is_over and row.classroom in self.live_classes)
 
     def _is_of_other_schools_than(self, school: School) -> bool:
         return self.roster.users.mode == "bulk" and bool(self.scope) and school.sourced_id not in self.scope
