@@ -36,7 +36,7 @@ memory."""
 _ESCAPED_NUL = re.compile(rb"\\u0000")
 _ESCAPED_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
 _SURROGATE = re.compile("[\ud800-\udfff]")
-_TEXT_OR_EXPONENT = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|e[+-]?(\d+)')
+_TEXT_OR_EXPONENT = re.compile(rb'"[^"]*"|e[+-]?(\d+)')
 _GZIP_WBITS = 31
 
 
@@ -94,7 +94,9 @@ def check_pupils(body: bytes) -> None:
 
 def stored_bytes(encoded: bytes) -> int:
     """About how long JSON of our own encoders is when PostgreSQL gives it back: it writes 1e308 out, and 1e-308."""
-    return len(encoded) + sum(map(int, filter(None, _TEXT_OR_EXPONENT.findall(encoded))))
+    # Escapes go first: a pattern that steps over them keeps 120 bytes for each.
+    plain = encoded.replace(b"\\\\", b"").replace(b'\\"', b"")
+    return len(encoded) + sum(map(int, filter(None, _TEXT_OR_EXPONENT.findall(plain))))
 
 
 def decode_json(raw: bytes) -> Any:

@@ -18,6 +18,7 @@ from gaia_site.bodies import (
     check_text,
     decode_json,
     inflate,
+    stored_bytes,
 )
 from gaia_site.problems import Problem
 
@@ -183,3 +184,21 @@ def test_ordinary_json_passes_unchanged(value):
 def test_any_bytes_are_decoded_or_refused_as_a_problem(raw):
     with contextlib.suppress(Problem):
         decode_json(raw)
+
+
+@given(st.lists(st.text('\\"e19+-')))
+def test_no_text_hides_an_exponent_or_counts_as_one(texts: list[str]) -> None:
+    encoded = msgspec.json.encode([[text, 1e300, {text: True}, 1e-20] for text in texts])
+
+    assert stored_bytes(encoded) == len(encoded) + 320 * len(texts)
+
+
+def test_a_text_of_escapes_is_measured_in_little_memory() -> None:
+    encoded = msgspec.json.encode("\n" * 500_000)
+
+    tracemalloc.start()
+    stored_bytes(encoded)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    assert peak < 4 * len(encoded)
