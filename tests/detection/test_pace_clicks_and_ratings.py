@@ -3,8 +3,10 @@
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from tests.detection.lesson import START_MS, Pupil, run, signals_of, story, told
+from usability.detection import classroom
 from usability.detection.answer_times import ITEMS_KEPT
 from usability.detection.classroom import AppHealth, EpisodeOpened, EpisodeUpdated
 from usability.detection.classroom import Recovered as GoodNews
@@ -137,6 +139,17 @@ def test_one_pupil_does_not_decide_what_an_item_takes_the_class(item, invented, 
     _, decisions = run(*others, joker, pupil, until_s=2500)
 
     assert bool(story(decisions, SignalFamily.PACE)) is is_told
+
+
+def test_which_items_a_pupil_has_timed_takes_little_state_however_long_their_names():
+    def size(**more):
+        pupil = Pupil("quick")
+        for number in range(200):
+            pupil.does(10 * number, "answer", 1, item=f"{number:0100}", **more)
+        state, _ = run(pupil, until_s=2010)
+        return len(classroom.encode(replace(state, item_times={})))
+
+    assert size(duration_ms=10_000) - size() < 512
 
 
 def test_pace_drop_holds_between_its_limits_grows_and_stops():

@@ -13,6 +13,7 @@ passes the receipt stamp of the last entry it has read as `now_ms`.
 """
 
 import math
+from binascii import crc_hqx
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping
 from functools import partial
@@ -155,7 +156,7 @@ class Desk(msgspec.Struct, array_like=True):
     at_once_ids: tuple[str, ...] = ()
     seen_ms: int = 0  # last receipt
     due_ms: int = 0  # clock time of what comes next
-    timed: tuple[str, ...] = ()  # items whose times have one of this pupil's
+    timed: tuple[int, ...] = ()  # items whose times have one of this pupil's, each by 16 bits
 
     def copied(self) -> "Desk":
         """A copy whose lists may be changed."""
@@ -452,8 +453,9 @@ class _Room:
             return observation
         times, name = self.state.item_times, f"{observation.app_name} {observation.item}"
         known = times.get(name, ())
-        if observation.correct and observation.item not in desk.timed and len(desk.timed) < ITEMS_A_PUPIL:
-            desk.timed += (observation.item,)
+        mark = crc_hqx(observation.item.encode(), 0)  # of two items with one mark the second gets no time
+        if observation.correct and mark not in desk.timed and len(desk.timed) < ITEMS_A_PUPIL:
+            desk.timed += (mark,)
             times.pop(name, None)
             if len(times) >= ITEMS_KEPT:
                 del times[next(iter(times))]
