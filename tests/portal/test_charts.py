@@ -139,12 +139,14 @@ def trends(*with_signal: int) -> Trends:
 
 
 def test_a_week_that_has_only_begun_is_no_trend():
-    chart = trend_charts.share_chart(trends(15, 14, 15, 0))
+    chart = trend_charts.share_chart(trends(15, 15, 14, 16, 0))
 
     assert chart.finding == "No clear change in how many pupils had a signal"
-    assert chart.caution == "From 75 % (2 Nov) to 75 % (16 Nov): the difference may be chance."
-    assert [dot.words for dot in chart.dots] == ["75 %", "70 %", "75 %", "0 % so far"]
-    assert [line.count("L") for line in chart.lines] == [2]
+    assert (
+        chart.caution == "From 75 % (26 Oct – 8 Nov) to 75 % (9 Nov – 22 Nov): the difference may be chance."
+    )
+    assert [dot.words for dot in chart.dots] == ["75 %", "75 %", "70 %", "80 %", "0 % so far"]
+    assert [line.count("L") for line in chart.lines] == [3]
 
 
 @pytest.mark.parametrize(
@@ -163,9 +165,13 @@ def test_a_title_says_more_were_right_only_where_they_were(verdict, finding):
 
 
 def test_weeks_that_are_over_are_compared():
-    chart = trend_charts.share_chart(trends(15, 14, 2, 15))
+    chart = trend_charts.share_chart(trends(15, 14, 3, 2, 15))
 
     assert chart.finding == "Fewer pupils had a signal than at first"
+
+
+def test_three_weeks_do_not_show_how_much_weeks_differ():
+    assert trend_charts.share_chart(trends(15, 14, 2, 0)).finding == "Too little data for a trend"
 
 
 def test_one_hard_week_at_the_end_is_no_trend():

@@ -19,7 +19,7 @@ from usability.selectors.shapes import Effect
 from usability.selectors.trends import DAY, WEEK, Ratings, SignalFamily, Trends, Week
 
 LEFT, RIGHT, TOP, FLOOR = 44.0, 600.0, 24.0, 200.0
-SPANS_AT_LEAST = 3
+SPANS_AT_LEAST = 4  # two in each half
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,9 +134,9 @@ def _share_finding(spans: list[Week], step: str) -> tuple[str, str]:
     """A title that says no more than the intervals allow, and why."""
     if len(spans) < SPANS_AT_LEAST:
         return _("Too little data for a trend"), (
-            _("A trend needs at least three whole days with work in the app.")
+            _("A trend needs at least four whole days with work in the app.")
             if step == "day"
-            else _("A trend needs at least three whole weeks with work in the app.")
+            else _("A trend needs at least four whole weeks with work in the app.")
         )
     # Not the first against the last: lessons differ among themselves, and only several show by how much.
     halves = spans[: len(spans) // 2], spans[-(len(spans) // 2) :]
@@ -164,11 +164,8 @@ def _share_finding(spans: list[Week], step: str) -> tuple[str, str]:
 
 
 def _half_words(spans: list[Week], step: str) -> str:
-    since = _span_words(spans[0].starts_on)
-    if len(spans) == 1:
-        return since
     last_day = spans[-1].starts_on + dt.timedelta(days=6 if step == WEEK else 0)
-    return f"{since} – {_span_words(last_day)}"
+    return f"{_span_words(spans[0].starts_on)} – {_span_words(last_day)}"
 
 
 # ---------------------------------------------------------------- before and after help
