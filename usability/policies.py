@@ -122,10 +122,14 @@ def room_policies(
     }
 
 
+def day_of(classroom: Classroom, at: dt.datetime) -> dt.date:
+    """The day that it is then at the school of the class."""
+    return at.astimezone(zone_of(classroom.school.time_zone)).date()
+
+
 def roster_at(classroom: Classroom, at: dt.datetime) -> frozenset[str]:
     """The pupils who had not left the class by that day of its school."""
-    day = at.astimezone(zone_of(classroom.school.time_zone)).date()
-    places = Enrollment.objects.filter(classroom=classroom).exclude(ended_on__lte=day)
+    places = Enrollment.objects.filter(classroom=classroom).exclude(ended_on__lte=day_of(classroom, at))
     return frozenset(places.values_list("student_id", flat=True))
 
 

@@ -396,17 +396,21 @@ def test_what_waits_in_the_list_is_not_announced(as_alice, classroom, alert):
     assert said(as_alice, classroom) == []
 
 
+def at_work(student_id, counts_in):
+    UsabilityMetric.objects.create(
+        student_id=student_id,
+        classroom=counts_in,
+        app_name="fractions-lab",
+        metric_type="keypress",
+        metric_value=1,
+        timestamp=timezone.now(),
+    )
+
+
 def test_the_page_names_pupils_whose_work_counts_in_another_class(as_alice, classroom):
     science = Classroom.objects.create(school=classroom.school, name="7B Science")
     for student_id, counts_in in (("s-0", science), ("s-1", classroom)):
-        UsabilityMetric.objects.create(
-            student_id=student_id,
-            classroom=counts_in,
-            app_name="fractions-lab",
-            metric_type="keypress",
-            metric_value=1,
-            timestamp=timezone.now(),
-        )
+        at_work(student_id, counts_in)
 
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
@@ -418,14 +422,7 @@ def test_of_more_than_five_such_pupils_it_says_how_many(as_alice, classroom):
     for number in range(6):
         pupil = Student.objects.create(student_id=f"more-{number}")
         Enrollment.objects.create(student=pupil, classroom=classroom)
-        UsabilityMetric.objects.create(
-            student_id=pupil.student_id,
-            classroom=science,
-            app_name="fractions-lab",
-            metric_type="keypress",
-            metric_value=1,
-            timestamp=timezone.now(),
-        )
+        at_work(pupil.student_id, science)
 
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 

@@ -35,7 +35,7 @@ from usability.models import (
     Enrollment,
     TeacherDashboardAlert,
 )
-from usability.policies import RoomPolicy, from_ms, room_policies, roster_at, to_ms, zone_of
+from usability.policies import RoomPolicy, day_of, from_ms, room_policies, roster_at, to_ms
 
 # As far as a worker without a checkpoint looks back.
 LOOK_BACK = timedelta(hours=2)
@@ -125,7 +125,7 @@ def student_why(
         raise Invalid("at", f"not after now ({now.isoformat(timespec='seconds')})")
     student = access.get_student(who, student_id)
     places = Enrollment.objects.filter(student=student).select_related("classroom__school")
-    sat_in = [one.classroom_id for one in places if (one.ended_on or date.max) >= _day(one.classroom, at)]
+    sat_in = [one.classroom_id for one in places if (one.ended_on or date.max) >= day_of(one.classroom, at)]
     rooms = access.visible_classrooms(who).filter(pk__in=sat_in).select_related("school")
     if classroom_id is not None:
         rooms = rooms.filter(pk=classroom_id)
@@ -134,10 +134,6 @@ def student_why(
         for room in rooms.order_by("is_archived", "created_at", "pk")[:CLASSES_LIMIT]
     ]
     return StudentWhy(student_id, at, tuple(found))
-
-
-def _day(room: Classroom, at: datetime) -> date:
-    return at.astimezone(zone_of(room.school.time_zone)).date()
 
 
 def _in_class(
