@@ -2,7 +2,6 @@
 
 import contextlib
 import gzip
-import tracemalloc
 import zlib
 
 import msgspec
@@ -21,6 +20,7 @@ from gaia_site.bodies import (
     stored_bytes,
 )
 from gaia_site.problems import Problem
+from tests.memory import taken_by
 
 NUL = "\\" + "u0000"
 SURROGATE = "\\" + "ud800"
@@ -86,15 +86,7 @@ def test_looking_through_many_values_takes_no_room_for_each():
     raw = b"[" + b"[]," * 50_000 + b"1]"
     value = msgspec.json.decode(raw)
 
-    def most_bytes() -> int:
-        tracemalloc.start()
-        check_text(raw, value)
-        _, peak = tracemalloc.get_traced_memory()
-        tracemalloc.stop()
-        return peak
-
-    # The threads of a node or a pool that other tests have started are traced too, and can only add to it.
-    assert any(most_bytes() < 100_000 for _ in range(20))
+    assert taken_by(lambda: check_text(raw, value)).most_bytes < 100_000
 
 
 def test_of_two_equal_keys_the_last_counts():
@@ -196,9 +188,4 @@ def test_no_text_hides_an_exponent_or_counts_as_one(texts: list[str]) -> None:
 def test_a_text_of_escapes_is_measured_in_little_memory() -> None:
     encoded = msgspec.json.encode("\n" * 500_000)
 
-    tracemalloc.start()
-    stored_bytes(encoded)
-    _, peak = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-
-    assert peak < 4 * len(encoded)
+    assert taken_by(lambda: stored_bytes(encoded)).most_bytes < 4 * len(encoded)

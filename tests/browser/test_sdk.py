@@ -832,13 +832,12 @@ def test_of_two_ratings_that_wait_the_later_alone_is_sent(app: AppSite, context:
     """When the page goes both would be under way at once, and the earlier might arrive last."""
     student = pupil()
     page = app.open(context, student)
-    context.set_offline(True)
-    page.evaluate("GAIA.rate(2); GAIA.rate(5)")
 
-    context.set_offline(False)
+    # In one turn, behind a request that is under way: a rating that is first in the queue leaves at once.
+    page.evaluate("GAIA.attempt({ correct: true }); GAIA.flush(); GAIA.rate(2); GAIA.rate(5)")
     settled(page)
 
-    eventually(app, student, {"rating": 5})
+    eventually(app, student, {"answer": 1, "rating": 5})
 
 
 def test_who_comes_back_after_another_pupil_begins_a_new_sitting(

@@ -5,13 +5,12 @@ from __future__ import annotations
 import time
 import tracemalloc
 import uuid
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import pytest
 from django.db import connection
 
+from tests.memory import taken_by
 from tests.xapi.conftest import VERB, Store, statement
 from usability.xapi import query, references
 from usability.xapi import store as records
@@ -23,15 +22,6 @@ pytestmark = pytest.mark.django_db
 
 def new_id() -> str:
     return str(uuid.uuid4())
-
-
-@contextmanager
-def traced() -> Iterator[None]:
-    tracemalloc.start()
-    try:
-        yield
-    finally:
-        tracemalloc.stop()
 
 
 def ref(statement_id: str) -> dict[str, str]:
@@ -173,22 +163,25 @@ def test_a_statement_weighs_what_it_is_answered_with(store: Store, monkeypatch: 
 
 def test_what_does_not_fit_a_page_is_not_fetched(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(query, "PAGE_BYTES", 1)
-    store.put([statement(result={"response": "x" * 100_000})] * 30)
+    for _ in range(6):
+        store.put([statement(result={"response": "x" * 100_000})] * 15)
 
-    with traced():
+    tracemalloc.start()
+    try:
         query.page("maths", query.Filter())
         _, most_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
 
-    assert most_bytes < 1_000_000
+    assert most_bytes < 3_000_000  # of 9 MB; other threads are traced too
 
 
 def test_the_names_in_a_statement_do_not_stay_in_memory() -> None:
-    with traced():
+    def read_many() -> None:
         for number in range(2_000):
             references.keys_of(statement(object={"id": f"a:{number:03000}"}))
-        kept_bytes, _ = tracemalloc.get_traced_memory()
 
-    assert kept_bytes < 1_000_000  # of 6 MB; other threads are traced too
+    assert taken_by(read_many).kept_bytes < 1_000_000  # of 6 MB
 
 
 def test_long_addresses_that_go_wrong_at_their_end_are_refused_at_once(store: Store) -> None:
