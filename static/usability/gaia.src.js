@@ -156,9 +156,17 @@
   const address = (path) => `${run.url}/api/v1/usability/${path}`;
   const headersOf = ({ secret }, body) => ({ Authorization: `Bearer ${secret}`, ...(body && { "Content-Type": "application/json" }) });
 
+  /** The app's server may hang, or answer with a page of its own: that counts as no network, and is tried again. */
+  async function newToken(ask) {
+    const said = String(await Promise.race([ask(), sleep(TIMEOUT_MS)])).trim();
+    if (/^gaia\S+$/.test(said)) return said;
+    warn("token() gave no token");
+    throw new TypeError();
+  }
+
   async function call(path, body, isSecond) {
     const mine = run;
-    if (typeof mine.token === "function" && (!mine.secret || isSecond || mine.isRefused)) mine.secret = await mine.token();
+    if (typeof mine.token === "function" && (!mine.secret || isSecond || mine.isRefused)) mine.secret = await newToken(mine.token);
     const patience = new AbortController(); // Safari 15 has no AbortSignal.timeout
     setTimeout(() => patience.abort(), TIMEOUT_MS);
     const answer = await fetch(address(path), {

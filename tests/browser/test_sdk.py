@@ -568,6 +568,32 @@ def test_a_request_that_hangs_is_given_up_in_safari_15_too(app: AppSite, context
     eventually(app, student, {"answer": 1})
 
 
+@pytest.mark.parametrize(
+    "trouble",
+    ["new Promise(() => {})", "'<html>\\n<h1>502 Bad Gateway</h1>'", "'Unauthorized'", "Promise.reject()"],
+)
+def test_nothing_is_lost_while_the_apps_server_gives_no_token(
+    app: AppSite, context: BrowserContext, trouble: str
+) -> None:
+    student, page = pupil(), context.new_page()
+    page.clock.install()
+    settled(app.open(context, student, page=page))
+    page.evaluate(
+        f"""([options, token]) => {{
+          let asked = 0;
+          GAIA.init({{ ...options, token: () => (++asked <= 2 ? {trouble} : `${{token}}\\n`) }});
+          GAIA.attempt({{ correct: true }});
+          GAIA.flush();
+        }}""",
+        [app.options(student), app.token(student)],
+    )
+
+    page.clock.run_for(50_000)
+
+    settled(page)
+    eventually(app, student, {"answer": 1})
+
+
 def test_a_page_closed_without_a_network_is_sent_by_the_next_one(
     app: AppSite, context: BrowserContext
 ) -> None:
