@@ -10,13 +10,16 @@ Run: python bench/detection.py [--lessons 6] [--runs 3]
 
 import argparse
 import json
+import math
 import statistics
 import sys
 import time
+from collections import defaultdict
 from datetime import datetime
 from pathlib import Path
 from uuid import UUID
 
+import msgspec
 from msgspec.structs import replace
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
@@ -40,6 +43,7 @@ LESSON_MS = int(LESSON_S * 1000)
 PUPILS = [f"pupil-{index:02d}" for index in range(28)]
 DELAY_MS = 500  # from the event to its receipt
 FOUND_WITHIN_S = 60.0
+LOOK_MS = 10_000  # between two looks at the size of the state
 
 # When each kind of struggle has become one by its own rule, in seconds from its beginning, and the family that
 # should say so. "stuck" has three wrong answers after about 65 s, "wheel" its tenth try after about 150 s.
@@ -111,14 +115,29 @@ def speed(runs: int) -> None:
     )
 
 
-def state_size() -> None:
+def state_size(name_chars: int | None = None) -> None:
+    """Looks every ten seconds: a pupil's state is largest while episodes are open, for they hold their evidence.
+
+    With `name_chars` items and skills have names of that length, as the addresses of xAPI do.
+    """
     observations, _ = lesson(seed=1, struggles=len(KINDS))
-    sizes = []
-    for pupil in PUPILS:
-        own = [each for each in observations if each.student_id == pupil]
-        state, _ = classroom.rebuild("bench", own, now_ms=START_MS + LESSON_MS)
-        sizes.append(len(classroom.encode(state)))
-    report("state", statistics.median(sizes), "bytes a pupil, encoded", high=max(sizes))
+    by_look = defaultdict(list)
+    for each in observations:
+        item, skill = (name and name.rjust(name_chars or 0, "x") for name in (each.item, each.skill))
+        by_look[math.ceil(each.received_ms / LOOK_MS) * LOOK_MS].append(replace(each, item=item, skill=skill))
+    state, class_bytes, pupil_bytes = classroom.start("bench"), 0, 0
+    for now_ms, received in sorted(by_look.items()):
+        state, _ = classroom.step(state, received, now_ms=now_ms)
+        class_bytes = max(class_bytes, len(classroom.encode(state)))
+        pupils = [len(msgspec.msgpack.encode(desk.student.kept())) for desk in state.desks.values()]
+        pupil_bytes = max(pupil_bytes, *pupils)
+    report(
+        "state",
+        class_bytes / len(PUPILS),
+        "bytes a pupil, encoded, when the class's is largest",
+        largest_pupil=pupil_bytes,
+        name_chars=name_chars,
+    )
 
 
 def above_info(decisions: list[Decision]) -> int:
@@ -283,6 +302,7 @@ def main() -> None:
     options = parser.parse_args()
     speed(options.runs)
     state_size()
+    state_size(name_chars=100)
     volume(range(100, 100 + options.lessons))
     bell(range(100, 100 + options.lessons))
     recall(range(200, 200 + options.lessons))

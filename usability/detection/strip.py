@@ -19,8 +19,8 @@ class StripPoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     at_ms: int
     kind: StripKind
-    value: float = 1.0
-    corrections: float = 0.0
+    value: int | float = 1  # encoded, a small whole number has one byte and a float nine
+    corrections: int | float = 0
 
 
 _KINDS: dict[str, StripKind] = {
@@ -55,7 +55,7 @@ def shown(strip: tuple[StripPoint, ...], now_ms: int) -> tuple[StripPoint, ...]:
 
 
 def _typed(strip: tuple[StripPoint, ...], observation: Observation) -> tuple[StripPoint, ...]:
-    corrections = observation.value if observation.metric_type == MetricType.BACKSPACE else 0.0
+    corrections = observation.value if observation.metric_type == MetricType.BACKSPACE else 0
     last = strip[-1] if strip else None
     if last is None or last.kind != "typing" or observation.at_ms >= last.at_ms + TYPING_BIN_MS:
         return (*strip, StripPoint(observation.at_ms, "typing", observation.value, corrections))[
