@@ -293,15 +293,15 @@ def test_an_episode_ends_when_nothing_is_received_for_a_quarter_of_an_hour():
     assert state.desks["pupil-1", "maths"].student.has_left
 
 
-def test_a_new_session_ends_what_was_open_but_not_a_request_for_help():
-    pupil = Pupil(session_id="one").answers("-----").does(55, "help_request")
-    pupil.session_id = "two"
-    pupil.does(60, "keypress", 3)
+def test_leaving_ends_what_was_open_but_not_a_request_for_help():
+    soon = from_dict({"episodes": {"left_s": 300}, "detectors": {"error_streak": {"forget_s": 600}}})
+    pupil = Pupil().answers("-----").does(55, "help_request").does(56, "navigation")
 
-    _, decisions = run(pupil, until_s=100)
+    _, decisions = run(pupil, until_s=400, profile=soon)
 
-    closed = [each.episode for each in decisions if isinstance(each, EpisodeClosed)]
-    assert [(each.family, each.closed_by) for each in closed] == [(ACCURACY, "left")]
+    closed = {each.episode.family: each.episode for each in decisions if isinstance(each, EpisodeClosed)}
+    assert closed[ACCURACY].closed_by == "left"
+    assert SignalFamily.HELP not in closed
 
 
 def test_a_profile_changes_the_hold_and_the_cooldown():

@@ -24,13 +24,14 @@ class AnswerClock(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def after(self, observation: Observation) -> "AnswerClock":
         """The clock after one observation of a type in `LISTENS`; the app out of sight stops it."""
-        return AnswerClock(0 if observation.metric_type == MetricType.BLUR else observation.at_ms)
+        is_blur = observation.metric_type == MetricType.BLUR
+        return AnswerClock(0 if is_blur else max(self.from_ms, observation.at_ms))
 
     def took_ms(self, answer: Observation) -> int | None:
         """How long this answer took: what the app says, else since work on it began; None: not known."""
         took_ms = answer.duration_ms
         if took_ms is None:
-            took_ms = answer.at_ms - self.from_ms if self.from_ms else None
+            took_ms = answer.at_ms - self.from_ms if 0 < self.from_ms <= answer.at_ms else None
         if took_ms is None or took_ms > LONGEST_MS:
             return None
         return max(SHORTEST_MS, took_ms)

@@ -4,7 +4,8 @@ Order. An observation is folded once it is `REORDER_MS` (1 s) old in event time 
 its receipt, so observations up to a second late come out in order and a batch is seen whole. One that comes
 later than something already folded for its pupil, is older than `late_s` on receipt, or is marked late by the
 client, is never folded: it stays in the database and signals nothing. A repeated one is recognised by its id.
-Help requests are handed over on receipt.
+An outcome (an answer, an error, a hint, a completion) need only come in order among those of its type, for an
+app's server may send it long after the page has sent the keys. Help requests are handed over on receipt.
 
 Time. `step` moves a clock from receipt to receipt and then to `now_ms`, and does everything at the moment it
 was due. So the decisions depend on the observations and their receipt stamps alone, not on how they were cut
@@ -42,7 +43,7 @@ from usability.detection.practice import NO_NORMS, Norms, learned
 from usability.detection.registry import DETECTORS
 from usability.detection.signals import Evidence, Reason, Signal
 
-FORMAT = 4  # of a snapshot; one of another format is not read
+FORMAT = 5  # of a snapshot; one of another format is not read
 REORDER_MS = 1000
 GATHER_MS = 250
 PENDING_LIMIT = 5000  # observations of one pupil waiting for their turn
@@ -383,13 +384,13 @@ class _Room:
     def _put(self, desk: Desk, observation: Observation) -> bool:
         """Let it wait for its turn; False where it is behind what was folded, or waits already."""
         turn, pending = _turn(observation), desk.pending
-        if not pending or _turn(pending[-1]) < turn:
-            if turn > (desk.student.watermark_ms, desk.student.watermark_id):
+        if engine.is_new(desk.student, observation):
+            if not pending or _turn(pending[-1]) < turn:
                 pending.append(observation)
                 return True
-        elif turn > (desk.student.watermark_ms, desk.student.watermark_id) and not _is_waiting(pending, turn):
-            insort(pending, observation, key=_turn)
-            return True
+            if not _is_waiting(pending, turn):
+                insort(pending, observation, key=_turn)
+                return True
         self.state.late += 1
         return False
 

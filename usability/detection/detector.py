@@ -28,6 +28,10 @@ ACTIVITY: frozenset[str] = frozenset(
         MetricType.HELP_REQUEST,
     }
 )
+# What a pupil's work came to. An app may send it by another way than the rest, from its server, and be overtaken.
+OUTCOMES: frozenset[str] = frozenset(
+    {MetricType.ANSWER, MetricType.ERROR, MetricType.HINT, MetricType.COMPLETION}
+)
 
 
 def is_activity(observation: Observation) -> bool:
@@ -56,8 +60,9 @@ class Detector(Generic[S, P]):
     """A rule over one pupil's observations in one app.
 
     `advance` and `on_time` are pure and O(1) in time and state; they return the next state and the signals
-    of that moment. Observations come in event-time order. `on_time` is called at `due_ms` and later; when it
-    was called for a time beyond a late-coming observation, that observation is still seen, in its turn.
+    of that moment. Observations come in event-time order, but one of `OUTCOMES` may follow later ones of other
+    types. `on_time` is called at `due_ms` and later; when it was called for a time beyond a late-coming
+    observation, that observation is still seen, in its turn.
     A raised signal must be cleared by evidence or by time: nothing stays raised for ever.
     """
 
@@ -78,7 +83,7 @@ class Detector(Generic[S, P]):
         return state
 
     def new_session(self, state: S) -> S:
-        """What is carried into the pupil's next session; by default nothing."""
+        """What is still known when a pupil who had left comes back; by default nothing."""
         return self.start()
 
     def advance(self, state: S, observation: Observation, params: P) -> tuple[S, tuple[Signal, ...]]:

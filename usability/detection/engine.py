@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, cast
 import msgspec
 
 from usability.detection import episodes, lull
-from usability.detection.detector import ACTIVITY, Detector, Params
+from usability.detection.detector import ACTIVITY, OUTCOMES, Detector, Params
 from usability.detection.episodes import ClosedBy, EpisodeChange, FamilyState, Subject
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
@@ -25,6 +25,7 @@ from usability.detection.strip import StripPoint, extended
 
 NEVER = 1 << 62
 FORGET_MS = 7_200_000  # silent for so long: the pupil's state is dropped
+SESSIONS_KEPT = 3  # side by side: the page's, its server's, another tab's
 
 # Signals of these make no episode: recovery makes a positive card, app health speaks of the app, a rating
 # joins what is open.
@@ -45,8 +46,8 @@ class StudentState(msgspec.Struct, array_like=True):
     app_name: str
     states: list[Any]  # one a detector, in the order of the registry
     families: dict[SignalFamily, FamilyState]
-    session_id: str = ""
-    watermark_ms: int = 0  # (watermark_ms, watermark_id): the last observation folded
+    session_ids: tuple[str, ...] = ()  # those that began last
+    watermark_ms: int = 0  # (watermark_ms, watermark_id): the latest observation folded
     watermark_id: str = ""
     last_activity_ms: int = 0
     has_left: bool = False
@@ -59,6 +60,7 @@ class StudentState(msgspec.Struct, array_like=True):
     plan: Any = None
     lull_ms: int = 0  # when the class was last seen to share this pupil's absence
     has_own_reason: bool = False  # to stop: the last activity was a completion or a wrong answer
+    outcome_watermarks: dict[str, tuple[int, str]] = {}  # by metric type
 
     def copied(self) -> "StudentState":
         """A copy whose lists may be changed."""
@@ -147,17 +149,34 @@ def new_student(student_id: str, app_name: str) -> StudentState:
     return StudentState(student_id, app_name, [detector.start() for detector in DETECTORS], {})
 
 
+def is_new(student: StudentState, observation: Observation) -> bool:
+    """Whether it comes after all that was folded; an outcome, after all of its type. A repeated one never does."""
+    turn, kind = (observation.at_ms, observation.id), observation.metric_type
+    if turn > (student.watermark_ms, student.watermark_id):
+        return True
+    return kind in OUTCOMES and turn > student.outcome_watermarks.get(kind, (0, ""))
+
+
 def fold(student: StudentState, observation: Observation, ready: Plan, norms: Norms) -> list[Happening]:
-    """Fold one observation into `student`, whose timers have been run up to it."""
+    """Fold one observation that `is_new` into `student`, whose timers have been run up to it."""
     happenings: list[Happening] = []
     at_ms, kind = observation.at_ms, observation.metric_type
     audience = ready.audiences.get(kind, NOBODY)
     if student.plan is not ready:
         _plan_timers(student, ready)
-    if student.has_left or (observation.session_id and observation.session_id != student.session_id):
-        happenings += _new_session(student, observation, ready)
-    student.watermark_ms, student.watermark_id = at_ms, observation.id
-    if audience.is_activity and (observation.value > 0 or kind == MetricType.ANSWER):
+    if student.has_left:
+        happenings += _close_all(student, at_ms, ready)
+        student.has_left = False
+    if observation.session_id and observation.session_id not in student.session_ids:
+        happenings += _begin_session(student, observation, ready)
+    if at_ms > student.watermark_ms or (
+        at_ms == student.watermark_ms and observation.id > student.watermark_id
+    ):
+        student.watermark_ms, student.watermark_id = at_ms, observation.id
+    if kind in OUTCOMES:
+        student.outcome_watermarks = student.outcome_watermarks | {kind: (at_ms, observation.id)}
+    is_activity = audience.is_activity and (observation.value > 0 or kind == MetricType.ANSWER)
+    if is_activity and at_ms >= student.last_activity_ms:
         student.last_activity_ms = at_ms
         student.has_own_reason = (
             not observation.correct if kind == MetricType.ANSWER else kind == MetricType.COMPLETION
@@ -167,6 +186,8 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
     if kind == MetricType.ANSWER and observation.skill:
         signals += _told_practice(student, audience.of_practice, observation, norms)
     if signals:
+        if at_ms < student.watermark_ms:  # it was overtaken, and an episode's time does not run back
+            signals = [msgspec.structs.replace(signal, at_ms=student.watermark_ms) for signal in signals]
         happenings += _heard(student, signals, ready)
     student.due_ms = _next_due(student, ready)
     return happenings
@@ -199,7 +220,7 @@ def as_classmate(student: StudentState, ready: Plan) -> lull.Classmate:
 
 
 def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
-    """The pupil is at another app: until something is done in this one, silence here says nothing."""
+    """The pupil is at another app or in another session: until something is done here, silence says nothing."""
     if student.plan is not ready:
         _plan_timers(student, ready)
     for slot in ABSENCE_SLOTS:
@@ -397,15 +418,16 @@ def _leave(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
     return happenings
 
 
-def _new_session(student: StudentState, observation: Observation, ready: Plan) -> list[Happening]:
-    happenings = _close_all(student, observation.at_ms, ready)
-    student.session_id = observation.session_id
-    student.has_left = False
-    return happenings
+def _begin_session(student: StudentState, observation: Observation, ready: Plan) -> list[Happening]:
+    """The silence before a new session was no pause. What the pupil struggles with is still there."""
+    student.session_ids = (*student.session_ids, observation.session_id)[-SESSIONS_KEPT:]
+    if observation.at_ms < student.last_activity_ms:
+        return []
+    return end_absence(student, observation.at_ms, ready)
 
 
 def _close_all(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
-    """End what is open and let every detector begin a new session. A request for help outlives a reload."""
+    """End what is open and let every detector begin a new session. A request for help stays."""
     for slot, detector in enumerate(DETECTORS):
         if not detector.at_once:
             student.states[slot] = detector.new_session(student.states[slot])

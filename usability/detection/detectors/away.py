@@ -47,7 +47,7 @@ class Away(Detector[AwayState, AwayParams]):
     ) -> tuple[AwayState, tuple[Signal, ...]]:
         if observation.metric_type == MetricType.BLUR:
             return (state if state.since_ms else AwayState(observation.at_ms, observation.id)), NOTHING
-        if not state.since_ms or not is_activity(observation):
+        if not 0 < state.since_ms <= observation.at_ms or not is_activity(observation):
             return state, NOTHING
         return AwayState(), (self.cleared(observation.at_ms),) if state.said_ms else NOTHING
 

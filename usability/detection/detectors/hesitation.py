@@ -93,6 +93,10 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
         if kind != MetricType.BLUR and not is_activity(observation):
             return state, NOTHING
         is_done = kind == MetricType.COMPLETION or (kind == MetricType.ANSWER and observation.correct is True)
+        has_succeeded = is_done and not is_failed_completion(observation)
+        if observation.at_ms < state.last_ms:  # it was overtaken, and ends no gap
+            state = msgspec.structs.replace(state, typed=0 if kind in HANDED_IN else state.typed)
+            return self._calm(state, observation.at_ms) if has_succeeded else (state, NOTHING)
         gap_ms = observation.at_ms - state.last_ms if state.is_open and not state.has_reports else 0
         signals: tuple[Signal, ...] = NOTHING
         if kind not in LEAVING and not is_done and gap_ms <= LONGEST_PAUSE_S * 1000:
@@ -112,7 +116,6 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
             since_ms=state.since_ms,
             typed=typed,
         )
-        has_succeeded = is_done and not is_failed_completion(observation)
         if has_succeeded or (state.pauses and typed >= params.text_strokes):
             return self._calm(state, observation.at_ms)
         return state, signals

@@ -53,7 +53,7 @@ class Idle(Detector[IdleState, IdleParams]):
         self, state: IdleState, observation: Observation, params: IdleParams
     ) -> tuple[IdleState, tuple[Signal, ...]]:
         kind = observation.metric_type
-        if kind != MetricType.BLUR and not is_activity(observation):
+        if observation.at_ms < state.last_ms or (kind != MetricType.BLUR and not is_activity(observation)):
             return state, NOTHING
         is_done = kind == MetricType.COMPLETION or (kind == MetricType.ANSWER and observation.correct is True)
         after = IdleState(

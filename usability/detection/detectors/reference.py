@@ -61,7 +61,8 @@ class Reference(Detector[ReferenceState, ReferenceParams]):
         if observation.value <= 0:
             return state, NOTHING
         first_ms = state.first_ms or observation.at_ms
-        second = _second((observation.at_ms - first_ms) // 1000, observation)
+        latest_s = state.seconds[-1].at_s if state.seconds else 0  # an error may have been overtaken
+        second = _second(max(latest_s, (observation.at_ms - first_ms) // 1000), observation)
         state = msgspec.structs.replace(
             state,
             first_ms=first_ms,

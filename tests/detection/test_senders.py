@@ -1,0 +1,119 @@
+"""A pupil's metrics come by several ways at once: from the page, from the app's server, from another tab."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from tests.detection.lesson import START_MS, Pupil, run, story
+from usability.detection import classroom
+from usability.detection.classroom import EpisodeOpened
+from usability.detection.kinds import MetricType, SignalFamily
+from usability.detection.policy import DEFAULT, REFERENCE
+
+
+def typing(until_s, session_id="page"):
+    pupil = Pupil(session_id=session_id)
+    for at_s in range(1, until_s):
+        pupil.does(at_s, "keypress", 2)
+    return pupil
+
+
+def opened(pupil, until_s):
+    _, decisions = run(pupil, until_s=until_s)
+    return [
+        (each.episode.family, each.episode.reason.text)
+        for each in decisions
+        if isinstance(each, EpisodeOpened)
+    ]
+
+
+@pytest.mark.parametrize("session_id", ["", "page", "registration"])
+@pytest.mark.parametrize("delay_s", [0, 5, 60])
+def test_wrong_answers_from_the_server_are_told_while_the_page_counts_keys(session_id, delay_s):
+    pupil = typing(200)
+    pupil.session_id = session_id
+    pupil.answers("---", every_s=20, delay_s=delay_s)
+
+    assert opened(pupil, 200) == [(SignalFamily.ACCURACY, "3 wrong answers in a row, no hint opened")]
+
+
+def test_a_right_answer_that_was_overtaken_ends_a_streak():
+    pupil = typing(200).answers("--", every_s=20).does(45, "answer", 1, delay_s=8).answers("--", from_s=60)
+
+    assert opened(pupil, 200) == []
+
+
+def test_a_struggle_goes_on_in_a_new_session():
+    pupil = Pupil()
+    for number in range(3):
+        pupil.session_id = f"load-{number}"
+        pupil.does(10 + 20 * number, "answer", 0)
+
+    assert [family for family, _ in opened(pupil, 100)] == [SignalFamily.ACCURACY]
+
+
+@pytest.mark.parametrize(("session_id", "pauses"), [("page", 1), ("server", 1), ("next", 0)])
+def test_the_silence_before_a_new_session_alone_is_no_pause(session_id, pauses):
+    pupil = Pupil(session_id="server").does(0, "hint")
+    pupil.session_id = "page"
+    pupil.does(1, "keypress")
+    pupil.session_id = session_id
+    pupil.does(90, "keypress")
+
+    assert len(opened(pupil, 120)) == pauses
+
+
+def test_an_answer_from_before_the_app_was_left_brings_nobody_back():
+    pupil = Pupil().does(10, "answer", 0, delay_s=20).does(12, "blur")
+
+    assert [family for family, _ in opened(pupil, 200)] == [SignalFamily.AWAY]
+
+
+def test_an_answer_that_was_overtaken_neither_lengthens_nor_ends_a_silence():
+    on_time = Pupil().does(10, "answer", 1).does(30, "navigation").does(55, "keypress")
+    overtaken = Pupil().does(10, "answer", 1, delay_s=25).does(30, "navigation").does(55, "keypress")
+
+    assert story(run(overtaken, until_s=400)[1]) == story(run(on_time, until_s=400)[1]) != []
+
+
+def test_an_answer_that_the_next_page_has_overtaken_took_no_known_time():
+    pupil = Pupil()
+    for number in range(20):
+        begun_s = 20 * number
+        pupil.does(begun_s, "navigation").does(begun_s + 18, "answer", 1, delay_s=8 if number < 15 else 0)
+
+    assert opened(pupil, 420) == []
+
+
+SENT = st.tuples(
+    st.sampled_from([0.0, 0.5, 4.0, 31.0, 140.0]),
+    st.sampled_from([*MetricType, *["answer"] * 8]),
+    st.sampled_from([0, 0, 1, 40]),
+    st.sampled_from([0, 0, 3, 60, 590]),
+    st.sampled_from(["", "a", "b", "c", "d"]),
+)
+
+
+@pytest.mark.no_cover
+@settings(max_examples=60, deadline=None)
+@given(st.lists(SENT, min_size=1, max_size=50), st.integers(0, 49), st.sampled_from([DEFAULT, REFERENCE]))
+def test_a_successor_who_reads_the_last_rows_again_counts_none_twice(sent, cut, profile):
+    pupil, at_s = Pupil(), 10.0
+    for gap_s, metric_type, value, delay_s, session_id in sent:
+        at_s, pupil.session_id = at_s + gap_s, session_id
+        pupil.does(at_s, metric_type, value, delay_s=delay_s, item="7", skill="s")
+    received = sorted(pupil.observations, key=lambda each: each.received_ms)
+    cut_ms, end_ms = received[cut % len(received)].received_ms, START_MS + round(at_s * 1000) + 1_000_000
+    whole, decisions = classroom.rebuild("room-1", received, now_ms=end_ms, profile=profile)
+
+    early = [each for each in received if each.received_ms <= cut_ms]
+    state, before = classroom.rebuild("room-1", early, now_ms=cut_ms, profile=profile)
+    again = [each for each in received if each.received_ms > cut_ms - 15_000]
+    state, after = classroom.step(
+        classroom.decode(classroom.encode(state)), again, now_ms=end_ms, profile=profile
+    )
+
+    assert before + after == decisions
+    assert classroom.encode(replace(state, late=0)) == classroom.encode(replace(whole, late=0))
+    assert not [each for each in decisions if isinstance(each, classroom.LeftOut)]
