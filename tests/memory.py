@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
+import sys
 import tracemalloc
 from collections.abc import Callable
 from typing import NamedTuple
@@ -26,6 +28,8 @@ def taken_by(call: Callable[[], object]) -> Taken:
     ours, theirs = forking.Pipe(duplex=False)
 
     def measure() -> None:
+        sys.settrace(None)  # counting the lines that are run takes memory too
+        gc.freeze()  # and what the parent has left over is the parent's to close
         tracemalloc.start()
         call()
         theirs.send(tracemalloc.get_traced_memory())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import aiohttp
 
 from tests.api.live import DAPHNE, Web
@@ -21,9 +23,11 @@ async def test_daphne_alone_serves_hot_calls_django_and_sockets(site):
                 assert (await link.receive_json(timeout=10))["type"]
             async with http.request("ANYTHING", "/healthz"):
                 pass
-            async with http.get("/metrics") as answer:
-                measured = await answer.text()
-            assert 'method="other"' in measured
+            measured = ""
+            async with asyncio.timeout(20):  # a request is counted after its answer has left
+                while 'method="other"' not in measured:
+                    async with http.get("/metrics") as answer:
+                        measured = await answer.text()
             assert "ANYTHING" not in measured
     finally:
         web.close()
