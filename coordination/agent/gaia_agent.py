@@ -272,15 +272,19 @@ class Client:
     ) -> tuple[int, float, dict[str, Any]]:
         path = path if path.startswith("/") else f"/api/v1/{path}"
         answer, raw = self._connections.exchange(method, path, data, headers, timeout_s)
-        is_json = answer.headers.get_content_type().endswith("json")
-        is_ours = is_json or (answer.status, path) == (202, "/mcp")
-        # At first such a 404 is a wrong address. Later it is a gateway that has no route while the server is away.
-        must_be_ours = answer.status < 300 or (answer.status == 404 and self._was_reached)
-        if 300 <= answer.status < 400 or (must_be_ours and not is_ours):
+        body = _json_object(raw)
+        if answer.status == 404:
+            # A gateway has no route while the server is away. To who begins by registering it means a wrong address.
+            is_beginning = path == "/api/v1/sessions" and not self._was_reached
+            is_foreign = not (is_beginning or "type" in body or "jsonrpc" in body)
+        else:
+            is_json = answer.headers.get_content_type().endswith("json")
+            is_foreign = answer.status < 300 and not is_json and (answer.status, path) != (202, "/mcp")
+        if is_foreign or 300 <= answer.status < 400:
             place = answer.headers.get("Location")
             raise OSError(f"it redirects to {place}" if place else "what answers there is not GAIA")
         self._was_reached |= answer.status < 300
-        return answer.status, _seconds(answer.headers.get("Retry-After")), _json_object(raw)
+        return answer.status, _seconds(answer.headers.get("Retry-After")), body
 
 
 def _sleep(pause_s: float, stop: Callable[[], bool]) -> None:

@@ -165,6 +165,17 @@ def test_what_others_answer_in_place_of_gaia_is_no_answer(server, agent, answer,
     assert told in done.stderr
 
 
+@pytest.mark.parametrize("page", [b"404 page not found", {"message": "no Route matched with those values"}])
+def test_the_404_of_a_gateway_does_not_end_a_claim(server, agent, page):
+    server.works(task(1)).on("POST tasks/t1/complete", *[(404, {}, page)] * 2, {"status": "completed"})
+    agent.register()
+    agent("claim")
+
+    hasty, patient = agent("complete", "t1", "--retry-s", "0"), agent("complete", "t1")
+
+    assert (hasty.returncode, patient.returncode) == (gaia_agent.UNREACHED, gaia_agent.DONE)
+
+
 def test_it_goes_through_the_proxy_of_the_environment(server, agent):
     server.on("GET http://gaia.example/api/v1/sessions/ann", {"status": "idle"} | SEEN)
     agent.environment |= {"GAIA_URL": "http://gaia.example/", "http_proxy": server.url, "no_proxy": ""}

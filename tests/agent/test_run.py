@@ -617,6 +617,7 @@ def test_it_survives_a_server_that_is_away_for_a_while(server, agent):
     [
         (202, {}, b"<title>Are you human?</title>"),
         (404, {}, b"404 page not found"),
+        (404, {}, {"message": "no Route matched with those values"}),
         (521, {}, b"<title>Web server is down</title>"),
         (502, {}, {"errors": ["no upstream"]}),
     ],
