@@ -795,7 +795,7 @@ class Work:
     def note(self, words: str) -> None:
         """Have the heartbeats say this, as if the command had."""
         with contextlib.suppress(OSError):
-            self._progress_path.write_text(f"0 {' '.join(words.split())}", encoding="utf-8")
+            self._progress_path.write_text(f"0 {' '.join(words.split())}\n", encoding="utf-8")
 
     def forget_progress(self) -> None:
         """Remove the progress file."""
@@ -1037,7 +1037,7 @@ class Worker:
     def _run_again(self, work: Work, pause_s: float) -> int | None:
         """As `_run_once`, after a pause in which heartbeats go on renewing the claim."""
         assert work.child is not None
-        said, work.child = work.child.last_words[-240:], None  # its process id may be another's soon
+        said, work.child = work.child.last_words[-230:], None  # its process id may be another's soon
         self._tell("waits", task=work.id, seconds=round(pause_s, 1), reason=said)
         work.note(f"waits: {said}")
         work.is_waiting = True
@@ -1045,7 +1045,7 @@ class Worker:
             self._drop(work)
             return None
         work.is_waiting = False
-        work.forget_progress()
+        work.note(f"runs again after: {said}")  # the server keeps a note until it is told another
         return self._run_once(work)
 
     def _run_once(self, work: Work) -> int | None:

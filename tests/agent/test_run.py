@@ -178,6 +178,22 @@ def test_a_task_that_comes_again_while_its_last_attempt_runs_is_another_work(ser
     assert not gaia_agent.is_running(second)
 
 
+def test_a_task_that_runs_again_no_longer_says_that_it_waits(server, agent, tmp_path):
+    server.works(task(1))
+    script = f"cd {tmp_path}; mkdir ran 2>&- && echo 529 && exit 75; until [ -e go ]; do sleep 0.05; done"
+    worker = agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", script)
+
+    def notes():
+        beats = server.heard("POST sessions/ann/heartbeat")
+        return [step.get("note") for beat in beats for step in beat.body["progress"]]
+
+    try:
+        eventually(lambda: "runs again after: 529" in notes(), "a note in place of the last, which stays")
+    finally:
+        (tmp_path / "go").touch()
+        worker.events()
+
+
 def test_a_command_that_does_not_exist_ends_the_worker_and_not_the_task(server, agent):
     server.works(task(1))
 
