@@ -578,10 +578,18 @@ class Session:
     def goodbye(self, **more: Any) -> dict[str, Any]:
         """Leave: claims go back to the queue."""
         body = {"lease_token": self.lease_token}
-        answer = self.client("DELETE", f"sessions/{_in_path(self.name)}", body, **more)
+        try:
+            answer = self.client("DELETE", f"sessions/{_in_path(self.name)}", body, **more)
+        except AgentError as error:
+            if error.code in (STALE, MISSING):  # else the lease may hold, and its token be needed
+                self._forget()
+            raise
+        self._forget()
+        return answer
+
+    def _forget(self) -> None:
         self._granted = 0
         self.memory.forget()
-        return answer
 
 
 # Commands run for a task or a lock -----------------------------------------------------------------------

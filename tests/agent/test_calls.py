@@ -399,6 +399,19 @@ def test_status_and_goodbye(server, agent):
 
 
 @pytest.mark.parametrize(
+    ("status", "slug", "files"), [(409, "lease-expired", 0), (404, "not-found", 0), (503, "no-leader", 1)]
+)
+def test_a_goodbye_that_fails_keeps_only_tokens_that_may_still_hold(server, agent, status, slug, files):
+    server.works().on("DELETE sessions/ann", problem(status, slug))
+    agent.register()
+
+    done = agent("goodbye", "--retry-s", "0")
+
+    assert done.returncode != 0
+    assert len(list((agent.folder / "state").glob("*.json"))) == files
+
+
+@pytest.mark.parametrize(
     ("words", "told"),
     [
         (["heartbeat"], "run `gaia-agent register` first"),
