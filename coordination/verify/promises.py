@@ -50,7 +50,7 @@ class Record:
 
     `lease_s` is how long a lease lasts after a heartbeat; `final` the tasks as the API told them after everything
     had healed, by id, or None where nobody asked; `events` the whole history of events from where the watchers
-    began, or None; `tag` is in the name of everything the run owns.
+    began, or None; `chains` the ids of tasks of which each depends on the one before.
     """
 
     operations: Sequence[Operation]
@@ -60,6 +60,7 @@ class Record:
     events: Sequence[Seen] | None = None
     watched: Sequence[Seen] = ()
     is_drained: bool = False
+    chains: Sequence[Sequence[str]] = ()
 
 
 @dataclass(slots=True)
@@ -89,6 +90,7 @@ def check(record: Record, *, steps_max: int = STEPS_MAX) -> list[Result]:
         check_record(record),
         check_registers(record, steps_max),
         *(one(record) for one in CHECKS),
+        *([check_chains(record)] if record.chains and record.events is not None else []),
     ]
 
 
@@ -556,6 +558,30 @@ def _ordered_facts(found: _Findings, events: Sequence[Seen]) -> None:
                     found.add(seen.subject, f"{_place(seen)} after {_place(completed[seen.subject])}")
                 if seen.kind == "task_completed":
                     completed[seen.subject] = seen
+
+
+def check_chains(record: Record) -> Result:
+    """In the order of events no task is claimed before the one it depends on is completed, and each chain ends."""
+    found = _Findings("dependencies")
+    depends_on = {task: before for chain in record.chains for before, task in pairwise(chain)}
+    completed: set[str] = set()
+    retried: set[str] = set()
+    for seen in record.events or ():
+        before = depends_on.get(seen.subject)
+        if seen.kind == "task_completed":
+            completed.add(seen.subject)
+        elif seen.kind == "task_retried":
+            retried.add(seen.subject)
+        elif seen.kind == "task_claimed" and before is not None and before not in completed:
+            found.add(seen.subject, f"claimed at {seen.index}, before {before} was completed")
+    done = completed & retried
+    for number, chain in enumerate(record.chains, start=1):
+        if not chain or not done.issuperset(chain):
+            found.add(f"chain {number}", f"not all were tried again and completed: {', '.join(chain)}")
+    return found.result(
+        "a task waits for what it depends on, also when it is tried again, and then runs",
+        sum(map(len, record.chains)),
+    )
 
 
 CHECKS: tuple[Callable[[Record], Result], ...] = (

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from coordination.verify import promises, traffic, verdict
+from coordination.verify import chains, promises, traffic, verdict
 from coordination.verify.cluster import THIS_VERSION, Build, NotStarted, Settings, ThrowAway, Version
 from coordination.verify.faults import KINDS, Faults, plan, recoveries
 from coordination.verify.history import OPS, Operation, Seen, read
@@ -117,16 +117,18 @@ async def _observe(options: Options, run: str, system: ThrowAway, say: Say) -> V
             begin_ns = time.monotonic_ns()
             faults = Faults(system, api, on_done=lambda fault: say(f"  {_since(begin_ns)}  {fault}"))
             watching = _watch(load, 0)
+            chaining = asyncio.ensure_future(chains.run(load))
             planned = plan(options.seed, options.seconds, options.kinds)
             await _under_load(load, faults.run(planned, time.monotonic() + options.seconds), options.seconds)
             say(f"  {_since(begin_ns)}  healed; working off what is left")
             seconds = (time.monotonic_ns() - begin_ns) / 1e9
             troubles = [*faults.troubles, *await _settle(system)]
+            chained = await chaining
             record, more = await _final(load, watching, after=0)
             converged = await _converged(system, load)
     finally:
         recorder.close()
-    record = replace(record, operations=read(system.folder / "history.jsonl"))
+    record = replace(record, operations=read(system.folder / "history.jsonl"), chains=chained)
     extra = [
         verdict.enough_traffic(record.operations, seconds),
         _in_the_end([*troubles, *more], len(faults.done)),
@@ -376,7 +378,7 @@ def _leave_record(folder: Path, record: Record, found: Verdict) -> None:
         for seen in (*(record.events or ()), *record.watched):
             lines.write(msgspec.json.encode(seen) + b"\n")
     told = {"lease_s": record.lease_s, "slack_s": record.slack_s, "is_drained": record.is_drained}
-    (folder / "final.json").write_bytes(msgspec.json.encode(told | {"tasks": record.final}))
+    (folder / "final.json").write_bytes(msgspec.json.encode(told | {"tasks": record.final, "chains": record.chains}))
     (folder / "verdict.json").write_text(verdict.as_json(found) + "\n")
     (folder / "verdict.txt").write_text(verdict.as_text(found) + "\n")
 
@@ -391,6 +393,7 @@ def recheck(folder: Path) -> Verdict:
         slack_s=told.get("slack_s", SLACK_S),
         final=told.get("tasks"),
         is_drained=told.get("is_drained", False),
+        chains=told.get("chains", ()),
         **_seen(folder),
     )
     span_s = _span_s(operations)

@@ -38,6 +38,17 @@ def short_leases() -> None:
     State.deadline_ms = lambda self, ttl_ms: self.clock_ms + ttl_ms // 2
 
 
+def hasty_retry() -> None:
+    """A task that is tried again does not wait for what it depends on."""
+    from coordination.machine.commands import TaskRetry
+    from coordination.machine.rules import tasks
+
+    sort = tasks._sort_dependencies
+    tasks._sort_dependencies = lambda state, command: (
+        ((), []) if isinstance(command, TaskRetry) else sort(state, command)
+    )
+
+
 def apply_twice() -> None:
     """This node applies some entries of the log twice: use it on one node alone."""
     from coordination.node.replica import Replica
@@ -98,6 +109,7 @@ MUTATIONS: dict[str, Callable[[], None]] = {
         stale_token,
         two_holders,
         short_leases,
+        hasty_retry,
         apply_twice,
         skip_sync,
         forget_vote,

@@ -356,6 +356,24 @@ def test_a_history_in_which_a_completed_task_goes_on_is_found() -> None:
     assert "facts" in script.broken(events=script.events)
 
 
+@pytest.mark.parametrize(
+    ("story", "broken"),
+    [
+        ("a:retried b:retried a:claimed a:completed b:claimed b:completed", set()),
+        ("a:retried b:retried a:claimed b:claimed a:completed b:completed", {"dependencies"}),
+        ("a:retried b:retried a:claimed a:completed", {"dependencies"}),
+        ("a:claimed a:completed b:claimed b:completed", {"dependencies"}),
+    ],
+)
+def test_a_chain_is_tried_again_in_its_order_and_to_its_end(story: str, broken: set[str]) -> None:
+    script = Script()
+    for index, step in enumerate(story.split()):
+        task, what = step.split(":")
+        script.event(index, f"task_{what}", task)
+
+    assert script.broken(events=script.events, chains=[["a", "b"]]) == broken
+
+
 # --- what must not be called broken --------------------------------------------------------------
 
 

@@ -10,6 +10,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from coordination.verify.history import OPS, read
+from coordination.verify.run import recheck
 from tests.running import ROOT, inherited
 
 TIMEOUT_S = 240
@@ -51,6 +52,7 @@ def test_the_system_holds_under_kill_and_pause(tmp_path: Path) -> None:
     history = read(Path(verdict["folder"]) / "history.jsonl")
     assert {one.op for one in history} == set(OPS)
     assert sum(one.is_ok for one in history) > 100
+    assert "dependencies" in {result.check for result in recheck(Path(verdict["folder"])).results}
 
 
 @pytest.mark.timeout(TIMEOUT_S)
