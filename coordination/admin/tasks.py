@@ -16,8 +16,9 @@ from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 
 from coordination import selectors, services
+from coordination.access import Caller
 from coordination.admin.window import Window, badge
-from coordination.errors import NotAvailable, NotFound
+from coordination.errors import CoordinationError, NotAvailable, NotFound
 from coordination.models import DistributedTask, TaskAttempt
 from gaia_site.window import StepFilter
 
@@ -25,6 +26,8 @@ KEY_SHOWN = 28
 """Characters of a key in the list."""
 ERROR_SHOWN = 80
 WAY_OUT = "To free it, mark that session as failed, or cancel the task and requeue it."
+REQUEUED_MOST = 2_000
+"""In one request: each is a command of its own, and "select all" may mean millions."""
 
 
 def name_of(task: DistributedTask) -> SafeString:
@@ -189,11 +192,14 @@ class TaskAdmin(Window):
     @admin.action(description="Requeue: try again, retries counted anew", permissions=["act"])
     def requeue(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> None:
         """Retry each, the oldest first and so before those that depend on it; one that is held is told how to get free."""
-        held = list(tasks.filter(claimed_by__isnull=False).select_related("claimed_by"))
-        for task in held:
-            messages.warning(request, f"Task {task.idempotency_key} is with {task.claimed_by}. {WAY_OUT}")
-        tasks = tasks.exclude(pk__in=[task.pk for task in held]).order_by("created_at", "id")
-        self.perform(request, tasks, lambda row, by: services.retry(row.pk, by=by), done="requeued")
+        count = tasks.count()
+        oldest = tasks.select_related("claimed_by").order_by("created_at", "id")[:REQUEUED_MOST]
+        self.perform(request, oldest, _requeue, done="requeued")
+        if count > REQUEUED_MOST:
+            words = (
+                f"These were the oldest {REQUEUED_MOST} of {count}. Filter by status and select the others."
+            )
+            messages.warning(request, words)
 
     @admin.action(description="Cancel", permissions=["act"])
     def cancel(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> HttpResponse | None:
@@ -213,6 +219,12 @@ class TaskAdmin(Window):
             request, tasks, lambda row, by: services.cancel(row.pk, by=by, reason=reason), done="cancelled"
         )
         return None
+
+
+def _requeue(task: DistributedTask, by: Caller) -> None:
+    if task.claimed_by is not None:
+        raise CoordinationError(f"Task {task.idempotency_key} is with {task.claimed_by}. {WAY_OUT}")
+    services.retry(task.pk, by=by)
 
 
 def answer_of(explained: dict[str, Any]) -> str:

@@ -85,7 +85,7 @@ class Window(window.Window):
             except RejectedError as error:
                 refusals.append(f"{row}: {error.detail}.")
             except CoordinationError as error:
-                refusals.append(f"{row}: {error}.")
+                refusals.append(f"{row}: {str(error).removesuffix('.')}.")
         for refusal in refusals[:REFUSALS_TOLD]:
             messages.warning(request, refusal)
         if untold := refusals[REFUSALS_TOLD:]:

@@ -378,7 +378,9 @@ def _leave_record(folder: Path, record: Record, found: Verdict) -> None:
         for seen in (*(record.events or ()), *record.watched):
             lines.write(msgspec.json.encode(seen) + b"\n")
     told = {"lease_s": record.lease_s, "slack_s": record.slack_s, "is_drained": record.is_drained}
-    (folder / "final.json").write_bytes(msgspec.json.encode(told | {"tasks": record.final, "chains": record.chains}))
+    (folder / "final.json").write_bytes(
+        msgspec.json.encode(told | {"tasks": record.final, "chains": record.chains})
+    )
     (folder / "verdict.json").write_text(verdict.as_json(found) + "\n")
     (folder / "verdict.txt").write_text(verdict.as_text(found) + "\n")
 

@@ -389,6 +389,39 @@ def test_a_task_that_a_session_holds_is_told_how_to_get_free(client, operator, f
     assert "Task k1 is with east/1. To free it, mark that session as failed" in answer.content.decode()
 
 
+def test_of_many_tasks_that_are_held_the_first_are_told(client, operator, fleet):
+    tasks = DistributedTask.objects.bulk_create(
+        DistributedTask(idempotency_key=f"held-{number}", status="assigned", claimed_by=fleet[1])
+        for number in range(8)
+    )
+
+    answer = client.post(
+        reverse("admin:coordination_distributedtask_changelist"),
+        {"action": "requeue", "_selected_action": [str(task.pk) for task in tasks]},
+        follow=True,
+    )
+
+    assert answer.text.count("is with east/1") == 5
+    assert "And 3 more" in answer.text
+
+
+def test_of_too_many_tasks_the_oldest_are_requeued(client, operator, fleet, monkeypatch):
+    DistributedTask.objects.all().delete()
+    tasks = [DistributedTask.objects.create(idempotency_key=key, status="failed") for key in "abc"]
+    retried = []
+    monkeypatch.setattr(services, "retry", lambda task_id, by: retried.append(task_id))
+    monkeypatch.setattr("coordination.admin.tasks.REQUEUED_MOST", 2)
+
+    answer = client.post(
+        reverse("admin:coordination_distributedtask_changelist"),
+        {"action": "requeue", "select_across": "1", "_selected_action": [str(tasks[2].pk)]},
+        follow=True,
+    )
+
+    assert retried == [tasks[0].pk, tasks[1].pk]
+    assert "the oldest 2 of 3" in answer.text
+
+
 def judged(name, *reasons):
     return {"session_name": name, "reasons": reasons}
 
