@@ -479,10 +479,33 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
         waiting = DistributedTask.depends_on.through.objects.filter(
             from_distributedtask_id=OuterRef("pk")
         ).exclude(to_distributedtask__status="completed")
-        due = Q(run_after__isnull=True) | Q(run_after__lte=now or timezone.now())
-        return self.filter(due, ~Exists(waiting), status="pending").order_by("-priority", "created_at", "id")[
-            :limit
-        ]
+        return self.due(now).filter(~Exists(waiting)).order_by("-priority", "created_at", "id")[:limit]
+
+    def due(self, now: datetime | None = None) -> "DistributedTaskQuerySet":
+        """Pending ones that are not held back until later."""
+        is_due = Q(run_after__isnull=True) | Q(run_after__lte=now or timezone.now())
+        return self.filter(is_due, status="pending")
+
+    def suiting_no_session(self, now: datetime | None = None) -> "DistributedTaskQuerySet":
+        """Due ones whose target, tier and capabilities no active session has, whether it is free or not.
+
+        Kinds of tasks are held against kinds of sessions: row against row would be billions of comparisons.
+        """
+        due, active = self.due(now), ClaudeSession.objects.active(now)
+        offers = [(tier, set(has)) for tier, has in active.values_list("tier", "capabilities").distinct()]
+        wishes = due.order_by().values_list("required_tier", "required_capabilities").distinct()
+        unmet: dict[str, list[list[str]]] = {}
+        for wanted, needs in wishes:
+            if not any(wanted in ("", tier) and has.issuperset(needs) for tier, has in offers):
+                unmet.setdefault(wanted, []).append(needs)
+        found = Q(target_session__isnull=False) & ~Q(
+            Q(required_tier="") | Q(required_tier=F("target_session__tier")),
+            target_session__in=active,
+            required_capabilities__contained_by=F("target_session__capabilities"),
+        )
+        for wanted, kinds_of_needs in unmet.items():
+            found |= Q(required_tier=wanted, required_capabilities__in=kinds_of_needs)
+        return due.filter(found)
 
     def for_lesson(self, lesson_id: uuid.UUID) -> "DistributedTaskQuerySet":
         """Those of one lesson."""

@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
 
 from django.core.exceptions import ObjectDoesNotExist
-from django.db.models import Avg, Count, F, Prefetch, QuerySet
+from django.db.models import Avg, Count, F, Min, Prefetch, QuerySet
 
 from coordination.errors import NotAvailable, NotFound
 from coordination.log.client import node_client
@@ -201,13 +201,14 @@ def events_after(revision: int, limit: int = 500) -> CoordinationEventQuerySet:
 @dataclass(frozen=True, slots=True)
 class Fleet:
     """Counts for an overview, as the rows show them at `revision`; of tasks only those that are live or failed: of the
-    others there may be millions.
+    others there may be millions. The oldest pending one is of those that are due.
     """
 
     sessions_active: int
     sessions_available: int
     sessions_by_status: dict[str, int]
     tasks_by_status: dict[str, int]
+    tasks_due: int
     tasks_unknown_to_machine: int
     locks_held: int
     oldest_pending_s: float | None
@@ -217,22 +218,18 @@ class Fleet:
 def fleet(now: datetime | None = None) -> Fleet:
     """What goes on now."""
     now = now or datetime.now(UTC)
-    oldest = (
-        DistributedTask.objects.filter(status="pending")
-        .order_by("created_at")
-        .values_list("created_at", flat=True)
-        .first()
-    )
+    due = DistributedTask.objects.due(now).aggregate(count=Count("*"), oldest=Min("created_at"))
     return Fleet(
         sessions_active=ClaudeSession.objects.active(now).count(),
         sessions_available=ClaudeSession.objects.available(now).count(),
         sessions_by_status=_counts(ClaudeSession.objects.all()),
         tasks_by_status=_counts(DistributedTask.objects.filter(status__in=(*LIVE, "failed"))),
+        tasks_due=due["count"],
         tasks_unknown_to_machine=DistributedTask.objects.filter(
             status="pending", enqueued_revision__isnull=True
         ).count(),
         locks_held=DistributedLock.objects.filter(expires_at__gt=now).count(),
-        oldest_pending_s=(now - oldest).total_seconds() if oldest else None,
+        oldest_pending_s=(now - due["oldest"]).total_seconds() if due["oldest"] else None,
         revision=projected_revision(),
     )
 

@@ -15,7 +15,7 @@ from coordination import selectors, services
 from coordination.admin.cluster import sentence_of
 from coordination.admin.tasks import TaskAdmin
 from coordination.errors import NotAvailable
-from coordination.models import LIVE_CLAIM
+from coordination.models import LIVE_CLAIM, DistributedTask
 from usability.models import Student, TeacherDashboardAlert
 
 ADDRESS = "admin:{}_changelist"
@@ -64,6 +64,10 @@ def _coordination(user: Any) -> list[Need]:
             _need(tasks.get("failed", 0), "tasks failed for good", "coordination_distributedtask", "failed")
         )
         found.append(_waiting(fleet))
+        # Without any session the counter before has said it.
+        if fleet.sessions_active and (unsuited := DistributedTask.objects.suiting_no_session().count()):
+            address = _address("coordination_distributedtask", f"waiting=unsuited&{OLDEST_TASK_FIRST}")
+            found.append(Need(unsuited, "tasks suit no session", address, is_bad=True))
     if user.has_perm("coordination.view_distributedlock"):
         found.append(
             Need(fleet.locks_held, "locks held", _address("coordination_distributedlock"), is_bad=False)
@@ -73,8 +77,8 @@ def _coordination(user: Any) -> list[Need]:
 
 def _waiting(fleet: selectors.Fleet) -> Need:
     """A queue before a fleet that is at work is no trouble."""
-    waiting = fleet.tasks_by_status.get("pending", 0)
-    address = _address("coordination_distributedtask", f"status__exact=pending&{OLDEST_TASK_FIRST}")
+    waiting = fleet.tasks_due
+    address = _address("coordination_distributedtask", f"waiting=due&{OLDEST_TASK_FIRST}")
     if not waiting or fleet.sessions_available:
         return Need(waiting, "tasks wait", address, is_bad=False)
     if any(map(fleet.tasks_by_status.get, LIVE_CLAIM)):

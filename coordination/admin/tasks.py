@@ -63,6 +63,22 @@ class AttemptInline(admin.TabularInline):
         return super().get_queryset(request).select_related("session")
 
 
+class WaitingFilter(admin.SimpleListFilter):
+    """The pending tasks that the first page counts."""
+
+    title = parameter_name = "waiting"
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
+        """The second are among the first."""
+        return [("due", "due now"), ("unsuited", "suits no session")]
+
+    def queryset(self, request: HttpRequest, queryset: Any) -> QuerySet[DistributedTask]:
+        """All where neither is chosen."""
+        if self.value() == "unsuited":
+            return queryset.suiting_no_session()
+        return queryset.due() if self.value() == "due" else queryset
+
+
 @admin.register(DistributedTask)
 class TaskAdmin(Window):
     """Tasks, newest first."""
@@ -78,7 +94,7 @@ class TaskAdmin(Window):
         "lesson",
         "created_at",
     )
-    list_filter = ("status", ("task_type", StepFilter), "created_at", "lesson__project")
+    list_filter = ("status", WaitingFilter, ("task_type", StepFilter), "created_at", "lesson__project")
     list_select_related = ("claimed_by", "lesson")
     search_fields = (
         "idempotency_key__startswith",

@@ -208,6 +208,55 @@ def test_a_queue_is_trouble_only_where_nobody_works(client, operator, fleet):
     assert 'class="is-bad"><b>2</b>tasks wait, nobody works' in page(client, "index")
 
 
+def test_a_task_for_later_does_not_wait(client, operator, fleet):
+    ClaudeSession.objects.update(status="offline")
+    DistributedTask.objects.update(
+        status="pending", claimed_by=None, claim_expires_at=None, run_after=timezone.now() + timedelta(days=1)
+    )
+
+    assert "<b>0</b>tasks wait</a>" in page(client, "index")
+    assert "0 tasks wait ·" in page(client, "coordination_fleet_counts")
+    assert "k1</a>" not in page(client, "coordination_distributedtask_changelist", waiting="due")
+
+
+def test_the_index_leads_to_the_tasks_that_suit_no_session_while_others_are_worked_on(
+    client, operator, fleet
+):
+    idle, busy, failed, paused = fleet
+    for session, tier, has in (
+        (busy, "worker", "git"),
+        (failed, "worker", "gpu"),
+        (paused, "manager", "sql"),
+    ):
+        ClaudeSession.objects.filter(pk=session.pk).update(tier=tier, capabilities=[has, "sh"])
+    suited = [
+        {},
+        {"required_capabilities": ["sh", "git"]},
+        {"required_tier": "manager"},
+        {"target_session": busy, "required_tier": "worker", "required_capabilities": ["git"]},
+        {"required_capabilities": ["gpu"], "run_after": timezone.now() + timedelta(days=1)},
+    ]
+    unsuited = [
+        {"required_capabilities": ["gpu"]},
+        {"required_capabilities": ["git", "sql"]},
+        {"required_tier": "high_level"},
+        {"required_tier": "manager", "required_capabilities": ["git"]},
+        {"target_session": failed},
+        {"target_session": idle, "required_tier": "manager"},
+        {"target_session": idle, "required_capabilities": ["git"]},
+    ]
+    for number, wish in enumerate(suited):
+        DistributedTask.objects.create(idempotency_key=f"suited-{number}", **wish)
+    assert "suit no session" not in page(client, "index")
+
+    tasks = [
+        DistributedTask.objects.create(idempotency_key=str(n), **wish) for n, wish in enumerate(unsuited)
+    ]
+
+    told = re.search(r'<a href="([^"]+)" class="is-bad"><b>7</b>tasks suit no session', page(client, "index"))
+    assert set(client.get(told[1].replace("&amp;", "&")).context["cl"].result_list) == set(tasks)
+
+
 @pytest.mark.parametrize(
     ("model", "action", "title"),
     [
