@@ -99,6 +99,8 @@ async def given_up() -> AsyncIterator[str]:
     layer = get_channel_layer()
     while True:
         try:
+            # Whether it is there: the layer keeps a queue of each subscription that fails, 3 KB for ever.
+            await layer.send("nobody", {})
             channel = await layer.new_channel()
             await layer.group_add(GIVEN_UP, channel)
         except (OSError, RedisError):
