@@ -217,9 +217,9 @@ class Endpoint(APIView):
         return answer
 
     def _keep(self, started: idempotency.Started, response: HttpResponseBase) -> None:
-        if isinstance(response, Response) and not response.is_rendered:
-            response.add_post_render_callback(lambda rendered: idempotency.finish(started, rendered))
-        elif isinstance(response, HttpResponse):
+        if isinstance(response, Response):
+            response.render()  # Django would later, but not for a client that has hung up and will ask again
+        if isinstance(response, HttpResponse):
             idempotency.finish(started, response)
         else:
             idempotency.abandon(started)

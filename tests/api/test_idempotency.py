@@ -16,11 +16,14 @@ import urllib3
 from django.db import OperationalError, connection, transaction
 from django.http import HttpResponse
 from django.utils import timezone
+from rest_framework.response import Response
 
 from coordination.models import Lesson
 from gaia_site import idempotency
+from gaia_site.api.endpoint import Endpoint
 from gaia_site.background import in_database
 from gaia_site.idempotency import Attempt, Started, answer_with_rows, begin, finish
+from gaia_site.keys import issue_key
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, Rendered, response
 from tests.cluster import eventually
@@ -281,6 +284,25 @@ def test_who_was_taken_over_leaves_no_rows(silence):
 
     assert [lesson.title for lesson in Lesson.objects.all()] == ["once"]
     assert begin(attempt()).status_code == 201
+
+
+@pytest.mark.django_db
+def test_the_answer_is_kept_for_who_has_hung_up(rf, admin_user):
+    """Django then lets the view come to its end, and does nothing more: it renders no response."""
+
+    class Work(Endpoint):
+        scopes = {"POST": ("agent",)}
+
+        def post(self, request):
+            return Response({"done": True}, status=201)
+
+    _, secret = issue_key(name="k", owner=admin_user, scopes=["agent"])
+    headers = {"Authorization": f"Bearer {secret}", "Idempotency-Key": "k"}
+
+    Work.as_view()(rf.post("/work", {}, content_type="application/json", headers=headers))
+
+    record = IdempotencyRecord.objects.get(path="/work")
+    assert (record.status, bytes(record.body)) == (201, b'{"done":true}')
 
 
 @pytest.mark.django_db
