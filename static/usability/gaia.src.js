@@ -19,6 +19,7 @@
   const RAGE = { clicks: 3, ms: 1000, px: 30 };
   const DEAD_MS = 2500;
   const ERROR_MS = 100;
+  const PLAYING_MS = 10000;
   const DISCREET = { credentials: "omit", referrerPolicy: "no-referrer" }; // an address may say more than its page means to
 
   const SHAPES = {
@@ -160,8 +161,7 @@
   async function newToken(ask) {
     const said = String(await Promise.race([ask(), sleep(TIMEOUT_MS)])).trim();
     if (/^gaia\S+$/.test(said)) return said;
-    warn("token() gave no token");
-    throw new TypeError();
+    throw warn("token() gave no token");
   }
 
   async function call(path, body, isSecond) {
@@ -308,6 +308,7 @@
   function listenToMovement() {
     let last = null;
     let scrolledAt = 0;
+    let playedAt = 0;
     listen(document, "mousemove", (event) => {
       if (last) count("mouse_movement", Math.hypot(event.clientX - last.x, event.clientY - last.y));
       last = { x: event.clientX, y: event.clientY };
@@ -316,6 +317,12 @@
       if (event.timeStamp - scrolledAt < 100) return;
       scrolledAt = event.timeStamp;
       count("scrolling", 1);
+    });
+    // Who watches a film or listens is not idle, and goes on as by turning pages. What loops is decoration.
+    listen(document, "timeupdate", (event) => {
+      if (event.target.loop || !document.hasFocus() || now() - playedAt < PLAYING_MS) return;
+      playedAt = now();
+      watched("navigation", 1);
     });
   }
 

@@ -166,6 +166,32 @@ def test_keys_are_counted_and_a_password_is_not(app: AppSite, context: BrowserCo
     eventually(app, student, {"keypress": 8, "backspace": 4})
 
 
+@pytest.mark.parametrize("is_decoration", [False, True])
+def test_watching_a_film_is_doing_something(
+    app: AppSite, context: BrowserContext, is_decoration: bool
+) -> None:
+    student = pupil()
+    page = app.open(context, student)
+
+    page.evaluate(
+        """async (loop) => {
+          const [canvas, video] = ["canvas", "video"].map((name) => document.createElement(name));
+          setInterval(() => canvas.getContext("2d").fillRect(0, 0, 9, 9), 50);
+          document.body.append(Object.assign(video, { loop, muted: true, srcObject: canvas.captureStream() }));
+          const played = new Promise((resolve) => { video.ontimeupdate = resolve; });
+          await video.play();
+          await played;
+          video.pause();
+          GAIA.attempt({ correct: true });
+        }""",
+        is_decoration,
+    )
+    settled(page)
+
+    eventually(app, student, {"answer": 1})
+    assert ("navigation" in app.stored(student)) is not is_decoration
+
+
 def test_a_keyboard_on_the_screen_is_counted_by_what_it_changes(
     app: AppSite, context: BrowserContext
 ) -> None:
