@@ -12,7 +12,7 @@ import time
 from email.utils import formatdate
 from typing import TYPE_CHECKING, Any
 
-from daphne import http_protocol, server
+from daphne import http_protocol, server, ws_protocol
 from twisted.internet import reactor
 from twisted.internet.address import IPv4Address, IPv6Address, UNIXAddress
 from twisted.internet.error import ConnectionDone, ConnectionLost
@@ -395,6 +395,15 @@ class _Factory(http_protocol.HTTPFactory):  # type: ignore[misc]
         """Nothing: our own log says what failed, and metrics what was answered."""
 
 
+class _Socket(ws_protocol.WebSocketProtocol):  # type: ignore[misc]
+    """A socket that can close with 1013. autobahn's `sendClose` raises for it, and the socket stays open and deaf."""
+
+    def serverClose(self, code: int | None = None) -> None:  # noqa: N802  daphne's name
+        """Begin the closing handshake."""
+        self.sendCloseFrame(code=code or self.CLOSE_STATUS_CODE_NORMAL)
+
+
 def arrange() -> None:
-    """Let a daphne that is started by itself use these."""
+    """Let daphne use these, also one that is started by itself."""
     server.HTTPFactory = _Factory
+    ws_protocol.WebSocketFactory.protocol = _Socket

@@ -290,9 +290,10 @@ function connect() {
   heardAt = Date.now();
   const scheme = location.protocol === "https:" ? "wss" : "ws";
   socket = new WebSocket(`${scheme}://${location.host}${root.dataset.socket}?html=1&after=${encodeURIComponent(cursor)}`);
-  socket.addEventListener("open", () => { attempts = 0; isSocketLate = false; refreshSoon(); showFreshness(); });
+  socket.addEventListener("open", () => { isSocketLate = false; refreshSoon(); showFreshness(); });
   socket.addEventListener("message", (event) => {
     const message = JSON.parse(event.data);
+    attempts = 0; // not when it opens: a server without its database accepts, and closes at once
     pictureAt = heardAt = Date.now();
     socketCursor = message.cursor;
     // When a lesson begins all seats of a school change: alerts shall not wait behind their pictures.

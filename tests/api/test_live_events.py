@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from contextlib import closing
 
 import pytest
 import urllib3
@@ -15,8 +16,9 @@ from coordination.api import events
 from coordination.models import CoordinationEvent
 from gaia_site.background import in_database
 from gaia_site.keys import revoke_key
-from tests.api.live import Web
+from tests.api.live import DAPHNE, OURS, Web
 from tests.cluster import clear
+from tests.relay import Relay
 
 NOWHERE = "redis://127.0.0.1:1/0"
 
@@ -108,6 +110,25 @@ async def test_who_may_not_listen_is_closed_with_the_reason(site, secret, query,
             await asyncio.wait_for(socket.recv(), 10)
 
     assert caught.value.rcvd.code == code
+
+
+@pytest.mark.parametrize("command", [OURS, DAPHNE], ids=["web", "daphne"])
+async def test_without_the_database_a_socket_closes_with_1013(site, command):
+    headers = {"Authorization": f"Bearer {site.secrets['agent']}"}
+    with (
+        closing(Relay()) as relay,
+        closing(Web(site.cluster, command=command, DATABASE_URL=relay.url).start()) as web,
+    ):
+        address = web.url.replace("http", "ws") + "/ws/coordination/"
+        async with websockets.connect(address, additional_headers=headers) as socket:
+            await socket.recv()
+
+            relay.close()
+
+            with pytest.raises(websockets.ConnectionClosed) as caught:
+                await asyncio.wait_for(receive_all(socket), 40)
+
+    assert caught.value.rcvd.code == 1013
 
 
 async def test_an_address_without_a_socket_is_refused_and_a_slash_less_is_none(site):

@@ -94,6 +94,18 @@ def test_a_socket_is_replaced_when_the_network_is_back(live: Page) -> None:
     assert live.evaluate("sockets.length") == 2
 
 
+def test_sockets_that_open_and_close_at_once_are_tried_ever_more_slowly(teacher: Page, demo: Demo) -> None:
+    teacher.add_init_script(
+        """window.WebSocket = class extends WebSocket {
+          constructor(url) { super(url.replace("after=", "after=no")); }
+        };"""
+    )
+
+    teacher.goto(demo.live_path)
+
+    until(teacher, "attempts >= 3")
+
+
 @pytest.mark.parametrize(("who", "path"), [("teacher", "/"), ("admin", "/admin/")])
 def test_a_page_that_the_browser_kept_is_not_shown_after_the_sign_out(
     tablet: BrowserContext, demo: Demo, who: str, path: str
