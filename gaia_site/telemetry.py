@@ -12,6 +12,7 @@ import structlog
 from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, Counter, Gauge, Histogram, generate_latest
 from redis import RedisError
 
+from gaia_site.database.watched import Silence
 from gaia_site.env import LogFormat
 
 if TYPE_CHECKING:
@@ -84,8 +85,9 @@ class WithoutAddress(logging.Filter):
                 return False
             said = record.args[0] if isinstance(record.args, tuple) and record.args else "request"
             record.msg, record.args = "%s: %s", (said, match.route if match else "no such address")
-            if record.levelno < logging.ERROR:
-                record.exc_info = None  # a refusal is no failure of ours: its place in the code helps nobody
+            error = record.exc_info[1] if record.exc_info else None
+            if record.levelno < logging.ERROR or (error and isinstance(error.__cause__, Silence)):
+                record.exc_info = None  # no failure of ours: its place in the code helps nobody
         record.__dict__.pop("request", None)
         return True
 
