@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Protocol
 
 from django.db import Error as DatabaseError
@@ -65,7 +65,8 @@ class Watch:
     def __init__(self, known: Known) -> None:
         self.classroom_id = classroom_id = known.classroom_id
         self.lookers: set[Looker] = set()
-        seats = _Poll(_read_seats, known, self.lookers, failures_limit=math.inf)
+        # Without the cursor: theirs would stay as it is now, when that of the alerts has gone back.
+        seats = _Poll(_read_seats, replace(known, cursor=0), self.lookers, failures_limit=math.inf)
         self._alerts = _Poll(_read_alerts, known, self.lookers, then=seats)
         self._joined = asyncio.Event()
         hints = push.listen(classroom_id, self._alerts.nudged.set, self._joined)
@@ -142,7 +143,10 @@ class _Poll:
     async def _poll(self) -> None:
         async with asyncio.timeout(READ_TIMEOUT_S):
             news = await self.read(self.known)
+        is_set_back = news.known.cursor < self.known.cursor
         self.known = news.known
+        if is_set_back:  # their cursors would pass over the alerts that get those numbers again
+            await self._tell_all(lambda looker: looker.give_up())
         # Also when nothing is new: each socket looks whether it may still be there.
         await self._tell_all(lambda looker: _deliver(looker, news))
         if news.has_more:

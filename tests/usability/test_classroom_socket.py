@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import threading
 from typing import Any, Self
 from urllib.parse import urlsplit
@@ -13,12 +14,13 @@ from asgiref.sync import sync_to_async
 from channels.layers import get_channel_layer
 from channels.testing import WebsocketCommunicator
 from django.db import Error as DatabaseError
+from django.db import transaction
 from django.test import Client
 
 from gaia_site.background import Folded
 from tests.cluster import test_database_url
 from usability import consumers, push, services, watching
-from usability.models import ClassroomTeacher
+from usability.models import Classroom, ClassroomTeacher, TeacherDashboardAlert
 from usability.selectors.signals import alerts_after
 from usability.selectors.watch import news_of_alerts
 
@@ -69,8 +71,11 @@ class Socket:
                 if not types or message["type"] in types:
                     return message
 
-    async def closed_with(self) -> int:
+    async def closed_with(self, *, after: str = "") -> int:
+        """The code; only messages of the type `after` may come before it."""
         answer = await self._link.receive_output(timeout=SOON_S)
+        while "text" in answer and json.loads(answer["text"])["type"] == after:
+            answer = await self._link.receive_output(timeout=SOON_S)
         assert answer["type"] == "websocket.close", answer
         return answer["code"]
 
@@ -137,6 +142,31 @@ async def test_a_cursor_from_the_future_is_answered_with_the_present(room, raise
         hello = await socket.next("hello")
 
     assert hello["cursor"] == alert.seq
+
+
+async def test_after_a_failover_that_lost_alerts_the_next_ones_are_told(room, raised, alices_key):
+    def lose_the_last_seconds():
+        with transaction.atomic():
+            TeacherDashboardAlert.objects.all().delete()
+            Classroom.objects.update(alert_seq=0)
+        push.send_hint(room.pk, 0)
+
+    for pupil in ("p1", "p2"):
+        await in_thread(raised, pupil)
+    async with Socket(room.pk, alices_key) as socket:
+        cursor = (await socket.next("hello"))["cursor"]
+        await in_thread(lose_the_last_seconds)
+        assert await socket.closed_with(after="student") == 1013
+
+        async with Socket(room.pk, alices_key, f"?after={cursor}") as again:  # the watch is still the same
+            await again.next("hello")
+            for pupil in ("p3", "p4"):  # twice: news of a seat must not bring the old cursor back
+                await in_thread(raised, pupil)
+                awaited = {"alert", "student"}
+                while awaited:
+                    message = await again.next(*awaited)
+                    if message[message["type"]]["student_id"] == pupil:
+                        awaited.remove(message["type"])
 
 
 async def test_many_alerts_at_once_all_arrive_in_order(room, raised, alices_key):

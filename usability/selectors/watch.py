@@ -80,7 +80,9 @@ def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -
 
 
 def _changed_alerts(known: Known, newest: int) -> News:
-    changes = tuple(alerts_after(known.classroom_id, known.cursor)) if newest > known.cursor else ()
+    if newest <= known.cursor:
+        return News(replace(known, cursor=newest))  # a lower one where a failover has lost the last changes
+    changes = tuple(alerts_after(known.classroom_id, known.cursor))
     has_more = len(changes) >= CHANGES_LIMIT
     told = changes[-1].cursor if changes else known.cursor
     return News(replace(known, cursor=told if has_more else max(newest, told)), changes, has_more)
