@@ -52,12 +52,14 @@ const early = new Map(); // by alert: its last message, until a picture knows of
 
 // ---- freshness: the age counts up by itself, so a frozen page shows
 
+// By the wall clock, which alone goes on in a sleep. Where it was set back nobody knows how long ago anything was.
+const since = (moment) => Math.abs(Date.now() - moment);
 const seemsLive = () => offlineSince === null && socket?.readyState === WebSocket.OPEN && !isSocketLate;
 
 function showFreshness() {
-  const age = Math.max(0, Math.round((Date.now() - (isBehind ? drawnAt : pictureAt)) / 1000));
+  const age = Math.round(since(isBehind ? drawnAt : pictureAt) / 1000);
   // A socket that nobody has closed may be dead for minutes: what was heard, and asked without an answer, counts.
-  const state = offlineSince !== null ? "offline" : seemsLive() && Date.now() - heardAt < SILENT_MS ? "live" : "polling";
+  const state = offlineSince !== null ? "offline" : seemsLive() && since(heardAt) < SILENT_MS ? "live" : "polling";
   if (badge.dataset.state !== state) {
     badge.dataset.state = state;
     badge.className = `fresh fresh-${state}`;
@@ -92,7 +94,7 @@ function showMinutes() {
 
 function refreshSoon() {
   if (timer !== null) return;
-  timer = setTimeout(refresh, Math.max(GATHER_MS, HINT_MS - (Date.now() - asked)));
+  timer = setTimeout(refresh, Math.max(GATHER_MS, HINT_MS - since(asked)));
 }
 
 async function refresh(isRoutine = false) {
@@ -130,9 +132,9 @@ async function refresh(isRoutine = false) {
 }
 
 // A mouse says when it leaves the list, a finger does not.
-const isTouched = () => touching === "mouse" || (touching !== null && Date.now() - movedAt < TAPPED_MS);
+const isTouched = () => touching === "mouse" || (touching !== null && since(movedAt) < TAPPED_MS);
 // A button that was clicked keeps the focus after the pointer has left: only a keyboard's focus counts.
-const frozen = () => Date.now() - movedAt < ASIDE_MS && (isTouched() || document.activeElement === pill
+const frozen = () => since(movedAt) < ASIDE_MS && (isTouched() || document.activeElement === pill
   || document.querySelector("#signals :focus-visible, #signals details[open]") !== null);
 const topOf = (id) => document.getElementById(id).getBoundingClientRect().top;
 
@@ -272,7 +274,7 @@ function identity(node) {
 function announce() {
   if (announcer.hidden) return; // projected: who still waits afterwards is said then
   const news = calls.filter((call) => !announced.has(call.id));
-  if (news.length > 0 && !news.some((call) => call.isHelp) && Date.now() - lastAnnounced < SAID_MS) return;
+  if (news.length > 0 && !news.some((call) => call.isHelp) && since(lastAnnounced) < SAID_MS) return;
   announced = new Set(calls.map((call) => call.id));
   if (news.length === 0) return;
   lastAnnounced = Date.now();
@@ -425,11 +427,11 @@ function project(on) {
 
 setInterval(() => { showMinutes(); showFreshness(); letGo(); announce(); }, 1000);
 setInterval(() => {
-  const isMute = seemsLive() && socketCursor < Number(cursor) && Date.now() - pictureAt > MUTE_MS;
-  if (isMute || (socket !== null && Date.now() - heardAt > DEAD_MS)) connect();
-  const isDue = Date.now() - asked >= (badge.dataset.state === "live" && !isBehind ? QUIET_MS : POLL_MS);
+  const isMute = seemsLive() && socketCursor < Number(cursor) && since(pictureAt) > MUTE_MS;
+  if (isMute || (socket !== null && since(heardAt) > DEAD_MS)) connect();
+  const isDue = since(asked) >= (badge.dataset.state === "live" && !isBehind ? QUIET_MS : POLL_MS);
   // A socket may be silent because the server is busy, which more pictures would not mend.
-  if (isDue && !loading) refresh(seemsLive() && Date.now() - drawnAt < PATIENT_MS);
+  if (isDue && !loading) refresh(seemsLive() && since(drawnAt) < PATIENT_MS);
 }, 1000);
 showMinutes();
 showFreshness();

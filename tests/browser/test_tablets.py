@@ -82,6 +82,15 @@ def test_a_page_asks_while_its_socket_is_silent_and_takes_another_in_the_end(liv
     assert live.evaluate("sockets.length") == 2
 
 
+def test_pictures_go_on_when_the_clock_of_the_tablet_is_set_back(live: Page, demo: Demo) -> None:
+    until(live, "!loading && timer === null")
+    live.evaluate("window.passed = -3600000")
+
+    demo.asks_for_help(demo.student_ids[0])
+
+    expect(live.locator(".tally__help")).to_be_visible()
+
+
 def test_a_socket_is_replaced_when_the_network_is_back(live: Page) -> None:
     live.route("**/fragment/", lambda picture: picture.abort())
     live.evaluate("void refresh()")
