@@ -9,6 +9,7 @@ const GATHER_MS = 20; // alerts that come together are one picture
 const POLL_MS = 5000;
 const QUIET_MS = 15000;
 const PATIENT_MS = 30000; // so long a busy server may put off a picture that no alert has asked for
+const OLD_MS = 45000; // longer than that and the wait for the answer: the device has slept
 const MUTE_MS = 3000; // a socket that for so long has not told what a picture knows is dead
 const SILENT_MS = 7000; // the server speaks every five seconds at least: after that the page asks instead
 const DEAD_MS = 60000; // and only now takes another socket, which costs a busy server more
@@ -34,13 +35,14 @@ let nextAttempt = null;
 let isSocketLate = false; // the server hears of alerts only by asking
 let pictureAt = Date.now();
 let ahead = aheadOf(root); // the device's clock before the server's, which gave the times on the page
-let offlineSince = null;
+let isOffline = false;
 let asked = 0;
 let timer = null;
 let loading = false;
 let again = false;
 let isBehind = false; // seats have changed, or the server has put a picture off
 let drawnAt = Date.now();
+let drawnWhen = root.dataset.when; // in words, by the school's clock as all times on the page
 let held = null;
 let calls = JSON.parse(root.dataset.calls);
 let announced = new Set(calls.map((call) => call.id));
@@ -54,12 +56,13 @@ const early = new Map(); // by alert: its last message, until a picture knows of
 
 // By the wall clock, which alone goes on in a sleep. Where it was set back nobody knows how long ago anything was.
 const since = (moment) => Math.abs(Date.now() - moment);
-const seemsLive = () => offlineSince === null && socket?.readyState === WebSocket.OPEN && !isSocketLate;
+const seemsLive = () => !isOffline && socket?.readyState === WebSocket.OPEN && !isSocketLate;
 
 function showFreshness() {
-  const age = Math.round(since(isBehind ? drawnAt : pictureAt) / 1000);
+  const isOld = since(drawnAt) > OLD_MS;
+  const age = Math.round(since(isBehind || isOld ? drawnAt : pictureAt) / 1000);
   // A socket that nobody has closed may be dead for minutes: what was heard, and asked without an answer, counts.
-  const state = offlineSince !== null ? "offline" : seemsLive() && since(heardAt) < SILENT_MS ? "live" : "polling";
+  const state = isOffline ? "offline" : seemsLive() && !isOld && since(heardAt) < SILENT_MS ? "live" : "polling";
   if (badge.dataset.state !== state) {
     badge.dataset.state = state;
     badge.className = `fresh fresh-${state}`;
@@ -67,11 +70,10 @@ function showFreshness() {
   }
   const words = badge.querySelector("[data-words]");
   if (state === "offline") {
-    const when = new Date(offlineSince).toLocaleTimeString([], { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
-    words.textContent = `${badge.dataset.wordOffline} ${when}`;
+    words.textContent = `${badge.dataset.wordOffline} ${drawnWhen}`;
   } else {
     const word = state === "live" ? badge.dataset.wordLive : badge.dataset.wordPolling;
-    words.textContent = state === "live" && age <= LIVE_AGE_S ? word : `${word} · ${age} s`;
+    words.textContent = state === "live" && age <= LIVE_AGE_S ? word : `${word} · ${spanOf(age)}`;
   }
   document.getElementById("note-polling").hidden = state !== "polling" || (attempts < 2 && !isSocketLate);
   document.getElementById("note-offline").hidden = state !== "offline";
@@ -81,11 +83,12 @@ function aheadOf(picture) {
   return Date.now() - Date.parse(picture.dataset.at);
 }
 
+const spanOf = (seconds) => seconds < 60 ? `${seconds} s` : seconds < 3600 ? `${Math.floor(seconds / 60)} min`
+  : `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
+
 function showMinutes() {
   for (const element of root.querySelectorAll("[data-since]")) {
-    const seconds = Math.max(0, Math.floor((Date.now() - ahead - Date.parse(element.dataset.since)) / 1000));
-    const text = seconds < 60 ? `${seconds} s` : seconds < 3600 ? `${Math.floor(seconds / 60)} min`
-      : `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
+    const text = spanOf(Math.max(0, Math.floor((Date.now() - ahead - Date.parse(element.dataset.since)) / 1000)));
     if (element.textContent !== text) element.textContent = text;
   }
 }
@@ -116,10 +119,10 @@ async function refresh(isRoutine = false) {
     if (answer.status === 204) { isBehind = true; tapped ??= card; return; }
     apply(await answer.text(), card);
     pictureAt = drawnAt = Date.now();
-    if (offlineSince !== null) connect();
-    offlineSince = null;
+    if (isOffline) connect();
+    isOffline = false;
   } catch {
-    offlineSince ??= Date.now();
+    isOffline = true;
     tapped ??= card;
   } finally {
     loading = false;
@@ -144,6 +147,7 @@ function apply(html, card) {
   const fresh = parsed(html);
   cursor = fresh.dataset.cursor;
   ahead = aheadOf(fresh);
+  drawnWhen = fresh.dataset.when;
   for (const [alert, message] of early) if (!addCard(message, fresh)) early.delete(alert);
   show(fresh, ["archived", "pause", "tally", "snoozed", "map", "rest", "projected"], card);
   calls = JSON.parse(fresh.dataset.calls);

@@ -82,6 +82,28 @@ def test_a_page_asks_while_its_socket_is_silent_and_takes_another_in_the_end(liv
     assert live.evaluate("sockets.length") == 2
 
 
+def test_last_nights_picture_is_not_live_though_a_socket_is(live: Page) -> None:
+    live.evaluate("void (window.fetch = () => new Promise(() => { window.isAsking = true; }))")
+    until(live, "void refresh(), window.isAsking")
+
+    badge = live.evaluate(
+        "window.passed = 15.5 * 3600000, heardAt = Date.now(), showFreshness(), badge.innerText"
+    )
+
+    assert badge.startswith("polling · 15 h 3")
+
+
+def test_a_tablet_that_wakes_without_network_says_when_its_picture_was_made(live: Page) -> None:
+    picture = live.request.get(f"{live.url}fragment/").text()
+    picture = re.sub(r'data-when="\d+ \w+ \d\d:\d\d"', 'data-when="3 Nov 15:40"', picture)
+    live.route("**/fragment/", lambda one: one.abort())
+    until(live, "refresh().then(() => badge.dataset.state === 'offline')")
+
+    live.evaluate("(html) => { apply(html, null); window.passed = 15.5 * 3600000; }", picture)
+
+    expect(live.locator("#fresh")).to_have_text("offline since 3 Nov 15:40")
+
+
 def test_pictures_go_on_when_the_clock_of_the_tablet_is_set_back(live: Page, demo: Demo) -> None:
     until(live, "!loading && timer === null")
     live.evaluate("window.passed = -3600000")
