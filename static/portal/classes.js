@@ -17,8 +17,10 @@ async function refresh() {
 }
 
 const parts = (page) => new Map([...page.querySelectorAll("#read-at, #classes > li")].map((part) => [part.id, part]));
+const loginOf = (page) => page.getElementById("main").dataset.login;
 
 function apply(fresh) {
+  if (loginOf(fresh) !== loginOf(document)) { location.reload(); return; } // somebody signed in in another tab
   const mine = parts(document);
   const theirs = parts(fresh);
   if (mine.size !== theirs.size || [...theirs.keys()].some((id) => !mine.has(id))) { location.reload(); return; }

@@ -145,6 +145,7 @@ const parsed = (html) => new DOMParser().parseFromString(html, "text/html").body
 
 function apply(html, card) {
   const fresh = parsed(html);
+  if (fresh.dataset.login !== root.dataset.login) { location.reload(); return; } // somebody signed in in another tab
   cursor = fresh.dataset.cursor;
   ahead = aheadOf(fresh);
   drawnWhen = fresh.dataset.when;

@@ -104,6 +104,28 @@ def test_a_tablet_that_wakes_without_network_says_when_its_picture_was_made(live
     expect(live.locator("#fresh")).to_have_text("offline since 3 Nov 15:40")
 
 
+@pytest.mark.parametrize("is_live", [True, False], ids=["live", "classes"])
+def test_a_page_that_slept_through_a_new_sign_in_can_sign_out(
+    tablet: BrowserContext, demo: Demo, *, is_live: bool
+) -> None:
+    demo.cookies = {}  # logins of its own, for one is ended
+    page = signed_in(tablet, demo, "teacher")
+    page.add_init_script(
+        "const real = fetch; window.fetch = (...wish) => window.isAwake ? real(...wish) : Promise.reject();"
+    )
+    page.goto(demo.live_path if is_live else "/")
+    tablet.clear_cookies()
+    demo.cookies = {}
+    signed_in(tablet, demo, "teacher")
+
+    with page.expect_event("load"):
+        page.evaluate("window.isAwake = true, void refresh()")
+    page.locator(".masthead summary").click()
+    page.get_by_role("button", name="Sign out").click()
+
+    expect(page.get_by_label("Password")).to_be_visible()
+
+
 def test_pictures_go_on_when_the_clock_of_the_tablet_is_set_back(live: Page, demo: Demo) -> None:
     until(live, "!loading && timer === null")
     live.evaluate("window.passed = -3600000")

@@ -16,6 +16,7 @@ from django.http.response import HttpResponseBase
 from django.shortcuts import redirect, render
 from django.urls import reverse
 from django.utils import timezone
+from django.utils.crypto import salted_hmac
 from django.utils.dateparse import parse_datetime
 from django.utils.decorators import method_decorator
 from django.utils.http import url_has_allowed_host_and_scheme
@@ -103,7 +104,12 @@ def classes(request: HttpRequest) -> HttpResponse:
     )
     past = selectors.past_classrooms_of(request.user)
     context = {"cards": cards, "shown": shown, "past": past, "now": now, "section": "classes"}
-    return render(request, "portal/classes.html", context)
+    return render(request, "portal/classes.html", context | {"login": _login_mark(request)})
+
+
+def _login_mark(request: HttpRequest) -> str:
+    """For a page that keeps itself fresh: under another login its forms are refused and the name above it may be wrong."""
+    return salted_hmac("login mark", request.session.session_key, algorithm="sha256").hexdigest()[:16]
 
 
 @require_GET
@@ -135,6 +141,7 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
         "first_taken": next((seat.place for seat in picture.seats if seat.pupil), ""),
         "pupil_count": sum(astuple(picture.tally)),
         "calls": _calls(picture),
+        "login": _login_mark(request),
         "intervention_kinds": HELP_KINDS.items(),
         "section": "live",
     }
