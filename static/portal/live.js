@@ -150,7 +150,7 @@ function apply(html, card) {
   ahead = aheadOf(fresh);
   drawnWhen = fresh.dataset.when;
   for (const [alert, message] of early) if (!addCard(message, fresh)) early.delete(alert);
-  show(fresh, ["archived", "pause", "tally", "snoozed", "map", "rest", "projected"], card);
+  show(fresh, ["halted", "archived", "pause", "tally", "snoozed", "map", "rest", "projected"], card);
   calls = JSON.parse(fresh.dataset.calls);
   announce();
 }

@@ -18,6 +18,7 @@ import pytest
 import urllib3
 from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
 
+from tests.cluster import eventually
 from tests.running import UNMEASURED, Up
 
 # The first draws no windows: a page in a context of its own costs it a fifth of the others' processor time.
@@ -137,6 +138,8 @@ def demo() -> Iterator[Demo]:
     system = Up(folder / ".gaia", without=UNMEASURED, DEMO="quiet")
     try:
         system.wait_until_ready()
+        # Before that the live class has a note, which moves all else when it goes.
+        eventually(lambda: any("partitions_taken" in line for line in system.lines), 60, what="a worker")
         facts = json.loads((folder / ".gaia" / "demo.json").read_text())
         yield Demo(facts, folder / ".gaia", system.lines)
     finally:

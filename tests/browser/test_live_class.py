@@ -587,6 +587,20 @@ def test_who_is_snoozed_is_named_without_a_reload(teacher: Page, demo: Demo) -> 
     page.unroute_all(behavior="ignoreErrors")  # a picture still on its way would fail the next test
 
 
+def test_a_class_that_no_worker_has_does_not_look_live(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    expect(page.locator("#halted")).to_be_hidden()
+    picture = page.request.get(f"{demo.live_path}fragment/").text()
+    halted = picture.replace('id="halted" role="alert" hidden', 'id="halted" role="alert"')
+
+    page.route("**/fragment/", lambda one: one.fulfill(body=halted))
+    page.evaluate("void refresh()")
+
+    expect(page.locator("#halted")).to_be_visible()
+    expect(page.locator(".fresh-live")).to_be_hidden()
+    expect(page.locator("#signals .empty")).to_be_hidden()
+
+
 def test_a_socket_that_is_still_open_does_not_hide_that_nobody_answers(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     page.route("**/fragment/", lambda picture: picture.abort())

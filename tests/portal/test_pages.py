@@ -26,11 +26,13 @@ from usability.models import (
     ClassroomTeacher,
     DetectorProfile,
     Enrollment,
+    StreamPartition,
     Student,
     StudentAccess,
     UsabilityMetric,
 )
 from usability.selectors import live_signal
+from usability.stream_partition import partition_of
 
 pytestmark = pytest.mark.django_db
 
@@ -427,6 +429,26 @@ def test_of_more_than_five_such_pupils_it_says_how_many(as_alice, classroom):
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
     assert "of 6 pupils go to another of their classes.</b>" in page
+
+
+@pytest.mark.parametrize(
+    ("lease_s", "judged_s", "is_said"),
+    [
+        (3600, None, False),
+        (None, 3600, False),  # being taken over
+        (-3600, -3600, True),
+        (None, -3600, True),
+        (None, None, True),
+    ],
+)
+def test_a_class_that_no_worker_has_says_so(as_alice, classroom, lease_s, judged_s, is_said):
+    until, judged = (one and timezone.now() + dt.timedelta(seconds=one) for one in (lease_s, judged_s))
+    partition = partition_of(classroom_id=str(classroom.pk), student_id="")
+    StreamPartition.objects.create(partition=partition, until=until, cursor_received_at=judged)
+
+    page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
+
+    assert ('id="halted" role="alert">' in page) is is_said
 
 
 def test_the_fragment_is_what_the_page_shows(as_alice, classroom, alert):

@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from typing import Any, ClassVar
 from uuid import UUID
 
+from django.conf import settings
 from django.contrib.auth.views import LogoutView
 from django.core.paginator import Paginator
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
@@ -36,7 +37,7 @@ from usability.portal.context import THEME_COOKIE, THEMES
 from usability.portal.doors import teacher_page
 from usability.portal.pacing import paced
 from usability.portal.words import HELP_KINDS
-from usability.selectors.live import room_of
+from usability.selectors.live import is_detection_halted, room_of
 from usability.selectors.shapes import LiveClass, Signal, StudentNow
 from usability.selectors.signals import name_of
 
@@ -140,6 +141,7 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
         # Tab comes to this one, the arrow keys to the others.
         "first_taken": next((seat.place for seat in picture.seats if seat.pupil), ""),
         "pupil_count": sum(astuple(picture.tally)),
+        "is_halted": settings.GAIA.frustration_detection_enabled and is_detection_halted(classroom_id),
         "calls": _calls(picture),
         "login": _login_mark(request),
         "intervention_kinds": HELP_KINDS.items(),

@@ -6,12 +6,20 @@ import datetime as dt
 from typing import TYPE_CHECKING, Any
 
 from django.db import connection, transaction
-from django.db.models import F, Max
+from django.db.models import F, Max, Q
+from django.db.models.functions import Now
 from django.utils import timezone
 
 from usability import access
 from usability.kinds import AlertState
-from usability.models import Classroom, DetectorProfile, Enrollment, Intervention, TeacherDashboardAlert
+from usability.models import (
+    Classroom,
+    DetectorProfile,
+    Enrollment,
+    Intervention,
+    StreamPartition,
+    TeacherDashboardAlert,
+)
 from usability.policies import active_profiles, quiet_until, zone_of
 from usability.selectors.activity import Presence, presence_of, strips_of
 from usability.selectors.shapes import (
@@ -26,6 +34,7 @@ from usability.selectors.shapes import (
     Working,
 )
 from usability.selectors.signals import HELP_TYPES, in_order, roster_of, severity_of, signal_of, with_people
+from usability.stream_partition import partition_of
 
 if TYPE_CHECKING:
     import uuid
@@ -37,6 +46,7 @@ if TYPE_CHECKING:
 SILENT_AFTER = dt.timedelta(minutes=5)
 AWAY_AFTER = dt.timedelta(seconds=30)
 LATE_AFTER = dt.timedelta(seconds=60)
+HALTED_AFTER = dt.timedelta(seconds=20)
 LOOK_BACK = dt.timedelta(minutes=60)
 SIGNALS_LIMIT = 200
 GRAVE = ("high", "critical")
@@ -79,6 +89,13 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
             freshness=_freshness(classroom, presence.values(), now),
             pause=_pause(classroom, active_profiles([classroom]).get(classroom.pk), now),
         )
+
+
+def is_detection_halted(classroom_id: uuid.UUID) -> bool:
+    """Whether no worker has the class, for longer than a take-over lasts: none runs, or PostgreSQL takes no writes."""
+    is_tended = Q(until__gt=Now()) | Q(cursor_received_at__gt=Now() - HALTED_AFTER)
+    partition = partition_of(classroom_id=str(classroom_id), student_id="")
+    return not StreamPartition.objects.filter(is_tended, partition=partition).exists()
 
 
 def _open_alerts(classroom: Classroom, who: Any) -> list[TeacherDashboardAlert]:
