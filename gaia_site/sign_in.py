@@ -133,6 +133,8 @@ class AdminSignIn(PasswordStep):
         """Staff who have signed in go on."""
         if admin.site.has_permission(request):
             return redirect("admin:index")
+        if request.htmx:  # it would put the page where a part belongs
+            return HttpResponse(status=401, headers={"HX-Refresh": "true"})
         return super().get(request, *args, **kwargs)
 
     def get_context_data(self, **kwargs: Any) -> dict[str, Any]:

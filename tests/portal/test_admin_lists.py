@@ -179,6 +179,12 @@ def test_what_needs_an_operator_is_for_staff(client):
     assert client.get("/admin/needs-now/").status_code == 302
 
 
+def test_a_part_that_is_asked_for_after_the_login_is_over_loads_its_page_anew(client):
+    answer = client.get("/admin/needs-now/", headers={"HX-Request": "true"}, follow=True)
+
+    assert (answer.status_code, answer["HX-Refresh"]) == (401, "true")
+
+
 def test_that_an_alert_only_stands_in_the_list_is_said_in_words(admin_client, alert):
     page = admin_client.get(reverse("admin:usability_teacherdashboardalert_changelist")).content.decode()
 
