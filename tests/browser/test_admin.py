@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import urllib3
-from playwright.sync_api import Browser, Page
+from playwright.sync_api import Browser, Page, expect
 
 from tests.browser.conftest import PATIENCE_MS, Demo
 from tests.browser.test_accessibility import broken_rules
@@ -188,6 +188,18 @@ def test_the_sign_in_of_an_operator(chromium: Browser, demo: Demo) -> None:
         page.goto("/admin/login/")
 
         assert broken_rules(page) == []
+
+
+def test_the_index_does_not_stay_healthy_while_nobody_answers(desk: Page) -> None:
+    desk.goto("/admin/")
+    part = desk.locator("#needs-now")
+
+    desk.route("**/needs-now/", lambda one: one.fulfill(status=503))
+    expect(part).to_contain_text("No answer")
+    expect(part).not_to_contain_text("Healthy")
+
+    desk.unroute("**/needs-now/")
+    expect(part).to_contain_text("tasks wait")
 
 
 def test_no_cell_of_the_fleet_writes_over_the_next(desk: Page, demo: Demo) -> None:
