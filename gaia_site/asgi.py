@@ -14,9 +14,9 @@ django_application = get_asgi_application()  # must come before anything that im
 from collections.abc import Callable
 from typing import Any
 
-from channels.auth import AuthMiddlewareStack
 from channels.routing import ProtocolTypeRouter, URLRouter
 from channels.security.websocket import OriginValidator
+from channels.sessions import SessionMiddlewareStack
 from django.conf import settings
 from django.urls import re_path
 from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
@@ -85,7 +85,7 @@ application = Drain(
         {
             "http": http,
             "websocket": _checked_host(
-                _checked_origin(AuthMiddlewareStack(URLRouter(websocket_urlpatterns)))
+                _checked_origin(SessionMiddlewareStack(URLRouter(websocket_urlpatterns)))
             ),
         }
     ),

@@ -7,6 +7,7 @@ from urllib.parse import parse_qs
 
 import msgspec
 from channels.generic.websocket import AsyncWebsocketConsumer
+from django.db import Error as DatabaseError
 
 from gaia_site.keys import Principal, bearer, principal_now
 from gaia_site.problems import Problem
@@ -28,6 +29,13 @@ class Socket(AsyncWebsocketConsumer):
 
     channel_layer_alias = ""  # with a channel of its own it would not open while the broker is away
     _is_closed = False
+
+    async def websocket_connect(self, message: dict[str, Any]) -> None:
+        """Who cannot be greeted without the database is told to come again."""
+        try:
+            await super().websocket_connect(message)
+        except DatabaseError:
+            await self.close(TRY_AGAIN_LATER)
 
     async def who(self) -> Principal:
         """Who is at the other end, as they are now. Raises not-authenticated."""

@@ -317,6 +317,15 @@ async def test_a_key_that_cannot_be_looked_up_now_closes_with_1013(room, alices_
         assert await socket.closed_with() == 1013
 
 
+async def test_a_login_that_cannot_be_looked_up_now_closes_with_1013(room, monkeypatch):
+    def away(*_args):
+        raise DatabaseError
+
+    monkeypatch.setattr("django.contrib.sessions.backends.db.SessionStore.load", away)
+    async with Socket(room.pk, headers=[(b"cookie", b"sessionid=" + b"a" * 32)]) as socket:
+        assert await socket.closed_with() == 1013
+
+
 async def test_a_malformed_cursor_closes_with_4400(room, alices_key):
     async with Socket(room.pk, alices_key, "?after=-1") as socket:
         assert await socket.closed_with() == 4400
