@@ -33,7 +33,7 @@ class Imported:
 
 def import_metrics(timed: Iterable[Timed]) -> Iterator[Imported]:
     """Store metrics, in order of time; gives the tally after each commit."""
-    imported, roster, own_types = Imported(), Roster(), types_by_app()
+    imported, roster, own_types = Imported(), Roster(is_of_now=False), types_by_app()
     encoder = Encoder(roster.classroom_of)
     rules = Rules(own_types=lambda app_name: own_types.get(app_name, ()))
     remaining = iter(timed)

@@ -7,6 +7,8 @@ portal, the admin or the API asks has an index.
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from django.conf import settings
 from django.core.validators import RegexValidator
 from django.db import models
@@ -98,6 +100,11 @@ class Classroom(Stamped):
         default=0, editable=False, help_text="the last `seq` given to an alert"
     )
     paused_until = models.DateTimeField(null=True, blank=True, help_text="no alert interrupts before")
+    lesson_begun_at = models.DateTimeField(
+        null=True,
+        blank=True,
+        help_text="for a lesson's length its learners count here, whatever their other classes",
+    )
     is_archived = models.BooleanField(default=False)
 
     objects = querysets.ClassroomQuerySet.as_manager()
@@ -110,6 +117,12 @@ class Classroom(Stamped):
 
     def __str__(self) -> str:
         return self.name
+
+    def lesson_until(self, now: datetime) -> datetime | None:
+        """When the lesson that a teacher has begun ends by itself; None where none runs."""
+        begun_at = self.lesson_begun_at
+        is_running = begun_at is not None and now < begun_at + querysets.LESSON_LENGTH
+        return begun_at + querysets.LESSON_LENGTH if is_running else None
 
 
 class Student(Stamped):

@@ -92,21 +92,22 @@ def _quiet(entry: Mapping[str, Any]) -> dict[str, Any]:
 def room_policies(
     classroom_ids: Collection[uuid.UUID], now: dt.datetime, *, trying: DetectorProfile | None = None
 ) -> dict[uuid.UUID, RoomPolicy]:
-    """The policy of each classroom, in four queries whatever their number; `trying`: as if that one were active."""
+    """The policy of each classroom, in five queries whatever their number; `trying`: as if that one were active."""
     classrooms = Classroom.objects.filter(pk__in=classroom_ids).select_related("school")
     rows = list(DetectorProfile.objects.filter(state="active").select_related(None))
     # The last of a place is the one that counts.
     rows += [trying] if trying else []
     enrolled: dict[uuid.UUID, set[str]] = {}
     snoozed: dict[uuid.UUID, dict[str, int]] = {}
-    for classroom_id, student_id, until in (
-        Enrollment.objects.current()
-        .filter(classroom__in=classroom_ids)
-        .values_list("classroom_id", "student_id", "snoozed_until")
-    ):
+    elsewhere: dict[uuid.UUID, dict[str, int]] = {}
+    places = Enrollment.objects.current().filter(classroom__in=classroom_ids)
+    lessons = Enrollment.objects.filter(student_id__in=places.values("student_id")).lessons(now)
+    for classroom_id, student_id, until in places.values_list("classroom_id", "student_id", "snoozed_until"):
         enrolled.setdefault(classroom_id, set()).add(student_id)
         if until is not None and until > now:
             snoozed.setdefault(classroom_id, {})[student_id] = to_ms(until)
+        if (lesson := lessons.get(student_id)) and lesson[0] != classroom_id:
+            elsewhere.setdefault(classroom_id, {})[student_id] = to_ms(lesson[1])
     return {
         room.pk: RoomPolicy(
             roster=frozenset(enrolled.get(room.pk, ())),
@@ -115,6 +116,7 @@ def room_policies(
             controls=Controls(
                 paused_until_ms=to_ms(room.paused_until) if room.paused_until else 0,
                 snoozed_until_ms=snoozed.get(room.pk, {}),
+                elsewhere_since_ms=elsewhere.get(room.pk, {}),
                 utc_offset_minutes=utc_offset_minutes(room.school.time_zone, now),
             ),
         )

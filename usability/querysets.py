@@ -29,6 +29,8 @@ TIMESTAMP_AFTER_RECEIPT = dt.timedelta(minutes=5)
 OLDEST_THAT_COUNTS = dt.timedelta(days=1)
 # A row that did not come through the door may have got its id a little apart from its receipt.
 CLOCKS_APART = dt.timedelta(seconds=30)
+# Of a lesson that its teacher does not end: a double period.
+LESSON_LENGTH = dt.timedelta(minutes=90)
 
 
 def severity_rank(ranks: dict[str, int]) -> Case:
@@ -70,6 +72,14 @@ class EnrollmentQuerySet(models.QuerySet):
     def current(self) -> Self:
         """Enrollments that have not ended, in classes that are not archived."""
         return self.filter(ended_on__isnull=True, classroom__is_archived=False)
+
+    def lessons(self, now: dt.datetime) -> dict[str, tuple[uuid.UUID, dt.datetime]]:
+        """By learner who is in a lesson, its class and its beginning; of two lessons the later one has them."""
+        running = self.current().filter(classroom__lesson_begun_at__gt=now - LESSON_LENGTH)
+        rows = running.order_by("classroom__lesson_begun_at", "classroom_id").values_list(
+            "student_id", "classroom_id", "classroom__lesson_begun_at"
+        )
+        return {student_id: (classroom_id, begun_at) for student_id, classroom_id, begun_at in rows}
 
 
 class ClassroomQuerySet(models.QuerySet):

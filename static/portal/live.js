@@ -228,8 +228,8 @@ function replaceCard(key, fresh) {
 function release(fresh) {
   held = null;
   pill.hidden = true;
-  // The note comes and goes by itself, and moves the list.
-  for (const id of ["elsewhere", "signals"]) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
+  // The notes come and go by themselves, and move the list.
+  for (const id of ["elsewhere", "lesson", "signals"]) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
 }
 
 // Where what had the focus is gone, its card takes it, or else the first that can.

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from urllib.parse import urlsplit
 
+import psycopg
 import pytest
 from playwright.sync_api import Browser, Locator, Page, Route, WebSocketRoute, expect
 
@@ -55,6 +56,27 @@ def test_a_help_request_comes_up_without_a_reload_and_within_two_seconds(teacher
     demo.asks_for_help(pupil)
 
     expect(card_of(page, name)).to_contain_text("Asked for help", timeout=4 * SECONDS)
+
+
+def test_a_pupil_whose_signals_go_to_another_class_is_called_by_beginning_the_lesson(
+    teacher: Page, demo: Demo
+) -> None:
+    pupil = demo.student_ids[0]
+    with demo.with_new_class() as newer, psycopg.connect(demo.database_url, autocommit=True) as connection:
+        connection.execute(
+            "UPDATE usability_enrollment SET student_id = %s WHERE student_id = %s",
+            [pupil, newer.student_ids[0]],
+        )
+        demo.answers(pupil, [1])
+        page = opened(teacher, demo)
+        expect(page.locator("#elsewhere")).to_contain_text(name_of(page, demo, pupil))
+
+        page.get_by_role("button", name="Begin lesson").click()
+        expect(page.locator("#lesson")).to_be_visible()
+        asking(page, demo, pupil)
+
+        page.get_by_role("button", name="End lesson").click()
+        expect(page.locator("#lesson")).to_be_hidden()
 
 
 def test_a_single_pause_is_not_headed_as_a_pupil_who_needs_the_teacher(teacher: Page, demo: Demo) -> None:

@@ -116,6 +116,8 @@ QUESTIONS = {
     "trends": lambda room, who, span: selectors.trends(room, who=who, **span),
     "student": lambda room, who, span: selectors.student_page("p1", who=who, **span),
     "buckets": lambda room, who, span: selectors.student_buckets("p1", who=who, bucket_s=60, **span),
+    "begin": lambda room, who, span: services.begin_lesson(room, who=who),
+    "end": lambda room, who, span: services.end_lesson(room, who=who),
     "pause": lambda room, who, span: services.pause_class(room, who=who, minutes=5),
     "resume": lambda room, who, span: services.resume_class(room, who=who),
     "settings": lambda room, who, span: settle(room, who, alerts=2),

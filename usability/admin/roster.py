@@ -173,8 +173,8 @@ class ClassroomAdmin(RosterAdmin):
     list_filter = ["is_archived", "school"]
     list_select_related = ["school"]
     search_fields = ["name", "subject", "sourced_id"]
-    # Teachers set it, and a form that was opened before would take it back.
-    readonly_fields = ["paused_until"]
+    # Teachers set them, and a form that was opened before would take that back.
+    readonly_fields = ["paused_until", "lesson_begun_at"]
     inlines = [TeacherInline, EnrollmentInline]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet:

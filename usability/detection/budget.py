@@ -26,6 +26,7 @@ class Controls(msgspec.Struct, frozen=True, kw_only=True):
 
     paused_until_ms: int = 0
     snoozed_until_ms: dict[str, int] = {}  # by student id
+    elsewhere_since_ms: dict[str, int] = {}  # by student id: in the lesson of another class, and silent here
     utc_offset_minutes: int = 0  # of the school's local time, for quiet hours
 
 

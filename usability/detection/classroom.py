@@ -483,6 +483,8 @@ class _Room:
         return engine.run_timers(student, until_ms, plan, partial(self._setting_of, student.student_id))
 
     def _setting_of(self, absent_id: str, signal: Signal, policy: EpisodePolicy) -> lull.Setting:
+        if signal.at_ms >= self.controls.elsewhere_since_ms.get(absent_id, engine.NEVER):
+            return "lull"
         for student_id in self.touched if self.classmates else {one for one, _ in self.state.desks}:
             self._look_at(student_id)
         self.touched = {absent_id}  # this pupil's turn is not over

@@ -26,6 +26,7 @@ Status = Literal[
     "cooldown",  # something is raised, soon after an episode of its family: until `until_ms`
     "closing",  # nothing is raised any more; the episode closes at `until_ms` unless it comes back
     "lull",  # most of the class had stopped too, last seen at `since_ms`: no silence counts before `until_ms`
+    "elsewhere",  # in the lesson of another class since `since_ms`: what is done counts there
     "below",  # the rule is below its threshold, by the numbers of `evidence`
     "gone",  # nothing was received for so long that the pupil counts as gone
     "unknown",  # nothing of this pupil is known at that moment
@@ -77,7 +78,9 @@ def _of_desk(
         found.append(Explanation("gone", student.app_name, since_ms=student.watermark_ms))
     until_ms = student.lull_ms + lull.AFTER_MS
     is_lull = now_ms < until_ms and not student.has_left
-    if is_lull:
+    if now_ms >= (since_ms := controls.elsewhere_since_ms.get(student.student_id, engine.NEVER)):
+        found.append(Explanation("elsewhere", student.app_name, since_ms=since_ms))
+    elif is_lull:
         found.append(Explanation("lull", student.app_name, since_ms=student.lull_ms, until_ms=until_ms))
     raised = {signal.detector.partition(".")[0] for signal in engine.raised_signals(student)}
     norms = state.norms.get(student.app_name, NO_NORMS)

@@ -9,6 +9,8 @@ import uuid
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from django.utils import timezone
+
 from usability.models import App, Enrollment, Student
 
 REMEMBER_LIMIT = 200_000
@@ -16,16 +18,21 @@ REMEMBER_LIMIT = 200_000
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """One class of a learner, and the apps it lists."""
+    """One class of a learner, the apps it lists, and whether the learner is in its lesson."""
 
     classroom_id: uuid.UUID
     app_names: frozenset[str]
+    has_lesson: bool = False
 
 
 class Roster:
-    """What one reading of the roster, or several, found. Belongs to one event loop; `look_up` runs in a thread."""
+    """What one reading of the roster, or several, found. Belongs to one event loop; `look_up` runs in a thread.
 
-    def __init__(self, places: dict[str, tuple[Place, ...]] | None = None) -> None:
+    One that is not `is_of_now` places reports of the past, which a lesson that runs now says nothing of.
+    """
+
+    def __init__(self, places: dict[str, tuple[Place, ...]] | None = None, *, is_of_now: bool = True) -> None:
+        self._is_of_now = is_of_now
         self._places = places or {}
 
     def unknown(self, apps: Mapping[str, str]) -> dict[str, str]:
@@ -41,8 +48,11 @@ class Roster:
         self._places.update(places)
 
     def classroom_of(self, student_id: str, app_name: str) -> uuid.UUID | None:
-        """The class in which this app counts: the latest that lists it, else the latest."""
+        """The class in which this app counts: that of the lesson, else the latest that lists it, else the latest."""
         places = self._places.get(student_id, ())
+        for place in places if self._is_of_now else ():
+            if place.has_lesson:
+                return place.classroom_id
         for place in places:
             if app_name in place.app_names:
                 return place.classroom_id
@@ -61,6 +71,10 @@ def places_of(student_ids: Collection[str]) -> dict[str, tuple[Place, ...]]:
     )
     for student_id, classroom_id, app_names in rows:
         found[student_id] += (Place(classroom_id, frozenset(app_names)),)
+    torn = [student_id for student_id, places in found.items() if len(places) > 1]
+    lessons = Enrollment.objects.filter(student_id__in=torn).lessons(timezone.now())
+    for student_id, (classroom_id, _) in lessons.items():
+        found[student_id] += (Place(classroom_id, frozenset(), has_lesson=True),)
     return found
 
 

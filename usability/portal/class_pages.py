@@ -226,6 +226,15 @@ def _seat_words(message: str, found: ClassSettings) -> str:
 
 @require_POST
 @teacher_page
+def lesson(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
+    """From the live page: the pupils are here, or no longer."""
+    step = services.end_lesson if "end" in request.POST else services.begin_lesson
+    step(classroom_id, who=request.user)
+    return redirect("portal:live", classroom_id)
+
+
+@require_POST
+@teacher_page
 def pause(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     """From the live page."""
     _pause(request, classroom_id)

@@ -30,6 +30,7 @@ urlpatterns = [
     path("classes/<uuid:classroom_id>/signals.csv", class_pages.signals_csv, name="signals-csv"),
     path("classes/<uuid:classroom_id>/settings/", class_pages.settings, name="settings"),
     path("classes/<uuid:classroom_id>/settings/budget/", class_pages.budget_preview, name="budget-preview"),
+    path("classes/<uuid:classroom_id>/lesson/", class_pages.lesson, name="lesson"),
     path("classes/<uuid:classroom_id>/pause/", class_pages.pause, name="pause"),
     path("classes/<uuid:classroom_id>/alerts/<uuid:alert_id>/<slug:verb>/", views.act, name="act"),
     path("classes/<uuid:classroom_id>/students/<pupil:student_id>/", views.student, name="student"),

@@ -82,7 +82,18 @@ BELOW = {
 }
 
 # What a teacher could see comes first, then what was on its way, then what was not there.
-_ORDER = ("interrupted", "listed", "closing", "cooldown", "held", "lull", "gone", "unknown", "below")
+_ORDER = (
+    "interrupted",
+    "listed",
+    "closing",
+    "cooldown",
+    "held",
+    "elsewhere",
+    "lull",
+    "gone",
+    "unknown",
+    "below",
+)
 _FOR_COMPARISON = "reference"
 
 
@@ -173,6 +184,14 @@ def _answer(one: Why) -> Answer:
         return Answer(
             _("Not working"),
             (_("Nothing came after %(since)s, so this pupil counted as gone.") % last,),
+        )
+    if one.status == "elsewhere":
+        return Answer(
+            _("In another lesson"),
+            (
+                _("Since %(since)s this pupil’s signals went to another class.")
+                % {"since": _clock(one.since)},
+            ),
         )
     if one.status == "lull":
         return Answer(

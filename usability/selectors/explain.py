@@ -185,6 +185,7 @@ def _policy(room: Classroom, student_id: str, at: datetime, *, is_present: bool)
         until_ms = _snoozed_until_ms(room.pk, student_id, at)
         controls = Controls(
             snoozed_until_ms={student_id: until_ms} if until_ms else {},
+            elsewhere_since_ms=controls.elsewhere_since_ms,
             utc_offset_minutes=controls.utc_offset_minutes,
         )
     return replace(policy, roster=roster_at(room, at), controls=controls)

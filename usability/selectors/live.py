@@ -47,6 +47,8 @@ SILENT_AFTER = dt.timedelta(minutes=5)
 AWAY_AFTER = dt.timedelta(seconds=30)
 LATE_AFTER = dt.timedelta(seconds=60)
 HALTED_AFTER = dt.timedelta(seconds=20)
+# Web processes remember the roster for 20 s.
+LESSON_KNOWN_AFTER = dt.timedelta(seconds=25)
 LOOK_BACK = dt.timedelta(minutes=60)
 SIGNALS_LIMIT = 200
 GRAVE = ("high", "critical")
@@ -86,6 +88,7 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
             elsewhere=tuple(
                 pupil for key, pupil in pupils.items() if _is_elsewhere(presence.get(key), classroom, now)
             ),
+            lesson_until=classroom.lesson_until(now),
             freshness=_freshness(classroom, presence.values(), now),
             pause=_pause(classroom, active_profiles([classroom]).get(classroom.pk), now),
         )
@@ -109,7 +112,10 @@ def _is_here(alert: TeacherDashboardAlert, pupils: Container[str]) -> bool:
 
 
 def _is_elsewhere(presence: Presence | None, classroom: Classroom, now: dt.datetime) -> bool:
-    is_at_work = presence is not None and now - presence.last_seen <= SILENT_AFTER
+    since = now - SILENT_AFTER
+    if classroom.lesson_until(now):
+        since = max(since, classroom.lesson_begun_at + LESSON_KNOWN_AFTER)
+    is_at_work = presence is not None and presence.last_seen >= since
     return is_at_work and presence.classroom_id not in (None, classroom.pk)
 
 

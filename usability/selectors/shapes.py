@@ -138,7 +138,8 @@ class Pause:
 class LiveClass:
     """The whole picture of one class at `at`; `cursor` is the last alert seq in it.
 
-    `elsewhere` are pupils at work whose reports count in another of their classes.
+    `elsewhere` are pupils at work whose reports count in another of their classes; `lesson_until` is the end of the
+    lesson in which they count here.
     """
 
     classroom_id: UUID
@@ -151,6 +152,7 @@ class LiveClass:
     seats: tuple[Seat, ...]
     working: tuple[Working, ...]
     elsewhere: tuple[Pupil, ...]
+    lesson_until: datetime | None
     freshness: Freshness
     pause: Pause | None
 

@@ -21,6 +21,8 @@ from usability.services.alerts import (
 )
 from usability.services.class_settings import (
     Wanted,
+    begin_lesson,
+    end_lesson,
     pause_class,
     resume_class,
     save_settings,
@@ -37,7 +39,9 @@ __all__ = [
     "Wanted",
     "acknowledge_alert",
     "acknowledge_event",
+    "begin_lesson",
     "dismiss_alert",
+    "end_lesson",
     "erase_pupil",
     "expire_alerts",
     "export_name",

@@ -1,4 +1,4 @@
-"""What a teacher sets for a class: pause, budget, quiet hours, which signals, seats.
+"""What a teacher sets for a class: lesson, pause, budget, quiet hours, which signals, seats.
 
 Each change of detection's policy is a new version of the class's profile; the old ones stay for the back-test.
 """
@@ -19,6 +19,7 @@ from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollmen
 from usability.policies import PRESETS, holding, parts_of
 from usability.push import hint_after_commit
 from usability.selectors.signals import name_of
+from usability.services.looks import record_looks
 from usability.services.numbering import take_seq
 from usability.services.profiles import save_version
 
@@ -30,24 +31,38 @@ ALERTS_LIMIT = 20
 CLOCK = re.compile(r"([01]\d|2[0-3]):[0-5]\d")
 
 
+def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -> Classroom:
+    """The pupils are here: for `LESSON_LENGTH`, or until another of their classes begins one, all they do counts in this class."""
+    with transaction.atomic():
+        classroom = _set(classroom_id, who, lesson_begun_at=now or timezone.now())
+        pupils = Enrollment.objects.current().filter(classroom=classroom).values_list("student_id", flat=True)
+        record_looks(who, student_ids=pupils, action="begin_lesson")
+    return classroom
+
+
+def end_lesson(classroom_id: Any, *, who: Any) -> Classroom:
+    """What the pupils do counts where it would without this lesson."""
+    return _set(classroom_id, who, lesson_begun_at=None)
+
+
 def pause_class(classroom_id: Any, *, who: Any, minutes: float, now: dt.datetime | None = None) -> Classroom:
     """Nothing interrupts for so many minutes, help requests aside; the list goes on."""
     if not 0 < minutes <= PAUSE_LIMIT_MINUTES:
         raise Invalid("minutes", f"more than 0 and at most {PAUSE_LIMIT_MINUTES}, not {minutes}")
     until = (now or timezone.now()) + dt.timedelta(minutes=minutes)
-    return _set_pause(classroom_id, who, until)
+    return _set(classroom_id, who, paused_until=until)
 
 
 def resume_class(classroom_id: Any, *, who: Any) -> Classroom:
     """Ends the pause."""
-    return _set_pause(classroom_id, who, None)
+    return _set(classroom_id, who, paused_until=None)
 
 
-def _set_pause(classroom_id: Any, who: Any, until: dt.datetime | None) -> Classroom:
+def _set(classroom_id: Any, who: Any, **moments: dt.datetime | None) -> Classroom:
     classroom = get_classroom(who, classroom_id)
     with transaction.atomic():
         seq = take_seq(classroom.pk)
-        Classroom.objects.filter(pk=classroom.pk).update(paused_until=until, updated_at=timezone.now())
+        Classroom.objects.filter(pk=classroom.pk).update(**moments, updated_at=timezone.now())
         hint_after_commit(classroom.pk, seq, kind="class")
     classroom.refresh_from_db()
     return classroom

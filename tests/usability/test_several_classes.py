@@ -1,0 +1,115 @@
+"""A pupil has several classes and one app for all of them: what is done counts in the lesson in which the pupil sits."""
+
+from __future__ import annotations
+
+import datetime as dt
+
+import pytest
+from django.utils import timezone
+from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
+
+from usability import selectors, services
+from usability.importing import import_metrics
+from usability.models import Classroom, Enrollment, StudentAccess, TeacherDashboardAlert, UsabilityMetric
+from usability.policies import to_ms
+from usability.querysets import LESSON_LENGTH
+from usability.selectors.explain import student_why
+from usability.services.routing import classroom_of
+
+pytestmark = pytest.mark.usefixtures("days")
+
+KEYS = {"student_id": "p1", "app_name": APP, "metric_type": "keypress", "metric_value": 3}
+
+
+@pytest.fixture
+def science(other_room):
+    """Charlie's class, which p1 of 7B is in as well. 7B alone names the app."""
+    Enrollment.objects.create(student_id="p1", classroom=other_room)
+    return other_room
+
+
+def ago(**stretch):
+    return timezone.now() - dt.timedelta(**stretch)
+
+
+def test_a_lesson_has_its_own_pupils_until_it_is_ended(room, science, charlie):
+    assert classroom_of("p1", APP) == room
+
+    services.begin_lesson(science.pk, who=charlie)
+    assert [classroom_of(pupil, APP) for pupil in ("p1", "p2")] == [science, room]
+
+    services.end_lesson(science.pk, who=charlie)
+    assert classroom_of("p1", APP) == room
+
+
+def test_the_next_lesson_takes_them_over(room, science, alice, charlie):
+    services.begin_lesson(science.pk, who=charlie, now=ago(minutes=50))
+    services.begin_lesson(room.pk, who=alice, now=ago(minutes=1))
+    assert classroom_of("p1", "another-app") == room
+
+    services.begin_lesson(science.pk, who=charlie)
+    assert classroom_of("p1", APP) == science
+
+
+def test_a_lesson_that_nobody_ends_is_over_by_itself(room, science, charlie):
+    services.begin_lesson(science.pk, who=charlie, now=timezone.now() - LESSON_LENGTH)
+
+    assert classroom_of("p1", APP) == room
+    assert selectors.live_class(science.pk, who=charlie).lesson_until is None
+
+
+@pytest.mark.parametrize("has", ["left", "been archived"])
+def test_a_lesson_has_nobody_who_is_no_longer_in_its_class(room, science, charlie, has):
+    services.begin_lesson(science.pk, who=charlie)
+    if has == "left":
+        Enrollment.objects.filter(classroom=science).update(ended_on=timezone.localdate())
+    else:
+        Classroom.objects.filter(pk=science.pk).update(is_archived=True)
+
+    assert classroom_of("p1", APP) == room
+
+
+def test_reports_of_the_past_are_not_of_the_lesson_that_runs(room, science, charlie):
+    services.begin_lesson(science.pk, who=charlie)
+
+    list(import_metrics([(to_ms(ago(hours=3)), KEYS)]))
+
+    assert UsabilityMetric.objects.get().classroom_id == room.pk
+
+
+def test_who_began_it_is_in_the_record_of_each_pupil(science, charlie):
+    services.begin_lesson(science.pk, who=charlie)
+
+    looks = StudentAccess.objects.filter(action="begin_lesson", user=charlie)
+    assert sorted(looks.values_list("student_id", flat=True)) == ["p1", "q0"]
+
+
+def test_the_page_says_who_is_elsewhere_before_the_lesson_and_once_another_has_them(
+    room, science, alice, charlie
+):
+    def elsewhere():
+        return [pupil.student_id for pupil in selectors.live_class(science.pk, who=charlie).elsewhere]
+
+    services.record_metrics([KEYS])
+    assert elsewhere() == ["p1"]
+
+    services.begin_lesson(science.pk, who=charlie)
+    assert elsewhere() == []
+
+    services.begin_lesson(science.pk, who=charlie, now=ago(minutes=45))
+    services.begin_lesson(room.pk, who=alice)
+    services.record_metrics([KEYS])
+    assert elsewhere() == ["p1"]
+
+
+def test_the_class_that_a_pupil_came_from_is_not_told_of_the_silence(room, science, alice, charlie):
+    lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))
+    lesson.answers("p1", "+-").answers("p2", "+-")
+    services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
+    clock = Clock(lesson.begin)
+
+    run_until(worker_at(clock), clock, lesson.at(400), before_step=arriving(lesson.rows))
+
+    assert list(TeacherDashboardAlert.objects.values_list("student_id", flat=True)) == ["p2"]
+    (why,) = student_why("p1", who=alice, at=lesson.at(300)).classes
+    assert "elsewhere" in [one.status for one in why.explanations]

@@ -1,0 +1,19 @@
+"""A class knows when its teacher has begun a lesson. Runs before the code."""
+
+from django.db import migrations, models
+
+
+class Migration(migrations.Migration):
+    dependencies = [("usability", "0015_worker_backend_pid")]
+
+    operations = [
+        migrations.AddField(
+            model_name="classroom",
+            name="lesson_begun_at",
+            field=models.DateTimeField(
+                null=True,
+                blank=True,
+                help_text="for a lesson's length its learners count here, whatever their other classes",
+            ),
+        ),
+    ]
