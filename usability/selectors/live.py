@@ -50,7 +50,6 @@ HALTED_AFTER = dt.timedelta(seconds=20)
 # Web processes remember the roster for 20 s.
 LESSON_KNOWN_AFTER = dt.timedelta(seconds=25)
 LOOK_BACK = dt.timedelta(minutes=60)
-SIGNALS_LIMIT = 200
 GRAVE = ("high", "critical")
 # The largest room that is drawn.
 ROOM_COLUMNS = "ABCDEFGHIJKL"
@@ -102,8 +101,8 @@ def is_detection_halted(classroom_id: uuid.UUID) -> bool:
 
 
 def _open_alerts(classroom: Classroom, who: Any) -> list[TeacherDashboardAlert]:
-    mine = access.visible_alerts(who).filter(classroom=classroom).open()
-    return list(with_people(mine).worst_first()[:SIGNALS_LIMIT])
+    """All of them: one that is left out would make its pupil look fine. A pupil has one card, however many."""
+    return list(with_people(access.visible_alerts(who).filter(classroom=classroom).open()))
 
 
 def _is_here(alert: TeacherDashboardAlert, pupils: Container[str]) -> bool:
