@@ -348,7 +348,7 @@ def _open_card(
         id=uuid.UUID(card.id),
         classroom_id=uuid.UUID(card.classroom_id),
         student_id=None,
-        app_name="",
+        app_name=card.topic.app_name,
         alert_type="class_stuck",
         severity=AlertSeverity.WARNING,
         details=_card_details(card, held_back),

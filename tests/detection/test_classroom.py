@@ -305,6 +305,20 @@ def test_too_few_pupils_on_one_item_make_no_card(pupils):
     assert not [each for each in decisions if isinstance(each, ClassStuckOpened)]
 
 
+@pytest.mark.parametrize(("in_each", "cards"), [(2, []), (4, [("french", 4), ("maths", 4)])])
+def test_items_of_two_apps_are_two_items_though_they_have_one_name(in_each, cards):
+    pupils = [
+        Pupil(f"{app_name}-{index}", app_name).answers("---", from_s=100, every_s=3, item="1", skill="1")
+        for app_name in ("french", "maths")
+        for index in range(in_each)
+    ]
+
+    state, _ = run(*pupils, until_s=150)
+
+    assert sorted((card.topic.app_name, len(card.students)) for card in state.cards.values()) == cards
+    assert len({card.id for card in state.cards.values()}) == len(cards)
+
+
 def test_only_enrolled_pupils_count_as_active_where_there_is_a_roster():
     pupils = [*stuck(4), *working(20)]
 

@@ -93,7 +93,7 @@ class Replay:
                 self._raised[card.id] = Raised(
                     key=card.id,
                     student_id="",
-                    app_name="",
+                    app_name=card.topic.app_name,
                     family=CLASS_STUCK,
                     onset_ms=card.opened_ms,
                     opened_ms=card.opened_ms,

@@ -1,8 +1,8 @@
 """class_stuck: several pupils struggle with the same item or skill, so the class gets one card.
 
 Rule: at least `max(minimum, share x active pupils)` (4, 25 %) pupils have a struggle signal whose latest
-evidence is at most `window_s` (300 s) old, on the same item, or else on the same skill. The card closes when
-fewer than half of that number are left.
+evidence is at most `window_s` (300 s) old, on the same item, or else on the same skill, of one app. The card
+closes when fewer than half of that number are left.
 Source: the report protocol of MATHia's live view asks first whether the whole class needs re-teaching.
 """
 
@@ -24,10 +24,11 @@ SubjectKind = Literal["item", "skill"]
 
 
 class Topic(msgspec.Struct, frozen=True, order=True):
-    """What pupils are stuck on."""
+    """What pupils are stuck on. Any two apps may have an item "1"."""
 
     kind: SubjectKind
     name: str
+    app_name: str
 
 
 class ClassCard(msgspec.Struct, frozen=True):
@@ -59,7 +60,7 @@ def counts(signal: Signal) -> bool:
 def stuck_on(
     topic: Topic, signals: Iterable[tuple[str, Signal]], now_ms: int, policy: ClassStuckPolicy
 ) -> tuple[str, ...]:
-    """The pupils with a recent struggle signal on the topic; `signals` are (student id, raised signal)."""
+    """The pupils with a recent struggle signal on the topic; `signals` are (student id, raised signal) of its app."""
     from_ms = now_ms - policy.window_s * 1000
     return tuple(
         sorted(
@@ -76,7 +77,7 @@ def card(
     classroom_id: str, topic: Topic, *, opened_ms: int, students: tuple[str, ...], active_pupils: int
 ) -> ClassCard:
     """The card, with an id made from classroom, topic and opening."""
-    parts = msgspec.msgpack.encode((classroom_id, topic.kind, topic.name, opened_ms))
+    parts = msgspec.msgpack.encode((classroom_id, topic.kind, topic.name, topic.app_name, opened_ms))
     return ClassCard(
         id=str(UUID(bytes=blake2b(parts, digest_size=16).digest(), version=5)),
         classroom_id=classroom_id,

@@ -43,7 +43,7 @@ from usability.detection.practice import NO_NORMS, Norms, learned
 from usability.detection.registry import DETECTORS
 from usability.detection.signals import Evidence, Reason, Signal
 
-FORMAT = 5  # of a snapshot; one of another format is not read
+FORMAT = 6  # of a snapshot; one of another format is not read
 REORDER_MS = 1000
 GATHER_MS = 250
 PENDING_LIMIT = 5000  # observations of one pupil waiting for their turn
@@ -640,6 +640,7 @@ class _Room:
         signals = (
             (desk.student.student_id, signal)
             for desk in self.state.desks.values()
+            if desk.student.app_name == topic.app_name
             for signal in engine.raised_signals(desk.student)
             if class_stuck.counts(signal)
         )
@@ -685,5 +686,5 @@ def _forget_at(desk: Desk) -> int:
 
 def topics_of(episode: Episode) -> tuple[Topic, ...]:
     """What the episode is about: its item, its skill."""
-    item = (Topic("item", episode.item),) if episode.item else ()
-    return (*item, Topic("skill", episode.skill)) if episode.skill else item
+    item = (Topic("item", episode.item, episode.app_name),) if episode.item else ()
+    return (*item, Topic("skill", episode.skill, episode.app_name)) if episode.skill else item
