@@ -364,7 +364,10 @@ def _open_card(
 
 def _update_card(rows: DecidedRows, card: Any, seq: int, now: dt.datetime) -> bool:
     alert = rows.alerts.get(uuid.UUID(card.id))
-    if alert is None or not alert.is_open or alert.details.get("students") == list(card.students):
+    if alert is None or not alert.is_open:
+        return False
+    stored = alert.details.get("students"), alert.details.get("active_pupils")
+    if stored == (list(card.students), card.active_pupils):
         return False
     alert.details = _card_details(card, alert.details.get("held_back", ""))
     alert.seq = seq

@@ -352,6 +352,18 @@ def test_a_card_follows_its_pupils_and_closes_when_too_few_are_left():
     assert len(state.cards_closed_ms) == 1
 
 
+def test_a_card_counts_pupils_who_join_after_it_has_opened():
+    pupils = stuck(4)
+    pupils[0].does(170, "answer", 0, item="7")
+    latecomers = [Pupil(f"late-{index}").does(160, "answer", 1) for index in range(8)]
+
+    state, _ = run(*pupils, *latecomers, until_s=180)
+
+    assert [card.reason.text for card in state.cards.values()] == [
+        "4 of 12 pupils have a struggle signal on item 7"
+    ]
+
+
 def test_pupils_who_are_stuck_without_doing_anything_count_among_the_class():
     pupils = stuck(5)
     pupils[4].does(480, "answer", 1, item="7")

@@ -47,3 +47,13 @@ def test_the_card_of_the_class_names_its_app(room, alice, lesson, client):
     client.force_login(alice)
 
     assert f"In {APP}" in client.get(f"/classes/{room.pk}/").text
+
+
+def test_the_stored_card_counts_pupils_who_join_late(room, lesson):
+    for number in range(4):
+        lesson.answers(f"p{number}", "---", item="1")
+    lesson.answers("p4", "+", begin_s=70).answers("p0", "-", begin_s=80, item="1")
+
+    judge(lesson, 90)
+
+    assert room.alerts.get(student=None).details["reason"].startswith("4 of 5 pupils")

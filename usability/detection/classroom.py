@@ -123,7 +123,7 @@ class ClassStuckOpened(msgspec.Struct, frozen=True, tag=True):
 
 
 class ClassStuckUpdated(msgspec.Struct, frozen=True, tag=True):
-    """The pupils of a class card have changed."""
+    """The pupils of a class card have changed, or of how many they are."""
 
     card: ClassCard
 
@@ -622,8 +622,7 @@ class _Room:
                 del self.state.cards[topic]
                 self.state.cards_closed_ms[topic] = self.state.clock_ms
                 self.decisions.append(ClassStuckClosed(card, self.state.clock_ms))
-            elif students != card.students:
-                changed = class_stuck.with_students(card, students, len(active.union(students)))
+            elif (changed := class_stuck.with_students(card, students, len(active.union(students)))) != card:
                 self.state.cards[topic] = changed
                 self.decisions.append(ClassStuckUpdated(changed))
         self._forget_closed_cards()
