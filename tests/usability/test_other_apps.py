@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import csv
 import datetime as dt
 
 import pytest
+from django.urls import reverse
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
 from usability import selectors
 
 MINUTE = dt.timedelta(minutes=1)
+WORDS = "adding-fractions-with-unlike-denominators"
 
 
 @pytest.fixture
@@ -57,3 +60,31 @@ def test_the_stored_card_counts_pupils_who_join_late(room, lesson):
     judge(lesson, 90)
 
     assert room.alerts.get(student=None).details["reason"].startswith("4 of 5 pupils")
+
+
+@pytest.mark.parametrize(
+    ("name", "item", "skill"),
+    [
+        ("311", "item 311", "skill 311"),
+        ("3f2b8c1e-9d4a-4e7b-a1c3-5e6f7a8b9c0d", "item …7a8b9c0d", "skill …7a8b9c0d"),
+        (
+            "lms.example.org/mod/quiz/attempt.php/cmid-48213/question-9",
+            "item …/cmid-48213/question-9",
+            "skill …/cmid-48213/question-9",
+        ),
+        ("algebra/brackets", "item algebra/brackets", "algebra/brackets"),
+        (WORDS, f"item {WORDS}", WORDS),
+    ],
+)
+def test_an_id_is_said_so_that_it_can_be_read_and_is_exported_whole(
+    room, alice, lesson, client, name, item, skill
+):
+    lesson.answers("p0", "---", item=name).answers("p1", "+-" * 5, every_s=6, skill=name)
+    judge(lesson, 100)
+    client.force_login(alice)
+
+    exported = client.get(reverse("portal:signals-csv", args=[room.pk])).getvalue().decode()
+
+    said = {(row["reason"], row["item"], row["skill"]) for row in csv.DictReader(exported.splitlines())}
+    assert (f"3 wrong answers in a row on {item}, no hint opened", name, "") in said
+    assert (f"10 tries at {skill}, never three right in a row", "", name) in said

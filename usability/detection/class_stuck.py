@@ -18,7 +18,7 @@ from usability.detection.detectors.hesitation import Hesitation
 from usability.detection.kinds import STRUGGLE_FAMILIES
 from usability.detection.policy import ClassStuckPolicy
 from usability.detection.signals import Reason, Signal, Strength
-from usability.detection.words import named_item, say
+from usability.detection.words import named_item, named_skill, say
 
 SubjectKind = Literal["item", "skill"]
 
@@ -100,7 +100,7 @@ def with_students(card: ClassCard, students: tuple[str, ...], active_pupils: int
 
 
 def _reason(topic: Topic, count: int, active_pupils: int) -> Reason:
-    where = f"on {named_item(topic.name)}" if topic.kind == "item" else f"at {topic.name}"
+    where = f"on {named_item(topic.name)}" if topic.kind == "item" else f"at {named_skill(topic.name)}"
     return say(
         f"class_stuck_{topic.kind}",
         "{count} of {active} pupils have a struggle signal {where}",

@@ -1,6 +1,11 @@
 """Small pieces of the sentences a teacher reads: behaviour and numbers, never a feeling."""
 
+import re
+
 from usability.detection.signals import Reason
+
+ADDRESS_SHOWN = 32
+_DIGEST = re.compile(r"[0-9a-f-]{24,}([0-9a-f]{8})", re.IGNORECASE)
 
 
 def on_item(item: str) -> str:
@@ -10,12 +15,29 @@ def on_item(item: str) -> str:
 
 def named_item(item: str) -> str:
     """Say "item 8", and "item-8" where the id says already what it names."""
-    return item if item.casefold().startswith("item") else f"item {item}"
+    return shortened(item) if item.casefold().startswith("item") else f"item {shortened(item)}"
+
+
+def named_skill(skill: str) -> str:
+    """Say "fractions", and "skill 311" where the id begins with no word."""
+    short = shortened(skill)
+    return short if short[:1].isalpha() else f"skill {short}"
+
+
+def shortened(name: str) -> str:
+    """Of a UUID or a long address the end, in which those of one app differ. Words stay whole."""
+    name = _DIGEST.sub(r"…\1", name)
+    parts = name.rstrip("/").split("/")
+    if len(name) <= ADDRESS_SHOWN or len(parts) == 1:
+        return name
+    while len(parts) > 1 and len("/".join(parts)) >= ADDRESS_SHOWN:
+        del parts[0]
+    return "…/" + "/".join(parts)
 
 
 def at_skill(skill: str) -> str:
     """Say " at fractions", or nothing where the app names no skill."""
-    return f" at {skill}" if skill else ""
+    return f" at {named_skill(skill)}" if skill else ""
 
 
 def duration(ms: int) -> str:
@@ -37,5 +59,6 @@ def percent(share: float) -> int:
 
 
 def say(key: str, template: str, **params: str | float) -> Reason:
-    """The reason with this key: its English template filled with `params`."""
-    return Reason(key=key, text=template.format(**params), params=params)
+    """The reason with this key: its English template filled with `params`, which keep a `skill` whole."""
+    said = params | {"skill": named_skill(str(params["skill"]))} if "skill" in params else params
+    return Reason(key=key, text=template.format(**said), params=params)

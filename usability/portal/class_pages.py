@@ -69,6 +69,8 @@ HEAD = (
     "help",
     "helped_at",
     "parameters",
+    "item",
+    "skill",
 )
 
 
@@ -113,6 +115,8 @@ def _line(alert: TeacherDashboardAlert, name: str, seat: str) -> tuple[str, ...]
         ", ".join(one.kind for one in helped),
         _time(helped[0].at) if helped else "",
         alert.event.params_version if alert.event else "",
+        str(alert.details.get("item", "")),
+        str(alert.details.get("skill", "")),
     )
 
 
