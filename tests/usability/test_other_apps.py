@@ -11,6 +11,7 @@ from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
 from usability import selectors
+from usability.portal import timeline
 
 MINUTE = dt.timedelta(minutes=1)
 WORDS = "adding-fractions-with-unlike-denominators"
@@ -88,3 +89,13 @@ def test_an_id_is_said_so_that_it_can_be_read_and_is_exported_whole(
     said = {(row["reason"], row["item"], row["skill"]) for row in csv.DictReader(exported.splitlines())}
     assert (f"3 wrong answers in a row on {item}, no hint opened", name, "") in said
     assert (f"10 tries at {skill}, never three right in a row", "", name) in said
+
+
+def test_errors_are_on_the_page_of_a_pupil_whose_app_sends_no_answers(alice, lesson, now):
+    lesson.does(0, "p0", "error", 4)
+    lesson.store()
+
+    page = selectors.student_page("p0", who=alice, since=now - 60 * MINUTE, until=now)
+
+    assert [row.detail for row in timeline.rows_of(page)] == ["4 errors"]
+    assert len(timeline.chart_of(page).wrong) == 1

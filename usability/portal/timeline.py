@@ -70,7 +70,7 @@ def chart_of(page: StudentPage) -> Chart:
     """Place the page's facts on a chart 800 by 306 units."""
     axis = charts.axis(page.since, page.until)
     step = timedelta(seconds=page.bucket_s)
-    most = max((max(bucket.right, bucket.attempts - bucket.right) for bucket in page.buckets), default=0)
+    most = max((max(bucket.right, _wrong(bucket)) for bucket in page.buckets), default=0)
     return Chart(
         title=page.pupil.name,
         axis=axis,
@@ -83,9 +83,9 @@ def chart_of(page: StudentPage) -> Chart:
             if bucket.right
         ),
         wrong=tuple(
-            _answers(axis, bucket, step, bucket.attempts - bucket.right, most, up=False)
+            _answers(axis, bucket, step, _wrong(bucket), most, up=False)
             for bucket in page.buckets
-            if bucket.attempts > bucket.right
+            if _wrong(bucket)
         ),
         hints=tuple(axis.x(bucket.at + step / 2) for bucket in page.buckets if bucket.hints),
         pauses=tuple(_pause(axis, bucket, step) for bucket in page.buckets if bucket.hesitation_s > 0),
@@ -102,6 +102,11 @@ def chart_of(page: StudentPage) -> Chart:
         ),
         now_x=axis.x(page.until),
     )
+
+
+def _wrong(bucket: Bucket) -> int:
+    """Errors too, as on the evidence strip: some apps tell of nothing else."""
+    return bucket.attempts - bucket.right + round(bucket.errors)
 
 
 def _touches(page: StudentPage, episode: Episode) -> bool:
@@ -192,6 +197,8 @@ def _work(bucket: Bucket) -> str:
             _("%(right)d right, %(wrong)d wrong")
             % {"right": bucket.right, "wrong": bucket.attempts - bucket.right}
         )
+    if errors := round(bucket.errors):
+        said.append(ngettext("%(n)d error", "%(n)d errors", errors) % {"n": errors})
     if bucket.hints:
         said.append(ngettext("%(n)d hint", "%(n)d hints", bucket.hints) % {"n": bucket.hints})
     if bucket.hesitation_s:
