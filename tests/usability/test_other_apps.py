@@ -10,7 +10,7 @@ from django.urls import reverse
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
-from usability import selectors
+from usability import selectors, snapshots
 from usability.portal import timeline
 
 MINUTE = dt.timedelta(minutes=1)
@@ -99,3 +99,15 @@ def test_errors_are_on_the_page_of_a_pupil_whose_app_sends_no_answers(alice, les
 
     assert [row.detail for row in timeline.rows_of(page)] == ["4 errors"]
     assert len(timeline.chart_of(page).wrong) == 1
+
+
+def test_backspaces_without_keys_are_a_number_and_no_share(room, alice, raised, lesson, now):
+    lesson.does(60, "p0", "backspace", 12)
+    lesson.store()
+    raised("p0")
+
+    page = selectors.student_page("p0", who=alice, since=now - 60 * MINUTE, until=now, now=now)
+
+    assert [row.detail for row in timeline.rows_of(page)] == ["12 corrections"]
+    assert page.signals[0].strip.marks == ()
+    assert snapshots.take_snapshot(room, APP, lesson.begin, now).correction_rate is None

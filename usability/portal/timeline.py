@@ -205,6 +205,8 @@ def _work(bucket: Bucket) -> str:
         said.append(_("paused %(n)d s") % {"n": round(bucket.hesitation_s)})
     if bucket.correction_share is not None and bucket.keypresses + bucket.backspaces >= 10:
         said.append(_("%(n)d %% corrections") % {"n": round(100 * bucket.correction_share)})
+    elif not bucket.keypresses and (deleted := round(bucket.backspaces)):
+        said.append(ngettext("%(n)d correction", "%(n)d corrections", deleted) % {"n": deleted})
     if bucket.late:
         said.append(_("%(n)d came late") % {"n": bucket.late})
     return ", ".join(said)

@@ -127,7 +127,7 @@ def _correction_bins(
         " FROM usability_metrics WHERE student_id = ANY(%s) AND timestamp > %s AND timestamp <= %s"
         " AND metric_type IN ('keypress', 'backspace') AND metric_value > 0"
         " GROUP BY 1, 2 HAVING sum(metric_value) >= %s"
-        " AND sum(metric_value) FILTER (WHERE metric_type = 'backspace') > 0 ORDER BY 2",
+        " AND bool_or(metric_type = 'backspace') AND bool_or(metric_type = 'keypress') ORDER BY 2",
         [STRIP_BIN_S, ORIGIN, student_ids, begin, until, TYPED_AT_LEAST],
     )
 
@@ -215,7 +215,6 @@ def _add(found: dict[dt.datetime, Counter[str]], rows: Iterable[dict[str, Any]])
 
 
 def _bucket(at: dt.datetime, sums: Counter[str]) -> Bucket:
-    strokes = float(sums["keypresses"] + sums["backspaces"])
     attempts, right = int(sums["attempts"]), int(sums["right"])
     return Bucket(
         at=at,
@@ -227,9 +226,14 @@ def _bucket(at: dt.datetime, sums: Counter[str]) -> Bucket:
         hints=int(sums["hints"]),
         hesitation_s=float(sums["hesitation_s"]),
         late=int(sums["late_rows"]),
-        correction_share=sums["backspaces"] / strokes if strokes else None,
+        correction_share=_correction_share(sums["keypresses"], sums["backspaces"]),
         error_rate=(attempts - right) / attempts if attempts else None,
     )
+
+
+def _correction_share(keypresses: float, backspaces: float) -> float | None:
+    """Of an app that counts backspaces and no keys it is not known, and would always be all."""
+    return backspaces / (keypresses + backspaces) if keypresses else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,9 +254,8 @@ class Totals:
 
     @property
     def correction_share(self) -> float | None:
-        """Backspaces over strokes; None where nothing was typed."""
-        strokes = self.counts.get("keypress", 0) + self.counts.get("backspace", 0)
-        return self.counts.get("backspace", 0) / strokes if strokes else None
+        """Backspaces over strokes; None where no key was counted."""
+        return _correction_share(self.counts.get("keypress", 0), self.counts.get("backspace", 0))
 
     @property
     def hint_rate(self) -> float | None:
