@@ -11,7 +11,7 @@ from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
 from usability import selectors, snapshots
-from usability.portal import timeline
+from usability.portal import charts, timeline
 
 MINUTE = dt.timedelta(minutes=1)
 WORDS = "adding-fractions-with-unlike-denominators"
@@ -111,3 +111,16 @@ def test_backspaces_without_keys_are_a_number_and_no_share(room, alice, raised, 
     assert [row.detail for row in timeline.rows_of(page)] == ["12 corrections"]
     assert page.signals[0].strip.marks == ()
     assert snapshots.take_snapshot(room, APP, lesson.begin, now).correction_rate is None
+
+
+def test_the_strip_of_a_writer_marks_the_corrections_that_are_above_the_usual(room, alice, lesson):
+    for step in range(36):
+        lesson.does(10 * step, "p0", "keypress", 30)
+        lesson.does(10 * step, "p0", "backspace", 2 if step < 24 else 25)
+    judge(lesson, 360)
+
+    (signal,) = selectors.live_class(room.pk, who=alice, now=lesson.at(360)).signals
+
+    kinds = [one.kind for one in charts.placed_on_strip(signal.strip)]
+    assert (kinds[0], kinds[-1]) == ("fill", "over")
+    assert charts.band_on_strip(signal.strip) is not None

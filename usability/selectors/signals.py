@@ -111,8 +111,19 @@ def signal_of(
         undo_until=step_at + dt.timedelta(seconds=UNDO_S) if step_at else None,
         closed_at=alert.closed_at,
         event_id=alert.event_id,
-        strip=(strips or {}).get(alert.student_id or ""),
+        strip=_with_usual((strips or {}).get(alert.student_id or ""), details),
     )
+
+
+def _with_usual(strip: Strip | None, details: Mapping[str, Any]) -> Strip | None:
+    """The pupil's usual share of corrections is known to the signal that is about them."""
+    match details:
+        case {"findings": [*findings]} if strip is not None:
+            for finding in findings:
+                match finding:
+                    case {"numbers": {"usual_low": float(low), "usual_high": float(high)}}:
+                        return replace(strip, usual_low=low, usual_high=high)
+    return strip
 
 
 def _pupil(alert: TeacherDashboardAlert, pupils: Mapping[str, Pupil]) -> Pupil | None:
