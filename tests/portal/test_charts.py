@@ -29,6 +29,12 @@ def test_the_end_of_a_strip_is_on_the_right_and_ten_minutes_ago_on_the_left():
     assert [(one.kind, one.x) for one in placed] == [("right", 268.0), ("wrong", 4.0)]
 
 
+def test_answers_of_one_moment_stand_side_by_side_in_their_order():
+    placed = charts.placed_on_strip(strip(Mark("right", 0), Mark("wrong", 0), Mark("wrong", 0)))
+
+    assert [(one.kind, one.x) for one in placed] == [("right", 260.0), ("wrong", 264.0), ("wrong", 268.0)]
+
+
 def test_what_is_older_than_the_strip_is_left_out():
     assert charts.placed_on_strip(strip(Mark("wrong", 601))) == ()
 

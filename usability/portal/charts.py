@@ -7,13 +7,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 
 from django.utils import timezone
 
-from usability.selectors.shapes import Strip
+from usability.selectors.shapes import Mark, Strip
 
 STRIP_LEFT, STRIP_RIGHT = 4.0, 268.0
 STRIP_FLOOR, STRIP_BAR = 31.0, 60.0
+STRIP_APART = 4.0  # of answers, which are 10 wide: a quiz may hand in twenty in one moment
 TIMELINE_LEFT, TIMELINE_RIGHT = 112.0, 790.0
 HALF_A_LABEL = 18.0  # of a tick, which stands in its middle
 
@@ -34,8 +36,7 @@ def placed_on_strip(strip: Strip) -> tuple[Placed, ...]:
     scale = (STRIP_RIGHT - STRIP_LEFT) / strip.length_s
     has_answers = any(mark.kind in {"right", "wrong"} for mark in strip.marks)
     places = []
-    for mark in strip.marks:
-        x = round(STRIP_RIGHT - mark.at_s * scale, 1)
+    for mark, x in zip(strip.marks, _spread(strip.marks, scale), strict=True):
         if x < STRIP_LEFT:
             continue
         if mark.kind == "pause":
@@ -49,6 +50,17 @@ def placed_on_strip(strip: Strip) -> tuple[Placed, ...]:
         else:
             places.append(Placed(mark.kind, x))
     return tuple(places)
+
+
+def _spread(marks: tuple[Mark, ...], scale: float) -> list[float]:
+    """Each at its time; an answer that the next would hide gives way to the left."""
+    xs = [round(STRIP_RIGHT - mark.at_s * scale, 1) for mark in marks]
+    answers = sorted(
+        (n for n, mark in enumerate(marks) if mark.kind in {"right", "wrong"}), key=xs.__getitem__
+    )
+    for later, earlier in pairwise(reversed(answers)):
+        xs[earlier] = min(xs[earlier], round(xs[later] - STRIP_APART, 1))
+    return xs
 
 
 def band_on_strip(strip: Strip) -> tuple[float, float] | None:
