@@ -49,7 +49,7 @@ log = logging.getLogger("gaia.detection")
 FIRST = 0
 SNAPSHOTS_EVERY = dt.timedelta(seconds=20)
 # A class that has been quiet for so long has had the snapshot of its last window.
-SNAPSHOTS_FOR_S = 3 * snapshots.WINDOW.total_seconds()
+SNAPSHOTS_FOR_S = (3 * snapshots.WINDOW + snapshots.AGAIN_AFTER).total_seconds()
 # One step takes some 0.1 s; when a lesson of a city ends, 1,500 classes are due at once.
 CLASSES_A_STEP = 5
 EFFECTS_EVERY = dt.timedelta(seconds=30)

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 WINDOW = dt.timedelta(minutes=5)
 # A window is taken when rows that were on their way at its end have come.
 GRACE = dt.timedelta(seconds=30)
+# And once more after so long: an app's server may send minutes late, and detection reads what is up to ten.
+AGAIN_AFTER = dt.timedelta(minutes=10)
 _KEY = ("classroom", "app_name", "window_start", "window_end")
 _MEASURED = (
     "student_count",
@@ -98,18 +100,18 @@ def window_before(now: dt.datetime) -> tuple[dt.datetime, dt.datetime]:
 
 
 def take_due(classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime) -> int:
-    """Take the last whole window of each class in which something happened, where it is not there yet."""
-    begin, end = window_before(now)
+    """Take the last whole window of each class in which something happened, and an earlier one for good."""
     taken = 0
     for classroom in Classroom.objects.filter(pk__in=list(classroom_ids)).order_by("pk"):
-        have = set(
-            ClassroomMetricsSnapshot.objects.filter(
-                classroom=classroom, window_start=begin, window_end=end
-            ).values_list("app_name", flat=True)
-        )
-        for app_name in _apps_used(classroom, begin, end) - have:
-            take_snapshot(classroom, app_name, begin, end)
-            taken += 1
+        for after in (AGAIN_AFTER, dt.timedelta()):
+            begin, end = window_before(now - after)
+            if classroom.snapshots.filter(
+                window_start=begin, window_end=end, updated_at__gte=end + after
+            ).exists():
+                continue
+            for app_name in _apps_used(classroom, begin, end):
+                take_snapshot(classroom, app_name, begin, end)
+                taken += 1
     return taken
 
 

@@ -124,3 +124,19 @@ def test_the_strip_of_a_writer_marks_the_corrections_that_are_above_the_usual(ro
     kinds = [one.kind for one in charts.placed_on_strip(signal.strip)]
     assert (kinds[0], kinds[-1]) == ("fill", "over")
     assert charts.band_on_strip(signal.strip) is not None
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_answers_that_come_minutes_late_are_in_the_snapshot_of_their_time(room, now, has_keys):
+    begin, end = snapshots.window_before(now - 10 * MINUTE)
+    lesson = Lesson(room, begin)
+    if has_keys:
+        lesson.does(10, "p0", "keypress", 10)
+        lesson.store()
+    snapshots.take_due([room.pk], now=end + snapshots.GRACE)
+    room.snapshots.update(updated_at=end + snapshots.GRACE)
+    lesson.answers("p0", "+---", begin_s=260, delay_s=120).store()
+
+    taken = [snapshots.take_due([room.pk], now=now) for _ in range(2)]
+
+    assert (taken, room.snapshots.get().error_rate) == ([1, 0], 0.75)
