@@ -53,14 +53,15 @@ def take_snapshot(
 ) -> ClassroomMetricsSnapshot:
     """The snapshot of that class, app and window, written or written anew. Rates of nothing are None.
 
-    `average_frustration_level` is the mean, over the pupils active in the window, of their gravest signal's
-    severity: 0 none, 1 low, to 4 critical. Raises ValueError for a window that ends before it begins.
+    `average_frustration_level` is the mean, over the pupils active or with a signal in the window, of their gravest
+    signal's severity: 0 none, 1 low, to 4 critical. Raises ValueError for a window that ends before it begins.
     """
     if window_end <= window_start:
         raise ValueError(f"the window ends at {window_end}, before or when it begins ({window_start})")
     pupils = pupils_of(classroom.pk)
     totals = totals_of(pupils, since=window_start, until=window_end, app_name=app_name)
     worst = _worst_severities(pupils, app_name, window_start, window_end)
+    present = totals.pupils.union(worst)
     row = ClassroomMetricsSnapshot(
         classroom=classroom,
         app_name=app_name,
@@ -69,7 +70,7 @@ def take_snapshot(
         student_count=len(pupils),
         active_count=totals.active,
         struggling_student_count=len(worst),
-        average_frustration_level=sum(worst.values()) / totals.active if totals.active else None,
+        average_frustration_level=sum(worst.values()) / len(present) if present else None,
         average_satisfaction_rating=_average_rating(pupils, app_name, window_start, window_end),
         error_rate=totals.error_rate,
         correction_rate=totals.correction_share,

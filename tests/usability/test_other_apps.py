@@ -10,7 +10,7 @@ from django.urls import reverse
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
-from usability import selectors, snapshots
+from usability import selectors, services, snapshots
 from usability.portal import charts, timeline
 
 MINUTE = dt.timedelta(minutes=1)
@@ -140,3 +140,20 @@ def test_answers_that_come_minutes_late_are_in_the_snapshot_of_their_time(room, 
     taken = [snapshots.take_due([room.pk], now=now) for _ in range(2)]
 
     assert (taken, room.snapshots.get().error_rate) == ([1, 0], 0.75)
+
+
+def test_the_mean_severity_stays_on_its_scale_where_pupils_with_a_signal_send_nothing(room, lesson, now):
+    lesson.answers("p0", "+").store()
+    for pupil in ("p1", "p2", "p3"):
+        services.record_event(
+            student_id=pupil,
+            app_name=APP,
+            event_type="accuracy",
+            severity="critical",
+            details={},
+            detected_at=lesson.begin,
+        )
+
+    snapshot = snapshots.take_snapshot(room, APP, lesson.begin, now)
+
+    assert snapshot.average_frustration_level == 3

@@ -240,12 +240,17 @@ def _correction_share(keypresses: float, backspaces: float) -> float | None:
 class Totals:
     """Sums over many pupils in one stretch of time."""
 
-    active: int
+    pupils: frozenset[str]
     counts: dict[str, float]
     attempts: int
     right: int
     hesitations: int
     last_received: dt.datetime | None
+
+    @property
+    def active(self) -> int:
+        """Of how many pupils anything came."""
+        return len(self.pupils)
 
     @property
     def error_rate(self) -> float | None:
@@ -286,7 +291,7 @@ SELECT metric_type, CASE WHEN metric_type IN ('answer', 'hint') THEN sum(n) ELSE
   sum(right_answers)::bigint, max(last_received)
 FROM ({parts}) AS part GROUP BY metric_type ORDER BY metric_type
 """
-_ACTIVE = "SELECT count(DISTINCT student_id) FROM ({parts}) AS part"
+_ACTIVE = "SELECT DISTINCT student_id FROM ({parts}) AS part"
 _LAST = "SELECT max(last_received) FROM ({parts}) AS part"
 
 
@@ -315,9 +320,8 @@ def totals_of(
     """
     parts, asked = _parts(student_ids, since, until, app_name)
     rows = _rows(_TOTALS.format(parts=parts), asked)
-    active = _rows(_ACTIVE.format(parts=parts), asked)[0][0]
     return Totals(
-        active=active,
+        pupils=frozenset(row[0] for row in _rows(_ACTIVE.format(parts=parts), asked)),
         counts={metric_type: float(total) for metric_type, total, *_ in rows},
         attempts=sum(count for metric_type, _, count, *_ in rows if metric_type == "answer"),
         right=sum(right for *_, right, _ in rows),
