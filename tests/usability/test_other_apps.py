@@ -157,3 +157,14 @@ def test_the_mean_severity_stays_on_its_scale_where_pupils_with_a_signal_send_no
     snapshot = snapshots.take_snapshot(room, APP, lesson.begin, now)
 
     assert snapshot.average_frustration_level == 3
+
+
+def test_the_wrong_answers_of_a_day_are_a_share_of_its_answers_whenever_they_came(room, alice, now):
+    lesson = Lesson(room, now.replace(hour=0, minute=0, second=0))
+    lesson.answers("p0", "+" * 19, every_s=0).answers("p1", "-", begin_s=305).store()
+    for begin_s in (0, 300, 600):
+        snapshots.take_snapshot(room, APP, lesson.at(begin_s), lesson.at(begin_s + 300))
+
+    (day,) = selectors.trends(room.pk, who=alice, since=lesson.begin, until=lesson.at(900), step="day").spans
+
+    assert day.error_rate == pytest.approx(1 / 20)

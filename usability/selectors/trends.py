@@ -183,9 +183,10 @@ WITH spans AS (
   WHERE classroom_id = %(room)s AND created_at >= %(since)s AND created_at < %(until)s GROUP BY 1
 ), errors AS (
   SELECT width_bucket(window_start, %(begins)s::timestamptz[]) AS span,
-         avg(error_rate) AS error_rate
-  FROM classroom_metrics_snapshots
-  WHERE classroom_id = %(room)s AND window_start >= %(since)s AND window_start < %(until)s GROUP BY 1
+         sum(error_rate * answers) / sum(answers) AS error_rate
+  FROM classroom_metrics_snapshots, greatest((snapshot_data->>'attempts')::float, 1) AS answers
+  WHERE classroom_id = %(room)s AND window_start >= %(since)s AND window_start < %(until)s
+    AND error_rate IS NOT NULL GROUP BY 1
 )
 SELECT starts_on,
        (SELECT count(DISTINCT student_id) FROM usability_enrollment
