@@ -86,6 +86,21 @@ def test_an_answer_that_the_next_page_has_overtaken_took_no_known_time():
     assert opened(pupil, 420) == []
 
 
+def test_who_sends_five_minutes_of_work_batch_by_batch_was_not_idle_between_two():
+    pupil = Pupil()
+    for at_s in range(0, 300, 10):
+        pupil.does(at_s, "keypress", 30, delay_s=300 - at_s + at_s // 50 * 2)
+
+    assert opened(pupil, 340) == []
+
+
+def test_who_sends_old_work_and_then_nothing_is_idle():
+    pupil = Pupil().does(0, "keypress", 30, delay_s=200)
+
+    assert opened(pupil, 204) == []
+    assert [family for family, _ in opened(pupil, 206)] == [SignalFamily.PAUSE]
+
+
 SENT = st.tuples(
     st.sampled_from([0.0, 0.5, 4.0, 31.0, 140.0]),
     st.sampled_from([*MetricType, *["answer"] * 8]),

@@ -46,6 +46,8 @@ from usability.detection.signals import Evidence, Reason, Signal
 FORMAT = 6  # of a snapshot; one of another format is not read
 REORDER_MS = 1000
 GATHER_MS = 250
+BACKLOG_MS = 30_000  # who sends what is so old catches up after a time without network or server
+BACKLOG_GAP_MS = 5_000  # and is given so long for the next batch before the silence since counts
 PENDING_LIMIT = 5000  # observations of one pupil waiting for their turn
 AT_ONCE_IDS = 16
 ACTIVE_MS = 300_000  # a pupil counts as active for so long after the last activity
@@ -406,7 +408,7 @@ class _Room:
         while desk.pending and _settles_at(desk.pending[0]) <= clock_ms:
             self._fold_next(desk, plan)
         student, horizon_ms = desk.student, clock_ms - REORDER_MS
-        if student.due_ms <= horizon_ms or student.plan is not plan:
+        if _timers_at(desk) <= clock_ms or student.plan is not plan:
             happenings = self._run_timers(student, horizon_ms, plan)
             if happenings:
                 self._tell(desk, happenings)
@@ -666,11 +668,19 @@ _DECISIONS: dict[str, type[EpisodeOpened] | type[EpisodeUpdated] | type[EpisodeE
 
 def _due(desk: Desk) -> int:
     """The clock time at which a desk has something to do next."""
-    due, forget_ms = desk.student.due_ms + REORDER_MS, desk.seen_ms + engine.FORGET_MS
-    due = min(due, forget_ms)
+    due = min(_timers_at(desk), desk.seen_ms + engine.FORGET_MS)
     if desk.pending and (settles_ms := _settles_at(desk.pending[0])) < due:
         return settles_ms
     return due
+
+
+def _timers_at(desk: Desk) -> int:
+    """The clock time at which the pupil's next timer runs, unless an observation comes first."""
+    due_ms = desk.student.due_ms + REORDER_MS
+    if due_ms >= desk.seen_ms + BACKLOG_GAP_MS:
+        return due_ms
+    latest_ms = max(desk.student.watermark_ms, desk.pending[-1].at_ms if desk.pending else 0)
+    return desk.seen_ms + BACKLOG_GAP_MS if desk.seen_ms - latest_ms > BACKLOG_MS else due_ms
 
 
 def _settles_at(observation: Observation) -> int:
