@@ -101,6 +101,49 @@ def test_who_sends_old_work_and_then_nothing_is_idle():
     assert [family for family, _ in opened(pupil, 206)] == [SignalFamily.PAUSE]
 
 
+def test_hints_in_the_page_are_known_to_the_wrong_answers_that_they_overtook():
+    def lesson(delay_s):
+        pupil = typing(300).does(5, "hint").does(15, "hint").does(35, "hint")
+        return pupil.answers("-----", every_s=20, delay_s=delay_s)
+
+    assert [text for _, text in opened(lesson(60), 300)] == [
+        "3 wrong answers in a row, 2 hints opened",
+        "3 wrong answers and no hint opened; 0 of the last 5 answers right",
+    ]
+    assert opened(lesson(60), 300) == opened(lesson(0), 300)
+
+
+def test_a_hint_from_before_a_streak_is_not_counted_in_it():
+    pupil = Pupil().does(5, "hint", delay_s=20).answers("---", every_s=20)
+
+    assert opened(pupil, 100) == [(SignalFamily.ACCURACY, "3 wrong answers in a row, no hint opened")]
+
+
+def test_wrong_answers_from_before_a_completion_begin_nothing_after_it():
+    pupil = typing(300).does(1, "hint").answers("------", every_s=6, delay_s=60).does(45, "completion")
+
+    assert opened(pupil, 300) == []
+
+
+@pytest.mark.parametrize(
+    ("overtaken", "struggle", "value", "every_s"),
+    [
+        ("answer", "hint", 1, 1),
+        ("answer", "error", 1, 1),
+        ("completion", "answer", 0, 6),
+        ("completion", "rage_click", 1, 1),
+    ],
+)
+def test_what_was_overtaken_ends_nothing_that_began_after_it(overtaken, struggle, value, every_s):
+    def lesson(delay_s):
+        pupil = Pupil().does(1, "hint").does(10, overtaken, delay_s=delay_s).does(25, "click")
+        for number in range(6):
+            pupil.does(41 + number * every_s, struggle, value)
+        return story(run(pupil, until_s=600)[1])
+
+    assert lesson(31 + 6 * every_s) == lesson(0) != []
+
+
 SENT = st.tuples(
     st.sampled_from([0.0, 0.5, 4.0, 31.0, 140.0]),
     st.sampled_from([*MetricType, *["answer"] * 8]),

@@ -92,7 +92,7 @@ class ClickDetector(Detector[ClickState, ClickParams]):
         return self._ended(state, due) if due is not None and due <= now_ms else (state, NOTHING)
 
     def _ended(self, state: ClickState, at_ms: int) -> tuple[ClickState, tuple[Signal, ...]]:
-        if not state.counts:
+        if not state.counts or at_ms < (state.since_ms or state.counts[0][0]):
             return state, NOTHING
         cleared = msgspec.structs.replace(self.cleared(at_ms, REPEATED), family=SignalFamily.ACCURACY)
         return ClickState(elements=state.elements), (cleared,) if state.since_ms else NOTHING

@@ -17,6 +17,7 @@ from usability.detection.signals import Evidence, Signal, Strength, newest
 from usability.detection.words import hints_opened, on_item, say
 
 COUNT_LIMIT = 1000  # what one folded observation may add
+HINTS_KEPT = 8
 
 
 class ErrorStreakParams(Params, frozen=True, kw_only=True):
@@ -39,6 +40,9 @@ class ErrorStreakState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     skill: str = ""
     ids: tuple[str, ...] = ()
     is_raised: bool = False
+    # For errors that were overtaken: the last success, and the hints since the last answer or error.
+    succeeded_ms: int = 0
+    hints_ms: tuple[int, ...] = ()
 
 
 class ErrorStreak(Detector[ErrorStreakState, ErrorStreakParams]):
@@ -54,19 +58,21 @@ class ErrorStreak(Detector[ErrorStreakState, ErrorStreakParams]):
     ) -> tuple[ErrorStreakState, tuple[Signal, ...]]:
         if is_failed_completion(observation):
             return state, NOTHING
-        kind = observation.metric_type
+        kind, at_ms = observation.metric_type, observation.at_ms
         if kind == MetricType.HINT:
-            return (
-                (msgspec.structs.replace(state, hints=state.hints + 1), NOTHING)
-                if state.count
-                else (state, NOTHING)
-            )
+            hints = state.hints + (0 < state.since_ms <= at_ms)
+            hints_ms = (*state.hints_ms, at_ms)[-HINTS_KEPT:]
+            return msgspec.structs.replace(state, hints=hints, hints_ms=hints_ms), NOTHING
+        if at_ms < state.succeeded_ms:
+            return state, NOTHING
+        hints_ms = state.hints_ms and tuple(each for each in state.hints_ms if each > at_ms)
         if kind == MetricType.COMPLETION or (kind == MetricType.ANSWER and observation.correct):
-            return self._ended(state, observation.at_ms)
+            state = msgspec.structs.replace(state, succeeded_ms=at_ms, hints_ms=hints_ms)
+            return (state, NOTHING) if at_ms < state.since_ms else self._ended(state, at_ms)
         added = 1 if kind == MetricType.ANSWER else min(int(observation.value), COUNT_LIMIT)
         if added <= 0:
             return state, NOTHING
-        grown = _grown(state, observation, added)
+        grown = _grown(state, observation, added, hints_ms)
         if grown.count < params.warn:
             return grown, NOTHING
         raised = msgspec.structs.replace(grown, is_raised=True)
@@ -85,7 +91,8 @@ class ErrorStreak(Detector[ErrorStreakState, ErrorStreakParams]):
         return self._ended(state, due) if due is not None and due <= now_ms else (state, NOTHING)
 
     def _ended(self, state: ErrorStreakState, at_ms: int) -> tuple[ErrorStreakState, tuple[Signal, ...]]:
-        return ErrorStreakState(), (self.cleared(at_ms),) if state.is_raised else NOTHING
+        after = ErrorStreakState(succeeded_ms=state.succeeded_ms, hints_ms=state.hints_ms)
+        return after, (self.cleared(at_ms),) if state.is_raised else NOTHING
 
     def _signal(self, state: ErrorStreakState, params: ErrorStreakParams) -> Signal:
         noun = "wrong answers" if state.answers == state.count else "errors"
@@ -113,19 +120,23 @@ class ErrorStreak(Detector[ErrorStreakState, ErrorStreakParams]):
         )
 
 
-def _grown(state: ErrorStreakState, observation: Observation, added: int) -> ErrorStreakState:
+def _grown(
+    state: ErrorStreakState, observation: Observation, added: int, later_hints_ms: tuple[int, ...]
+) -> ErrorStreakState:
     is_first = state.count == 0
     return ErrorStreakState(
         count=state.count + added,
         answers=state.answers + (added if observation.metric_type == MetricType.ANSWER else 0),
-        hints=state.hints,
+        hints=len(later_hints_ms) if is_first else state.hints,
         since_ms=observation.at_ms if is_first else state.since_ms,
-        last_ms=observation.at_ms,
+        last_ms=max(state.last_ms, observation.at_ms),
         # A streak over several items belongs to none of them.
         item=observation.item if is_first or state.item == observation.item else "",
         skill=observation.skill if is_first or state.skill == observation.skill else "",
         ids=newest(state.ids, observation.id),
         is_raised=state.is_raised,
+        succeeded_ms=state.succeeded_ms,
+        hints_ms=later_hints_ms,
     )
 
 

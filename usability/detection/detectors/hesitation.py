@@ -96,6 +96,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
         has_succeeded = is_done and not is_failed_completion(observation)
         if observation.at_ms < state.last_ms:  # it was overtaken, and ends no gap
             state = msgspec.structs.replace(state, typed=0 if kind in HANDED_IN else state.typed)
+            # Later pauses end too: where answers are so late, those that would excuse them are still on their way.
             return self._calm(state, observation.at_ms) if has_succeeded else (state, NOTHING)
         gap_ms = observation.at_ms - state.last_ms if state.is_open and not state.has_reports else 0
         signals: tuple[Signal, ...] = NOTHING

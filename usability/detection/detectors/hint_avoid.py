@@ -38,6 +38,7 @@ class HintAvoidState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_ms: int = 0
     ids: tuple[str, ...] = ()
     is_raised: bool = False
+    from_ms: int = 0  # the last hint or completion: wrong answers that it has overtaken are over
 
 
 class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
@@ -58,13 +59,13 @@ class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
         if is_failed_completion(observation):
             return state, NOTHING
         at_ms = observation.at_ms
-        if observation.metric_type == MetricType.HINT:
-            return self._ended(msgspec.structs.replace(state, has_hints=True), at_ms)
-        if observation.metric_type == MetricType.COMPLETION:
-            return self._ended(state, at_ms)
+        if observation.metric_type != MetricType.ANSWER:
+            has_hints = state.has_hints or observation.metric_type == MetricType.HINT
+            state = msgspec.structs.replace(state, has_hints=has_hints, from_ms=max(state.from_ms, at_ms))
+            return (state, NOTHING) if at_ms < state.since_ms else self._ended(state, at_ms)
         answers = (*state.answers, bool(observation.correct))[-params.window :]
         state = msgspec.structs.replace(state, answers=answers)
-        if observation.correct:
+        if observation.correct or at_ms < state.from_ms:
             return self._ended(state, at_ms)
         signals: tuple[Signal, ...] = NOTHING
         if state.item != observation.item:
@@ -98,7 +99,7 @@ class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
         return self._ended(state, due) if due is not None and due <= now_ms else (state, NOTHING)
 
     def _ended(self, state: HintAvoidState, at_ms: int) -> tuple[HintAvoidState, tuple[Signal, ...]]:
-        after = HintAvoidState(has_hints=state.has_hints, answers=state.answers)
+        after = HintAvoidState(has_hints=state.has_hints, answers=state.answers, from_ms=state.from_ms)
         return after, (self.cleared(at_ms),) if state.is_raised else NOTHING
 
     def _signal(self, state: HintAvoidState, observation: Observation, params: HintAvoidParams) -> Signal:

@@ -49,7 +49,8 @@ class HintRush(Detector[HintRushState, HintRushParams]):
         self, state: HintRushState, observation: Observation, params: HintRushParams
     ) -> tuple[HintRushState, tuple[Signal, ...]]:
         if observation.metric_type != MetricType.HINT:
-            return self._ended(state, observation.at_ms)
+            is_earlier = observation.at_ms < state.since_ms
+            return (state, NOTHING) if is_earlier else self._ended(state, observation.at_ms)
         took_ms = observation.duration_ms
         if took_ms is None:
             took_ms = observation.at_ms - state.last_ms
