@@ -144,6 +144,39 @@ def test_what_was_overtaken_ends_nothing_that_began_after_it(overtaken, struggle
     assert lesson(31 + 6 * every_s) == lesson(0) != []
 
 
+def test_an_answer_of_a_new_session_from_before_the_app_was_left_brings_nobody_back():
+    pupil = Pupil(session_id="page").does(5, "keypress").does(12, "blur")
+    pupil.session_id = "registration"
+    pupil.does(10, "answer", 0, delay_s=20)
+
+    assert [family for family, _ in opened(pupil, 200)] == [SignalFamily.AWAY]
+
+
+def test_an_answer_from_before_the_pupil_went_to_another_app_begins_no_silence():
+    here = typing(30).does(20, "answer", 0, delay_s=60)
+    there = Pupil(app_name="reading").does(40, "keypress").does(50, "completion")
+
+    assert story(run(here, there, until_s=400)[1]) == []
+
+
+def test_what_is_forgotten_by_the_time_it_comes_does_not_end_before_it_was_shown():
+    pupil = typing(200)
+    for at_s in (10, 11, 12):
+        pupil.does(at_s, "hint", delay_s=100)
+
+    moments = [at_s for at_s, *_ in story(run(pupil, until_s=200)[1])]
+
+    assert moments == sorted(moments) != []
+
+
+def test_the_strip_is_in_the_order_of_time():
+    _, decisions = run(typing(100).answers("---", every_s=20, delay_s=30), until_s=100)
+
+    moments = [point.at_ms for point in decisions[0].episode.strip]
+
+    assert moments == sorted(moments) != []
+
+
 SENT = st.tuples(
     st.sampled_from([0.0, 0.5, 4.0, 31.0, 140.0]),
     st.sampled_from([*MetricType, *["answer"] * 8]),

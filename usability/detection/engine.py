@@ -61,6 +61,7 @@ class StudentState(msgspec.Struct, array_like=True):
     lull_ms: int = 0  # when the class was last seen to share this pupil's absence
     has_own_reason: bool = False  # to stop: the last activity was a completion or a wrong answer
     outcome_watermarks: dict[str, tuple[int, str]] = {}  # by metric type
+    elsewhere_ms: int = 0  # when the pupil was last found at another app or in another session
 
     def copied(self) -> "StudentState":
         """A copy whose lists may be changed."""
@@ -182,12 +183,13 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
             not observation.correct if kind == MetricType.ANSWER else kind == MetricType.COMPLETION
         )
     student.strip = extended(student.strip, observation)
-    signals = _told(student, audience.in_turn, observation)
+    listeners = audience.in_turn
+    if at_ms < student.elsewhere_ms:  # it would begin a silence that is known to be none
+        listeners = tuple(each for each in listeners if each.slot not in ABSENCE_SLOTS)
+    signals = _told(student, listeners, observation)
     if kind == MetricType.ANSWER and observation.skill:
         signals += _told_practice(student, audience.of_practice, observation, norms)
     if signals:
-        if at_ms < student.watermark_ms:  # it was overtaken, and an episode's time does not run back
-            signals = [msgspec.structs.replace(signal, at_ms=student.watermark_ms) for signal in signals]
         happenings += _heard(student, signals, ready)
     student.due_ms = _next_due(student, ready)
     return happenings
@@ -223,6 +225,7 @@ def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happenin
     """The pupil is at another app or in another session: until something is done here, silence says nothing."""
     if student.plan is not ready:
         _plan_timers(student, ready)
+    student.elsewhere_ms = at_ms
     for slot in ABSENCE_SLOTS:
         student.states[slot] = DETECTORS[slot].start()
     over = [
@@ -348,6 +351,10 @@ def _told_practice(
 
 def _heard(student: StudentState, signals: list[Signal], ready: Plan) -> list[Happening]:
     """Hand the signals of one moment to their families, each family's together."""
+    # What was overtaken, and its timers, take no episode's time back behind what is folded.
+    signals = [
+        msgspec.structs.replace(signal, at_ms=max(signal.at_ms, student.watermark_ms)) for signal in signals
+    ]
     happenings: list[Happening] = [
         signal
         for signal in signals
@@ -421,7 +428,7 @@ def _leave(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
 def _begin_session(student: StudentState, observation: Observation, ready: Plan) -> list[Happening]:
     """The silence before a new session was no pause. What the pupil struggles with is still there."""
     student.session_ids = (*student.session_ids, observation.session_id)[-SESSIONS_KEPT:]
-    if observation.at_ms < student.last_activity_ms:
+    if observation.at_ms < student.watermark_ms:
         return []
     return end_absence(student, observation.at_ms, ready)
 

@@ -1,5 +1,6 @@
 """The evidence strip: what a pupil did in the last minutes, small enough to be stored with an episode."""
 
+from operator import attrgetter
 from typing import Literal
 
 import msgspec
@@ -50,8 +51,9 @@ def extended(strip: tuple[StripPoint, ...], observation: Observation) -> tuple[S
 
 
 def shown(strip: tuple[StripPoint, ...], now_ms: int) -> tuple[StripPoint, ...]:
-    """The part of the strip that is not older than ten minutes."""
-    return tuple(point for point in strip if point.at_ms > now_ms - STRIP_MS)
+    """The part of the strip that is not older than ten minutes, in the order of time."""
+    recent = (point for point in strip if point.at_ms > now_ms - STRIP_MS)
+    return tuple(sorted(recent, key=attrgetter("at_ms")))
 
 
 def _typed(strip: tuple[StripPoint, ...], observation: Observation) -> tuple[StripPoint, ...]:
