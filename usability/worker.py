@@ -27,7 +27,7 @@ import time
 import uuid
 from bisect import bisect_right
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
@@ -92,10 +92,9 @@ BROKEN_FOR_S = 30.0
 SET_BACK_EVERY_S = 600.0
 # A room whose row is locked rests for as long as it has been so: a tap has it for a moment, an import for a minute.
 LOCKED_REST_MOST_S = 1.0
-# Decisions so much older than what the predecessor had judged were written by it.
+# What was decided so long before the predecessor's clock stopped was written by it. The rest is known by name and revision.
 REPEATED = dt.timedelta(seconds=60)
 BLOCK_MS = 100
-_ALWAYS = 1 << 62
 
 STEP_SECONDS = Histogram(
     "gaia_detection_step_seconds",
@@ -558,18 +557,25 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
     until_ms = now_ms
     if later or room.unread_after is not None:
         until_ms = min(now_ms, now_slice[-1].received_ms if now_slice else room.state.clock_ms)
-    state, found = room_fold.step(
-        room.state,
-        map(observation_of, now_slice),
-        now_ms=until_ms,
+    step = partial(
+        room_fold.step,
         roster=room.policy.roster,
         profile=room.policy.profile,
         app_profiles=room.policy.app_profiles,
         controls=room.policy.controls,
     )
+    state = room.state
+    if room.repeated_before is not None:
+        # A rebuilt beginning can only differ from what was at the far end of the look-back; this keeps it out. By the
+        # clock, not by a decision's own time: that of a late answer is old, and nobody has written it.
+        written_ms = min(until_ms, to_ms(room.repeated_before - REPEATED))
+        written = bisect_right(now_slice, written_ms, key=attrgetter("received_ms"))
+        state, _ = step(state, map(observation_of, now_slice[:written]), now_ms=written_ms)
+        now_slice = now_slice[written:]
+    state, found = step(state, map(observation_of, now_slice), now_ms=until_ms)
     left_out = [one for one in found if isinstance(one, room_fold.LeftOut)]
     decided = [one for one in found if not isinstance(one, room_fold.LeftOut)]
-    return Folded(room, state, _not_repeated(decided, room.repeated_before), left_out, later)
+    return Folded(room, state, decided, left_out, later)
 
 
 def _is_set_back(room: Room, now: dt.datetime) -> bool:
@@ -587,31 +593,6 @@ def _tell_left_out(room: Room, left_out: room_fold.LeftOut) -> None:
     LEFT_OUT.inc()
     about = {"classroom": str(room.classroom_id), "metric_type": left_out.metric_type}
     log.error("observation_left_out", extra={**about, "error": left_out.error})
-
-
-def _not_repeated(found: list[Decision], judged_until: dt.datetime | None) -> list[Decision]:
-    """Without decisions that the predecessor has certainly written. The rest is known by name and revision.
-
-    A rebuilt beginning can only differ from what was at the far end of the look-back; this keeps it out.
-    """
-    if judged_until is None:
-        return found
-    since_ms = to_ms(judged_until - REPEATED)
-    return [decision for decision in found if _moment_ms(decision) >= since_ms]
-
-
-def _moment_ms(decision: Decision) -> int:
-    match decision:
-        case room_fold.Recovered(at_ms=at_ms) | room_fold.ClassStuckClosed(at_ms=at_ms):
-            return at_ms
-        case room_fold.ClassStuckOpened(card=card):
-            return card.opened_ms
-        case room_fold.ClassStuckUpdated():
-            return _ALWAYS  # it says what is so now, however old its card is
-        case room_fold.AppHealth(signal=signal):
-            return signal.at_ms
-        case _:
-            return decision.episode.changed_ms
 
 
 def _decoded(checkpoint: RoomCheckpoint | None, now: dt.datetime) -> ClassroomState | None:

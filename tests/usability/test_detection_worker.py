@@ -154,6 +154,25 @@ def test_without_checkpoints_the_rows_alone_give_the_same(room, dies_at_s):
     assert outcome() == expected
 
 
+@pytest.mark.no_cover
+@pytest.mark.parametrize("has_checkpoint", [True, False])
+def test_a_successor_writes_what_follows_from_answers_that_came_late_while_nobody_read(room, has_checkpoint):
+    lesson = Lesson(room, begin_of_lesson()).answers("p1", "---")
+    lesson.does(40, "p1", "answer", 1, delay_s=82)
+    expected = undisturbed(lesson)
+    clock = Clock(lesson.begin)
+    store = arriving(lesson.rows)
+    run_until(worker_at(clock, "first"), clock, lesson.at(120), step_s=2, before_step=store)
+    let_leases_pass()
+    if not has_checkpoint:
+        RoomCheckpoint.objects.all().delete()
+    clock.now += dt.timedelta(seconds=4)
+    run_until(worker_at(clock, "second"), clock, lesson.at(240), step_s=2, before_step=store)
+
+    assert outcome() == expected
+    assert TeacherDashboardAlert.objects.get().state == "resolved"
+
+
 def let_leases_pass() -> None:
     """As if the lease's time had gone by, of partitions and of workers alike."""
     long_ago = timezone.now() - dt.timedelta(minutes=1)
