@@ -22,6 +22,7 @@ from redis.exceptions import RedisError
 
 from coordination import selectors
 from gaia_site.background import in_database
+from gaia_site.broker import new_channel_in
 
 log = logging.getLogger("gaia.push")
 
@@ -99,10 +100,7 @@ async def given_up() -> AsyncIterator[str]:
     layer = get_channel_layer()
     while True:
         try:
-            # Whether it is there: the layer keeps a queue of each subscription that fails, 3 KB for ever.
-            await layer.send("nobody", {})
-            channel = await layer.new_channel()
-            await layer.group_add(GIVEN_UP, channel)
+            channel = await new_channel_in(layer, GIVEN_UP)
         except (OSError, RedisError):
             await asyncio.sleep(BROKER_REST_S)
             continue

@@ -33,3 +33,12 @@ class ListeningParser(DefaultParser):  # type: ignore[misc, valid-type]
 def must_take_writes(client: Redis) -> None:
     """Raises RedisError. A replica answers PING, and so does a server that is full."""
     client.set("gaia:ready", "", ex=1)
+
+
+async def new_channel_in(layer: Any, group: str) -> str:
+    """A new channel of the channel layer that hears the group. Raises OSError or RedisError."""
+    # Whether it is there: the layer keeps a queue of each subscription that fails, 3 KB for ever.
+    await layer.send("nobody", {})
+    channel: str = await layer.new_channel()
+    await layer.group_add(group, channel)
+    return channel

@@ -21,6 +21,8 @@ from django.db import transaction
 from prometheus_client import Counter
 from redis.exceptions import RedisError
 
+from gaia_site.broker import new_channel_in
+
 if TYPE_CHECKING:
     import uuid
     from collections.abc import Callable
@@ -91,17 +93,13 @@ async def listen(classroom_id: uuid.UUID, heard: Callable[[], None], joined: asy
 
 
 async def _join(group: str) -> str:
-    """A new channel in the group. All classrooms rest together: the layer keeps a queue of each try that failed."""
+    """A new channel in the group. All classrooms rest together."""
     global _rests_until_s  # noqa: PLW0603  one memory a process
-    layer = get_channel_layer()
     while True:
         if (left_s := _rests_until_s - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
             continue
         try:
-            channel = await layer.new_channel()
-            await layer.group_add(group, channel)
+            return await new_channel_in(get_channel_layer(), group)
         except (OSError, RedisError):
             _rests_until_s = time.monotonic() + REST_S
-        else:
-            return channel
