@@ -4,7 +4,9 @@ The state machine decides; these tables are its projection (`coordination.projec
 but for lessons' and projects' descriptions and for tasks' payloads and results, which live here alone.
 """
 
+import json
 import uuid
+from collections import defaultdict
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 
@@ -13,6 +15,7 @@ from django.conf import settings
 from django.core.validators import MaxValueValidator, MinValueValidator, RegexValidator
 from django.db import models
 from django.db.models import Count, Exists, ExpressionWrapper, F, Func, OuterRef, Q
+from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Least, Now
 from django.utils import timezone
 
@@ -492,11 +495,15 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
         Kinds of tasks are held against kinds of sessions: row against row would be billions of comparisons.
         """
         due, active = self.due(now), ClaudeSession.objects.active(now)
-        offers = [(tier, set(has)) for tier, has in active.values_list("tier", "capabilities").distinct()]
+        of_tier, having = defaultdict[str, set[int]](set), defaultdict[str, set[int]](set)
+        for offer, (tier, has) in enumerate(active.values_list("tier", "capabilities").distinct()):
+            for offers in (of_tier[""], of_tier[tier], *(having[name] for name in has)):
+                offers.add(offer)
         wishes = due.order_by().values_list("required_tier", "required_capabilities").distinct()
         unmet: dict[str, list[list[str]]] = {}
         for wanted, needs in wishes:
-            if not any(wanted in ("", tier) and has.issuperset(needs) for tier, has in offers):
+            fewest, *others = sorted((of_tier[wanted], *(having[name] for name in needs)), key=len)
+            if not fewest.intersection(*others):
                 unmet.setdefault(wanted, []).append(needs)
         found = Q(target_session__isnull=False) & ~Q(
             Q(required_tier="") | Q(required_tier=F("target_session__tier")),
@@ -504,7 +511,9 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
             required_capabilities__contained_by=F("target_session__capabilities"),
         )
         for wanted, kinds_of_needs in unmet.items():
-            found |= Q(required_tier=wanted, required_capabilities__in=kinds_of_needs)
+            # As one parameter: a statement takes 65,535.
+            kinds_given = RawSQL("SELECT jsonb_array_elements(%s::jsonb)", [json.dumps(kinds_of_needs)])
+            found |= Q(required_tier=wanted, required_capabilities__in=kinds_given)
         return due.filter(found)
 
     def for_lesson(self, lesson_id: uuid.UUID) -> "DistributedTaskQuerySet":

@@ -257,6 +257,17 @@ def test_the_index_leads_to_the_tasks_that_suit_no_session_while_others_are_work
     assert set(client.get(told[1].replace("&amp;", "&")).context["cl"].result_list) == set(tasks)
 
 
+def test_any_number_of_kinds_of_tasks_suit_no_session(fleet):
+    """PostgreSQL takes 65,535 parameters, and the first page failed with more kinds."""
+
+    def parameters(*kinds):
+        for kind in kinds:
+            DistributedTask.objects.create(idempotency_key=kind, required_capabilities=[kind])
+        return len(DistributedTask.objects.suiting_no_session().query.sql_with_params()[1])
+
+    assert parameters("a") == parameters("b", "c")
+
+
 @pytest.mark.parametrize(
     ("model", "action", "title"),
     [
