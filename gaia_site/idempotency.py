@@ -60,7 +60,14 @@ SHARED_BYTES_MOST = 300_000
 """A longer answer, which may have a hundred payloads, shares no commit: the others would wait for it."""
 TIDY_EVERY_S = 600.0
 TIDY_MOST = 10_000
-KEPT_HEADERS = ("Content-Type", "Location", "X-Raft-Index", "ETag")
+KEPT_HEADERS = (
+    "Content-Type",
+    "Location",
+    "X-Raft-Index",
+    "ETag",
+    "X-Experience-API-Version",
+    "X-Gaia-Metrics",
+)
 UNKEPT_STATUSES = frozenset({401, 403, 408, 413, 415, 429})
 _KEY = re.compile(r"[\x21-\x7e]{1,255}")
 

@@ -241,6 +241,17 @@ def test_the_address_in_the_api_takes_the_same_statements(key: Callable[..., str
     assert nothing.status_code == 400
 
 
+@pytest.mark.django_db
+def test_a_repeated_answer_names_its_version_and_metrics_as_the_first(key: Callable[..., str]) -> None:
+    sent, secret = statement(), key()
+
+    first, again = (posted("xapi/statements", sent, secret, **{"Idempotency-Key": "k"}) for _ in range(2))
+
+    assert again.headers["Idempotent-Replayed"] == "true"
+    for name in ("X-Experience-API-Version", "X-Gaia-Metrics"):
+        assert again.headers[name] == first.headers[name]
+
+
 def test_the_address_in_the_api_is_the_stores_for_its_clients(store: Store) -> None:
     alias = "/api/v1/usability/xapi/statements"
     first = str(uuid.uuid4())
