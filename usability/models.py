@@ -105,12 +105,14 @@ class Classroom(Stamped):
         blank=True,
         help_text="for a lesson's length its learners count here, whatever their other classes",
     )
+    lesson_ends_at = models.DateTimeField(null=True, blank=True)
     is_archived = models.BooleanField(default=False)
 
     objects = querysets.ClassroomQuerySet.as_manager()
 
     class Meta:
         ordering = ["name", "id"]
+        indexes = [models.Index(fields=["lesson_ends_at"], name="classroom_by_lesson_end")]
         constraints = [
             models.CheckConstraint(condition=Q(alert_seq__gte=0), name="classroom_alert_seq_not_negative"),
         ]
@@ -120,9 +122,8 @@ class Classroom(Stamped):
 
     def lesson_until(self, now: datetime) -> datetime | None:
         """When the lesson that a teacher has begun ends by itself; None where none runs."""
-        begun_at = self.lesson_begun_at
-        is_running = begun_at is not None and now < begun_at + querysets.LESSON_LENGTH
-        return begun_at + querysets.LESSON_LENGTH if is_running else None
+        begun_at, ends_at = self.lesson_begun_at, self.lesson_ends_at
+        return ends_at if begun_at and ends_at and begun_at <= now < ends_at else None
 
 
 class Student(Stamped):

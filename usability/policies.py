@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from django.db.models import Q
 
-from usability.detection.budget import Controls, is_quiet
+from usability.detection.budget import Away, Controls, is_quiet
 from usability.detection.policy import DEFAULT, InvalidProfile, Profile, QuietHours, from_dict
 from usability.kinds import ProfileState
 from usability.models import Classroom, DetectorProfile, Enrollment
@@ -90,24 +90,36 @@ def _quiet(entry: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def room_policies(
-    classroom_ids: Collection[uuid.UUID], now: dt.datetime, *, trying: DetectorProfile | None = None
+    classroom_ids: Collection[uuid.UUID],
+    now: dt.datetime,
+    *,
+    trying: DetectorProfile | None = None,
+    since: dt.datetime | None = None,
 ) -> dict[uuid.UUID, RoomPolicy]:
-    """The policy of each classroom, in five queries whatever their number; `trying`: as if that one were active."""
+    """The policy of each classroom, in five queries whatever their number; `trying`: as if that one were active.
+
+    `since`: for judging the past from then on, with the lessons that are over by now.
+    """
     classrooms = Classroom.objects.filter(pk__in=classroom_ids).select_related("school")
     rows = list(DetectorProfile.objects.filter(state="active").select_related(None))
     # The last of a place is the one that counts.
     rows += [trying] if trying else []
     enrolled: dict[uuid.UUID, set[str]] = {}
     snoozed: dict[uuid.UUID, dict[str, int]] = {}
-    elsewhere: dict[uuid.UUID, dict[str, int]] = {}
+    elsewhere: dict[uuid.UUID, dict[str, list[Away]]] = {}
     places = Enrollment.objects.current().filter(classroom__in=classroom_ids)
-    lessons = Enrollment.objects.filter(student_id__in=places.values("student_id")).lessons(now)
+    lessons: dict[str, list[tuple[uuid.UUID, Away]]] = {}
+    of_pupils = Enrollment.objects.filter(student_id__in=places.values("student_id"))
+    for classroom_id, begun_at, ends_at, learners in of_pupils.lessons(since or now, now):
+        lesson = classroom_id, Away(to_ms(begun_at), to_ms(ends_at))
+        for student_id in learners:
+            lessons.setdefault(student_id, []).append(lesson)
     for classroom_id, student_id, until in places.values_list("classroom_id", "student_id", "snoozed_until"):
         enrolled.setdefault(classroom_id, set()).add(student_id)
         if until is not None and until > now:
             snoozed.setdefault(classroom_id, {})[student_id] = to_ms(until)
-        if (lesson := lessons.get(student_id)) and lesson[0] != classroom_id:
-            elsewhere.setdefault(classroom_id, {})[student_id] = to_ms(lesson[1])
+        if others := _away_from(classroom_id, lessons.get(student_id, ())):
+            elsewhere.setdefault(classroom_id, {})[student_id] = others
     return {
         room.pk: RoomPolicy(
             roster=frozenset(enrolled.get(room.pk, ())),
@@ -116,12 +128,24 @@ def room_policies(
             controls=Controls(
                 paused_until_ms=to_ms(room.paused_until) if room.paused_until else 0,
                 snoozed_until_ms=snoozed.get(room.pk, {}),
-                elsewhere_since_ms=elsewhere.get(room.pk, {}),
+                elsewhere=elsewhere.get(room.pk, {}),
+                lesson_ends_ms=to_ms(room.lesson_ends_at) if room.lesson_ends_at else 0,
                 utc_offset_minutes=utc_offset_minutes(room.school.time_zone, now),
             ),
         )
         for room in classrooms
     }
+
+
+def _away_from(classroom_id: uuid.UUID, lessons: Iterable[tuple[uuid.UUID, Away]]) -> list[Away]:
+    """Of a pupil's lessons, in order of beginning, those of other classes; the class's own cuts earlier ones short."""
+    found: list[Away] = []
+    for there, lesson in lessons:
+        if there == classroom_id:
+            found = [Away(one.since_ms, min(one.until_ms, lesson.since_ms)) for one in found]
+        else:
+            found.append(lesson)
+    return found
 
 
 def day_of(classroom: Classroom, at: dt.datetime) -> dt.date:

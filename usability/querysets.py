@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import datetime as dt
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self
 
+from django.contrib.postgres.aggregates import ArrayAgg
 from django.db import models
 from django.db.models import Avg, Case, Exists, IntegerField, OuterRef, Q, Value, When
 from django.utils import timezone
@@ -73,13 +74,18 @@ class EnrollmentQuerySet(models.QuerySet):
         """Enrollments that have not ended, in classes that are not archived."""
         return self.filter(ended_on__isnull=True, classroom__is_archived=False)
 
-    def lessons(self, now: dt.datetime) -> dict[str, tuple[uuid.UUID, dt.datetime]]:
-        """By learner who is in a lesson, its class and its beginning; of two lessons the later one has them."""
-        running = self.current().filter(classroom__lesson_begun_at__gt=now - LESSON_LENGTH)
-        rows = running.order_by("classroom__lesson_begun_at", "classroom_id").values_list(
-            "student_id", "classroom_id", "classroom__lesson_begun_at"
+    def lessons(
+        self, since: dt.datetime, until: dt.datetime
+    ) -> Iterable[tuple[uuid.UUID, dt.datetime, dt.datetime, list[str]]]:
+        """Those that ran in that stretch, each as class, beginning, end and learners. Of two, the later has a learner."""
+        ran = self.current().filter(
+            classroom__lesson_ends_at__gt=since, classroom__lesson_begun_at__lte=until
         )
-        return {student_id: (classroom_id, begun_at) for student_id, classroom_id, begun_at in rows}
+        return (
+            ran.values_list("classroom_id", "classroom__lesson_begun_at", "classroom__lesson_ends_at")
+            .annotate(learners=ArrayAgg("student_id"))
+            .order_by("classroom__lesson_begun_at", "classroom_id")
+        )
 
 
 class ClassroomQuerySet(models.QuerySet):

@@ -9,6 +9,10 @@ from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
 from usability import selectors, services
+from usability.backtest import rows
+from usability.backtest.replay import replay
+from usability.backtest.run import PRESENT, policies_of
+from usability.backtest.wish import Wish
 from usability.importing import import_metrics
 from usability.models import Classroom, Enrollment, StudentAccess, TeacherDashboardAlert, UsabilityMetric
 from usability.policies import to_ms
@@ -113,3 +117,91 @@ def test_the_class_that_a_pupil_came_from_is_not_told_of_the_silence(room, scien
     assert list(TeacherDashboardAlert.objects.values_list("student_id", flat=True)) == ["p2"]
     (why,) = student_why("p1", who=alice, at=lesson.at(300)).classes
     assert "elsewhere" in [one.status for one in why.explanations]
+
+
+def alerts_of(classroom):
+    rows = TeacherDashboardAlert.objects.filter(classroom=classroom).order_by("student_id", "alert_type")
+    return list(rows.values_list("student_id", "alert_type", "state"))
+
+
+@pytest.mark.parametrize("is_ended", [True, False], ids=["ended", "run out"])
+def test_a_class_whose_lesson_is_over_is_not_told_of_the_silence(science, charlie, is_ended):
+    lesson = Lesson(science, ago(minutes=20).replace(microsecond=0))
+    lesson.answers("p1", "+-").answers("q0", "+++++++-")  # q0 goes on here
+    services.begin_lesson(science.pk, who=charlie, now=lesson.at(0 if is_ended else 20 - 90 * 60))
+    clock = Clock(lesson.begin)
+    worker, stored = worker_at(clock), arriving(lesson.rows)
+    run_until(worker, clock, lesson.at(20), before_step=stored)
+    if is_ended:
+        services.end_lesson(science.pk, who=charlie, now=clock.now)
+
+    run_until(worker, clock, lesson.at(300), step_s=20, before_step=stored)
+
+    assert alerts_of(science) == [("q0", "pause", "new")]
+
+
+def test_the_card_of_a_pupil_who_was_called_away_does_not_grow_graver(room, science, charlie):
+    lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))
+    lesson.answers("p1", "------").does(46, "p1", "help_request")
+    services.begin_lesson(science.pk, who=charlie, now=lesson.at(70))
+    clock = Clock(lesson.begin)
+
+    run_until(worker_at(clock), clock, lesson.at(700), step_s=20, before_step=arriving(lesson.rows))
+
+    assert alerts_of(room) == [("p1", "accuracy", "expired"), ("p1", "help", "new")]
+
+
+def test_who_is_back_from_a_small_group_was_not_idle_meanwhile(room, science, charlie):
+    lesson = Lesson(room, ago(minutes=30).replace(microsecond=0))
+    lesson.answers("p1", "+-").answers("p1", "+-", begin_s=800)
+    services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
+    clock = Clock(lesson.begin)
+    worker, stored = worker_at(clock), arriving(lesson.rows)
+    run_until(worker, clock, lesson.at(600), step_s=20, before_step=stored)
+    services.end_lesson(science.pk, who=charlie, now=clock.now)
+
+    run_until(worker, clock, lesson.at(900), step_s=20, before_step=stored)
+    assert alerts_of(room) == []
+
+    run_until(worker, clock, lesson.at(1000), step_s=20, before_step=stored)
+    assert alerts_of(room) == [("p1", "pause", "new")]
+
+
+def test_who_is_fetched_back_after_a_tap_by_mistake_is_still_missed(room, science, alice, charlie):
+    lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))
+    lesson.answers("p1", "+-")
+    services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
+    services.begin_lesson(room.pk, who=alice, now=lesson.at(60))
+    clock = Clock(lesson.begin)
+
+    run_until(worker_at(clock), clock, lesson.at(200), step_s=20, before_step=arriving(lesson.rows))
+
+    assert alerts_of(room) == [("p1", "pause", "new")]
+
+
+@pytest.mark.parametrize("since", ["it was ended", "the next one began"])
+def test_why_not_knows_the_lesson_of_then(room, science, alice, charlie, since):
+    lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))
+    lesson.answers("p1", "+-").store()
+    services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
+    if since == "it was ended":
+        services.end_lesson(science.pk, who=charlie)
+    else:
+        services.begin_lesson(room.pk, who=alice)
+
+    (why,) = student_why("p1", who=alice, at=lesson.at(300)).classes
+
+    assert {one.status for one in why.explanations} - {"below"} == {"elsewhere"}
+
+
+def test_a_back_test_finds_no_silence_where_there_was_another_lesson(room, science, charlie):
+    lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))
+    lesson.answers("p1", "+-").answers("p2", "+-").store()
+    services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
+    services.end_lesson(science.pk, who=charlie)
+    wish = Wish((room.pk,), lesson.begin, lesson.at(600))
+
+    chunks, policy = rows.observations(room.pk, wish.since, wish.until), policies_of(wish, room.pk)[PRESENT]
+    *_, (outcome,) = replay(str(room.pk), chunks, [policy], time_zone="UTC", until=wish.until)
+
+    assert [one.student_id for one in outcome.raised] == ["p2"]

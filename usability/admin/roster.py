@@ -174,7 +174,7 @@ class ClassroomAdmin(RosterAdmin):
     list_select_related = ["school"]
     search_fields = ["name", "subject", "sourced_id"]
     # Teachers set them, and a form that was opened before would take that back.
-    readonly_fields = ["paused_until", "lesson_begun_at"]
+    readonly_fields = ["paused_until", "lesson_begun_at", "lesson_ends_at"]
     inlines = [TeacherInline, EnrollmentInline]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet:

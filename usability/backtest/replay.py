@@ -70,7 +70,7 @@ class Replay:
         return Outcome(raised, self._metrics)
 
     def _step(self, chunk: list[Observation], now_ms: int) -> None:
-        offset = utc_offset_minutes(self._time_zone, from_ms(now_ms))
+        offset, known = utc_offset_minutes(self._time_zone, from_ms(now_ms)), self._policy.controls
         self._state, decisions = fold.step(
             self._state,
             chunk,
@@ -78,7 +78,9 @@ class Replay:
             roster=self._policy.roster,
             profile=self._policy.profile,
             app_profiles=self._policy.app_profiles,
-            controls=fold.Controls(utc_offset_minutes=offset),
+            controls=fold.Controls(
+                elsewhere=known.elsewhere, lesson_ends_ms=known.lesson_ends_ms, utc_offset_minutes=offset
+            ),
         )
         for decision in decisions:
             self._hear(decision)

@@ -174,7 +174,9 @@ def policies_of(wish: Wish, classroom_id: uuid.UUID) -> dict[str, RoomPolicy]:
     now, classroom = timezone.now(), Classroom.objects.get(pk=classroom_id)
     roster = roster_at(classroom, wish.since)
     return {
-        side: replace(room_policies([classroom_id], now, trying=trying)[classroom_id], roster=roster)
+        side: replace(
+            room_policies([classroom_id], now, trying=trying, since=wish.since)[classroom_id], roster=roster
+        )
         for side, trying in ((PRESENT, None), (CANDIDATE, version_of(wish, classroom)))
     }
 

@@ -84,11 +84,14 @@ def _count(
     until: dt.datetime,
     now: dt.datetime,
 ) -> int:
-    present = room_policies([classroom.pk], now)[classroom.pk]
+    present = room_policies([classroom.pk], now, since=since - WARM_UP)[classroom.pk]
     if not rows.count_of(classroom.pk, since, until):
         return _note_silence(profile, classroom.pk, since, until)
     chunks = rows.observations(classroom.pk, since - WARM_UP, until)
-    policies = [present, room_policies([classroom.pk], now, trying=profile)[classroom.pk]]
+    policies = [
+        present,
+        room_policies([classroom.pk], now, trying=profile, since=since - WARM_UP)[classroom.pk],
+    ]
     *_, outcomes = replay(
         str(classroom.pk), chunks, policies, time_zone=classroom.school.time_zone, until=until
     )

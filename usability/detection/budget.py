@@ -15,10 +15,24 @@ MINUTE_MS = 60_000
 DAY_MINUTES = 1440
 # 1 January 1970 was a Thursday.
 EPOCH_WEEKDAY = 3
+# Web processes remember the roster for 20 s.
+LESSON_KNOWN_AFTER_MS = 25_000
 
 HeldBack = Literal[
     "", "info", "budget", "quiet_hours", "snoozed", "paused", "class_card", "already_told", "comparison"
 ]
+
+
+class Away(msgspec.Struct, frozen=True, gc=False):
+    """A stretch in which what a pupil does may count in another class."""
+
+    since_ms: int
+    until_ms: int
+
+    @property
+    def known_ms(self) -> int:
+        """From when on no report comes here by a roster of before."""
+        return self.since_ms + LESSON_KNOWN_AFTER_MS
 
 
 class Controls(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,7 +40,8 @@ class Controls(msgspec.Struct, frozen=True, kw_only=True):
 
     paused_until_ms: int = 0
     snoozed_until_ms: dict[str, int] = {}  # by student id
-    elsewhere_since_ms: dict[str, int] = {}  # by student id: in the lesson of another class, and silent here
+    elsewhere: dict[str, list[Away]] = {}  # by student id: the lessons of other classes
+    lesson_ends_ms: int = 0  # of the class's own last one
     utc_offset_minutes: int = 0  # of the school's local time, for quiet hours
 
 

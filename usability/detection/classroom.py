@@ -19,12 +19,13 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping
 from functools import partial
 from heapq import heapify, heappop, heappush
+from operator import attrgetter
 
 import msgspec
 
 from usability.detection import class_stuck, engine, lull
 from usability.detection.answer_times import ITEMS_A_PUPIL, ITEMS_KEPT, TIMES_KEPT, usual_ms
-from usability.detection.budget import Budget, Controls, HeldBack, Verdict, decide, full
+from usability.detection.budget import Away, Budget, Controls, HeldBack, Verdict, decide, full
 from usability.detection.class_stuck import ClassCard, Topic
 from usability.detection.detector import is_activity
 from usability.detection.engine import Happening, Plan, StudentState
@@ -482,11 +483,22 @@ class _Room:
             self._schedule(key, there, _due(there))
 
     def _run_timers(self, student: StudentState, until_ms: int, plan: Plan) -> list[Happening]:
-        return engine.run_timers(student, until_ms, plan, partial(self._setting_of, student.student_id))
+        """Who has sent nothing since going to another lesson, or since this one's end, leaves at the next timer."""
+        setting_of = partial(self._setting_of, student.student_id)
+        happenings: list[Happening] = []
+        for away in self._ways_out(student.student_id):
+            if student.watermark_ms < away.known_ms <= until_ms and not student.has_left:
+                happenings += engine.run_timers(student, away.known_ms - 1, plan, setting_of)
+                if student.due_ms <= min(until_ms, away.until_ms):
+                    happenings += engine.leave(student, student.due_ms, plan)
+        return happenings + engine.run_timers(student, until_ms, plan, setting_of)
+
+    def _ways_out(self, student_id: str) -> list[Away]:
+        ends_ms = self.controls.lesson_ends_ms
+        after_own = [Away(ends_ms, engine.NEVER)] if ends_ms else []
+        return sorted((*self.controls.elsewhere.get(student_id, ()), *after_own), key=attrgetter("since_ms"))
 
     def _setting_of(self, absent_id: str, signal: Signal, policy: EpisodePolicy) -> lull.Setting:
-        if signal.at_ms >= self.controls.elsewhere_since_ms.get(absent_id, engine.NEVER):
-            return "lull"
         for student_id in self.touched if self.classmates else {one for one, _ in self.state.desks}:
             self._look_at(student_id)
         self.touched = {absent_id}  # this pupil's turn is not over

@@ -309,7 +309,7 @@ def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: Settin
                 happenings += _changed(student, family, after, changes)
         _plan_families(student, ready)
     if _left_at(student, ready) <= now_ms:
-        happenings += _leave(student, now_ms, ready)
+        happenings += leave(student, now_ms, ready)
     return happenings
 
 
@@ -418,7 +418,7 @@ def _left_at(student: StudentState, ready: Plan) -> int:
     return student.watermark_ms + ready.left_ms
 
 
-def _leave(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
+def leave(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
     """Nothing was received for so long that the pupil must have left: whatever is open is closed."""
     happenings = _close_all(student, at_ms, ready)
     student.has_left = True

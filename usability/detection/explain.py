@@ -28,7 +28,7 @@ Status = Literal[
     "lull",  # most of the class had stopped too, last seen at `since_ms`: no silence counts before `until_ms`
     "elsewhere",  # in the lesson of another class since `since_ms`: what is done counts there
     "below",  # the rule is below its threshold, by the numbers of `evidence`
-    "gone",  # nothing was received for so long that the pupil counts as gone
+    "gone",  # nothing was received for so long, or since the lesson's end, that the pupil counts as gone
     "unknown",  # nothing of this pupil is known at that moment
 ]
 
@@ -74,13 +74,18 @@ def _of_desk(
         for family, known in sorted(student.families.items())
         if known.active or known.episode is not None
     ]
-    if student.has_left:
+    lessons = [
+        away.since_ms
+        for away in controls.elsewhere.get(student.student_id, ())
+        if away.since_ms <= now_ms < away.until_ms and student.watermark_ms < away.known_ms
+    ]
+    if lessons:
+        found.append(Explanation("elsewhere", student.app_name, since_ms=min(lessons)))
+    elif student.has_left:
         found.append(Explanation("gone", student.app_name, since_ms=student.watermark_ms))
     until_ms = student.lull_ms + lull.AFTER_MS
     is_lull = now_ms < until_ms and not student.has_left
-    if now_ms >= (since_ms := controls.elsewhere_since_ms.get(student.student_id, engine.NEVER)):
-        found.append(Explanation("elsewhere", student.app_name, since_ms=since_ms))
-    elif is_lull:
+    if is_lull:
         found.append(Explanation("lull", student.app_name, since_ms=student.lull_ms, until_ms=until_ms))
     raised = {signal.detector.partition(".")[0] for signal in engine.raised_signals(student)}
     norms = state.norms.get(student.app_name, NO_NORMS)

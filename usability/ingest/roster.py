@@ -72,9 +72,11 @@ def places_of(student_ids: Collection[str]) -> dict[str, tuple[Place, ...]]:
     for student_id, classroom_id, app_names in rows:
         found[student_id] += (Place(classroom_id, frozenset(app_names)),)
     torn = [student_id for student_id, places in found.items() if len(places) > 1]
-    lessons = Enrollment.objects.filter(student_id__in=torn).lessons(timezone.now())
-    for student_id, (classroom_id, _) in lessons.items():
-        found[student_id] += (Place(classroom_id, frozenset(), has_lesson=True),)
+    now, in_lesson = timezone.now(), {}
+    for classroom_id, _, _, learners in Enrollment.objects.filter(student_id__in=torn).lessons(now, now):
+        in_lesson |= dict.fromkeys(learners, Place(classroom_id, frozenset(), has_lesson=True))
+    for student_id, place in in_lesson.items():
+        found[student_id] += (place,)
     return found
 
 

@@ -20,7 +20,7 @@ from django.utils import timezone
 
 from usability import access, partitions
 from usability.detection import classroom as fold
-from usability.detection.budget import Controls, is_quiet
+from usability.detection.budget import is_quiet
 from usability.detection.classroom import ClassroomState
 from usability.detection.explain import Explanation, explain
 from usability.detection.observations import Observation
@@ -179,15 +179,12 @@ def _in_class(
 
 def _policy(room: Classroom, student_id: str, at: datetime, *, is_present: bool) -> RoomPolicy:
     """The policy to judge by: today's rules, the roster of then, and of what teachers set what is known of then."""
-    policy = room_policies([room.pk], at)[room.pk]
+    policy = room_policies([room.pk], at, since=at - LOOK_BACK)[room.pk]
     controls = policy.controls
     if not is_present:
         until_ms = _snoozed_until_ms(room.pk, student_id, at)
-        controls = Controls(
-            snoozed_until_ms={student_id: until_ms} if until_ms else {},
-            elsewhere_since_ms=controls.elsewhere_since_ms,
-            utc_offset_minutes=controls.utc_offset_minutes,
-        )
+        snoozed = {student_id: until_ms} if until_ms else {}
+        controls = msgspec.structs.replace(controls, paused_until_ms=0, snoozed_until_ms=snoozed)
     return replace(policy, roster=roster_at(room, at), controls=controls)
 
 

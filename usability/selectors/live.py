@@ -11,6 +11,7 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from usability import access
+from usability.detection.budget import LESSON_KNOWN_AFTER_MS
 from usability.kinds import AlertState
 from usability.models import (
     Classroom,
@@ -47,8 +48,6 @@ SILENT_AFTER = dt.timedelta(minutes=5)
 AWAY_AFTER = dt.timedelta(seconds=30)
 LATE_AFTER = dt.timedelta(seconds=60)
 HALTED_AFTER = dt.timedelta(seconds=20)
-# Web processes remember the roster for 20 s.
-LESSON_KNOWN_AFTER = dt.timedelta(seconds=25)
 LOOK_BACK = dt.timedelta(minutes=60)
 GRAVE = ("high", "critical")
 # The largest room that is drawn.
@@ -113,7 +112,7 @@ def _is_here(alert: TeacherDashboardAlert, pupils: Container[str]) -> bool:
 def _is_elsewhere(presence: Presence | None, classroom: Classroom, now: dt.datetime) -> bool:
     since = now - SILENT_AFTER
     if classroom.lesson_until(now):
-        since = max(since, classroom.lesson_begun_at + LESSON_KNOWN_AFTER)
+        since = max(since, classroom.lesson_begun_at + dt.timedelta(milliseconds=LESSON_KNOWN_AFTER_MS))
     is_at_work = presence is not None and presence.last_seen >= since
     return is_at_work and presence.classroom_id not in (None, classroom.pk)
 

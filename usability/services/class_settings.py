@@ -18,6 +18,7 @@ from usability.errors import Conflict, Invalid, NotFound
 from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollment
 from usability.policies import PRESETS, holding, parts_of
 from usability.push import hint_after_commit
+from usability.querysets import LESSON_LENGTH
 from usability.selectors.signals import name_of
 from usability.services.looks import record_looks
 from usability.services.numbering import take_seq
@@ -33,16 +34,18 @@ CLOCK = re.compile(r"([01]\d|2[0-3]):[0-5]\d")
 
 def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -> Classroom:
     """The pupils are here: for `LESSON_LENGTH`, or until another of their classes begins one, all they do counts in this class."""
+    now = now or timezone.now()
     with transaction.atomic():
-        classroom = _set(classroom_id, who, lesson_begun_at=now or timezone.now())
+        classroom = _set(classroom_id, who, lesson_begun_at=now, lesson_ends_at=now + LESSON_LENGTH)
         pupils = Enrollment.objects.current().filter(classroom=classroom).values_list("student_id", flat=True)
         record_looks(who, student_ids=pupils, action="begin_lesson")
     return classroom
 
 
-def end_lesson(classroom_id: Any, *, who: Any) -> Classroom:
-    """What the pupils do counts where it would without this lesson."""
-    return _set(classroom_id, who, lesson_begun_at=None)
+def end_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -> Classroom:
+    """What the pupils do counts where it would without this lesson. One that is over keeps its end."""
+    now, classroom = now or timezone.now(), get_classroom(who, classroom_id)
+    return _set(classroom_id, who, lesson_ends_at=now) if classroom.lesson_until(now) else classroom
 
 
 def pause_class(classroom_id: Any, *, who: Any, minutes: float, now: dt.datetime | None = None) -> Classroom:
