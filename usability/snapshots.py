@@ -117,13 +117,17 @@ def take_due(classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime) -> int:
 
 
 def _apps_used(classroom: Classroom, begin: dt.datetime, end: dt.datetime) -> set[str]:
-    """The pupils are named: in a join the planner takes each for the one who has sent the most, and reads the window."""
+    """Those whose reports counted here, and not in another class of these pupils.
+
+    The pupils are named: in a join the planner takes each for the one who has sent the most, and reads the window.
+    """
     pupils = pupils_of(classroom.pk)
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT DISTINCT app_name FROM usability_metrics"
-            " WHERE student_id = ANY(%s) AND timestamp >= %s AND timestamp < %s",
-            [pupils, begin, end],
+            " WHERE student_id = ANY(%s) AND timestamp >= %s AND timestamp < %s"
+            " AND coalesce(classroom_id = %s, true)",
+            [pupils, begin, end, classroom.pk],
         )
         return {row[0] for row in cursor.fetchall()}
 

@@ -14,11 +14,19 @@ from usability.backtest.replay import replay
 from usability.backtest.run import PRESENT, policies_of
 from usability.backtest.wish import Wish
 from usability.importing import import_metrics
-from usability.models import Classroom, Enrollment, StudentAccess, TeacherDashboardAlert, UsabilityMetric
+from usability.models import (
+    Classroom,
+    ClassroomMetricsSnapshot,
+    Enrollment,
+    StudentAccess,
+    TeacherDashboardAlert,
+    UsabilityMetric,
+)
 from usability.policies import to_ms
 from usability.querysets import LESSON_LENGTH
 from usability.selectors.explain import student_why
 from usability.services.routing import classroom_of
+from usability.snapshots import take_due, window_before
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -205,3 +213,12 @@ def test_a_back_test_finds_no_silence_where_there_was_another_lesson(room, scien
     *_, (outcome,) = replay(str(room.pk), chunks, [policy], time_zone="UTC", until=wish.until)
 
     assert [one.student_id for one in outcome.raised] == ["p2"]
+
+
+def test_a_class_has_no_snapshot_of_the_lesson_of_another(room, science):
+    lesson = Lesson(science, window_before(ago(minutes=10))[0])
+    lesson.answers("p1", "+-").store()
+
+    take_due([room.pk, science.pk], now=lesson.at(400))
+
+    assert list(ClassroomMetricsSnapshot.objects.values_list("classroom", flat=True)) == [science.pk]
