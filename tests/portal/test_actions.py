@@ -3,6 +3,7 @@
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.test import Client
 from django.urls import reverse
 
 from usability import services
@@ -110,6 +111,19 @@ def test_somebody_elses_alert_is_not_found_and_unchanged(as_charlie, classroom, 
 
 def test_an_unknown_verb_is_not_found(as_alice, classroom, alert):
     assert tap(as_alice, classroom, alert, "promote").status_code == 404
+
+
+def test_a_lesson_is_begun_by_a_form_of_its_own_teachers_alone(alice, charlie, classroom):
+    where = reverse("portal:lesson", args=[classroom.pk])
+    forged, stranger = Client(enforce_csrf_checks=True), Client()
+    forged.force_login(alice)
+    stranger.force_login(charlie)
+
+    answers = [forged.post(where), forged.get(where), stranger.post(where), Client().post(where)]
+
+    classroom.refresh_from_db()
+    assert [answer.status_code for answer in answers] == [403, 405, 404, 302]
+    assert classroom.lesson_begun_at is None
 
 
 def test_pause_lets_alerts_rest_and_resume_wakes_them(as_alice, classroom):

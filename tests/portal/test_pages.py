@@ -419,6 +419,17 @@ def test_the_page_names_pupils_whose_work_counts_in_another_class(as_alice, clas
     assert "go to another of their classes: Bartek W.</b>" in page
 
 
+def test_a_lesson_can_be_ended_while_a_pupil_is_in_another(as_alice, alice, classroom):
+    services.begin_lesson(classroom.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=10))
+    at_work("s-0", Classroom.objects.create(school=classroom.school, name="7B Science"))
+
+    page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
+
+    assert 'id="elsewhere">' in page
+    assert 'id="lesson">' in page
+    assert "All signals come here" not in page
+
+
 def test_of_more_than_five_such_pupils_it_says_how_many(as_alice, classroom):
     science = Classroom.objects.create(school=classroom.school, name="7B Science")
     for number in range(6):
