@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from django.db.models import Q
 
-from usability.detection.budget import Away, Controls, is_quiet
+from usability.detection.budget import Controls, Stretch, is_quiet
 from usability.detection.policy import DEFAULT, InvalidProfile, Profile, QuietHours, from_dict
 from usability.kinds import ProfileState
 from usability.models import Classroom, DetectorProfile, Enrollment
@@ -106,12 +106,12 @@ def room_policies(
     rows += [trying] if trying else []
     enrolled: dict[uuid.UUID, set[str]] = {}
     snoozed: dict[uuid.UUID, dict[str, int]] = {}
-    elsewhere: dict[uuid.UUID, dict[str, list[Away]]] = {}
+    elsewhere: dict[uuid.UUID, dict[str, list[Stretch]]] = {}
     places = Enrollment.objects.current().filter(classroom__in=classroom_ids)
-    lessons: dict[str, list[tuple[uuid.UUID, Away]]] = {}
+    lessons: dict[str, list[tuple[uuid.UUID, Stretch]]] = {}
     of_pupils = Enrollment.objects.filter(student_id__in=places.values("student_id"))
     for classroom_id, begun_at, ends_at, learners in of_pupils.lessons(since or now, now):
-        lesson = classroom_id, Away(to_ms(begun_at), to_ms(ends_at))
+        lesson = classroom_id, Stretch(to_ms(begun_at), to_ms(ends_at))
         for student_id in learners:
             lessons.setdefault(student_id, []).append(lesson)
     for classroom_id, student_id, until in places.values_list("classroom_id", "student_id", "snoozed_until"):
@@ -137,12 +137,12 @@ def room_policies(
     }
 
 
-def _away_from(classroom_id: uuid.UUID, lessons: Iterable[tuple[uuid.UUID, Away]]) -> list[Away]:
+def _away_from(classroom_id: uuid.UUID, lessons: Iterable[tuple[uuid.UUID, Stretch]]) -> list[Stretch]:
     """Of a pupil's lessons, in order of beginning, those of other classes; the class's own cuts earlier ones short."""
-    found: list[Away] = []
+    found: list[Stretch] = []
     for there, lesson in lessons:
         if there == classroom_id:
-            found = [Away(one.since_ms, min(one.until_ms, lesson.since_ms)) for one in found]
+            found = [Stretch(one.since_ms, min(one.until_ms, lesson.since_ms)) for one in found]
         else:
             found.append(lesson)
     return found

@@ -23,8 +23,8 @@ HeldBack = Literal[
 ]
 
 
-class Away(msgspec.Struct, frozen=True, gc=False):
-    """A stretch in which what a pupil does may count in another class."""
+class Stretch(msgspec.Struct, frozen=True, gc=False):
+    """A time in which what a pupil does may count in another class."""
 
     since_ms: int
     until_ms: int
@@ -40,7 +40,7 @@ class Controls(msgspec.Struct, frozen=True, kw_only=True):
 
     paused_until_ms: int = 0
     snoozed_until_ms: dict[str, int] = {}  # by student id
-    elsewhere: dict[str, list[Away]] = {}  # by student id: the lessons of other classes
+    elsewhere: dict[str, list[Stretch]] = {}  # by student id: the lessons of other classes
     lesson_ends_ms: int = 0  # of the class's own last one
     utc_offset_minutes: int = 0  # of the school's local time, for quiet hours
 

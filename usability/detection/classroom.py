@@ -25,7 +25,7 @@ import msgspec
 
 from usability.detection import class_stuck, engine, lull
 from usability.detection.answer_times import ITEMS_A_PUPIL, ITEMS_KEPT, TIMES_KEPT, usual_ms
-from usability.detection.budget import Away, Budget, Controls, HeldBack, Verdict, decide, full
+from usability.detection.budget import Budget, Controls, HeldBack, Stretch, Verdict, decide, full
 from usability.detection.class_stuck import ClassCard, Topic
 from usability.detection.detector import is_activity
 from usability.detection.engine import Happening, Plan, StudentState
@@ -493,9 +493,9 @@ class _Room:
                     happenings += engine.leave(student, student.due_ms, plan)
         return happenings + engine.run_timers(student, until_ms, plan, setting_of)
 
-    def _ways_out(self, student_id: str) -> list[Away]:
+    def _ways_out(self, student_id: str) -> list[Stretch]:
         ends_ms = self.controls.lesson_ends_ms
-        after_own = [Away(ends_ms, engine.NEVER)] if ends_ms else []
+        after_own = [Stretch(ends_ms, engine.NEVER)] if ends_ms else []
         return sorted((*self.controls.elsewhere.get(student_id, ()), *after_own), key=attrgetter("since_ms"))
 
     def _setting_of(self, absent_id: str, signal: Signal, policy: EpisodePolicy) -> lull.Setting:

@@ -1,4 +1,4 @@
-"""A class knows when its teacher has begun a lesson. Runs before the code."""
+"""A class knows when its last lesson was begun, and when it ends. Runs before the code."""
 
 from django.db import migrations, models
 
@@ -15,5 +15,14 @@ class Migration(migrations.Migration):
                 blank=True,
                 help_text="for a lesson's length its learners count here, whatever their other classes",
             ),
+        ),
+        migrations.AddField(
+            model_name="classroom",
+            name="lesson_ends_at",
+            field=models.DateTimeField(null=True, blank=True),
+        ),
+        migrations.AddIndex(
+            model_name="classroom",
+            index=models.Index(fields=["lesson_ends_at"], name="classroom_by_lesson_end"),
         ),
     ]
