@@ -404,7 +404,7 @@ class _Room:
         self._tell(desk, engine.fold_at_once(desk.student, observation, plan))
 
     def _catch_up(self, key: Key, clock_ms: int) -> None:
-        """Bring one desk to the clock: fold what has its turn, run its timers, or clear it away."""
+        """Bring one desk to the clock: fold what has its turn, run its timers, or clear it out."""
         desk, plan = self._desk(key), self._plan(key[1])
         while desk.pending and _settles_at(desk.pending[0]) <= clock_ms:
             self._fold_next(desk, plan)
@@ -486,10 +486,10 @@ class _Room:
         """Who has sent nothing since going to another lesson, or since this one's end, leaves at the next timer."""
         setting_of = partial(self._setting_of, student.student_id)
         happenings: list[Happening] = []
-        for away in self._ways_out(student.student_id):
-            if student.watermark_ms < away.known_ms <= until_ms and not student.has_left:
-                happenings += engine.run_timers(student, away.known_ms - 1, plan, setting_of)
-                if student.due_ms <= min(until_ms, away.until_ms):
+        for out in self._ways_out(student.student_id):
+            if student.watermark_ms < out.known_ms <= until_ms and not student.has_left:
+                happenings += engine.run_timers(student, out.known_ms - 1, plan, setting_of)
+                if student.due_ms <= min(until_ms, out.until_ms):
                     happenings += engine.leave(student, student.due_ms, plan)
         return happenings + engine.run_timers(student, until_ms, plan, setting_of)
 

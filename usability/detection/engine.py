@@ -170,12 +170,11 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
         student.has_left = False
     if observation.session_id and observation.session_id not in student.session_ids:
         happenings += _begin_session(student, observation, ready)
-    if at_ms > student.watermark_ms or (
-        at_ms == student.watermark_ms and observation.id > student.watermark_id
-    ):
-        student.watermark_ms, student.watermark_id = at_ms, observation.id
+    turn = at_ms, observation.id
+    if turn > (student.watermark_ms, student.watermark_id):
+        student.watermark_ms, student.watermark_id = turn
     if kind in OUTCOMES:
-        student.outcome_watermarks = student.outcome_watermarks | {kind: (at_ms, observation.id)}
+        student.outcome_watermarks = student.outcome_watermarks | {kind: turn}
     is_activity = audience.is_activity and (observation.value > 0 or kind == MetricType.ANSWER)
     if is_activity and at_ms >= student.last_activity_ms:
         student.last_activity_ms = at_ms
@@ -419,7 +418,7 @@ def _left_at(student: StudentState, ready: Plan) -> int:
 
 
 def leave(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
-    """Nothing was received for so long that the pupil must have left: whatever is open is closed."""
+    """The pupil has left, as a long silence or the end of a lesson says: whatever is open is closed."""
     happenings = _close_all(student, at_ms, ready)
     student.has_left = True
     return happenings
