@@ -404,7 +404,7 @@ class _Room:
         self._tell(desk, engine.fold_at_once(desk.student, observation, plan))
 
     def _catch_up(self, key: Key, clock_ms: int) -> None:
-        """Bring one desk to the clock: fold what has its turn, run its timers, or clear it out."""
+        """Bring one desk to the clock: fold what has its turn, run its timers, or clear it away."""
         desk, plan = self._desk(key), self._plan(key[1])
         while desk.pending and _settles_at(desk.pending[0]) <= clock_ms:
             self._fold_next(desk, plan)
