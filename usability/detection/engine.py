@@ -171,8 +171,7 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
     if observation.session_id and observation.session_id not in student.session_ids:
         happenings += _begin_session(student, observation, ready)
     turn = at_ms, observation.id
-    if turn > (student.watermark_ms, student.watermark_id):
-        student.watermark_ms, student.watermark_id = turn
+    student.watermark_ms, student.watermark_id = max((student.watermark_ms, student.watermark_id), turn)
     if kind in OUTCOMES:
         student.outcome_watermarks = student.outcome_watermarks | {kind: turn}
     is_activity = audience.is_activity and (observation.value > 0 or kind == MetricType.ANSWER)
