@@ -33,7 +33,7 @@ class Imported:
 
 def import_metrics(timed: Iterable[Timed]) -> Iterator[Imported]:
     """Store metrics, in order of time; gives the tally after each commit."""
-    imported, roster, own_types = Imported(), Roster(is_of_now=False), types_by_app()
+    imported, roster, own_types = Imported(), Roster(), types_by_app()
     encoder = Encoder(roster.classroom_of)
     rules = Rules(own_types=lambda app_name: own_types.get(app_name, ()))
     remaining = iter(timed)
@@ -72,7 +72,7 @@ def _encoded(
 
 def _learn(decoded: Decoded, roster: Roster) -> None:
     if unknown := roster.unknown({metric.student_id: metric.app_name for metric in decoded.metrics}):
-        roster.learn(look_up(unknown))
+        roster.learn(look_up(unknown, is_of_now=False))
 
 
 def _copy(encoded: list[Encoded], first_ms: int, last_ms: int) -> None:

@@ -18,21 +18,16 @@ REMEMBER_LIMIT = 200_000
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """One class of a learner, the apps it lists, and whether the learner is in its lesson."""
+    """One class of a learner, and the apps it lists."""
 
     classroom_id: uuid.UUID
     app_names: frozenset[str]
-    has_lesson: bool = False
 
 
 class Roster:
-    """What one reading of the roster, or several, found. Belongs to one event loop; `look_up` runs in a thread.
+    """What one reading of the roster, or several, found. Belongs to one event loop; `look_up` runs in a thread."""
 
-    One that is not `is_of_now` places reports of the past, which a lesson that runs now says nothing of.
-    """
-
-    def __init__(self, places: dict[str, tuple[Place, ...]] | None = None, *, is_of_now: bool = True) -> None:
-        self._is_of_now = is_of_now
+    def __init__(self, places: dict[str, tuple[Place, ...]] | None = None) -> None:
         self._places = places or {}
 
     def unknown(self, apps: Mapping[str, str]) -> dict[str, str]:
@@ -48,19 +43,19 @@ class Roster:
         self._places.update(places)
 
     def classroom_of(self, student_id: str, app_name: str) -> uuid.UUID | None:
-        """The class in which this app counts: that of the lesson, else the latest that lists it, else the latest."""
+        """The class in which this app counts: the latest that lists it, else the latest."""
         places = self._places.get(student_id, ())
-        for place in places if self._is_of_now else ():
-            if place.has_lesson:
-                return place.classroom_id
         for place in places:
             if app_name in place.app_names:
                 return place.classroom_id
         return places[0].classroom_id if places else None
 
 
-def places_of(student_ids: Collection[str]) -> dict[str, tuple[Place, ...]]:
-    """The classes of those learners who have a row, latest enrollment first."""
+def places_of(student_ids: Collection[str], *, is_of_now: bool = True) -> dict[str, tuple[Place, ...]]:
+    """The classes of those learners who have a row, latest enrollment first; of who is in a lesson, that class alone.
+
+    What is not `is_of_now` is asked for reports of the past, which a lesson that runs now says nothing of.
+    """
     known = Student.objects.filter(student_id__in=student_ids).values_list("student_id", flat=True)
     found: dict[str, tuple[Place, ...]] = dict.fromkeys(known, ())
     rows = (
@@ -71,18 +66,16 @@ def places_of(student_ids: Collection[str]) -> dict[str, tuple[Place, ...]]:
     )
     for student_id, classroom_id, app_names in rows:
         found[student_id] += (Place(classroom_id, frozenset(app_names)),)
-    torn = [student_id for student_id, places in found.items() if len(places) > 1]
-    now, in_lesson = timezone.now(), {}
-    for classroom_id, _, _, learners in Enrollment.objects.filter(student_id__in=torn).lessons(now, now):
-        in_lesson |= dict.fromkeys(learners, Place(classroom_id, frozenset(), has_lesson=True))
-    for student_id, place in in_lesson.items():
-        found[student_id] += (place,)
+    if is_of_now:
+        now, torn = timezone.now(), [student_id for student_id, places in found.items() if len(places) > 1]
+        for classroom_id, _, _, learners in Enrollment.objects.filter(student_id__in=torn).lessons(now, now):
+            found |= dict.fromkeys(learners, (Place(classroom_id, frozenset()),))
     return found
 
 
-def look_up(apps: Mapping[str, str]) -> dict[str, tuple[Place, ...]]:
+def look_up(apps: Mapping[str, str], *, is_of_now: bool = True) -> dict[str, tuple[Place, ...]]:
     """`places_of` these learners, each seen in that app; makes the rows that are missing."""
-    found = places_of(apps.keys())
+    found = places_of(apps.keys(), is_of_now=is_of_now)
     missing = {student_id: app_name for student_id, app_name in apps.items() if student_id not in found}
     if missing:
         Student.objects.ensure(missing)

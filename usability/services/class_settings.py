@@ -19,6 +19,7 @@ from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollmen
 from usability.policies import PRESETS, holding, parts_of
 from usability.push import hint_after_commit
 from usability.querysets import LESSON_LENGTH
+from usability.selectors.classrooms import pupils_of
 from usability.selectors.signals import name_of
 from usability.services.looks import record_looks
 from usability.services.numbering import take_seq
@@ -37,8 +38,7 @@ def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None)
     now = now or timezone.now()
     with transaction.atomic():
         classroom = _set(classroom_id, who, lesson_begun_at=now, lesson_ends_at=now + LESSON_LENGTH)
-        pupils = Enrollment.objects.current().filter(classroom=classroom).values_list("student_id", flat=True)
-        record_looks(who, student_ids=pupils, action="begin_lesson")
+        record_looks(who, student_ids=pupils_of(classroom.pk), action="begin_lesson")
     return classroom
 
 
