@@ -26,6 +26,7 @@ from gaia_site.database.watched import Silence
 log = logging.getLogger("gaia.api")
 
 MEDIA_TYPE = "application/problem+json"
+LOAD_ANEW = {"HX-Refresh": "true"}  # to htmx, which would put a whole page where a part belongs
 API_PREFIXES = ("/api/", "/xapi/")
 PATH_SAFE = "/:@!$&'()*+,;="  # RFC 3986, section 3.3
 

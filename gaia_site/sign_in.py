@@ -31,6 +31,7 @@ from django.utils.translation import gettext as _
 
 from gaia_site.account import halfway
 from gaia_site.background import hand_back_connection
+from gaia_site.problems import LOAD_ANEW
 
 BROWSER_COOKIE = "known-browser"
 KNOWN_FOR = timedelta(days=365)
@@ -133,8 +134,8 @@ class AdminSignIn(PasswordStep):
         """Staff who have signed in go on."""
         if admin.site.has_permission(request):
             return redirect("admin:index")
-        if request.htmx:  # it would put the page where a part belongs
-            return HttpResponse(status=401, headers={"HX-Refresh": "true"})
+        if request.htmx:
+            return HttpResponse(status=401, headers=LOAD_ANEW)
         return super().get(request, *args, **kwargs)
 
     def get_context_data(self, **kwargs: Any) -> dict[str, Any]:

@@ -13,6 +13,8 @@ from django.conf import settings
 from django.contrib.auth.views import redirect_to_login
 from django.http import HttpRequest, HttpResponse
 
+from gaia_site.problems import LOAD_ANEW
+
 CODE_SHOWN = "code_shown"
 # The API refuses such a login itself, in its own words, and takes a key that comes beside its cookie.
 LEFT_OPEN = ("/account/second-factor/", "/admin/logout/", "/sign-out/", "/api/")
@@ -34,8 +36,8 @@ def confine(get_response: Callable[[HttpRequest], HttpResponse]) -> Callable[[Ht
     def answer(request: HttpRequest) -> HttpResponse:
         if request.path_info.startswith(LEFT_OPEN) or not is_confined(request.user, request.session):
             return get_response(request)
-        if request.htmx:  # it would put the page where a part belongs
-            return HttpResponse(status=401, headers={"HX-Refresh": "true"})
+        if request.htmx:
+            return HttpResponse(status=401, headers=LOAD_ANEW)
         back = request.get_full_path() if request.method == "GET" else ""
         return redirect_to_login(back, "account:set-up")
 

@@ -13,12 +13,12 @@ from django.shortcuts import render
 from django.utils import timezone
 from django.views.decorators.cache import never_cache
 
+from gaia_site.problems import LOAD_ANEW
 from usability import access
 from usability.errors import NotFound, UsabilityError
 from usability.policies import zone_of
 
 View = Callable[..., HttpResponse]
-LOAD_ANEW = {"HX-Refresh": "true"}
 
 
 def teacher_page(view: View) -> View:
