@@ -78,6 +78,19 @@ def other_room(charlie: Any, room: Any) -> Any:
 
 
 @pytest.fixture
+def now(days: None) -> dt.datetime:
+    return dt.datetime.now(dt.UTC).replace(microsecond=0)
+
+
+@pytest.fixture
+def lesson(room: Any, now: dt.datetime) -> Any:
+    """One of 7B that began ten minutes ago."""
+    from usability_lessons import Lesson
+
+    return Lesson(room, now - dt.timedelta(minutes=10))
+
+
+@pytest.fixture
 def key_of(db: None) -> Callable[..., Any]:
     """The principal of a fresh API key: `key_of(owner, "teacher", app_name="")`."""
     from gaia_site.keys import issue_key, principal_of

@@ -9,9 +9,8 @@ import uuid
 from typing import Any
 
 import pytest
-import redis
-from channels_redis.pubsub import RedisPubSubChannelLayer
 
+from tests.broker import queues_left_by
 from usability import push
 
 
@@ -32,25 +31,8 @@ def test_a_broker_that_hangs_holds_up_a_worker_once_and_not_for_each_class(
 
 
 async def test_waiting_for_the_broker_costs_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    tries: asyncio.Queue[None] = asyncio.Queue()
-
-    class Refused(redis.asyncio.Connection):
-        async def _connect(self) -> None:
-            tries.put_nowait(None)
-            raise ConnectionRefusedError
-
-    layer = RedisPubSubChannelLayer(hosts=[{"address": "redis://nowhere", "connection_class": Refused}])
-    monkeypatch.setattr(push, "get_channel_layer", lambda: layer)
     monkeypatch.setattr(push, "_rests_until_s", float("-inf"))
     monkeypatch.setattr(push, "REST_S", 0.001)
+    listening = push.listen(uuid.uuid4(), lambda: None, asyncio.Event())
 
-    listening = asyncio.ensure_future(push.listen(uuid.uuid4(), lambda: None, asyncio.Event()))
-    async with asyncio.timeout(20):
-        for _ in range(10):
-            await tries.get()
-    listening.cancel()
-    await asyncio.wait([listening])
-    queues = len(layer.channels)
-    await layer.flush()
-
-    assert queues == 0
+    assert await queues_left_by(listening, push, monkeypatch) == 0

@@ -7,7 +7,6 @@ import datetime as dt
 
 import pytest
 from django.urls import reverse
-from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
 from usability import selectors, services, snapshots
@@ -15,16 +14,6 @@ from usability.portal import charts, timeline
 
 MINUTE = dt.timedelta(minutes=1)
 WORDS = "adding-fractions-with-unlike-denominators"
-
-
-@pytest.fixture
-def now(days):
-    return timezone.now().replace(microsecond=0)
-
-
-@pytest.fixture
-def lesson(room, now):
-    return Lesson(room, now - 10 * MINUTE)
 
 
 def judge(lesson: Lesson, until_s: float) -> None:

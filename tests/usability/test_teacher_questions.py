@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime as dt
 
 import pytest
-from django.utils import timezone
 from hypothesis import given
 from hypothesis import strategies as st
 from usability_lessons import APP, Lesson, quiet, settle
@@ -28,16 +27,6 @@ from usability.proportions import Share, gap
 from usability.selectors.watch import Known, news_of_alerts, news_of_seats
 
 MINUTE = dt.timedelta(minutes=1)
-
-
-@pytest.fixture
-def now(days):
-    return timezone.now().replace(microsecond=0)
-
-
-@pytest.fixture
-def lesson(room, now):
-    return Lesson(room, now - 10 * MINUTE)
 
 
 # ---------------------------------------------------------------- live
