@@ -126,6 +126,21 @@ def test_a_page_that_slept_through_a_new_sign_in_can_sign_out(
     expect(page.get_by_label("Password")).to_be_visible()
 
 
+@pytest.mark.parametrize(
+    ("is_live", "file"), [(True, "live.*.js"), (True, "tokens.*.css"), (False, "classes.*.js")]
+)
+def test_a_page_that_lacks_one_of_its_files_loads_anew(
+    teacher: Page, demo: Demo, file: str, *, is_live: bool
+) -> None:
+    teacher.route(f"**/static/*/{file}", lambda asked: asked.fulfill(status=404), times=1)
+    teacher.clock.install(time=0)
+    teacher.clock.pause_at(3_600)
+    teacher.goto(demo.live_path if is_live else "/")
+
+    with teacher.expect_response(lambda answer: answer.request.resource_type == "document"):
+        teacher.clock.fast_forward(5_000)
+
+
 def test_pictures_go_on_when_the_clock_of_the_tablet_is_set_back(live: Page, demo: Demo) -> None:
     until(live, "!loading && timer === null")
     live.evaluate("window.passed = -3600000")

@@ -3,6 +3,7 @@
 import datetime as dt
 import json
 import re
+import shutil
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from itertools import islice
@@ -368,6 +369,26 @@ def test_a_class_that_is_archived_says_so_also_where_its_page_is_open(as_alice, 
 
     assert (said.search(before)[1], said.search(after)[1]) == (" hidden", None)
     assert "This class is archived." in after
+
+
+@pytest.mark.parametrize(
+    "changed", ["static/portal/live.js", "static/look/portal.css", "templates/portal/_signal.html"]
+)
+def test_an_open_page_is_told_of_another_version_and_not_of_another_server(
+    as_alice, classroom, settings, tmp_path, changed
+):
+    def mark_of(project):
+        settings.BASE_DIR = project
+        fragment = as_alice.get(reverse("portal:live-fragment", args=[classroom.pk])).content.decode()
+        return re.search(r'data-login="(\w+)"', fragment)[1]
+
+    ours, same, newer = settings.BASE_DIR, tmp_path / "same", tmp_path / "newer"
+    for copy in (same, newer):
+        for folder in ("static", "templates"):
+            shutil.copytree(ours / folder, copy / folder)
+    (newer / changed).write_text("newer")
+
+    assert mark_of(ours) == mark_of(same) != mark_of(newer)
 
 
 def test_the_keyboard_reaches_the_seats_where_nobody_sits_in_the_first(as_alice, classroom):

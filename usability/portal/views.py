@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Callable
 from dataclasses import astuple
 from datetime import datetime, timedelta
+from functools import cache
+from pathlib import Path
 from typing import Any, ClassVar
 from uuid import UUID
 
@@ -43,6 +46,7 @@ from usability.selectors.signals import name_of
 
 THEME_AGE = timedelta(days=365)
 CLASSES_A_PAGE = 60
+PAGES_ARE_OF = ("templates/portal/*.html", "static/portal/*.js", "static/look/*.css")
 
 
 class TeacherSignInForm(SignInForm):
@@ -109,8 +113,19 @@ def classes(request: HttpRequest) -> HttpResponse:
 
 
 def _login_mark(request: HttpRequest) -> str:
-    """For a page that keeps itself fresh: under another login its forms are refused and the name above it may be wrong."""
-    return salted_hmac("login mark", request.session.session_key, algorithm="sha256").hexdigest()[:16]
+    """A page that keeps itself fresh loads anew when this changes.
+
+    Under another login its forms are refused and the name above it may be wrong. After an upgrade its script and styles
+    do not know the new parts.
+    """
+    said = f"{request.session.session_key} {_digest_of_pages(settings.BASE_DIR)}"
+    return salted_hmac("login mark", said, algorithm="sha256").hexdigest()[:16]
+
+
+@cache
+def _digest_of_pages(project: Path) -> str:
+    files = sorted(file for pattern in PAGES_ARE_OF for file in project.glob(pattern))
+    return hashlib.sha256(b"".join(map(Path.read_bytes, files))).hexdigest()
 
 
 @require_GET

@@ -1,0 +1,13 @@
+// For a page that keeps itself fresh, before its other files: without one of them it would stand still all day. One is
+// missing where the network broke, or where in an upgrade a server of the other version was asked for it.
+"use strict";
+
+const OUR_FILES = new URL("..", document.currentScript.src).href;
+const AGAIN_MS = 5000;
+
+addEventListener("error", ({ target }) => {
+  const address = target.matches?.("script, link[rel=stylesheet]") ? target.src ?? target.href : "";
+  if (!address.startsWith(OUR_FILES)) return;
+  // Not before a server answers, whatever it says: the browser's own page of errors may stay.
+  setInterval(() => fetch(address).then(() => location.reload(), () => {}), AGAIN_MS);
+}, { capture: true });
