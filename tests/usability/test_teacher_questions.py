@@ -202,7 +202,7 @@ def test_the_strip_shows_what_was_done_in_the_last_ten_minutes(room, alice, rais
 
     assert [mark.kind for mark in strip.marks] == ["right", "wrong", "hint", "pause", "corrections"]
     assert strip.marks[-1].size == pytest.approx(0.5)
-    assert strip.words == "Last 10 minutes: 1 right, 1 wrong, 1 hints, 1 pauses"
+    assert strip.words == "Last 10 minutes: 1 right, 1 wrong, 1 hint, 1 pause"
 
 
 def test_my_classes_cost_the_same_number_of_queries_however_many(

@@ -137,8 +137,8 @@ def _in_words(marks: Iterable[Mark]) -> str:
     counts: dict[str, int] = {}
     for mark in marks:
         counts[mark.kind] = counts.get(mark.kind, 0) + 1
-    named = (("right", "right"), ("wrong", "wrong"), ("hint", "hints"), ("pause", "pauses"))
-    said = [f"{counts[kind]} {word}" for kind, word in named if kind in counts]
+    named = ("right", "right"), ("wrong", "wrong"), ("hint", "hints"), ("pause", "pauses")
+    said = [f"{counts[kind]} {kind if counts[kind] == 1 else many}" for kind, many in named if kind in counts]
     return "Last 10 minutes: " + (", ".join(said) if said else "no answers, no hints")
 
 
