@@ -104,14 +104,17 @@ class ErrandGiver:
 
 
 class ClassAtWork:
-    """What the pupils' apps send: a batch every two seconds, each sent until it is acknowledged."""
+    """What the pupils' apps send: a batch every two seconds, each sent until it is acknowledged.
 
-    def __init__(self, api: Api, student_ids: list[str], *, now_ms: int) -> None:
+    What was played until `ended_ms` is not played over: pupils would have done two things at once.
+    """
+
+    def __init__(self, api: Api, student_ids: list[str], *, now_ms: int, ended_ms: int = 0) -> None:
         self._api = api
         self._simulator = ClassSimulator(
             student_ids,
             seed=now_ms // 1000,
-            start_ms=now_ms - ALREADY_AT_WORK_MS,
+            start_ms=min(now_ms, max(ended_ms, now_ms - ALREADY_AT_WORK_MS)),
             app_name=APP_NAME,
             struggles=STRUGGLES_A_LESSON,
         )
@@ -145,16 +148,20 @@ def agent(number: int, *, url: str, key: str, environment: dict[str, str]) -> Pa
     return Part(name, "agent", command, environment | {"GAIA_URL": url, "GAIA_KEY": key}, cwd=str(ROOT))
 
 
-def run(content: dict[str, Any], supervisor: Supervisor, environment: dict[str, str]) -> None:
+def run(
+    content: dict[str, Any], supervisor: Supervisor, environment: dict[str, str], *, ended_ms: int
+) -> None:
     """Keep agents and class at work until the supervisor is asked to stop. `content` is that of demo.json.
 
-    Raises PartFailed where an agent cannot be kept running.
+    `ended_ms` is when the last run ended. Raises PartFailed where an agent cannot be kept running.
     """
     url, keys = content["url"], content["keys"]
     for number in range(1, AGENTS + 1):
         supervisor.start(agent(number, url=url, key=keys["agent"], environment=environment))
     errands = ErrandGiver(Api(url, keys["agent"]))
-    lesson = ClassAtWork(Api(url, keys["metrics"]), content["student_ids"], now_ms=wall_clock_ms())
+    lesson = ClassAtWork(
+        Api(url, keys["metrics"]), content["student_ids"], now_ms=wall_clock_ms(), ended_ms=ended_ms
+    )
     activities = (
         Repeating("class", METRICS_EVERY_S, lesson.send),
         Repeating("errands", LESSON_EVERY_S, errands.give),

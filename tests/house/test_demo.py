@@ -9,6 +9,7 @@ import shlex
 import stat
 import subprocess
 import sys
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -280,6 +281,16 @@ def test_what_the_class_did_before_comes_pupil_by_pupil_and_looks_like_no_pause(
     sent = [metric["student_id"] for _, body in answers.posted for metric in body["metrics"]]
     assert len(answers.posted) > 1
     assert [student_id for student_id, _ in itertools.groupby(sent)] == pupils
+
+
+def test_a_class_that_was_at_work_a_minute_ago_goes_on_from_there() -> None:
+    answers, now_ms = Answers(), load.wall_clock_ms()
+    pupils = [f"demo-{number:02}" for number in range(28)]
+
+    load.ClassAtWork(answers, pupils, now_ms=now_ms, ended_ms=now_ms - 60_000).send()
+
+    first = min(metric["timestamp"] for _, body in answers.posted for metric in body["metrics"])
+    assert now_ms - datetime.fromisoformat(first).timestamp() * 1000 < 61_000
 
 
 def test_each_errand_of_a_lesson_is_given_before_its_survey() -> None:

@@ -19,6 +19,8 @@ from gaia_site.embedded.console import Console
 from gaia_site.embedded.data_folder import DataFolder
 from gaia_site.embedded.supervisor import PartFailed, Supervisor
 
+LAST_RUN = "demo-run.json"
+
 
 class Command(BaseCommand):
     """Eight agents on real errands over this checkout, and a simulated class, both through the public API."""
@@ -40,12 +42,13 @@ class Command(BaseCommand):
         supervisor.listen_to_signals()
         threading.Thread(target=_fill_in_the_past, args=(content,), name="gaia-past", daemon=True).start()
         try:
-            load.run(content, supervisor, environment)
+            load.run(content, supervisor, environment, ended_ms=folder.read(LAST_RUN).get("ended_ms", 0))
         except PartFailed as error:
             raise CommandError(str(error)) from error
         finally:
             supervisor.ask_to_stop()
             supervisor.stop(("agent",))
+            folder.write(LAST_RUN, {"ended_ms": load.wall_clock_ms()})
 
 
 def _fill_in_the_past(content: dict[str, Any]) -> None:
