@@ -83,7 +83,7 @@ def test_pace_drop_speaks_at_two_very_slow_answers_in_a_row():
     signals = signals_of(PACE_DROP, paced([*USUAL, 90, 100]))
 
     assert told(signals) == [
-        (2300.0, "The last 2 answers took much longer than usual on item 3: 100 s, usual 21 s")
+        (2300.0, "The last 2 answers took much longer than usual: 100 s on item 3, usual 21 s")
     ]
     assert signals[0].since_ms == START_MS + 2_100_000 - 90_000
     assert signals[0].strength == Strength.WEAK

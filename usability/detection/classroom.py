@@ -44,7 +44,7 @@ from usability.detection.practice import NO_NORMS, Norms, learned
 from usability.detection.registry import DETECTORS
 from usability.detection.signals import Evidence, Reason, Signal
 
-FORMAT = 6  # of a snapshot; one of another format is not read
+FORMAT = 7  # of a snapshot; one of another format is not read
 REORDER_MS = 1000
 GATHER_MS = 250
 BACKLOG_MS = 30_000  # who sends what is so old catches up after a time without network or server

@@ -56,6 +56,7 @@ class Pause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     started_ms: int
     ended_ms: int
     id: str
+    item: str
 
 
 class HesitationState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -153,7 +154,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
         from_ms = ended_ms - params.window_s * 1000
         pauses = (
             *(pause for pause in state.pauses if pause.ended_ms >= from_ms),
-            Pause(ended_ms - paused_ms, ended_ms, observation.id),
+            Pause(ended_ms - paused_ms, ended_ms, observation.id, state.item),
         )[-KEPT_PAUSES:]
         since_ms = state.since_ms or pauses[-1].started_ms
         state = msgspec.structs.replace(state, pauses=pauses, since_ms=since_ms)
@@ -168,6 +169,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
             strength = Strength.WARN
         else:
             strength = Strength.WEAK
+        item = state.item if all(pause.item == state.item for pause in state.pauses) else ""
         template = "Paused for {duration}{on_item}, then went on"
         if count > 1:
             template = "{count} long pauses{on_item} within {window}, the longest {duration}"
@@ -181,8 +183,8 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
                 count=count,
                 duration=duration(longest_ms),
                 window=duration(params.window_s * 1000),
-                on_item=on_item(state.item),
-                item=state.item,
+                on_item=on_item(item),
+                item=item,
             ),
             evidence=Evidence(
                 numbers={"pauses": count, "longest_s": longest_ms / 1000},

@@ -13,6 +13,7 @@ import msgspec
 from usability.detection.detector import NOTHING, Detector, Params
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
+from usability.detection.run_of_answers import RunOfAnswers
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import at_skill, say
 
@@ -37,15 +38,14 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class LowRecentSuccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     answers: tuple[Answer, ...] = ()
-    skill: str = ""
-    item: str = ""
+    run: RunOfAnswers = RunOfAnswers()
     since_ms: int = 0
     is_raised: bool = False
 
 
 class LowRecentSuccess(Detector[LowRecentSuccessState, LowRecentSuccessParams]):
     name = "low_recent_success"
-    version = 1
+    version = 2
     family = SignalFamily.ACCURACY
     listens = frozenset({MetricType.ANSWER})
     State = LowRecentSuccessState
@@ -63,8 +63,7 @@ class LowRecentSuccess(Detector[LowRecentSuccessState, LowRecentSuccessParams]):
         is_raised = right < params.clear if state.is_raised else right <= params.low and not answer.correct
         after = LowRecentSuccessState(
             answers=answers,
-            skill=observation.skill,
-            item=observation.item,
+            run=state.run.after(observation),
             since_ms=_onset(state, wrong, from_ms) if is_raised else 0,
             is_raised=is_raised,
         )
@@ -90,6 +89,7 @@ class LowRecentSuccess(Detector[LowRecentSuccessState, LowRecentSuccessParams]):
     def _signal(self, state: LowRecentSuccessState, right: int, params: LowRecentSuccessParams) -> Signal:
         given = len(state.answers)
         given_right = sum(answer.correct for answer in state.answers)
+        item, skill = state.run.shared_by(given)
         return self.raised(
             at_ms=state.answers[-1].at_ms,
             since_ms=state.since_ms,
@@ -99,16 +99,16 @@ class LowRecentSuccess(Detector[LowRecentSuccessState, LowRecentSuccessParams]):
                 "{right} of the last {given} answers right{at_skill}",
                 right=given_right,
                 given=given,
-                at_skill=at_skill(state.skill),
-                skill=state.skill,
+                at_skill=at_skill(skill),
+                skill=skill,
             ),
             evidence=Evidence(
                 numbers={"right": given_right, "answers": given},
                 thresholds={"low": params.low, "window": params.window, "clear": params.clear},
                 observations=tuple(answer.id for answer in state.answers if not answer.correct),
             ),
-            item=state.item,
-            skill=state.skill,
+            item=item,
+            skill=skill,
         )
 
 

@@ -131,7 +131,7 @@ class PaceDrop(Detector[PaceDropState, PaceDropParams]):
             strength=Strength.WARN if state.slow > params.times else Strength.WEAK,
             reason=say(
                 "pace_drop",
-                "The last {slow} answers took much longer than usual{on_item}: {took}, usual {usual}",
+                "The last {slow} answers took much longer than usual: {took}{on_item}, usual {usual}",
                 slow=state.slow,
                 on_item=on_item(answer.item),
                 took=duration(took_ms),

@@ -14,6 +14,7 @@ import msgspec
 from usability.detection.detector import NOTHING, Detector, Params
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
+from usability.detection.run_of_answers import RunOfAnswers
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import on_item, say
 
@@ -38,6 +39,7 @@ class Guess(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class RapidGuessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     clip: tuple[Guess, ...] = ()
+    run: RunOfAnswers = RunOfAnswers()
     last_ms: int = 0
     since_ms: int = 0
     is_raised: bool = False
@@ -45,7 +47,7 @@ class RapidGuessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
     name = "rapid_guess"
-    version = 2
+    version = 3
     family = SignalFamily.GUESSING
     listens = frozenset({MetricType.ANSWER})
     State = RapidGuessState
@@ -68,6 +70,7 @@ class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
             is_raised = guess.is_fast_wrong and len(fast_wrong) >= params.wrong
         after = RapidGuessState(
             clip=clip,
+            run=state.run.after(observation),
             last_ms=observation.at_ms,
             since_ms=_onset(state, fast_wrong, observation.at_ms - params.forget_s * 1000)
             if is_raised
@@ -75,7 +78,7 @@ class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
             is_raised=is_raised,
         )
         if is_raised:
-            return after, (self._signal(after, fast_wrong, observation, params),)
+            return after, (self._signal(after, fast_wrong, params),)
         return after, (self.cleared(observation.at_ms),) if state.is_raised else NOTHING
 
     def near(self, state: RapidGuessState, now_ms: int, params: RapidGuessParams) -> Evidence:
@@ -94,15 +97,12 @@ class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
         return msgspec.structs.replace(state, is_raised=False), (self.cleared(due),)
 
     def _signal(
-        self,
-        state: RapidGuessState,
-        fast_wrong: tuple[Guess, ...],
-        observation: Observation,
-        params: RapidGuessParams,
+        self, state: RapidGuessState, fast_wrong: tuple[Guess, ...], params: RapidGuessParams
     ) -> Signal:
         count = len(fast_wrong)
+        item, skill = state.run.shared_by(len(state.clip) - state.clip.index(fast_wrong[0]))
         return self.raised(
-            at_ms=observation.at_ms,
+            at_ms=state.last_ms,
             since_ms=state.since_ms,
             strength=Strength.STRONG if count > params.wrong else Strength.WARN,
             reason=say(
@@ -111,8 +111,8 @@ class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
                 wrong=count,
                 clip=len(state.clip),
                 fast_s=params.fast_s,
-                on_item=on_item(observation.item),
-                item=observation.item,
+                on_item=on_item(item),
+                item=item,
             ),
             evidence=Evidence(
                 numbers={
@@ -123,8 +123,8 @@ class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
                 thresholds={"wrong": params.wrong, "clip": params.clip, "fast_s": params.fast_s},
                 observations=tuple(guess.id for guess in fast_wrong),
             ),
-            item=observation.item,
-            skill=observation.skill,
+            item=item,
+            skill=skill,
         )
 
 

@@ -1,0 +1,50 @@
+"""What a card says can be checked against what the pupil did."""
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from tests.detection.lesson import Pupil, signals_of, told
+from usability.detection.registry import BY_NAME
+
+ANSWERS = st.lists(
+    st.tuples(st.sampled_from([2, 2, 40]), st.sampled_from([0, 0, 0, 1]), st.sampled_from("1123")),
+    min_size=10,
+    max_size=30,
+)
+
+
+@pytest.mark.parametrize("name", ["error_streak", "low_recent_success", "rapid_guess"])
+@settings(deadline=None)
+@given(ANSWERS)
+def test_a_signal_names_an_item_or_a_skill_only_where_all_of_its_answers_had_it(name, answers):
+    pupil, at_s = Pupil(), 0
+    for took_s, value, item in answers:
+        at_s += took_s
+        pupil.does(at_s, "answer", value, item=item, skill="decimals" if item == "3" else "fractions")
+    by_id = {one.id: one for one in pupil.observations}
+
+    for signal in signals_of(BY_NAME[name], pupil):
+        for answer in map(by_id.get, signal.evidence.observations):
+            assert signal.item in {"", answer.item}
+            assert signal.skill in {"", answer.skill}
+
+
+def test_who_guesses_through_a_quiz_is_not_stuck_on_its_last_item():
+    pupil = Pupil().does(1, "answer", 1, item="0", skill="decimals")
+    for item in "123":
+        pupil.does(1 + int(item), "answer", 0, item=item, skill="fractions")
+
+    (signal,) = signals_of(BY_NAME["rapid_guess"], pupil)
+
+    assert signal.reason.text == "3 of the last 4 answers wrong, each within 5 s"
+    assert (signal.item, signal.skill) == ("", "fractions")
+
+
+def test_pauses_on_several_items_are_said_of_none():
+    pupil = Pupil().does(40, "pause", 35, item="1").does(90, "pause", 45, item="2")
+
+    assert told(signals_of(BY_NAME["hesitation"], pupil)) == [
+        (40.0, "Paused for 35 s on item 1, then went on"),
+        (90.0, "2 long pauses within 5 min, the longest 45 s"),
+    ]
