@@ -42,7 +42,7 @@ def test_what_is_below_its_threshold_is_told_with_the_numbers():
     assert {each.status for each in found} == {"below"}
     assert below(found, "error_streak").numbers == {"errors_in_a_row": 2}
     assert below(found, "error_streak").thresholds == {"warn": 3}
-    assert below(found, "low_recent_success").numbers["right"] == 8
+    assert below(found, "low_recent_success").numbers == {"right": 0, "answers": 2}
     assert below(found, "idle").numbers["idle_s"] == 39
     assert below(found, "wheel_spinning").numbers["tries"] == 2
     assert 0 < below(found, "wheel_spin_risk").numbers["score"] < 0.67

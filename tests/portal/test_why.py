@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import re
 import uuid
 
 import pytest
@@ -10,8 +11,9 @@ from django.contrib.auth.models import Permission
 from django.urls import reverse
 from django.utils import timezone
 
+from tests.detection.lesson import START_MS, Pupil, run
 from usability import services
-from usability.detection.registry import DETECTORS
+from usability.detection.explain import explain
 from usability.errors import UsabilityError
 from usability.ingest.copy import ids_from
 from usability.models import Classroom, Enrollment, FrustrationEvent, StudentAccess, UsabilityMetric
@@ -241,23 +243,51 @@ def test_comparison_signals_are_not_for_teachers():
     assert explained("listed", family="reference", held_back="comparison").answers == ()
 
 
-def test_each_rule_with_numbers_has_a_sentence_that_takes_them():
-    for detector in DETECTORS:
-        if detector.follows_practice:
-            continue
-        params = detector.Params()
-        evidence = detector.near(detector.State(), 0, params)
-        if not evidence.numbers:
-            continue
-        found = explained(
-            "below",
-            detector=detector.name,
-            numbers=dict(evidence.numbers),
-            thresholds=dict(evidence.thresholds),
+def below_after(pupil: Pupil) -> dict[str, str]:
+    """By rule, what the page says ten seconds after the pupil did that."""
+    until_s = (pupil.observations[-1].at_ms - START_MS) / 1000 + 10
+    state, _ = run(pupil, until_s=until_s)
+    return {
+        one.detector: explained(
+            "below", detector=one.detector, numbers=one.evidence.numbers, thresholds=one.evidence.thresholds
         )
-        (one,) = found.below
-        assert str(why.BELOW[detector.name]).partition("%")[0] in one.found, detector.name
-        assert "%(" not in one.found
+        .below[0]
+        .found
+        for one in explain(state, pupil.student_id, now_ms=START_MS + round(until_s * 1000))
+        if one.status == "below"
+    }
+
+
+def test_each_rule_with_numbers_has_a_sentence_that_takes_them():
+    pupil = Pupil().does(1, "hint")
+    for click in ("dead_click", "error_click", "rage_click"):
+        pupil.does(395, click)
+    for at_s in range(2, 400, 5):
+        pupil.does(at_s, "keypress", 20)
+    pupil.answers("++-++-++-++-++-", every_s=26).does(399, "answer", 0, skill="ratios")
+    pupil.observations.sort(key=lambda one: one.at_ms)
+
+    found = below_after(pupil)
+
+    assert found.keys() == why.BELOW.keys()
+    for name, sentence in why.BELOW.items():
+        assert re.fullmatch(re.sub(r"%\(\w+\)s", "[0-9.]+", str(sentence)), found[name])
+
+
+@pytest.mark.parametrize(
+    ("marks", "rule", "said"),
+    [
+        ("----", "low_recent_success", "0 of the last 4 right"),
+        ("----", "hint_avoid", "the app may have none"),
+        ("----", "pace_drop", "known after 8 answers; 3 so far"),
+        ("----", "correction_burst", "known after 6 half minutes of typing; 0 so far"),
+        ("---+", "idle", "no item was open"),
+        ("+++-+-+-+-+-", "wheel_spinning", "three right in a row at the skill already"),
+        ("+++-+-", "wheel_spin_risk", "three right in a row at the skill already"),
+    ],
+)
+def test_a_rule_that_is_silent_gives_its_true_reason(marks, rule, said):
+    assert said in below_after(Pupil().answers(marks, item="7", skill="ratios"))[rule]
 
 
 def test_a_rule_without_a_sentence_is_told_by_its_numbers():

@@ -67,17 +67,22 @@ BELOW = {
         "%(n_pauses)s pauses of %(t_pause_s)s s or more that count. Keys pressed since the last answer: %(n_typed)s; "
         "from %(t_text_strokes)s on it is a text, and pauses are taken for thinking"
     ),
-    "hint_avoid": gettext_lazy("%(n_wrong)s wrong answers without a hint; counts from %(t_wrong)s"),
+    "hint_avoid": gettext_lazy(
+        "%(n_wrong)s wrong on the item without a hint, and %(n_right)s of the last %(n_answers)s right; "
+        "counts from %(t_wrong)s, where at most %(t_low)s of %(t_window)s can be right"
+    ),
     "hint_rush": gettext_lazy("%(n_hints)s hints opened that fast; counts from %(t_hints)s"),
     "idle": gettext_lazy("nothing for %(n_idle_s)s s with an item open; counts from %(t_warn_s)s s"),
     "low_recent_success": gettext_lazy(
-        "%(n_right)s of the last answers right; counts from %(t_low)s or fewer"
+        "%(n_right)s of the last %(n_answers)s right; counts where at most %(t_low)s of %(t_window)s can be right"
     ),
     "pace_drop": gettext_lazy(
-        "%(n_slow_answers)s answers in a row slower than usual; slower means %(t_times)s times"
+        "%(n_slow_answers)s answers in a row much slower than usual; counts from %(t_times)s"
     ),
     "rapid_guess": gettext_lazy("%(n_fast_wrong)s fast wrong answers; counts from %(t_wrong)s"),
-    "wheel_spin_risk": gettext_lazy("risk %(n_score)s after %(n_tries)s tries; counts from %(t_score)s"),
+    "wheel_spin_risk": gettext_lazy(
+        "risk %(n_score)s after %(n_tries)s tries; counts from %(t_score)s, after %(t_from_try)s tries"
+    ),
     "wheel_spinning": gettext_lazy("%(n_tries)s tries at the skill; counts from %(t_opportunities)s"),
 }
 
@@ -248,13 +253,33 @@ def _clock(moment: datetime | None) -> str:
 
 
 def _found(one: Why) -> str:
-    sentence = BELOW.get(one.detector)
+    sentence = _out_of_play(one) or BELOW.get(one.detector)
     values: dict[str, Any] = {f"n_{name}": _number(value) for name, value in one.numbers.items()}
     values |= {f"t_{name}": _number(value) for name, value in one.thresholds.items()}
     try:
         return str(sentence) % values if sentence else _plain(one)
     except KeyError:
         return _plain(one)
+
+
+def _out_of_play(one: Why) -> str:
+    """Why a rule could not speak, whatever its numbers were; "" where it could."""
+    warm_up = one.thresholds.get("warm_up")
+    match one.numbers:
+        case {"is_mastered": 1}:
+            return _("three right in a row at the skill already")
+        case {"item_open": 0}:
+            return _("no item was open, or the app was not in front")
+        case {"has_hints": 0}:
+            return _("no hint was opened so far: the app may have none")
+        case {"answers_seen": seen} if seen < warm_up:
+            return _("the usual pace is known after %(t_warm_up)s answers; %(n_answers_seen)s so far")
+        case {"bins_seen": seen} if seen < warm_up:
+            return _(
+                "what is usual is known after %(t_warm_up)s half minutes of typing; %(n_bins_seen)s so far"
+            )
+        case _:
+            return ""
 
 
 def _plain(one: Why) -> str:

@@ -87,7 +87,11 @@ class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
         return after, (*signals, self._signal(after, observation, params)) if is_raised else signals
 
     def near(self, state: HintAvoidState, now_ms: int, params: HintAvoidParams) -> Evidence:
-        return Evidence({"wrong": state.wrong, "has_hints": state.has_hints}, {"wrong": params.wrong})
+        right, given = sum(state.answers), len(state.answers)
+        return Evidence(
+            {"wrong": state.wrong, "right": right, "answers": given, "has_hints": state.has_hints},
+            {"wrong": params.wrong, "low": params.low, "window": params.window},
+        )
 
     def due_ms(self, state: HintAvoidState, params: HintAvoidParams) -> int | None:
         return state.last_ms + params.forget_s * 1000 if state.is_raised else None

@@ -72,8 +72,10 @@ class LowRecentSuccess(Detector[LowRecentSuccessState, LowRecentSuccessParams]):
         return after, (self.cleared(observation.at_ms),) if state.is_raised else NOTHING
 
     def near(self, state: LowRecentSuccessState, now_ms: int, params: LowRecentSuccessParams) -> Evidence:
-        right = params.window - sum(not answer.correct for answer in state.answers)
-        return Evidence({"right": right, "answers": len(state.answers)}, {"low": params.low})
+        return Evidence(
+            {"right": sum(answer.correct for answer in state.answers), "answers": len(state.answers)},
+            {"low": params.low, "window": params.window},
+        )
 
     def due_ms(self, state: LowRecentSuccessState, params: LowRecentSuccessParams) -> int | None:
         return state.answers[-1].at_ms + params.forget_s * 1000 if state.is_raised else None

@@ -55,7 +55,12 @@ class WheelSpinRisk(SkillDetector[WheelSpinRiskParams]):
         )
 
     def near_practice(self, standing: Standing, params: WheelSpinRiskParams) -> Evidence:
-        numbers = {"tries": standing.done.opportunities, "score": round(standing.score(), 3)}
+        done = standing.done
+        numbers = {
+            "tries": done.opportunities,
+            "score": round(standing.score(), 3),
+            "is_mastered": done.is_mastered,
+        }
         return Evidence(numbers, {"score": params.score, "from_try": params.from_try})
 
 
