@@ -159,6 +159,7 @@ def test_a_week_that_has_only_begun_is_no_trend():
     ("verdict", "finding"),
     [
         ("better", "After “Gave a hint” more answers were right, more so than without help"),
+        ("worse", "After “Gave a hint” fewer answers were right"),
         ("unclear", "No clear change in right answers after help"),
     ],
 )

@@ -33,7 +33,7 @@ VERSION_LIMIT = 32
 NUMBER_LIMIT = 1e15
 KEY_SHOWN_LIMIT = 60
 
-# Detection does not alert on what is older than this; the count of such metrics is the app's late share.
+# What is older than this on receipt counts towards the app's late share.
 LATE_AFTER = dt.timedelta(seconds=60)
 
 METRIC_TYPES = frozenset(

@@ -198,23 +198,26 @@ MEASURE_TITLES = {
         "Share of typing without corrections in the 10 minutes before and after"
     ),
 }
-# Findings by measure: all kinds did more than without help, one kind did, it went up, nothing clear.
+# Findings by measure: all kinds did more than without help, one kind did, after one it went down, it went up, nothing clear.
 FINDINGS = {
     "right_answers": (
         gettext_lazy("After help more answers were right, more so than without"),
         gettext_lazy("After “%(kind)s” more answers were right, more so than without help"),
+        gettext_lazy("After “%(kind)s” fewer answers were right"),
         gettext_lazy("More answers were right after help, not clearly more than without"),
         gettext_lazy("No clear change in right answers after help"),
     ),
     "working": (
         gettext_lazy("After help pupils were more at work, more so than without"),
         gettext_lazy("After “%(kind)s” pupils were more at work, more so than without help"),
+        gettext_lazy("After “%(kind)s” pupils were less at work"),
         gettext_lazy("Pupils were more at work after help, not clearly more than without"),
         gettext_lazy("No clear change in time at work after help"),
     ),
     "uncorrected_typing": (
         gettext_lazy("After help less was corrected, more so than without"),
         gettext_lazy("After “%(kind)s” less was corrected, more so than without help"),
+        gettext_lazy("After “%(kind)s” more was corrected"),
         gettext_lazy("Less was corrected after help, not clearly more than without"),
         gettext_lazy("No clear change in corrections after help"),
     ),
@@ -271,13 +274,15 @@ def _points_of(share: Share) -> tuple[float, float, float]:
 
 def _help_finding(measure: str, kinds: list[tuple[str, Effect]]) -> str:
     """A title that says no more than the intervals and the comparison allow."""
-    of_all, of_one, went_up, unclear = FINDINGS[measure]
+    of_all, of_one, went_down, went_up, unclear = FINDINGS[measure]
     better = [(label, effect) for label, effect in kinds if effect.verdict == "better"]
     more = [label for label, effect in better if effect.compared == "more_than_without_help"]
     if more and len(more) == len(kinds) > 1:
         return str(of_all)
     if more:
         return str(of_one) % {"kind": more[0]}
+    if worse := [label for label, effect in kinds if effect.verdict == "worse"]:
+        return str(went_down) % {"kind": worse[0]}
     return str(went_up if better else unclear)
 
 

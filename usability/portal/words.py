@@ -25,7 +25,7 @@ FAMILIES = {
     "pace": gettext_lazy("Slower than usual"),
     "pause": gettext_lazy("Long pauses"),
     "away": gettext_lazy("App out of sight"),
-    "class_stuck": gettext_lazy("Several on the same item"),
+    "class_stuck": gettext_lazy("Several on the same item or skill"),
     "recovered": gettext_lazy("Back on track"),
 }
 
