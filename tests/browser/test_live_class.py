@@ -227,6 +227,22 @@ def test_undo_shows_on_the_card_while_the_pointer_rests_on_the_list(teacher: Pag
     expect(card_of(page, name)).to_contain_text("Asked for help")
 
 
+def test_help_that_worked_can_be_noted_though_its_signal_is_over(teacher: Page, demo: Demo) -> None:
+    page, pupil = opened(teacher, demo), demo.student_ids[0]
+    card = card_of(page, asking(page, demo, pupil))
+    card.get_by_role("button", name="On my way").click()
+    expect(card).to_contain_text("On the way")
+    page.mouse.move(0, 0)
+
+    demo.answers(pupil, [1, 1, 1])
+    expect(card).to_contain_text("Did you help?", timeout=10 * SECONDS)
+    card.get_by_text("I helped").click()
+    card.get_by_role("button", name="Explained it").click()
+
+    expect(page.locator("#signals [data-card]")).to_have_count(0)
+    expect(page.locator("#rest li").filter(has_not_text="not helped yet")).to_have_count(1)
+
+
 def test_i_helped_closes_the_card_and_is_on_the_pupils_page(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     pupil = demo.student_ids[3]

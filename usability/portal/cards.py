@@ -9,6 +9,8 @@ from usability.kinds import AlertState
 from usability.selectors.shapes import Signal
 from usability.selectors.signals import rank_of
 
+LAST_RANK = 99
+
 
 @dataclass(frozen=True, slots=True)
 class Card:
@@ -22,8 +24,9 @@ class Card:
 
     @property
     def key(self) -> str:
-        """Whose card it is; a signal about the whole class is a card of its own."""
-        return self.signal.pupil.student_id if self.signal.pupil else str(self.signal.alert_id)
+        """Whose card it is; a signal about the whole class is a card of its own, and so is a visit that is over."""
+        whose = self.signal.pupil.student_id if self.signal.pupil else str(self.signal.alert_id)
+        return f"{whose} visit" if self.signal.closed_at else whose
 
     @property
     def version(self) -> str:
@@ -33,7 +36,7 @@ class Card:
     @property
     def rank(self) -> int:
         """By which a page places a card that comes before its picture; smaller first."""
-        return min(map(rank_of, (self.signal, *self.also)))
+        return LAST_RANK if self.signal.closed_at else min(map(rank_of, (self.signal, *self.also)))
 
 
 def cards_of(signals: Iterable[Signal]) -> list[Card]:

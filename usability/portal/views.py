@@ -43,6 +43,7 @@ from usability.portal.words import HELP_KINDS
 from usability.selectors.live import is_detection_halted, room_of
 from usability.selectors.shapes import LiveClass, Signal, StudentNow
 from usability.selectors.signals import name_of
+from usability.selectors.visits import visits_to_note
 
 THEME_AGE = timedelta(days=365)
 CLASSES_A_PAGE = 60
@@ -149,7 +150,7 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
     return {
         "classroom": request.classroom,
         "live": picture,
-        "cards": cards_of(picture.signals),
+        "cards": cards_of([*picture.signals, *visits_to_note(classroom_id, who=request.user, now=now)]),
         "snoozed": cards_of(picture.snoozed),
         "now": now,
         "seat_columns": room_of(seat.place for seat in picture.seats)[0],

@@ -218,7 +218,7 @@ def record_intervention(
 def undo(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherDashboardAlert:
     """Takes back this person's last step with the alert, within ten seconds of it.
 
-    "On my way" can be taken back for as long as nothing came of it: plans change.
+    "On my way" can be taken back for as long as it is the last step, also after the signal has ended: plans change.
     Raises `Conflict` where there is none, where it is too late, or where somebody else has acted since.
     """
     now = now or timezone.now()
@@ -231,7 +231,7 @@ def undo(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherD
             raise Conflict(
                 "There is no step of yours to undo: nothing was done, or somebody else acted since."
             )
-        is_still_going = step.verb == AlertVerb.ON_MY_WAY and alert.state == AlertState.HELPING
+        is_still_going = step.verb == AlertVerb.ON_MY_WAY and alert.closed_by_id is None
         if now - step.at > UNDO_WITHIN + UNDO_GRACE and not is_still_going:
             raise Conflict(f"A step can be undone for {UNDO_WITHIN.seconds} s; this one is older.")
         _put_back(alert, step, seq)

@@ -1,0 +1,86 @@
+"""Help that works ends its signal while the teacher is still at the desk. It can be noted all the same."""
+
+import datetime as dt
+
+import pytest
+from django.test import Client
+from django.utils import timezone
+
+from tests.portal.test_actions import live, tap
+from usability import services
+from usability.models import Intervention, TeacherDashboardAlert
+
+pytestmark = pytest.mark.django_db
+QUESTION = "Did you help?</span>"
+
+
+def raised(classroom, student_id="s-0"):
+    return services.raise_alert(
+        classroom=classroom,
+        student_id=student_id,
+        app_name="fractions-lab",
+        alert_type="pause",
+        severity="info",
+        details={"reason": "Paused for 40 s, then went on"},
+    )
+
+
+def ends(*alerts):
+    TeacherDashboardAlert.objects.filter(pk__in=[one.pk for one in alerts]).update(
+        state="resolved", closed_at=timezone.now()
+    )
+
+
+@pytest.mark.parametrize("student_id", ["s-0", None], ids=["pupil", "class"])
+def test_who_set_out_is_asked_until_the_help_is_noted(as_alice, bob, classroom, student_id):
+    alert, as_bob = raised(classroom, student_id), Client()
+    as_bob.force_login(bob)
+    tap(as_alice, classroom, alert, "on-my-way")
+    ends(alert)
+
+    assert QUESTION in live(as_alice, classroom)
+    assert QUESTION not in live(as_bob, classroom)
+    tap(as_alice, classroom, alert, "helped", kind="explained")
+
+    assert QUESTION not in live(as_alice, classroom)
+    assert Intervention.objects.get().alert == alert
+
+
+def test_a_visit_that_did_not_happen_leaves_a_moment_without_help(as_alice, alice, classroom, alert):
+    services.on_my_way(alert.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=2))
+    ends(alert)
+
+    tap(as_alice, classroom, alert, "undo")
+
+    alert.refresh_from_db()
+    assert (alert.state, alert.helping_at) == ("resolved", None)
+    assert QUESTION not in live(as_alice, classroom)
+
+
+def test_nobody_is_asked_when_help_would_no_longer_count_from_the_visit(as_alice, alice, classroom, alert):
+    services.on_my_way(alert.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=11))
+    ends(alert)
+
+    assert QUESTION not in live(as_alice, classroom)
+
+
+def test_a_visit_about_two_signals_is_asked_about_once_when_both_are_over(as_alice, classroom, alert):
+    other = raised(classroom)
+    tap(as_alice, classroom, alert, "on-my-way", also=other.pk)
+
+    ends(alert)
+    assert QUESTION not in live(as_alice, classroom)
+    ends(other)
+    assert live(as_alice, classroom).count(QUESTION) == 1
+    tap(as_alice, classroom, alert, "helped", kind="hinted", also=other.pk)
+    assert QUESTION not in live(as_alice, classroom)
+
+
+def test_a_new_signal_of_that_pupil_has_a_card_beside_the_question(as_alice, classroom, alert):
+    tap(as_alice, classroom, alert, "on-my-way")
+    ends(alert)
+    raised(classroom)
+
+    page = live(as_alice, classroom)
+
+    assert page.index("Paused for 40 s") < page.index(QUESTION)

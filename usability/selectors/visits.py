@@ -1,0 +1,44 @@
+"""Visits of which the teacher has not said yet what they were."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from django.db.models import Exists, OuterRef, Q
+
+from usability import access
+from usability.effect_measures import WINDOW
+from usability.models import Intervention, TeacherDashboardAlert
+from usability.selectors.signals import roster_of, signal_of, with_people
+
+if TYPE_CHECKING:
+    import datetime as dt
+    import uuid
+
+    from usability.selectors.shapes import Signal
+
+
+def visits_to_note(classroom_id: uuid.UUID, *, who: Any, now: dt.datetime) -> list[Signal]:
+    """Signals that ended by themselves after this teacher said *On my way*, while help noted now would count from then.
+
+    Help that works ends its signal before the teacher is back at the tablet. Without these only help that failed is noted.
+    """
+    pupil = OuterRef("student_id")
+    noted = Intervention.objects.filter(
+        Q(alert=OuterRef("pk")) | Q(alert__student=pupil), at__gte=OuterRef("helping_at")
+    )
+    still_there = TeacherDashboardAlert.objects.open().filter(
+        classroom_id=classroom_id, student=pupil, helping_by=who
+    )
+    ended = access.visible_alerts(who).filter(
+        ~Exists(noted),
+        ~Exists(still_there),
+        classroom_id=classroom_id,
+        helping_by=who,
+        helping_at__gte=now - WINDOW,
+        closed_at__gte=now - WINDOW,
+        closed_by=None,
+    )
+    alerts = list(with_people(ended).order_by("helping_at", "id"))
+    pupils = roster_of(classroom_id) if alerts else {}
+    return [signal_of(alert, pupils) for alert in alerts]
