@@ -3,7 +3,7 @@
 Writing is idempotent, because a worker that takes over repeats the decisions around the moment its
 predecessor stopped. An episode has one event and one alert, both named after it; its `revision` says which
 decisions are written. A teacher's click is respected: what was dismissed stays dismissed while its episode
-lasts, and what was resolved comes back only when the episode grows worse later, or the pupil asks again.
+lasts, and what was resolved comes back when the episode still goes on five minutes later, or the pupil asks again.
 """
 
 from __future__ import annotations
@@ -268,8 +268,7 @@ def _comes_back(alert: TeacherDashboardAlert, told: Told, now: dt.datetime) -> b
         return False
     if told.episode.family == SignalFamily.HELP:
         return not set(_observations(told.episode)) <= set(alert.details.get("observations", ()))
-    grew_worse = isinstance(told, EpisodeEscalated) and alert.state == AlertState.RESOLVED
-    return grew_worse and now - alert.closed_at >= REOPEN_AFTER
+    return alert.state == AlertState.RESOLVED and now - alert.closed_at >= REOPEN_AFTER
 
 
 def _close_episode(rows: DecidedRows, episode: Episode, seq: int, now: dt.datetime) -> bool:

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Sequence
+from operator import attrgetter
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
 from django.db.models import Exists, OuterRef, Q
 
 from usability.effect_measures import WINDOW, BeforeAfter, Stretch, measure_of, measured
+from usability.kinds import AlertState, AlertVerb
 from usability.models import FrustrationEvent, Intervention, TeacherDashboardAlert, UnhelpedMoment
 from usability.proportions import Share, gap, gap_of_gaps, pooled
 from usability.querysets import EVENT_SEVERITY_RANK
@@ -58,9 +60,18 @@ class Likeness(NamedTuple):
 
 
 def began_at(intervention: Intervention) -> dt.datetime:
-    """Help is noted when it is over: it began with *On my way*, where that was said shortly before."""
-    came = intervention.alert.helping_at
-    return came if came is not None and came <= intervention.at <= came + WINDOW else intervention.at
+    """Help is noted when it is over: it began with *On my way*, where that was said shortly before.
+
+    By the steps, for an alert that has come back has forgotten its first visit.
+    """
+    noted = began = intervention.at
+    for step in sorted(intervention.alert.steps.all(), key=attrgetter("at")):
+        if step.undone_at is None and noted - WINDOW <= step.at <= noted:
+            if step.verb == AlertVerb.ON_MY_WAY:
+                began = step.at
+            elif step.before["state"] == AlertState.NEW:
+                began = noted
+    return began
 
 
 def likeness_of(intervention: Intervention) -> Likeness | None:
@@ -106,6 +117,7 @@ def measure_helped(*, now: dt.datetime, limit: int = 100) -> int:
     due = list(
         Intervention.objects.filter(effect__isnull=True, at__lte=now - WINDOW - GRACE)
         .select_related("alert__event", "alert__classroom")
+        .prefetch_related("alert__steps")
         .order_by("at", "id")[:limit]
     )
     found = measured([_stretch_of(one) for one in due])

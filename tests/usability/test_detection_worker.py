@@ -11,7 +11,7 @@ from django.utils import timezone
 from prometheus_client import REGISTRY
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, settle, worker_at
 
-from usability import ownership, services
+from usability import effects, ownership, services
 from usability.ingest import direct
 from usability.ingest.decode import Rules, judge_values
 from usability.ingest.rows import rows_with_ids
@@ -445,6 +445,26 @@ def test_what_a_teacher_dismissed_stays_dismissed_while_the_episode_grows(room, 
     again = TeacherDashboardAlert.objects.filter(pk__in=[alert.pk for alert in alerts])
     assert {alert.state for alert in again} <= {"dismissed"}
     assert any(alert.event.revision > 1 for alert in again.select_related("event"))
+
+
+def test_a_pupil_who_struggles_on_after_help_is_shown_again_five_minutes_later(room, alice):
+    lesson = Lesson(room, begin_of_lesson())
+    lesson.answers("p1", "-" * 36, every_s=20, item="8")
+    clock = Clock(lesson.begin)
+    worker, store = worker_at(clock), arriving(lesson.rows)
+    run_until(worker, clock, lesson.at(360), step_s=10, before_step=store)
+    alert = TeacherDashboardAlert.objects.get(alert_type="accuracy", severity="critical")
+    services.on_my_way(alert.pk, who=alice, now=lesson.at(340))
+    services.helped(alert.pk, who=alice, category="explained", now=lesson.at(360))
+
+    def state_at(second: int) -> str:
+        run_until(worker, clock, lesson.at(second), step_s=10, before_step=store)
+        return TeacherDashboardAlert.objects.get(pk=alert.pk).state
+
+    assert (state_at(650), state_at(700)) == ("resolved", "new")
+    services.helped(alert.pk, who=alice, category="paired", now=lesson.at(700))
+    visits = alert.interventions.order_by("at")
+    assert [effects.began_at(one) for one in visits] == [lesson.at(340), lesson.at(700)]
 
 
 def test_what_is_beyond_the_budget_waits_in_the_list(room, alice):

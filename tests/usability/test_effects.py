@@ -303,7 +303,7 @@ def test_one_moment_is_no_more_than_without_help_where_those_differ_as_much_amon
 
 def test_help_is_measured_from_on_my_way_and_not_from_when_it_was_noted(room, alice, noon):
     alert = alert_of(episode(room, "p0", noon))
-    TeacherDashboardAlert.objects.filter(pk=alert.pk).update(helping_at=noon)
+    services.on_my_way(alert.pk, who=alice, now=noon)
     helped = services.record_intervention(alert.pk, who=alice, kind="explained", now=noon + 4 * MINUTE)
     answers_around(room, "p0", noon, "-" * 20, "+" * 20)
 

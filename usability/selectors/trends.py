@@ -126,6 +126,7 @@ def trends(
         access.visible_interventions(who)
         .filter(alert__classroom=classroom, at__gte=since, at__lt=until)
         .select_related("alert__event")
+        .prefetch_related("alert__steps")
         .order_by("kind", "at", "id")
     )
     measured = [row for row in helped if row.effect is not None]
