@@ -252,8 +252,9 @@ def _write_alert(
             HelpRequest.objects.filter(alert=alert, done_at=None).update(done_at=now)
             alert.state, alert.closed_at, alert.closed_by = AlertState.NEW, None, None
             alert.helping_at, alert.helping_by = None, None
-        if "delay_s" in alert.details:
-            details["delay_s"] = alert.details["delay_s"]
+            if episode.family == SignalFamily.HELP:  # waits anew, behind those who have had no turn
+                alert.details["asked_again_at"] = _moment(episode.changed_ms)
+        details |= {key: alert.details[key] for key in ("delay_s", "asked_again_at") if key in alert.details}
         alert.details, alert.severity, alert.seq = details, str(told.alert), seq
         alert.is_interrupting = alert.is_interrupting or told.interrupts
     rows.put_alert(alert)

@@ -11,7 +11,7 @@ from django.utils import timezone
 from prometheus_client import REGISTRY
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, settle, worker_at
 
-from usability import effects, ownership, services
+from usability import effects, ownership, selectors, services
 from usability.ingest import direct
 from usability.ingest.decode import Rules, judge_values
 from usability.ingest.rows import rows_with_ids
@@ -382,7 +382,6 @@ def test_a_row_that_was_committed_late_is_found_by_the_sweep(room):
 
 
 def test_a_request_for_help_is_told_at_once_and_tied_to_the_pupils_request(room, alice):
-    from usability import selectors
     from usability.models import HelpRequest
 
     lesson = Lesson(room, begin_of_lesson())
@@ -426,6 +425,24 @@ def test_a_pupil_who_asks_again_after_help_is_told_again(room, alice):
     services.helped(TeacherDashboardAlert.objects.get(alert_type="help").pk, who=alice, category="explained")
 
     assert [HelpRequest.objects.get(pk=one.pk).state for one in asked] == ["done", "done"]
+
+
+def test_who_asks_again_after_help_waits_behind_who_has_not_had_any(room, alice):
+    lesson = Lesson(room, begin_of_lesson())
+    for second, student_id in ((10, "p1"), (30, "p2"), (40, "p1")):
+        lesson.does(second, student_id, "help_request")
+    clock = Clock(lesson.begin)
+    worker, store = worker_at(clock), arriving(lesson.rows)
+    run_until(worker, clock, lesson.at(20), step_s=5, before_step=store)
+    services.helped(TeacherDashboardAlert.objects.get().pk, who=alice, category="explained")
+
+    run_until(worker, clock, lesson.at(80), step_s=5, before_step=store)
+
+    hands = [one for one in selectors.live_class(room.pk, who=alice).signals if one.kind == "help"]
+    assert [(one.pupil.student_id, one.since) for one in hands] == [
+        ("p2", lesson.at(30)),
+        ("p1", lesson.at(40)),
+    ]
 
 
 def test_what_a_teacher_dismissed_stays_dismissed_while_the_episode_grows(room, alice):

@@ -8,6 +8,8 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from django.utils.dateparse import parse_datetime
+
 from usability import access
 from usability.errors import NotFound
 from usability.models import Classroom, Enrollment, TeacherDashboardAlert
@@ -101,7 +103,7 @@ def signal_of(
         reason=str(details.get("reason", alert.alert_type.replace("_", " "))),
         evidence=str(details.get("evidence", "")),
         details=details,
-        since=alert.detected_at,
+        since=parse_datetime(str(details.get("asked_again_at", ""))) or alert.detected_at,
         updated_at=alert.updated_at,
         interrupts=alert.is_interrupting,
         snoozed_until=alert.snoozed_until,
