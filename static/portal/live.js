@@ -18,6 +18,8 @@ const ASIDE_MS = 15000; // who has not moved for so long has put the tablet down
 const TAPPED_MS = 2000; // a finger that has left may come down again
 const SAID_MS = 10000;
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
+const LIT = { boxShadow: ["0 0 0 0 transparent", "0 0 0 6px var(--focus)", "0 0 0 0 transparent"] };
+const TITLE = document.title;
 const TOKEN = "[name=csrfmiddlewaretoken]";
 
 const root = document.getElementById("live-root");
@@ -275,8 +277,12 @@ function identity(node) {
   return `${node.nodeName} ${named?.dataset.card ?? named?.dataset.verb ?? named?.getAttribute("href") ?? node.classList[0]}`;
 }
 
-// Each call once: a request for help at once, others when the last sentence is ten seconds old.
+// What it is to interrupt: the card lights up, a screen reader says it, it chimes, and the tab counts it until it is answered.
+// Each call once: a request for help at once, others when the last one is ten seconds old.
 function announce() {
+  const waiting = new Set(calls.map((call) => call.card)).size;
+  const title = waiting > 0 ? `(${waiting}) ${TITLE}` : TITLE;
+  if (document.title !== title) document.title = title;
   if (announcer.hidden) return; // projected: who still waits afterwards is said then
   const news = calls.filter((call) => !announced.has(call.id));
   if (news.length > 0 && !news.some((call) => call.isHelp) && since(lastAnnounced) < SAID_MS) return;
@@ -285,6 +291,8 @@ function announce() {
   lastAnnounced = Date.now();
   // An element of its own: the same words once more would be no change.
   announcer.replaceChildren(Object.assign(document.createElement("span"), { textContent: news.map((call) => call.words).join(" ") }));
+  chime(news.some((call) => call.isHelp) ? "help" : "signal");
+  for (const call of news) cardIn(root, call.card)?.animate(LIT, { duration: 1200, iterations: 3 });
 }
 
 // ---- the socket

@@ -15,6 +15,13 @@ from tests.browser.conftest import Demo, signed_in
 
 SECONDS = 1000
 IS_CUT = "(one) => one.scrollWidth > one.clientWidth || one.scrollHeight > one.clientHeight"
+CALLS_ARE_COUNTED = """
+for (const [count, { prototype }, name] of [["tones", OscillatorNode, "start"], ["lit", Element, "animate"]]) {
+  const real = prototype[name];
+  window[count] = 0;
+  prototype[name] = function (...given) { window[count] += 1; return real.apply(this, given); };
+}
+"""
 
 
 @pytest.fixture
@@ -728,6 +735,29 @@ def test_each_request_for_help_is_said_by_name_and_once(teacher: Page, demo: Dem
     # Other tests change the seating of this class.
     said = [re.sub(r"seat [A-Z]\d+", "seat N", one) for one in page.evaluate("said")]
     assert said == ["Ada B., seat N: Asked for help.", "Ben O., seat N: Asked for help."]
+
+
+def test_what_interrupts_is_heard_and_seen_and_counts_in_the_title_until_it_is_answered(
+    teacher: Page, demo: Demo
+) -> None:
+    teacher.add_init_script(CALLS_ARE_COUNTED)
+    page = opened(teacher, demo)
+    sound = page.get_by_role("switch", name="Sound")
+    asking(page, demo, demo.student_ids[0])
+    expect(page).to_have_title(re.compile(r"^\(1\) "))
+    assert page.evaluate("[tones, lit]") == [0, 1]
+
+    sound.click()
+    expect(sound).to_be_checked()
+    page.reload()
+    page.locator("h1").click()
+    expect(sound).to_be_checked()
+    card = card_of(page, asking(page, demo, demo.student_ids[1]))
+    expect(page).to_have_title(re.compile(r"^\(2\) "))
+    assert page.evaluate("[tones, lit]") == [3, 1]
+
+    card.get_by_role("button", name="On my way").click()
+    expect(page).to_have_title(re.compile(r"^\(1\) "))
 
 
 def test_a_signal_soon_after_another_is_said_later(teacher: Page, demo: Demo) -> None:

@@ -419,6 +419,16 @@ def test_what_waits_in_the_list_is_not_announced(as_alice, classroom, alert):
     assert said(as_alice, classroom) == []
 
 
+def test_in_a_pause_nothing_calls_but_a_request_for_help(as_alice, classroom, alert):
+    services.raise_alert(
+        student_id="s-1", app_name="maths", alert_type="help", severity="warning", details={"reason": "Asked"}
+    )
+
+    as_alice.post(reverse("portal:pause", args=[classroom.pk]), {"minutes": 10})
+
+    assert said(as_alice, classroom) == ["Noor A., seat C2: Asked."]
+
+
 def at_work(student_id, counts_in):
     UsabilityMetric.objects.create(
         student_id=student_id,

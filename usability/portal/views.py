@@ -166,11 +166,19 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
 
 
 def _calls(picture: LiveClass) -> str:
-    """As JSON, the signals that interrupt and that nobody has answered: the page says each once to a screen reader."""
-    shown = [one for card in cards_of(picture.signals) for one in (card.signal, *card.also)]
-    calling = [one for one in shown if one.interrupts and one.state == AlertState.NEW]
+    """As JSON, the signals that interrupt and that nobody has answered: the page calls the teacher once for each.
+
+    One that has interrupted before may be back from a snooze or from help while alerts rest.
+    """
+    rest = picture.pause.why if picture.pause else ""
     return json.dumps(
-        [{"id": str(one.alert_id), "isHelp": one.kind == "help", "words": _spoken(one)} for one in calling]
+        [
+            {"id": str(one.alert_id), "card": card.key, "isHelp": one.kind == "help", "words": _spoken(one)}
+            for card in cards_of(picture.signals)
+            for one in (card.signal, *card.also)
+            if one.interrupts and one.state == AlertState.NEW
+            if not rest or (rest == "paused" and one.kind == "help")
+        ]
     )
 
 

@@ -1,0 +1,44 @@
+// The live class's sound: off until it is switched on, and then remembered on this device.
+"use strict";
+
+const TONES_HZ = { help: [660, 880, 1100], signal: [660, 520] };
+const TONE_S = 0.18;
+const LOUDNESS = 0.25;
+
+const soundSwitch = document.getElementById("sound");
+let audio = null;
+
+const wantsSound = () => localStorage.getItem("sound") === "true";
+// A browser keeps a new page silent until it is touched: the switch tells what is so, not what is wanted.
+const sounds = () => wantsSound() && audio?.state === "running";
+const showSound = () => soundSwitch.setAttribute("aria-checked", String(sounds()));
+
+async function wakeSound() {
+  if (wantsSound()) {
+    audio ??= Object.assign(new AudioContext(), { onstatechange: showSound });
+    await audio.resume();
+  }
+  showSound();
+}
+
+function chime(kind) {
+  if (!sounds()) return;
+  TONES_HZ[kind].forEach((frequency, place) => {
+    const at = audio.currentTime + place * TONE_S;
+    const tone = new OscillatorNode(audio, { frequency });
+    const fading = new GainNode(audio);
+    fading.gain.setValueAtTime(LOUDNESS, at).exponentialRampToValueAtTime(0.001, at + 3 * TONE_S);
+    tone.connect(fading).connect(audio.destination);
+    tone.start(at);
+    tone.stop(at + 3 * TONE_S);
+  });
+}
+
+soundSwitch.addEventListener("click", async () => {
+  localStorage.setItem("sound", String(!sounds()));
+  await wakeSound();
+  chime("signal"); // to set the volume by
+});
+document.addEventListener("click", wakeSound);
+addEventListener("storage", showSound);
+wakeSound();
