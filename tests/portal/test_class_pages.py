@@ -348,6 +348,46 @@ def test_what_an_admin_has_tuned_stays_when_a_teacher_saves(as_alice, alice, cla
     assert row.parameters["detectors"] == {"error_streak": {"warn": 4}, "idle": {"enabled": False}}
 
 
+def told(client, classroom):
+    """What each version is said to have changed, the newest first."""
+    return [changes for _version, changes in page_of(client, classroom, "settings").context["history"]]
+
+
+@pytest.mark.parametrize("state", ["draft", "shadow"])
+def test_a_version_is_told_against_what_held_and_not_against_a_trial(as_alice, bob, classroom, state):
+    save(as_alice, classroom)
+    for burst in (8, 9):
+        services.profiles.save_version(
+            who=bob, classroom=classroom, state=state, changes={"alert_burst": burst}
+        )
+
+    save(as_alice, classroom, version="3", preset="earlier")
+
+    assert told(as_alice, classroom)[0] == ["Signals: Earlier"]
+
+
+def test_what_a_teacher_changed_stays_when_the_rules_for_every_class_change(as_alice, bob, classroom):
+    services.profiles.save_version(
+        who=bob, classroom=None, changes={"alerts_per_10_min": 2, "alert_burst": 4}
+    )
+    save(as_alice, classroom, detectors=OFFERED, quiet="")
+
+    services.profiles.save_version(who=bob, classroom=None, changes={"alert_burst": 9})
+
+    assert told(as_alice, classroom) == [["Signals: Later and surer"]]
+
+
+def test_drafts_are_not_what_holds_however_many_there_are(as_alice, bob, classroom):
+    save(as_alice, classroom)
+    for _ in range(9):
+        services.profiles.save_version(who=bob, classroom=classroom, state="draft", changes={})
+
+    page = page_of(as_alice, classroom, "settings")
+
+    assert page.context["form"].initial["burst"] == 4
+    assert "Version 1 of this class" in page.content.decode()
+
+
 def test_who_shares_a_short_name_is_told_apart_on_the_seat_map(as_alice, classroom):
     Student.objects.filter(student_id="s-1").update(display_name="Bartek Wozniak")
 

@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from django.db.models import Q
+
 from usability import access
 from usability.detection.budget import Controls, decide, full
 from usability.detection.kinds import AlertSeverity, SignalFamily
@@ -38,13 +40,15 @@ class Version:
 
 @dataclass(frozen=True, slots=True)
 class ClassSettings:
-    """What holds in a class. `version` 0: nothing of its own; what holds for every class does.
+    """What holds in a class. `active_version` 0: nothing of its own; what holds for every class does.
 
+    `version` is its newest, which may be a draft.
     `preset` is "custom" where an admin has set parameters no preset has. `off` are the detectors turned off.
     """
 
     classroom: Classroom
     version: int
+    active_version: int
     preset: str
     off: frozenset[str]
     alerts_per_10_min: float
@@ -57,19 +61,17 @@ class ClassSettings:
 def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
     """What is set for the class. Raises `NotFound`."""
     classroom = access.get_classroom(who, classroom_id)
-    own = list(
-        DetectorProfile.objects.filter(classroom=classroom, app_name="")
+    versions = list(
+        DetectorProfile.objects.filter(Q(classroom=classroom) | Q(classroom__isnull=True), app_name="")
         .select_related("created_by")
-        .order_by("-version")[: HISTORY + 1]
+        .order_by("-version")
     )
-    active = next((row for row in own if row.state == ProfileState.ACTIVE), None)
-    common = DetectorProfile.objects.filter(
-        classroom__isnull=True, app_name="", state=ProfileState.ACTIVE
-    ).first()
-    row = active or common or DetectorProfile()
+    own = [one for one in versions if one.classroom_id]
+    row = active_profiles([classroom]).get(classroom.pk) or DetectorProfile()
     return ClassSettings(
         classroom=classroom,
         version=own[0].version if own else 0,
+        active_version=row.version if row.classroom_id else 0,
         preset=preset_of(row.parameters),
         off=frozenset(
             name for name, one in detectors_of(row.parameters).items() if one.get("enabled") is False
@@ -78,7 +80,7 @@ def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
         alert_burst=row.alert_burst,
         quiet_hours=tuple(row.quiet_hours),
         pupils=tuple(roster_of(classroom.pk).values()),
-        history=tuple(_history(own, common)),
+        history=tuple(_version(one, versions) for one in own[:HISTORY]),
     )
 
 
@@ -97,21 +99,30 @@ def preset_of(parameters: Mapping[str, Any]) -> str:
     return next((name for name, one in PRESETS.items() if one.get("episodes", {}) == episodes), "custom")
 
 
-def _history(own: Sequence[DetectorProfile], common: DetectorProfile | None) -> list[Version]:
-    if not own:
-        return []
-    before = [*own[1:], common or DetectorProfile()]
-    return [
-        Version(
-            version=row.version,
-            state=row.state,
-            by=name_of(row.created_by),
-            at=row.created_at,
-            note=row.note,
-            changes=tuple(_changes(earlier, row)),
-        )
-        for row, earlier in list(zip(own, before, strict=True))[:HISTORY]
+def _version(row: DetectorProfile, versions: Sequence[DetectorProfile]) -> Version:
+    return Version(
+        version=row.version,
+        state=row.state,
+        by=name_of(row.created_by),
+        at=row.created_at,
+        note=row.note,
+        changes=tuple(_changes(_held_at(row.created_at, versions), row)),
+    )
+
+
+def _held_at(at: dt.datetime, versions: Sequence[DetectorProfile]) -> DetectorProfile:
+    """A row keeps its last state alone: of those there were, the first to be retired since, else the active one."""
+    possible = [
+        one
+        for one in versions
+        if one.created_at < at
+        and (one.is_active or (one.state == ProfileState.RETIRED and one.state_at >= at))
     ]
+    return min(
+        possible,
+        key=lambda one: (one.classroom_id is None, one.is_active, one.state_at),
+        default=DetectorProfile(),
+    )
 
 
 def _changes(before: DetectorProfile, after: DetectorProfile) -> list[tuple[str, str, str]]:
