@@ -388,6 +388,17 @@ def test_drafts_are_not_what_holds_however_many_there_are(as_alice, bob, classro
     assert "Version 1 of this class" in page.content.decode()
 
 
+def test_a_preset_that_is_chosen_beside_a_tuned_detector_is_shown(as_alice, bob, classroom):
+    tuned = {"detectors": {"error_streak": {"warn": 4}}}
+    services.profiles.save_version(who=bob, classroom=classroom, changes={"parameters": tuned})
+
+    save(as_alice, classroom, version="1", alerts="1", burst="3", detectors=OFFERED, quiet="")
+
+    assert page_of(as_alice, classroom, "settings").context["form"].initial["preset"] == "later"
+    assert told(as_alice, classroom) == [["Signals: Later and surer"], ["Signals: as set by an admin"]]
+    assert DetectorProfile.objects.get(version=2).parameters["detectors"] == tuned["detectors"]
+
+
 def test_who_shares_a_short_name_is_told_apart_on_the_seat_map(as_alice, classroom):
     Student.objects.filter(student_id="s-1").update(display_name="Bartek Wozniak")
 

@@ -43,7 +43,7 @@ class ClassSettings:
     """What holds in a class. `active_version` 0: nothing of its own; what holds for every class does.
 
     `version` is its newest, which may be a draft.
-    `preset` is "custom" where an admin has set parameters no preset has. `off` are the detectors turned off.
+    `preset` is "custom" where an admin has set episodes as no preset does. `off` are the detectors turned off.
     """
 
     classroom: Classroom
@@ -90,13 +90,20 @@ def detectors_of(parameters: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
 
 
 def preset_of(parameters: Mapping[str, Any]) -> str:
-    """The preset these parameters are, apart from detectors that are turned off; else custom."""
-    tuned = any(set(one) - {"enabled"} for one in detectors_of(parameters).values())
-    others = {key for key in parameters if key in {"class_stuck", "late_s"}}
-    if tuned or others:
-        return "custom"
+    """The preset whose episodes these parameters have, for it sets nothing else; else custom."""
     episodes = dict(parameters.get("episodes", {}))
     return next((name for name, one in PRESETS.items() if one.get("episodes", {}) == episodes), "custom")
+
+
+def _tuned(parameters: Mapping[str, Any]) -> tuple[Any, ...]:
+    """What an admin alone can set."""
+    thresholds = {
+        (name, key): value
+        for name, one in detectors_of(parameters).items()
+        for key, value in one.items()
+        if key != "enabled"
+    }
+    return thresholds, parameters.get("class_stuck"), parameters.get("late_s")
 
 
 def _version(row: DetectorProfile, versions: Sequence[DetectorProfile]) -> Version:
@@ -131,7 +138,9 @@ def _changes(before: DetectorProfile, after: DetectorProfile) -> list[tuple[str,
         found.append(("budget", _budget(before), _budget(after)))
     if before.quiet_hours != after.quiet_hours:
         found.append(("quiet_hours", _quiet(before), _quiet(after)))
-    if preset_of(before.parameters) != preset_of(after.parameters):
+    if _tuned(before.parameters) != _tuned(after.parameters):
+        found.append(("preset", preset_of(before.parameters), "custom"))
+    elif preset_of(before.parameters) != preset_of(after.parameters):
         found.append(("preset", preset_of(before.parameters), preset_of(after.parameters)))
     off = [
         {name for name, one in detectors_of(row.parameters).items() if one.get("enabled") is False}
