@@ -399,6 +399,14 @@ def test_a_preset_that_is_chosen_beside_a_tuned_detector_is_shown(as_alice, bob,
     assert DetectorProfile.objects.get(version=2).parameters["detectors"] == tuned["detectors"]
 
 
+@pytest.mark.parametrize(("alerts", "status"), [("10", 302), ("11", 422)])
+def test_no_budget_is_saved_that_detection_would_cut(as_alice, classroom, alerts, status):
+    answer = save(as_alice, classroom, alerts=alerts, per_minutes="5")
+
+    assert answer.status_code == status
+    assert ("At most 20 in 10 min." in answer.content.decode()) == (status == 422)
+
+
 def test_who_shares_a_short_name_is_told_apart_on_the_seat_map(as_alice, classroom):
     Student.objects.filter(student_id="s-1").update(display_name="Bartek Wozniak")
 

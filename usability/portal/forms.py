@@ -10,6 +10,7 @@ from django.utils.translation import gettext_lazy
 
 from usability.detection.kinds import SignalFamily
 from usability.detection.registry import DETECTORS
+from usability.policies import SHORTEST_INTERVAL_S
 from usability.portal import words
 from usability.selectors.settings import ClassSettings
 from usability.services import Wanted
@@ -75,8 +76,10 @@ class RulesForm(BudgetForm):
         self.fields["detectors"].choices = [(name, words.detector(name)) for name in OFFERED]
 
     def clean(self) -> dict[str, Any]:
-        """Quiet hours need both times and a day."""
+        """Quiet hours need both times and a day; detection grants no more than an alert in half a minute."""
         found = super().clean() or self.cleaned_data
+        if found.get("alerts", 0) * SHORTEST_INTERVAL_S > found.get("per_minutes", 10) * 60:
+            self.add_error("alerts", _("At most 20 in 10 min."))
         if found.get("quiet"):
             for name in ("quiet_from", "quiet_until"):
                 if name not in self.errors and not found.get(name):
