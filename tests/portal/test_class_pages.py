@@ -407,6 +407,19 @@ def test_no_budget_is_saved_that_detection_would_cut(as_alice, classroom, alerts
     assert ("At most 20 in 10 min." in answer.content.decode()) == (status == 422)
 
 
+def test_quiet_hours_are_told_with_their_days(as_alice, operator, classroom):
+    save(as_alice, classroom)
+    save(as_alice, classroom, version="1", days=list("1234567"))
+
+    first = DetectorProfile.objects.get(version=1)
+    in_admin = operator.get(reverse("admin:usability_detectorprofile_change", args=[first.pk]))
+
+    newer, older = told(as_alice, classroom)
+    assert newer == ["Quiet hours: 15:30–07:45"]
+    assert "Quiet hours: 15:30–07:45 (Mon, Fri)" in older
+    assert "15:30–07:45 (Mon, Fri)" in in_admin.content.decode()
+
+
 def test_who_shares_a_short_name_is_told_apart_on_the_seat_map(as_alice, classroom):
     Student.objects.filter(student_id="s-1").update(display_name="Bartek Wozniak")
 

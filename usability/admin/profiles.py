@@ -24,6 +24,7 @@ from usability.errors import UsabilityError
 from usability.kinds import ProfileState
 from usability.models import Classroom, DetectorProfile, ShadowCount
 from usability.policies import profile_of
+from usability.selectors.settings import quiet_in_words
 from usability.services.profiles import save_version, set_state
 
 SHADOW_DAYS = 14
@@ -226,7 +227,7 @@ class DetectorProfileAdmin(Window):
 
     @admin.display(description="quiet hours")
     def quiet(self, row: DetectorProfile) -> str:
-        return "; ".join(f"{one['from']} to {one['until']}" for one in row.quiet_hours) or "none"
+        return quiet_in_words(row) or "none"
 
     @admin.display(description="differences")
     def differences(self, row: DetectorProfile) -> SafeString | str:

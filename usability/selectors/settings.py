@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django.db.models import Q
+from django.utils.dates import WEEKDAYS_ABBR
 
 from usability import access
 from usability.detection.budget import Controls, decide, full
@@ -137,7 +138,7 @@ def _changes(before: DetectorProfile, after: DetectorProfile) -> list[tuple[str,
     if (before.alerts_per_10_min, before.alert_burst) != (after.alerts_per_10_min, after.alert_burst):
         found.append(("budget", _budget(before), _budget(after)))
     if before.quiet_hours != after.quiet_hours:
-        found.append(("quiet_hours", _quiet(before), _quiet(after)))
+        found.append(("quiet_hours", quiet_in_words(before), quiet_in_words(after)))
     if _tuned(before.parameters) != _tuned(after.parameters):
         found.append(("preset", preset_of(before.parameters), "custom"))
     elif preset_of(before.parameters) != preset_of(after.parameters):
@@ -155,8 +156,14 @@ def _budget(row: DetectorProfile) -> str:
     return f"{row.alerts_per_10_min:g}/{row.alert_burst}"
 
 
-def _quiet(row: DetectorProfile) -> str:
-    return ", ".join(f"{one.get('from')}–{one.get('until')}" for one in row.quiet_hours)
+def quiet_in_words(row: DetectorProfile) -> str:
+    """Its quiet hours, with their days unless it is all of them."""
+    said = []
+    for one in row.quiet_hours:
+        days = [str(name) for day, name in WEEKDAYS_ABBR.items() if day + 1 in (one.get("days") or ())]
+        on = f" ({', '.join(days)})" if 0 < len(days) < len(WEEKDAYS_ABBR) else ""
+        said.append(f"{one.get('from')}–{one.get('until')}{on}")
+    return ", ".join(said)
 
 
 # ---------------------------------------------------------------- what a budget would have meant
