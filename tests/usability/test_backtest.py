@@ -11,6 +11,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from usability_lessons import APP, Clock, Lesson, run_until, settle, worker_at
 
+from usability import selectors
 from usability.backtest import queue, rows, shadow
 from usability.backtest.compare import Label, difference, judged, matched
 from usability.backtest.replay import Raised
@@ -103,6 +104,23 @@ def test_the_present_profile_raises_what_the_worker_raised(room, lesson):
         "starts_interrupting": 0,
         "stops_interrupting": 0,
     }
+
+
+def test_the_preview_of_the_budget_that_held_counts_what_interrupted(room, alice, begin):
+    settle(room.pk, alice, alerts=20, burst=20)
+    written = Lesson(room, begin)
+    for number in range(6):
+        written.answers(f"p{number}", "----", begin_s=5 + 10 * number, item="item-1")
+    written.store()
+    clock = Clock(begin)
+    run_until(worker_at(clock), clock, begin + 2 * MINUTE + MINUTE / 4)
+
+    preview = selectors.budget_preview(
+        room.pk, who=alice, alerts_per_10_min=20, burst=20, now=clock.now + MINUTE
+    )
+
+    assert room.alerts.filter(details__held_back="class_card").exists()
+    assert preview.interrupting == room.alerts.filter(is_interrupting=True).count()
 
 
 def test_a_lesson_is_judged_with_the_class_of_then(room, begin):

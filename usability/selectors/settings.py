@@ -201,10 +201,12 @@ def budget_preview(
         TeacherDashboardAlert.objects.filter(classroom=classroom, created_at__gte=since, created_at__lt=now)
         .exclude(alert_type="recovered")
         .order_by("created_at", "id")
-        .values_list("created_at", "severity", "alert_type", "student_id")[:PREVIEW_MOST]
+        .values_list("created_at", "severity", "alert_type", "student_id", "details__held_back")[
+            :PREVIEW_MOST
+        ]
     )
     budget, interrupting, waiting = full(profile.budget), 0, 0
-    for at, severity, family, student_id in alerts:
+    for at, severity, family, student_id, held_back in alerts:
         offset = utc_offset_minutes(classroom.school.time_zone, at)  # clocks may have changed since
         budget, verdict = decide(
             budget,
@@ -212,7 +214,7 @@ def budget_preview(
             severity=AlertSeverity(severity),
             family=SignalFamily(family) if family in _FAMILIES else None,
             student_id=student_id or "",
-            is_in_class_card=False,
+            is_in_class_card=held_back == "class_card",
             policy=profile.budget,
             quiet_hours=profile.quiet_hours,
             controls=Controls(utc_offset_minutes=offset),
