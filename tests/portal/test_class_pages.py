@@ -239,6 +239,17 @@ def test_the_times_of_exported_signals_are_the_school_s(as_alice, classroom, his
     assert f"-{today}.csv" in answer["Content-Disposition"]
 
 
+def test_of_several_visits_the_first_is_when_help_came(as_alice, alice, classroom, alert):
+    first = timezone.now()
+    services.record_intervention(alert.pk, who=alice, kind="paired", now=first + dt.timedelta(minutes=5))
+    services.record_intervention(alert.pk, who=alice, kind="hinted", now=first)
+
+    answer = page_of(as_alice, classroom, "signals-csv")
+
+    (row,) = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    assert (row["help"], row["helped_at"]) == ("hinted, paired", first.isoformat(timespec="seconds"))
+
+
 def test_a_cell_is_never_a_formula(as_alice, classroom, history):
     rows = csv.DictReader(
         io.StringIO(page_of(as_alice, classroom, "signals-csv").content.decode("utf-8-sig"))

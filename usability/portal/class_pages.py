@@ -99,7 +99,7 @@ def signals_csv(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
 
 def _line(alert: TeacherDashboardAlert, name: str, seat: str) -> tuple[str, ...]:
     ended = alert.event.ended_at if alert.event else alert.closed_at
-    helped = list(alert.interventions.all())
+    helped = sorted(alert.interventions.all(), key=lambda one: one.at)
     return (
         _time(alert.detected_at),
         _time(ended) if ended else "",
