@@ -231,6 +231,14 @@ def test_alerts_of_other_pupils_families_or_times_are_new_and_lost():
     assert found.lost == before
 
 
+def test_an_alert_that_both_sides_raise_is_kept_whatever_came_shortly_before():
+    brief, lasting = raised("a", 1000, closed_s=1020), raised("a", 1250)
+
+    found = difference([brief, lasting], [lasting], hold_ms=25_000)
+
+    assert (len(found.kept), found.moved, found.lost) == (1, [], [brief])
+
+
 def test_each_alert_is_paired_once():
     found = difference([raised("a", 1000)], [raised("a", 1000), raised("a", 1100)], hold_ms=25_000)
 

@@ -56,23 +56,24 @@ def difference(before: Sequence[Raised], after: Sequence[Raised], *, hold_ms: in
     theirs = _by_key(after)
     for key, own in _by_key(before).items():
         others = theirs.pop(key, [])
-        for one in own:
-            match = min(
-                (other for other in others if _is_same_struggle(one, other)),
-                key=lambda other, one=one: (abs(other.opened_ms - one.opened_ms), other.opened_ms),
-                default=None,
-            )
-            if match is None:
-                found.lost.append(one)
-                continue
-            others.remove(match)
-            has_moved = abs(match.opened_ms - one.opened_ms) > hold_ms
-            (found.moved if has_moved else found.kept).append(Pair(one, match))
+        pairs = [Pair(one, other) for one in own for other in others if _is_same_struggle(one, other)]
+        # The nearest first, or an alert would take the partner of the next.
+        for pair in sorted(pairs, key=_apart_ms):
+            if pair.before in own and pair.after in others:
+                own.remove(pair.before)
+                others.remove(pair.after)
+                (found.moved if _apart_ms(pair) > hold_ms else found.kept).append(pair)
+        found.lost += own
         found.new += others
     found.new += [one for others in theirs.values() for one in others]
     found.new.sort(key=_opening)
     found.lost.sort(key=_opening)
+    found.moved.sort(key=lambda pair: _opening(pair.before))
     return found
+
+
+def _apart_ms(pair: Pair) -> int:
+    return abs(pair.after.opened_ms - pair.before.opened_ms)
 
 
 def _opening(one: Raised) -> tuple[int, str]:
