@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import html
 import json
 import re
 
@@ -13,7 +14,7 @@ from django.utils import timezone
 
 from usability import services
 from usability.backtest import queue
-from usability.models import BackTest, DetectorProfile, ShadowCount, UsabilityMetric
+from usability.models import App, BackTest, DetectorProfile, ShadowCount, UsabilityMetric
 from usability.partitions import ensure_partitions
 from usability.services.profiles import save_version
 
@@ -210,6 +211,34 @@ def test_a_version_is_shown_in_words_and_moved_by_an_action(operator, classroom,
     assert (row.state, row.state_by.username) == ("active", "operator")
     history = operator.get(reverse("admin:usability_detectorprofile_history", args=[row.pk]))
     assert "State: active." in history.content.decode()
+
+
+def link_on_the_page_of(operator, row, words):
+    page = operator.get(reverse("admin:usability_detectorprofile_change", args=[row.pk])).content.decode()
+    return operator.get(html.unescape(re.search(f'href="([^"]+)">{words}', page)[1]))
+
+
+@pytest.mark.parametrize("state", ["active", "retired"])
+def test_a_version_is_back_tested_where_it_holds(operator, classroom, state):
+    App.objects.create(name="piano")
+    row = DetectorProfile.objects.create(classroom=classroom, app_name="piano", state=state)
+
+    form = link_on_the_page_of(operator, row, "Back-test it").content.decode()
+    answer = operator.post(reverse(ADD), asked(classroom, timezone.now(), profile=str(row.pk)))
+
+    assert re.findall(r'<option value="([^"]*)" selected', form) == [str(classroom.pk), "piano", str(row.pk)]
+    assert answer.status_code == 302
+
+
+def test_a_version_leads_to_its_list_whatever_its_class_is_called(operator, classroom):
+    classroom.name = "7+8 Maths & Art"
+    classroom.save()
+    row = DetectorProfile.objects.create(classroom=classroom)
+
+    listed = link_on_the_page_of(operator, row, "Change its state")
+
+    assert listed.status_code == 200
+    assert list(listed.context["cl"].result_list) == [row]
 
 
 def test_a_new_version_begins_from_another(operator, classroom, alice):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+from contextlib import suppress
 from typing import Any
 from uuid import UUID
 
@@ -84,7 +85,10 @@ class AskForm(forms.ModelForm):
         self.fields["profile"].choices = [
             ("", "what holds now in each class"),
             *((name, f"preset: {words.PRESETS[name][0]}") for name in PRESETS),
-            *((str(row.pk), f"{row} ({row.get_state_display()})") for row in _profiles()),
+            *(
+                (str(row.pk), f"{row} ({row.get_state_display()})")
+                for row in _profiles(self["profile"].value())
+            ),
         ]
         now = timezone.now().replace(second=0, microsecond=0)
         self.fields["since"].initial = now - dt.timedelta(days=7)
@@ -110,12 +114,15 @@ class AskForm(forms.ModelForm):
         return found
 
 
-def _profiles() -> Any:
-    return (
-        DetectorProfile.objects.select_related("classroom")
-        .exclude(state=ProfileState.RETIRED)
-        .order_by("app_name", "classroom__name", "-version")[:200]
+def _profiles(named: str | None) -> list[DetectorProfile]:
+    """Those in use, and the one whose page has led here."""
+    rows = DetectorProfile.objects.select_related("classroom")
+    found = list(
+        rows.exclude(state=ProfileState.RETIRED).order_by("app_name", "classroom__name", "-version")[:200]
     )
+    with suppress(ValueError):
+        found += [row for row in rows.filter(pk=UUID(named or "")) if row not in found]
+    return found
 
 
 @admin.register(BackTest)

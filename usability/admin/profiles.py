@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from urllib.parse import urlencode
 
 from django import forms
 from django.contrib import admin, messages
@@ -274,14 +275,14 @@ class DetectorProfileAdmin(Window):
     @admin.display(description="next")
     def next_steps(self, row: DetectorProfile) -> SafeString:
         return format_html(
-            '<a href="{}?from={}">New version from this one</a> · <a href="{}?profile={}">Back-test it</a> · '
-            '<a href="{}?q={}">Change its state in the list</a>',
+            '<a href="{}?from={}">New version from this one</a> · <a href="{}?{}">Back-test it</a> · '
+            '<a href="{}?{}">Change its state in the list</a>',
             reverse("admin:usability_detectorprofile_add"),
             row.pk,
             reverse("admin:usability_backtest_add"),
-            row.pk,
+            urlencode({"profile": row.pk, "classrooms": row.classroom_id or "", "app_name": row.app_name}),
             reverse("admin:usability_detectorprofile_changelist"),
-            row.classroom.name if row.classroom else row.app_name,
+            urlencode({"q": row.classroom.name if row.classroom else row.app_name}),
         )
 
 
