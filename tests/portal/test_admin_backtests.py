@@ -241,6 +241,15 @@ def test_a_version_leads_to_its_list_whatever_its_class_is_called(operator, clas
     assert list(listed.context["cl"].result_list) == [row]
 
 
+def test_a_draft_tells_all_that_differs_and_promises_no_counts(operator):
+    row = DetectorProfile.objects.create(state="draft", parameters={"late_s": 60})
+
+    page = operator.get(reverse("admin:usability_detectorprofile_change", args=[row.pk])).content.decode()
+
+    assert "late_s is 60 (default 600)" in page
+    assert "is counted when it is over" not in page
+
+
 def test_a_new_version_begins_from_another(operator, classroom, alice):
     row = save_version(
         who=alice,
@@ -275,6 +284,16 @@ def test_the_page_of_an_alert_and_its_help_speak_in_words(operator, classroom, a
     assert "5 wrong answers in a row on item 8" in of_alert.content.decode()
     assert "more right after: 20 % right before (10 answers), 90 % after (10)" in of_help.content.decode()
     assert "not proof of what helped" in of_help.content.decode()
+
+
+def test_an_alert_that_interrupted_has_no_reason_why_it_did_not(operator, alert):
+    alert.details["held_back"] = "already_told"  # as after each further wrong answer
+    alert.save()
+
+    page = operator.get(reverse("admin:usability_teacherdashboardalert_change", args=[alert.pk]))
+
+    assert "calls the teacher" in page.content.decode()
+    assert "already told" not in page.content.decode()
 
 
 def test_the_page_of_an_event_tells_numbers_with_their_thresholds(operator, classroom):

@@ -248,7 +248,8 @@ class TeacherDashboardAlertAdmin(OfLearner, Growing):
 
     @admin.display(description="why it did not interrupt")
     def held_back(self, alert: TeacherDashboardAlert) -> str:
-        return str(alert.details.get("held_back") or "–").replace("_", " ")
+        why = "" if alert.is_interrupting else alert.details.get("held_back")
+        return str(why or "–").replace("_", " ")
 
     @admin.display(description="details")
     def stored(self, alert: TeacherDashboardAlert) -> str:

@@ -20,7 +20,7 @@ from gaia_site.keys import principal_in_admin
 from gaia_site.window import Window
 from usability.admin.app_filter import AppFilter
 from usability.backtest.wish import parameters
-from usability.detection.policy import InvalidProfile, to_dict
+from usability.detection.policy import DEFAULT, InvalidProfile, to_dict
 from usability.errors import UsabilityError
 from usability.kinds import ProfileState
 from usability.models import Classroom, DetectorProfile, ShadowCount
@@ -242,6 +242,8 @@ class DetectorProfileAdmin(Window):
             for one in parameters()
             if not one.name.startswith("budget.") and (value := _value(named, one.name)) != one.default
         ]
+        if found["late_s"] != DEFAULT.late_s:
+            said.append(f"late_s is {found['late_s']} (default {DEFAULT.late_s})")
         if not said:
             return "nothing: all parameters have their defaults"
         return format_html("<ul>{}</ul>", format_html_join("", "<li>{}</li>", ((one,) for one in said)))
@@ -260,6 +262,8 @@ class DetectorProfileAdmin(Window):
             )
             .order_by("-day")[:SHADOW_DAYS]
         )
+        if not days and row.state != ProfileState.SHADOW:
+            return "nothing: it is not in shadow"
         if not days:
             return "nothing counted yet; a quarter of an hour is counted when it is over"
         lines = format_html_join(
