@@ -21,6 +21,7 @@ from usability.ingest.decode import (
     decode,
     is_id,
 )
+from usability.ingest.health import counts_of
 
 NOW = dt.datetime(2026, 11, 24, 12, tzinfo=dt.UTC)
 
@@ -213,6 +214,14 @@ def test_all_of_metadata_is_taken_when_it_is_well_formed() -> None:
 
     assert decoded.rejected == []
     assert {name: getattr(decoded.metrics[0].metadata, name) for name in whole} == whole
+
+
+def test_a_late_metric_counts_for_its_own_app() -> None:
+    late = good(app_name="piano", timestamp=(NOW - dt.timedelta(seconds=61)).isoformat())
+
+    counts = counts_of(judged([good(app_name="maths"), late, late]), "", NOW)
+
+    assert {key[0]: count for key, count in counts.items() if key[2] == "late"} == {"piano": 2}
 
 
 def test_null_stands_for_a_field_that_is_left_out() -> None:

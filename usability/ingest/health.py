@@ -14,7 +14,7 @@ from django.db import connection
 from msgspec import UNSET
 
 from usability.hours import hour_of
-from usability.ingest.decode import CLICK_TYPES, Decoded
+from usability.ingest.decode import CLICK_TYPES, LATE_AFTER, Decoded
 from usability.kinds import HealthMeasure
 
 SDK_LABEL_LIMIT = 40
@@ -55,8 +55,11 @@ def counts_of(decoded: Decoded, caller_app: str, received_at: dt.datetime) -> Co
     for app_name, amount in Counter([app_name for _, app_name, _ in decoded.sittings]).items():
         counts[app_name, hour, HealthMeasure.ACCEPTED, ""] += amount
     sole = caller_app or (decoded.metrics[0].app_name if decoded.metrics else "")
-    if sole and decoded.late:
-        counts[sole, hour, HealthMeasure.LATE, ""] += decoded.late
+    if decoded.late:
+        late_us = round((received_at - LATE_AFTER).timestamp() * 1e6)
+        timed = zip(decoded.metrics, decoded.at_us, strict=True)
+        for app_name, amount in Counter([one.app_name for one, at_us in timed if at_us < late_us]).items():
+            counts[app_name, hour, HealthMeasure.LATE, ""] += amount
     for rejection in decoded.rejected:
         app_name = caller_app or rejection.app_name or sole
         if app_name and rejection.reason not in _FOREIGN:
