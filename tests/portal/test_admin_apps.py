@@ -52,6 +52,22 @@ def test_an_app_says_what_to_do_and_where(operator, counts):
     assert "validate_only=1" in text
 
 
+def test_the_pages_say_since_when_and_what_they_count(operator, counts):
+    hour = AppHealthCount.objects.first().hour
+    for measure, label in (("rejected", "unknown_verb"), *(("dead_click", f"i-{n}") for n in range(30))):
+        AppHealthCount.objects.create(app_name="piano", hour=hour, measure=measure, label=label, count=1)
+
+    of_all, of_piano = (
+        page(operator, "usability_apps_health"),
+        page(operator, "usability_app_health", "piano"),
+    )
+
+    assert of_piano.context["since"].time().isoformat().endswith(":00:00")
+    assert "20+, 0, 0" in of_all.content.decode()
+    assert "xAPI" in of_piano.context["reasons"][0][2]
+    assert "Not counted here" in page(operator, "usability_app_health", "quiet-app").content.decode()
+
+
 def test_the_lists_lead_there(operator, counts):
     assert (
         reverse("admin:usability_apps_health")

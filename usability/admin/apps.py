@@ -18,7 +18,9 @@ from gaia_site.window import StepFilter
 from usability import selectors
 from usability.admin.growing import Growing
 from usability.errors import NotFound
+from usability.hours import hour_of
 from usability.models import App, AppHealthCount
+from usability.selectors.apps import ITEMS_SHOWN
 
 SPANS = {"day": timedelta(days=1), "week": timedelta(days=7), "month": timedelta(days=30)}
 DEFAULT_SPAN = "day"
@@ -35,6 +37,7 @@ ADVICE = {
     "unknown_type": "A metric type that is not common and not registered for this app.",
     "wrong_type": "A value has another type than its field, such as a text for a number.",
 }
+NO_METRIC = "An xAPI statement or Caliper event of which no metric is made; docs/xapi.md says which count."
 
 
 @admin.register(App)
@@ -72,8 +75,14 @@ class AppHealthCountAdmin(Growing):
         """Every app with its counts, those with refused metrics first."""
         span, since, until = self._span(request)
         apps = selectors.health_of_apps(who=principal_in_admin(request.user), since=since, until=until)
-        title = "Health of the apps"
-        return self._page(request, "apps", {"title": title, "apps": apps, "span": span, "since": since})
+        context = {
+            "title": "Health of the apps",
+            "apps": apps,
+            "span": span,
+            "since": since,
+            "most": ITEMS_SHOWN,
+        }
+        return self._page(request, "apps", context)
 
     def app_view(self, request: HttpRequest, app_name: str) -> HttpResponse:
         """One app: what was refused, hour by hour and with advice, and where clicks did nothing."""
@@ -87,7 +96,9 @@ class AppHealthCountAdmin(Growing):
         context = {
             "title": f"Health of {app_name}",
             "health": health,
-            "reasons": [(reason, count, ADVICE.get(reason, "")) for reason, count in health.rejected.items()],
+            "reasons": [
+                (reason, count, ADVICE.get(reason, NO_METRIC)) for reason, count in health.rejected.items()
+            ],
             "refusals": refused,
             "clicks": [
                 ("Dead clicks: nothing changed within 2.5 s", health.dead_clicks),
@@ -105,7 +116,7 @@ class AppHealthCountAdmin(Growing):
         asked = request.GET.get("span", "")
         span = asked if asked in SPANS else DEFAULT_SPAN
         until = timezone.now()
-        return span, until - SPANS[span], until
+        return span, hour_of(until - SPANS[span]), until
 
     def _page(self, request: HttpRequest, name: str, context: dict[str, Any]) -> HttpResponse:
         shared = {**self.admin_site.each_context(request), "opts": self.opts, "spans": list(SPANS)}
