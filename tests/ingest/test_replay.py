@@ -28,6 +28,7 @@ from usability.importing import import_metrics
 from usability.ingest.endpoint import Ingest
 from usability.ingest.stream import observation_of
 from usability.models import Classroom, Enrollment, School, Student, UsabilityMetric
+from usability.partitions import drop_expired
 from usability.recordings import RecordingError
 from usability.replay import (
     ATTEMPTS_MOST,
@@ -399,6 +400,21 @@ def test_the_command_imports_into_a_class():
 
     assert "38 metrics stored at their original times, 0 rejected" in out.getvalue()
     assert set(UsabilityMetric.objects.values_list("student_id", flat=True)) == {"pupil-a", "pupil-b"}
+
+
+@pytest.mark.usefixtures("stored")
+@pytest.mark.parametrize("days", [1, 100])
+def test_an_import_says_what_will_not_be_kept(tmp_path: Path, days: int) -> None:
+    one = {"student_id": "s-1", "app_name": "maths", "metric_type": "click", "metric_value": 1}
+    path, said = tmp_path / "old.ndjson", StringIO()
+    path.write_text(
+        json.dumps(one | {"timestamp": (dt.datetime.now(tz=dt.UTC) - dt.timedelta(days=days)).isoformat()})
+    )
+
+    call_command("replay_metrics", path, "--import", stdout=StringIO(), stderr=said)
+
+    drop_expired(dt.datetime.now(tz=dt.UTC).date())  # nor does the old day stay for other tests
+    assert ("1 of the file's metrics are over 90 days old" in said.getvalue()) == (days == 100)
 
 
 @pytest.mark.usefixtures("stored")

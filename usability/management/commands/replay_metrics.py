@@ -10,9 +10,12 @@ import urllib3
 from django.conf import settings
 from django.core.exceptions import ValidationError
 from django.core.management.base import BaseCommand, CommandError
+from django.utils import timezone
 
 from usability.importing import Imported, import_metrics
 from usability.models import Enrollment
+from usability.partitions import RETENTION_DAYS, oldest_kept
+from usability.policies import from_ms
 from usability.recordings import RecordingError
 from usability.replay import Answer, Post, ReplayRefusedError, Tally, Timed, load, play, with_students
 
@@ -67,6 +70,11 @@ class Command(BaseCommand):
         self.stdout.write(
             f"{imported.stored} metrics stored at their original times, {imported.rejected} rejected"
         )
+        kept_from = oldest_kept(timezone.now().date())
+        if old := sum(from_ms(at_ms).date() < kept_from for at_ms, _ in timed):
+            self.stderr.write(
+                f"{old} of the file's metrics are over {RETENTION_DAYS} days old: the next clean-up deletes them"
+            )
         for refusal in imported.refusals:
             self.stderr.write(f"  {'.'.join(map(str, refusal.loc))}: {refusal.msg}")
 
