@@ -30,7 +30,11 @@ class EventFilter(django_filters.FilterSet):
     student_id = django_filters.CharFilter(field_name="student_id", max_length=100)
     event_type = django_filters.CharFilter(max_length=100)
     classroom_id = django_filters.UUIDFilter(field_name="classroom_id")
-    unresolved = Flag(field_name="resolved_at", lookup_expr="isnull", help_text="Nobody has resolved it.")
+    unresolved = Flag(
+        field_name="resolved_at",
+        lookup_expr="isnull",
+        help_text="Resolved neither by a person nor by the end of its episode.",
+    )
     since = django_filters.IsoDateTimeFilter(field_name="detected_at", lookup_expr="gte")
     until = django_filters.IsoDateTimeFilter(field_name="detected_at", lookup_expr="lt")
 

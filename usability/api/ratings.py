@@ -105,7 +105,7 @@ class RatingsSummaryView(UsabilityEndpoint):
     @describes(
         tag=TAG,
         summary="Mean and spread of ratings",
-        about="`average` is null where there is no rating: 0 is not one.",
+        about="Of all that are kept where `since` is left out. `average` is null where there is no rating: 0 is not one.",
         answers={200: RatingsSummarySerializer},
         parameters=[APP_NAME, SINCE],
         operation_id="get_ratings_summary",
