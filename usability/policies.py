@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import datetime as dt
 import logging
-from copy import deepcopy
+from copy import copy, deepcopy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -160,12 +160,34 @@ def roster_at(classroom: Classroom, at: dt.datetime) -> frozenset[str]:
 
 
 def _for(rows: Iterable[DetectorProfile], classroom_id: uuid.UUID, app_name: str) -> Profile:
-    """The most specific profile: classroom and app, then classroom, then app, then everybody's."""
+    row = _holding_among(rows, classroom_id, app_name)
+    return DEFAULT if row is None else _usable(row)
+
+
+def _holding_among(
+    rows: Iterable[DetectorProfile], classroom_id: uuid.UUID | None, app_name: str
+) -> DetectorProfile | None:
+    """The most specific: classroom and app, then classroom, then app, then everybody's.
+
+    A class has its own as soon as its teacher sets a budget. What it has left as for everybody stays as tuned for the app.
+    """
     by_place = {(row.classroom_id, row.app_name): row for row in rows}
-    for place in ((classroom_id, app_name), (classroom_id, ""), (None, app_name), (None, "")):
-        if place in by_place:
-            return _usable(by_place[place])
-    return DEFAULT
+    places = (classroom_id, app_name), (classroom_id, ""), (None, app_name), (None, "")
+    of_both, of_class, of_app, of_all = map(by_place.get, places)
+    if of_both or not (of_class and of_app):
+        return of_both or of_class or of_app or of_all
+    own, tuned, common = (parts_of(row.parameters if row else {}) for row in (of_class, of_app, of_all))
+    detectors = _over(*(parts["detectors"] for parts in (own, tuned, common)))
+    both = copy(of_class)
+    both.parameters = _over(own, tuned, common) | {"detectors": detectors}
+    return both
+
+
+def _over(own: Mapping[str, Any], tuned: Mapping[str, Any], common: Mapping[str, Any]) -> dict[str, Any]:
+    """`tuned`, but for the entries in which `own` is not as `common`; each whole, for its numbers depend on each other."""
+    changed = {name for name in {*own, *common} if own.get(name) != common.get(name)}
+    kept = {name: value for name, value in tuned.items() if name not in changed}
+    return kept | {name: value for name, value in own.items() if name in changed}
 
 
 def _usable(row: DetectorProfile) -> Profile:
@@ -187,13 +209,10 @@ def _app_profiles(rows: list[DetectorProfile], classroom_id: uuid.UUID) -> dict[
 
 def holding(classroom: Classroom | None, app_name: str) -> DetectorProfile:
     """The row that holds there; an unsaved one with the defaults where there is none."""
-    rows = DetectorProfile.objects.filter(state=ProfileState.ACTIVE)
-    places = [(classroom, app_name), (classroom, ""), (None, app_name), (None, "")]
-    for room, app in places:
-        found = rows.filter(classroom=room, app_name=app).first()
-        if found is not None:
-            return found
-    return DetectorProfile()
+    rows = DetectorProfile.objects.filter(
+        Q(classroom=classroom) | Q(classroom=None), state=ProfileState.ACTIVE
+    )
+    return _holding_among(rows, classroom.pk if classroom else None, app_name) or DetectorProfile()
 
 
 def active_profiles(classrooms: Collection[Classroom]) -> dict[uuid.UUID, DetectorProfile]:

@@ -284,6 +284,26 @@ def test_quiet_hours_over_midnight_belong_to_the_day_they_begin_on(room, alice):
     assert selectors.live_class(room.pk, who=alice, now=tuesday_early + dt.timedelta(days=1)).pause is None
 
 
+def test_what_a_teacher_has_not_changed_stays_as_an_admin_tuned_it_for_the_app(room, alice):
+    from usability.detection.registry import BY_NAME
+    from usability.policies import holding, profile_of, room_policies
+    from usability.services.profiles import save_version
+
+    for app_name, parameters in (
+        ("", {"error_streak": {"warn": 4}}),
+        ("slides", {"error_streak": {"warn": 2}, "idle": {"enabled": False}, "away": {"away_s": 90}}),
+    ):
+        save_version(who=alice, classroom=None, app_name=app_name, changes={"parameters": parameters})
+
+    settle(room.pk, alice, burst=5, preset="later", off={"away"})
+
+    profile = room_policies([room.pk], timezone.now())[room.pk].app_profiles["slides"]
+    params = dict(zip(BY_NAME, profile.detectors, strict=True))
+    assert (params["error_streak"].warn, params["idle"].enabled) == (2, False)
+    assert (params["away"].enabled, profile.episodes.hold_s, profile.budget.burst) == (False, 60, 5)
+    assert profile_of(holding(room, "slides")) == profile
+
+
 def test_a_profile_turns_detectors_off(room, alice):
     from usability.detection.registry import DETECTORS
     from usability.policies import room_policies
