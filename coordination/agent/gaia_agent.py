@@ -548,6 +548,11 @@ class Session:
             self.memory.add_claims(answer["tasks"])
         return answer
 
+    def is_overtaken(self, directive: dict[str, Any]) -> bool:
+        """Whether it is about an earlier claim on a task that was claimed here again."""
+        token = self.memory.read().get("claims", {}).get(directive.get("task_id"), 0)
+        return bool(directive.get("claim_token", token) < token)
+
     def claim_token(self, task_id: str, given: int | None) -> int:
         """The token given, else the one remembered."""
         token = given or self.memory.read().get("claims", {}).get(task_id)
@@ -1403,7 +1408,9 @@ def _claims_that_are_over(
             raise
         session.register(session_options(arguments))  # the lease is over, or there never was one
         return list(claims)
-    cancelled = {one["task_id"] for one in directives if one["kind"] == "cancel_task"}
+    cancelled = {
+        one["task_id"] for one in directives if one["kind"] == "cancel_task" and not session.is_overtaken(one)
+    }
     for task_id in cancelled:
         session.memory.forget_claim(task_id)
     return [task_id for task_id in claims if task_id in cancelled]
@@ -1702,6 +1709,7 @@ def perform_heartbeat(session: Session, arguments: argparse.Namespace, printer: 
         return DONE
     progress = [_progress(session, text) for text in arguments.progress]
     answer = session.heartbeat(progress)
+    answer["directives"] = [one for one in answer["directives"] if not session.is_overtaken(one)]
     told = [" ".join([one["kind"], str(one.get("task_id", ""))]).strip() for one in answer["directives"]]
     printer.answer(answer, "\n".join([f"{session.name}: {answer['status']}", *told]))
     return DONE

@@ -178,7 +178,10 @@ async def claim_tasks(
     heard = await _call("POST", f"sessions/{session_name}/heartbeat", lease)
     wish = {"session_name": session_name, "max": max, "wait_s": wait_s, "task_types": task_types}
     claimed = await _call("POST", "tasks/claim", wish | lease)
-    return claimed | {"directives": heard["directives"]}
+    # A claim that ran out puts its task first in the queue: a model would read "take it" and "drop it" in one answer.
+    taken = {task["id"] for task in claimed["tasks"]}
+    told = [one for one in heard["directives"] if one["kind"] != "cancel_task" or one["task_id"] not in taken]
+    return claimed | {"directives": told}
 
 
 async def report_progress(

@@ -118,6 +118,26 @@ def test_an_assistant_works_off_a_task(site, name, over, mode):
     assert site.agent("GET", f"tasks/{task['id']}?consistency=linearizable").json()["result"] == {"lines": 3}
 
 
+def test_a_model_is_not_told_to_drop_the_task_that_it_is_given(site, name):
+    kind, me = name("again"), name("mcp")
+    again, gone = (site.task(name("t"), task_type=kind)["id"] for _ in range(2))
+
+    async def conversation(call, _):
+        lease = await call("register_session", session_name=me, provider="claude")
+        held = {"session_name": me, "lease_token": lease["lease_token"]}
+        await call("claim_tasks", **held, max=2, task_types=[kind])
+        for path in (f"{again}/cancel", f"{gone}/cancel", f"{again}/retry"):
+            assert site.admin("POST", f"tasks/{path}", {}).status == 200
+        claimed = await call("claim_tasks", **held, task_types=[kind])
+        await call("leave", **held)
+        return claimed
+
+    claimed = converse(site, conversation)
+
+    assert [task["id"] for task in claimed["tasks"]] == [again]
+    assert [(one["kind"], one["task_id"]) for one in claimed["directives"]] == [("cancel_task", gone)]
+
+
 def test_who_finds_a_lock_taken_reads_who_has_it(site):
     key = f"repo/{uuid.uuid4().hex[:8]}.py"
 

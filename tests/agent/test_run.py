@@ -1046,6 +1046,19 @@ def test_the_assistant_is_not_told_to_stop_a_task_that_was_claimed_again(server,
     assert converse(agent, "hook PostToolUse", given="{}") == [""]
 
 
+@pytest.mark.parametrize("step", ["hook PostToolUse", "heartbeat"])
+def test_the_end_of_an_earlier_claim_does_not_end_the_next_on_the_same_task(server, agent, cancelled, step):
+    server.on("POST tasks/claim", {"tasks": [task(1, claim_token=202)]})
+    agent("claim")
+
+    (told,) = converse(agent, step)
+    agent("complete", "t1")
+
+    assert server.heard("POST sessions/ann/heartbeat")
+    assert "t1" not in told
+    assert [request.body["claim_token"] for request in server.heard("POST tasks/t1/complete")] == [202]
+
+
 def test_a_hook_whose_lease_is_over_registers_again_and_says_what_was_lost(server, agent):
     server.works(task(1)).on("POST sessions/ann/heartbeat", problem(409, "lease-expired"))
     agent.register()
