@@ -513,7 +513,7 @@ class Session:
         try:
             granted = self.client("POST", "sessions", body, **more)
         except AgentError as error:
-            if error.code == REFUSED:
+            if error.code == REFUSED and "current_task_count" not in error.body:  # else the name is ours
                 error.args = (f"{error} Another agent needs another --name.",)
             raise
         self._granted = granted["lease_token"]
@@ -1704,7 +1704,7 @@ def perform_fail(session: Session, arguments: argparse.Namespace, printer: Print
 
 def perform_heartbeat(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
     """`heartbeat`, once or for long."""
-    if arguments.while_pid:
+    if arguments.while_pid and session.has_lease:  # without one it is refused below
         live_with(session, arguments.while_pid)
         return DONE
     progress = [_progress(session, text) for text in arguments.progress]

@@ -61,6 +61,32 @@ def test_the_steps_by_hand(live):
     assert seen(live, task_id)["result"] == {"lines": 3}
 
 
+def test_another_name_is_advised_only_where_the_name_is_taken(live, tmp_path):
+    live.register()
+    for number in range(2):
+        enqueue(live, number)
+    live("claim", "--max", "2", "--task-type", live.task_type)
+    other = Agent(
+        live.site.url,
+        tmp_path / "other",
+        name=live.environment["GAIA_SESSION"],
+        key=live.site.secrets["agent"],
+    )
+
+    smaller, taken = live("register", "--max-concurrent", "1"), other("register")
+
+    assert "has 2 tasks" in smaller.stderr
+    assert "--name" not in smaller.stderr
+    assert "another --name" in taken.stderr
+
+
+def test_heartbeats_without_a_lease_do_not_end_as_if_they_were_sent(live):
+    done = live("heartbeat", "--while", "1")
+
+    assert done.returncode == gaia_agent.USAGE
+    assert "register" in done.stderr
+
+
 def test_a_worker_works_off_the_queue(live):
     ids = [enqueue(live, number, task_data={"n": number}) for number in range(3)]
     program = "import json, sys; print(json.dumps({'twice': 2 * json.load(sys.stdin)['task_data']['n']}))"
