@@ -23,12 +23,13 @@ from coordination.errors import (
     Stored,
 )
 from coordination.log.client import node_client
-from coordination.machine.kinds import DependencyPolicy, RejectionCode, Tier
-from coordination.machine.outcomes import Rejected
+from coordination.machine.kinds import DependencyPolicy, RejectionCode, TaskStatus, Tier
+from coordination.machine.outcomes import Accepted, Rejected, TaskAnswer
 from coordination.models import TASK_DATA_BYTES_MAX, ClaudeSession, DistributedTask, Lesson
 from coordination.offers import dependencies_of, offer_of
 from coordination.selectors import wait_until_projected
 from coordination.services.submitting import (
+    accepted,
     as_json_text,
     id_or_fresh,
     refusal,
@@ -338,6 +339,8 @@ def _offered(rows: Sequence[DistributedTask], by: Caller) -> list[int | Rejected
             found[row.pk] = _take_back(row, outcome)
         else:
             found[row.pk] = outcome.revision
+            if isinstance(outcome, Accepted) and accepted(outcome, TaskAnswer)[0].status is TaskStatus.FAILED:
+                row.status = "failed"  # with its dependency; the row was read before
     return [found.get(row.pk, row.enqueued_revision or 0) for row in rows]
 
 

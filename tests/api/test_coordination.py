@@ -551,6 +551,17 @@ def test_dependencies_are_waited_for(site, name):
     assert site.claimed(session, second)["task_type"] == second
 
 
+@pytest.mark.parametrize(("policy", "status"), [("fail", "failed"), ("release", PENDING)])
+def test_a_task_that_fails_at_once_with_its_dependency_is_answered_as_failed(site, name, policy, status):
+    gone = site.task(name("t"))["id"]
+    site.admin("POST", f"tasks/{gone}/cancel", {})
+
+    made = site.task(name("t"), depends_on=[gone], on_dependency_failure=policy)
+
+    assert site.agent("GET", f"tasks/{made['id']}?consistency=linearizable").json()["status"] == status
+    assert made["status"] == status
+
+
 def test_a_task_is_not_made_to_wait_for_what_never_comes(site, name):
     made = site.task(name("t"))
 
