@@ -29,7 +29,7 @@ def problem_of(error: Exception) -> Exception:
         case InvalidError():
             return invalid(("body", *error.field.split(".")), _sentence(error.detail))
         case NotFound():
-            return Problem("not-found", f"There is no {error.kind} {error.name[:300]}, or it is not yours.")
+            return Problem("not-found", f"There is no {error.kind} {error.name[:300]}.")
         case NotAvailable():
             return Problem("no-leader", f"Nothing was changed: {error.detail}.")
         case Stored():

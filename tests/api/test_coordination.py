@@ -713,6 +713,14 @@ def test_waiting_in_vain_is_a_conflict(site, name):
     assert is_problem(answer, 409, "conflict")["owner_id"] == "a"
 
 
+def test_a_free_lock_is_not_said_to_be_perhaps_anothers(site, name):
+    key = name("lock")
+
+    answer = site.agent("GET", f"locks/{key}")
+
+    assert is_problem(answer, 404, "not-found")["detail"] == f"There is no lock {key}."
+
+
 def test_locks_are_listed(site, name):
     key = name("lock")
     held = site.agent("POST", f"locks/{key}/acquire", {"owner_id": key, "ttl_s": 30})
