@@ -6,6 +6,7 @@ import uuid
 from typing import Any
 
 import django_filters
+from django.db import transaction
 from rest_framework import serializers
 from rest_framework.request import Request
 from rest_framework.response import Response
@@ -181,11 +182,12 @@ class OneLesson(CoordinationEndpoint):
         change = self.body(ChangedLessonSerializer)
         archived = change.pop("archived", None)
         selectors.lesson(lesson_id)
-        lesson = _with_known_project(services.update_lesson, lesson_id, **change)
-        shown, revision = LessonSerializer(lesson).data, self.index_of_rows()
-        if archived is not None:
-            status, revision = services.archive_lesson(lesson_id, by=self.by, archived=archived)
-            shown["status"] = status
+        with transaction.atomic():  # where the log does not answer, the client reads that nothing was changed
+            lesson = _with_known_project(services.update_lesson, lesson_id, **change)
+            shown, revision = LessonSerializer(lesson).data, self.index_of_rows()
+            if archived is not None:
+                status, revision = services.archive_lesson(lesson_id, by=self.by, archived=archived)
+                shown["status"] = status
         return self.answer(shown, revision=revision)
 
     @describes(

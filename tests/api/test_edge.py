@@ -53,6 +53,16 @@ def test_a_read_that_the_cluster_does_not_answer_speaks_of_no_change(api, monkey
     assert answer["Retry-After"] == "1"
 
 
+def test_a_lesson_that_cannot_be_archived_is_not_changed_in_part(api, monkeypatch):
+    lesson = services.create_lesson("A")
+    monkeypatch.setattr(services, "archive_lesson", Mock(side_effect=NotAvailable("no node answers")))
+
+    answer = api("agent")("PATCH", f"lessons/{lesson.pk}", {"title": "B", "archived": True})
+
+    assert is_problem(answer, 503, "no-leader")["detail"].startswith("Nothing was changed")
+    assert selectors.lesson(lesson.pk).title == "A"
+
+
 def test_a_wrong_method_is_405_and_names_the_right_ones(api):
     answer = api("agent")("PUT", "tasks")
 
