@@ -16,10 +16,11 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
+from django.utils.text import get_text_list
 
 from coordination import selectors, services
 from coordination.admin.window import Window, badge
-from coordination.errors import CoordinationError, NotAvailable
+from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown
 from coordination.models import CoordinationEvent, ProjectionState
 
 EVENTS_SHOWN = 100
@@ -75,7 +76,7 @@ class ClusterAdmin(Window):
                 services.transfer_leadership(node_id)
                 messages.success(request, f"{node_id} leads now.")
             except CoordinationError as error:
-                messages.error(request, f"Leadership was not handed over: {error}.")
+                messages.error(request, _failure("Leadership was not handed over", error))
         return HttpResponseRedirect(reverse("admin:coordination_projectionstate_changelist"))
 
     def add_member_view(self, request: HttpRequest) -> HttpResponse:
@@ -118,7 +119,7 @@ class ClusterAdmin(Window):
             change()
             messages.success(request, done)
         except CoordinationError as error:
-            messages.error(request, f"The members were not changed: {error}.")
+            messages.error(request, _failure("The members were not changed", error))
 
     def events_view(self, request: HttpRequest) -> HttpResponse:
         """The audit log, newest first, by kind, subject or actor."""
@@ -148,6 +149,12 @@ class ClusterAdmin(Window):
             raise PermissionDenied
 
 
+def _failure(words: str, error: CoordinationError) -> str:
+    """Without an answer the change may have been made."""
+    known = "It is not known whether this was done" if isinstance(error, OutcomeUnknown) else words
+    return f"{known}: {error}."
+
+
 def _data(event: CoordinationEvent) -> str:
     """The facts of an event in a line: names and values, without the empty ones and what its subject says."""
     facts = {
@@ -167,7 +174,14 @@ def sentence_of(status: services.ClusterStatus | None) -> str:
         return "No node answers: nothing can be registered, claimed or completed."
     if not status.leader:
         return "No leader: nothing can be changed until one is elected."
-    voters = sum(member.role != "learner" for member in status.members)
-    spare = (voters - 1) // 2
-    left = "one node, none may fail" if voters <= 1 else f"{spare} of {voters} may fail"
+    voters = [member for member in status.members if member.role != "learner"]
+    silent = [member.id for member in voters if not member.is_heard()]
+    spare = (len(voters) - 1) // 2 - len(silent)
+    if status.role != "leader":  # no other knows who is heard
+        left = "but could not be asked"
+    elif silent:
+        more = f"{spare} more" if spare > 0 else "no other"
+        left = f"nothing is heard of {get_text_list(silent, 'and')}, {more} may fail"
+    else:
+        left = "one node, none may fail" if len(voters) <= 1 else f"{spare} of {len(voters)} may fail"
     return f"{'Healthy' if status.healthy else 'In trouble'}: {status.leader} leads, {left}."

@@ -27,6 +27,10 @@ class ClusterMember:
     lag: int
     last_seen_s: float | None
 
+    def is_heard(self) -> bool:
+        """Whether it leads, or the leader heard of it a moment ago."""
+        return self.role == "leader" or (self.last_seen_s is not None and self.last_seen_s < SILENCE_MAX_S)
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
@@ -99,10 +103,7 @@ def _member(member: dict[str, Any]) -> ClusterMember:
 
 def _majority_is_heard(members: tuple[ClusterMember, ...]) -> bool:
     voters = [member for member in members if member.role != "learner"]
-    heard = sum(
-        member.role == "leader" or (member.last_seen_s is not None and member.last_seen_s < SILENCE_MAX_S)
-        for member in voters
-    )
+    heard = sum(member.is_heard() for member in voters)
     return len(voters) <= 1 or 2 * heard > len(voters)
 
 

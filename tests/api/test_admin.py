@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 from django.contrib.auth import get_user_model
+from django.contrib.messages import get_messages
 from django.db import connection
 from django.template.loader import render_to_string
 from django.test.utils import CaptureQueriesContext
@@ -14,7 +16,9 @@ from django.urls import reverse
 from django.utils import timezone
 
 from coordination import services
+from coordination.admin.cluster import sentence_of
 from coordination.admin.tasks import answer_of
+from coordination.errors import OutcomeUnknown
 from coordination.models import (
     ClaudeSession,
     CoordinationEvent,
@@ -24,6 +28,7 @@ from coordination.models import (
     Project,
     TaskAttempt,
 )
+from coordination.services.cluster import ClusterMember
 from gaia_site.keys import principal_of
 from gaia_site.models import ApiKey
 from gaia_site.problems import Problem
@@ -332,6 +337,47 @@ def test_somebody_who_may_only_look_gets_no_actions(client, fleet):
     text = page(client, "coordination_claudesession_changelist")
 
     assert "mark_failed" not in text
+
+
+@pytest.mark.parametrize(
+    ("answered_by", "seen_s", "words"),
+    [
+        ("leader", [0.1, 0.1], "1 of 3 may fail"),
+        ("leader", [0.1, 600.0], "nothing is heard of n2, no other may fail"),
+        ("leader", [0.1, None, 0.1, 0.1], "nothing is heard of n2, 1 more may fail"),
+        ("leader", [9.0, 9.0], "nothing is heard of n1 and n2, no other may fail"),
+        ("follower", [None, None], "but could not be asked"),
+    ],
+)
+def test_a_member_that_has_failed_is_not_one_that_may_fail(answered_by, seen_s, words):
+    members = [
+        ClusterMember("n0", "", "leader", 0, 0, None),
+        ClusterMember("new", "", "learner", 0, 0, None),
+        *(ClusterMember(f"n{number}", "", "follower", 0, 0, ago_s) for number, ago_s in enumerate(seen_s, 1)),
+    ]
+    status = SimpleNamespace(role=answered_by, leader="n0", healthy=True, members=members)
+
+    assert sentence_of(status).endswith(f": n0 leads, {words}.")
+
+
+@pytest.mark.parametrize(
+    ("view", "service"),
+    [("add", "add_member"), ("remove", "remove_member"), ("transfer", "transfer_leadership")],
+)
+def test_a_change_of_the_cluster_that_got_no_answer_is_not_said_to_have_failed(
+    client, operator, monkeypatch, view, service
+):
+    def unanswered(*_):
+        raise OutcomeUnknown("no answer")
+
+    monkeypatch.setattr(services, service, unanswered)
+    wish = {"node_id": "n9", "address": "127.0.0.1:9", "confirmed": "1"}
+
+    answer = client.post(reverse(f"admin:coordination_cluster_{view}"), wish)
+
+    assert [str(message) for message in get_messages(answer.wsgi_request)] == [
+        "It is not known whether this was done: no answer."
+    ]
 
 
 def test_the_audit_log_is_searched(client, operator, fleet):
