@@ -214,8 +214,9 @@ class SessionAdmin(Window):
 
     @admin.display(description="lease", ordering="lease_expires_at")
     def lease(self, session: ClaudeSession) -> str:
-        """How long it still runs."""
-        return left(session.lease_expires_at, timezone.now())
+        """How long it still runs. A goodbye ends it before the time that the row has."""
+        until, now = session.lease_expires_at, timezone.now()
+        return "given back" if session.status == "offline" and until and until > now else left(until, now)
 
     @admin.display(description="failures in a row", ordering="consecutive_failures")
     def failures(self, session: ClaudeSession) -> int:
@@ -270,8 +271,8 @@ class SessionAdmin(Window):
             sessions,
             action="mark_failed",
             title="Mark as failed?",
-            warning="Their tasks go back to the queue now, with one try counted, and their locks are freed. "
-            "They get no new tasks until resumed.",
+            warning="Their tasks go back to the queue now, with one try counted; one without a retry left fails "
+            "for good. Their locks are freed. They get no new tasks until resumed.",
             verb="Mark as failed",
         )
         if isinstance(reason, HttpResponse):

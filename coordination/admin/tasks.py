@@ -187,7 +187,7 @@ class TaskAdmin(Window):
             task = selectors.task(task_id)
         except NotFound as error:
             raise Http404(str(error)) from error
-        explained: dict[str, Any] | None = None
+        explained: dict[str, Any] | None = {}  # None is the cluster's word that it does not hold the task
         try:
             explained = services.explain_task(task_id)
         except NotAvailable as error:
@@ -252,7 +252,7 @@ def answer_of(explained: dict[str, Any]) -> str:
     candidates = explained["candidates"]
     able = next((one["session_name"] for one in candidates if not one["reasons"]), "")
     if able:
-        return f"{able} suits it best and gets it when it asks for work."
+        return f"{able} suits it best; any that suits may take it when its turn comes."
     if not candidates:
         return "No session is online."
     reasons = Counter(reason for one in candidates for reason in one["reasons"])

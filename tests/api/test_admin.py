@@ -18,7 +18,7 @@ from django.utils import timezone
 from coordination import services
 from coordination.admin.cluster import sentence_of
 from coordination.admin.tasks import answer_of
-from coordination.errors import OutcomeUnknown
+from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.models import (
     ClaudeSession,
     CoordinationEvent,
@@ -147,6 +147,36 @@ def test_the_troubled_sessions_stand_first_and_those_that_left_last(client, oper
     text = page(client, "coordination_claudesession_changelist")
 
     assert re.findall(r">east/(\d)</a>", text) == ["2", "3", "1", "0", "5", "4"]
+
+
+def test_a_session_that_said_goodbye_has_no_lease_left(client, operator, fleet):
+    ClaudeSession.objects.update(lease_expires_at=timezone.now() + timedelta(days=1))
+    ClaudeSession.objects.filter(pk=fleet[0].pk).update(status="offline")
+
+    assert page(client, "coordination_claudesession_changelist").count(" h left") == 3
+
+
+def test_an_old_task_that_is_queued_again_is_not_said_to_have_waited_all_the_time(client, operator, fleet):
+    DistributedTask.objects.create(idempotency_key="again", created_at=timezone.now() - timedelta(days=7))
+
+    assert re.search(
+        r"1 task waits, the oldest was created [^·]+ ago ·", page(client, "coordination_fleet_counts")
+    )
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_only_a_cluster_that_answers_is_said_not_to_hold_a_task(
+    client, operator, fleet, monkeypatch, is_answered
+):
+    def explain(_):
+        if not is_answered:
+            raise NotAvailable("no node answers")
+
+    monkeypatch.setattr(services, "explain_task", explain)
+
+    text = page(client, "coordination_task_explain", DistributedTask.objects.get().pk)
+
+    assert ("does not hold this task" in text) is is_answered
 
 
 def test_the_counters_are_filters(client, operator, fleet):
@@ -537,7 +567,12 @@ def judged(name, *reasons):
     [
         ("a", ["claimed by a"], [judged("a")], "a has it."),
         ("", ["waits for task 7"], [judged("a")], "Nobody may take it yet: waits for task 7."),
-        ("", [], [judged("b"), judged("a", "failed")], "b suits it best and gets it when it asks for work."),
+        (
+            "",
+            [],
+            [judged("b"), judged("a", "failed")],
+            "b suits it best; any that suits may take it when its turn comes.",
+        ),
         ("", [], [], "No session is online."),
         (
             "",
