@@ -167,8 +167,8 @@ class LessonProgress:
 def lesson_progress(lesson_id: uuid.UUID) -> LessonProgress:
     """How far a lesson is. Raises NotFound.
 
-    The estimate: what is left, at the mean time of the attempts completed so far, shared by the sessions at
-    work now (at least one); None before the first completion.
+    The estimate: what is left, at the mean time of the attempts completed so far, shared by the tasks that
+    run now (at least one); None before the first completion.
     """
     found = Lesson.objects.filter(pk=lesson_id).with_progress().first()
     if found is None:

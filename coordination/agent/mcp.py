@@ -152,7 +152,7 @@ async def register_session(
     lease_token: Annotated[
         int | None,
         Field(
-            description="To go on for 15 minutes more with a session that you registered before. Who lost it takes another name."
+            description="To go on for 15 minutes more with a session that you registered before; tell its capabilities again. Who lost it takes another name."
         ),
     ] = None,
 ) -> Answer:
@@ -242,7 +242,9 @@ async def add_task(
 async def find_tasks(
     status: Literal["pending", "assigned", "in_progress", "completed", "failed", "cancelled"] | None = None,
     task_type: str | None = None,
-    claimed_by: Annotated[str | None, Field(description="A session_name.")] = None,
+    claimed_by: Annotated[
+        str | None, Field(description="The session_name of who has it now; a finished task has none.")
+    ] = None,
     limit: Annotated[int, Field(ge=1, le=100)] = 20,
 ) -> Answer:
     """Tasks, newest first, without their data and results."""

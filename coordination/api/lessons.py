@@ -101,7 +101,9 @@ class ProgressSerializer(serializers.Serializer):
     tasks_pending = serializers.IntegerField()
     tasks_running = serializers.IntegerField()
     percent = serializers.FloatField()
-    eta_s = serializers.FloatField(allow_null=True, help_text="Null before the first completion.")
+    eta_s = serializers.FloatField(
+        allow_null=True, help_text="0 where no task is left; else null before the first completion."
+    )
 
 
 class LessonFilter(django_filters.FilterSet):

@@ -159,7 +159,12 @@ class HeartbeatSerializer(StrictSerializer):
 
     lease_token = StrictIntegerField(min_value=1, max_value=INTEGER_MOST)
     load = StrictFloatField(required=False, allow_null=True, min_value=0, max_value=1_000)
-    status = OneOfField(choices=SessionStatus.choices, required=False, allow_null=True)
+    status = OneOfField(
+        choices=SessionStatus.choices,
+        required=False,
+        allow_null=True,
+        help_text="paused and draining are heeded; the others change nothing, and do not resume.",
+    )
     progress = ProgressSerializer(many=True, required=False, max_length=TASKS_MOST)
 
 
@@ -440,6 +445,7 @@ class Heartbeats(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Renew many leases",
+        about="No directives are answered, and a cancel_task or resume that waited for the session is lost.",
         request=HeartbeatsSerializer,
         answers={200: HeartbeatsAnswerSerializer},
         operation_id="send_heartbeats",
@@ -531,7 +537,7 @@ class Fail(_Transition):
     @describes(
         tag=TAG,
         summary="Fail a session",
-        about="Its tasks go back to the queue with the retry counted; its locks are freed.",
+        about="Its tasks go back to the queue with the retry counted, or fail where none is left; its locks are freed.",
         request=ReasonSerializer,
         answers={200: ReleasedSerializer},
         errors=(404, 409),

@@ -332,7 +332,8 @@ class TaskFilter(django_filters.FilterSet):
     task_type = django_filters.CharFilter()
     lesson_id = django_filters.UUIDFilter(field_name="lesson_id")
     claimed_by = django_filters.CharFilter(
-        field_name="claimed_by__session_name", help_text="A session's name."
+        field_name="claimed_by__session_name",
+        help_text="The name of the session that has it now; a finished task has none.",
     )
     priority_min = WholeNumberFilter(
         field_name="priority", lookup_expr="gte", min_value=-(2**31), max_value=2**31 - 1
