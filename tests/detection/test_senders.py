@@ -169,6 +169,16 @@ def test_what_is_forgotten_by_the_time_it_comes_does_not_end_before_it_was_shown
     assert moments == sorted(moments) != []
 
 
+def test_a_silence_that_begins_anew_at_each_late_answer_has_an_id_of_its_own():
+    """An episode that has ended is written no more, so a second one of its name would be shown to nobody."""
+    pupil = Pupil().does(10, "navigation").does(10, "answer", 0, delay_s=150)
+    pupil.does(10, "answer", 0, delay_s=400)
+
+    ids = [each.episode.id for each in run(pupil, until_s=800)[1] if isinstance(each, EpisodeOpened)]
+
+    assert len(ids) == len(set(ids)) == 3
+
+
 def test_the_strip_is_in_the_order_of_time():
     _, decisions = run(typing(100).answers("---", every_s=20, delay_s=30), until_s=100)
 

@@ -172,7 +172,8 @@ def close(
         ),
         strip=shown(subject.strip, at_ms),
     )
-    after = FamilyState(closed_ms=at_ms, closed_severity=closed.severity)
+    # What comes late may end it before its onset. The next one begins after that all the same: the onset names it.
+    after = FamilyState(closed_ms=max(at_ms, closed.onset_ms + 1), closed_severity=closed.severity)
     return after, (EpisodeChange("closed", closed),)
 
 
