@@ -29,7 +29,7 @@ def test_error_streak_speaks_at_three_wrong_answers_and_stops_at_a_right_one():
     pupil = Pupil().answers("---+", item="8")
 
     assert told(signals_of(ERROR_STREAK, pupil)) == [
-        (30.0, "3 wrong answers in a row on item 8, no hint opened"),
+        (30.0, "3 wrong answers in a row on item 8"),
         (40.0, "cleared"),
     ]
 
@@ -58,9 +58,7 @@ def test_error_streak_is_strong_from_five_and_counts_hints_since_it_began():
 
 
 def test_error_streak_takes_the_value_of_an_error_as_its_count():
-    assert told(signals_of(ERROR_STREAK, Pupil().does(10, "error", 4))) == [
-        (10.0, "4 errors in a row, no hint opened")
-    ]
+    assert told(signals_of(ERROR_STREAK, Pupil().does(10, "error", 4))) == [(10.0, "4 errors in a row")]
 
 
 @pytest.mark.parametrize("value", [0, -3])
@@ -71,7 +69,7 @@ def test_error_streak_ignores_an_error_that_counts_nothing(value):
 def test_error_streak_over_several_items_names_none():
     pupil = Pupil().answers("--", item="7").answers("-", from_s=30, item="8")
 
-    assert told(signals_of(ERROR_STREAK, pupil)) == [(30.0, "3 wrong answers in a row, no hint opened")]
+    assert told(signals_of(ERROR_STREAK, pupil)) == [(30.0, "3 wrong answers in a row")]
 
 
 def test_error_streak_ends_with_a_completion():

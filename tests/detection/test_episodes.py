@@ -253,7 +253,7 @@ def test_an_episode_carries_words_evidence_and_the_strip_of_what_was_done():
 
     episode = [each.episode for each in decisions if getattr(each, "episode", None) is not None][-1]
     accuracy = [each.episode for each in decisions if each.episode.family == ACCURACY][-1]
-    assert accuracy.reason.text == "5 wrong answers in a row on item 8, no hint opened"
+    assert accuracy.reason.text == "5 wrong answers in a row on item 8"
     assert accuracy.reason.key == "error_streak"
     assert (accuracy.item, accuracy.skill) == ("8", "fractions")
     assert [(point.kind, point.value, point.corrections) for point in accuracy.strip] == [

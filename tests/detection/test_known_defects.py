@@ -94,7 +94,7 @@ def test_evidence_of_each_signal_is_kept_apart():
     _, decisions = run(pupil, until_s=90)
 
     accuracy, pause = episodes_of(decisions, ACCURACY)[-1], episodes_of(decisions, SignalFamily.PAUSE)[-1]
-    assert accuracy.reason.text == "5 errors in a row, no hint opened"
+    assert accuracy.reason.text == "5 errors in a row"
     assert set(accuracy.findings[0].evidence.numbers) == {"errors_in_a_row", "hints"}
     assert (pause.severity.value, pause.findings[0].detector) == ("low", "hesitation")
 

@@ -35,7 +35,7 @@ def test_wrong_answers_from_the_server_are_told_while_the_page_counts_keys(sessi
     pupil.session_id = session_id
     pupil.answers("---", every_s=20, delay_s=delay_s)
 
-    assert opened(pupil, 200) == [(SignalFamily.ACCURACY, "3 wrong answers in a row, no hint opened")]
+    assert opened(pupil, 200) == [(SignalFamily.ACCURACY, "3 wrong answers in a row")]
 
 
 def test_a_right_answer_that_was_overtaken_ends_a_streak():
@@ -116,7 +116,7 @@ def test_hints_in_the_page_are_known_to_the_wrong_answers_that_they_overtook():
 def test_a_hint_from_before_a_streak_is_not_counted_in_it():
     pupil = Pupil().does(5, "hint", delay_s=20).answers("---", every_s=20)
 
-    assert opened(pupil, 100) == [(SignalFamily.ACCURACY, "3 wrong answers in a row, no hint opened")]
+    assert opened(pupil, 100) == [(SignalFamily.ACCURACY, "3 wrong answers in a row")]
 
 
 def test_wrong_answers_from_before_a_completion_begin_nothing_after_it():

@@ -76,7 +76,7 @@ def test_an_id_is_said_so_that_it_can_be_read_and_is_exported_whole(
     exported = client.get(reverse("portal:signals-csv", args=[room.pk])).getvalue().decode()
 
     said = {(row["reason"], row["item"], row["skill"]) for row in csv.DictReader(exported.splitlines())}
-    assert (f"3 wrong answers in a row on {item}, no hint opened", name, "") in said
+    assert (f"3 wrong answers in a row on {item}", name, "") in said
     assert (f"10 tries at {skill}, never three right in a row", "", name) in said
 
 

@@ -47,10 +47,10 @@ def duration(ms: int) -> str:
 
 
 def hints_opened(count: int) -> str:
-    """Say "no hint opened", "1 hint opened", "2 hints opened"."""
+    """Say ", 1 hint opened", ", 2 hints opened"; of none nothing, for the app may have no hints."""
     if count == 0:
-        return "no hint opened"
-    return f"{count} hint opened" if count == 1 else f"{count} hints opened"
+        return ""
+    return f", {count} hint opened" if count == 1 else f", {count} hints opened"
 
 
 def percent(share: float) -> int:

@@ -102,7 +102,7 @@ class ErrorStreak(Detector[ErrorStreakState, ErrorStreakParams]):
             strength=Strength.STRONG if state.count >= params.strong else Strength.WARN,
             reason=say(
                 "error_streak",
-                "{count} {noun} in a row{on_item}, {hints_opened}",
+                "{count} {noun} in a row{on_item}{hints_opened}",
                 count=state.count,
                 noun=noun,
                 on_item=on_item(state.item),
