@@ -524,8 +524,9 @@ def test_rapid_guess_is_silent_on_slow_or_right_answers(marks, every_s):
     assert signals_of(RAPID_GUESS, Pupil().answers(marks, every_s=every_s)) == []
 
 
-def test_rapid_guess_is_silent_on_answers_that_were_handed_in_together():
-    assert signals_of(RAPID_GUESS, Pupil().answers("+-+--", every_s=0)) == []
+@pytest.mark.parametrize(("every_s", "is_told"), [(0, False), (0.001, False), (0.1, False), (0.3, True)])
+def test_rapid_guess_is_silent_on_answers_that_were_handed_in_together(every_s, is_told):
+    assert bool(signals_of(RAPID_GUESS, Pupil().answers("+-+--", every_s=every_s))) is is_told
 
 
 def test_rapid_guess_trusts_the_apps_own_duration():

@@ -164,6 +164,14 @@ def test_pace_drop_holds_between_its_limits_grows_and_stops():
     assert told(left)[-1] == (2600.0, "cleared")
 
 
+@pytest.mark.parametrize("every_s", [0, 0.02])
+@pytest.mark.parametrize("detector", [PACE_DROP, SHIFT], ids=lambda each: each.name)
+def test_a_quiz_that_was_handed_in_whole_sets_no_usual_pace(detector, every_s):
+    pupil = Pupil().answers("+" * 20, every_s=every_s).answers("+" * 12, from_s=30, every_s=20)
+
+    assert signals_of(detector, pupil) == []
+
+
 def test_pace_is_taken_from_what_was_shown_where_the_app_sends_no_durations():
     pupil = Pupil()
     for index in range(10):

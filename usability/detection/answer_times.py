@@ -7,6 +7,7 @@ import msgspec
 from usability.detection.kinds import MetricType
 from usability.detection.observations import Observation
 
+TOGETHER_MS = 200  # nobody answers so fast: a quiz that is handed in whole tells its answers one by one
 SHORTEST_MS = 500
 LONGEST_MS = 1_800_000  # longer than half an hour is an absence, not work
 BEGINS = frozenset({MetricType.NAVIGATION, MetricType.FOCUS, MetricType.COMPLETION, MetricType.HINT})
@@ -30,8 +31,8 @@ class AnswerClock(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def took_ms(self, answer: Observation) -> int | None:
         """How long this answer took: what the app says, else since work on it began; None: not known."""
         took_ms = answer.duration_ms
-        if took_ms is None:
-            took_ms = answer.at_ms - self.from_ms if 0 < self.from_ms <= answer.at_ms else None
+        if took_ms is None and 0 < self.from_ms <= answer.at_ms - TOGETHER_MS:
+            took_ms = answer.at_ms - self.from_ms
         if took_ms is None or took_ms > LONGEST_MS:
             return None
         return max(SHORTEST_MS, took_ms)

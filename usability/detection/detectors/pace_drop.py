@@ -54,7 +54,7 @@ class PaceDropState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class PaceDrop(Detector[PaceDropState, PaceDropParams]):
     name = "pace_drop"
-    version = 2
+    version = 3
     family = SignalFamily.PACE
     listens = LISTENS
     State = PaceDropState

@@ -11,6 +11,7 @@ from typing import Annotated
 
 import msgspec
 
+from usability.detection.answer_times import TOGETHER_MS
 from usability.detection.detector import NOTHING, Detector, Params
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
@@ -141,7 +142,8 @@ def _took_ms(state: RapidGuessState, observation: Observation) -> float:
     """
     if observation.duration_ms is not None:
         return observation.duration_ms
-    return observation.at_ms - state.last_ms if 0 < state.last_ms < observation.at_ms else float("inf")
+    took_ms = observation.at_ms - state.last_ms
+    return took_ms if state.last_ms and took_ms >= TOGETHER_MS else float("inf")
 
 
 DETECTOR = RapidGuess()

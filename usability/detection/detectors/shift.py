@@ -51,7 +51,7 @@ class ShiftState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Shift(Detector[ShiftState, ShiftParams]):
     name = "shift"
-    version = 1
+    version = 2
     family = SignalFamily.PACE
     listens = LISTENS
     State = ShiftState
