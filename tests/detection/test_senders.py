@@ -179,6 +179,19 @@ def test_a_silence_that_begins_anew_at_each_late_answer_has_an_id_of_its_own():
     assert len(ids) == len(set(ids)) == 3
 
 
+@pytest.mark.parametrize("count", ["click", "keypress", "mouse_movement"])
+@pytest.mark.parametrize(("outcome", "value"), [("completion", 1), ("answer", 0)])
+def test_the_tap_that_handed_something_in_is_no_new_work_though_it_is_told_after(outcome, value, count):
+    def lesson(*counted_s):
+        pupil = typing(10).does(10, outcome, value)
+        for at_s in counted_s:
+            pupil.does(at_s, count)
+        state, decisions = run(pupil, until_s=400)
+        return story(decisions), state.desks["pupil-1", "maths"].student.has_own_reason
+
+    assert lesson(10.9) == lesson() != lesson(10.9, 11.9)
+
+
 def test_the_strip_is_in_the_order_of_time():
     _, decisions = run(typing(100).answers("---", every_s=20, delay_s=30), until_s=100)
 

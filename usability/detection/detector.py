@@ -11,14 +11,19 @@ from usability.detection.signals import Evidence, Reason, Signal, Strength
 NO_EVIDENCE = Evidence()
 NOTHING: tuple[Signal, ...] = ()
 
-# What counts as the pupil doing something. Pauses, blur and the app's own counters do not.
-ACTIVITY: frozenset[str] = frozenset(
+# Counted, and told up to a second after they happened.
+COUNTS: frozenset[str] = frozenset(
     {
         MetricType.KEYPRESS,
         MetricType.BACKSPACE,
         MetricType.SCROLLING,
         MetricType.MOUSE_MOVEMENT,
         MetricType.CLICK,
+    }
+)
+# What counts as the pupil doing something. Pauses, blur and the app's own counters do not.
+ACTIVITY: frozenset[str] = COUNTS | frozenset(
+    {
         MetricType.ERROR,
         MetricType.COMPLETION,
         MetricType.FOCUS,

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, cast
 import msgspec
 
 from usability.detection import episodes, lull
-from usability.detection.detector import ACTIVITY, OUTCOMES, Detector, Params
+from usability.detection.detector import ACTIVITY, COUNTS, OUTCOMES, Detector, Params
 from usability.detection.episodes import ClosedBy, EpisodeChange, FamilyState, Subject
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
@@ -26,6 +26,7 @@ from usability.detection.strip import StripPoint, extended
 NEVER = 1 << 62
 FORGET_MS = 7_200_000  # silent for so long: the pupil's state is dropped
 SESSIONS_KEPT = 3  # side by side: the page's, its server's, another tab's
+TRAILING_MS = 1500  # counts so soon after a wrong answer or a completion are of the work that led to it
 
 # Signals of these make no episode: recovery makes a positive card, app health speaks of the app, a rating
 # joins what is open.
@@ -175,14 +176,15 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
     if kind in OUTCOMES:
         student.outcome_watermarks = student.outcome_watermarks | {kind: turn}
     is_activity = audience.is_activity and (observation.value > 0 or kind == MetricType.ANSWER)
-    if is_activity and at_ms >= student.last_activity_ms:
+    is_trailing = student.has_own_reason and kind in COUNTS and at_ms < student.last_activity_ms + TRAILING_MS
+    if is_activity and at_ms >= student.last_activity_ms and not is_trailing:
         student.last_activity_ms = at_ms
         student.has_own_reason = (
             not observation.correct if kind == MetricType.ANSWER else kind == MetricType.COMPLETION
         )
     student.strip = extended(student.strip, observation)
     listeners = audience.in_turn
-    if at_ms < student.elsewhere_ms:  # it would begin a silence that is known to be none
+    if is_trailing or at_ms < student.elsewhere_ms:  # it would begin a silence that is known to be none
         listeners = tuple(each for each in listeners if each.slot not in ABSENCE_SLOTS)
     signals = _told(student, listeners, observation)
     if kind == MetricType.ANSWER and observation.skill:
