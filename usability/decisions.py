@@ -31,7 +31,9 @@ from usability.detection.classroom import (
     EpisodeUpdated,
     Recovered,
 )
+from usability.detection.engine import ABSENCE
 from usability.detection.kinds import AlertSeverity, SignalFamily
+from usability.detection.words import say
 from usability.kinds import AlertState
 from usability.models import Enrollment, FrustrationEvent, HelpRequest, TeacherDashboardAlert
 from usability.policies import from_ms
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("gaia.detection")
 
 REOPEN_AFTER = dt.timedelta(minutes=5)
+TAKEN_BACK = say("taken_back", "Taken back: what the pupil did meanwhile arrived late")
 NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
 
 DECISIONS = Counter("gaia_detection_decisions_total", "Decisions of detection that were written", ["kind"])
@@ -167,7 +170,7 @@ def _write_one(
         case ClassStuckUpdated(card):
             return _update_card(rows, card, seq, now)
         case ClassStuckClosed(card, _):
-            return _close_alert(rows, uuid.UUID(card.id), seq, now, AlertState.RESOLVED, "evidence")
+            return _close_alert(rows, uuid.UUID(card.id), seq, now, {"closed_by": "evidence"})
         case AppHealth():
             # About the app and not about a pupil: the counts of ingest tell it, by item and hour.
             return False
@@ -276,31 +279,40 @@ def _close_episode(rows: DecidedRows, episode: Episode, seq: int, now: dt.dateti
     event = rows.events.get(uuid.UUID(episode.id))
     if event is None:
         return False
+    ending = _ending(episode)
     # One of the pupil's other class may have ended the event; the alert is this one's own.
     is_new = event.ended_at is None
     if is_new:
-        _end_event(event, episode)
+        _end_event(event, episode, ending)
         rows.put_event(event)
-    state = AlertState.RESOLVED if episode.closed_by == "evidence" else AlertState.EXPIRED
-    return _close_alert(rows, alert_id_of(episode.id), seq, now, state, episode.closed_by or "") or is_new
+    return _close_alert(rows, alert_id_of(episode.id), seq, now, ending) or is_new
 
 
-def _end_event(event: FrustrationEvent, episode: Episode) -> None:
+def _ending(episode: Episode) -> dict[str, Any]:
+    """What its end adds to the details. An absence that was over before it was told was the network's."""
+    is_over_before = (episode.closed_ms or episode.changed_ms) < episode.opened_ms
+    if episode.family in ABSENCE and episode.closed_by == "evidence" and is_over_before:
+        return {"closed_by": "late", **_words(TAKEN_BACK), "evidence": ""}
+    return {"closed_by": episode.closed_by}
+
+
+def _end_event(event: FrustrationEvent, episode: Episode, ending: dict[str, Any]) -> None:
     ended_at = max(event.detected_at, from_ms(episode.closed_ms or episode.changed_ms))
     event.ended_at, event.revision = ended_at, episode.revision
-    event.details = {**event.details, "closed_by": episode.closed_by}
+    event.details = event.details | ending
     # Evidence resolves an episode as much as a person does; `resolved_by` stays empty then.
     event.resolved_at = event.resolved_at or ended_at
 
 
 def _close_alert(
-    rows: DecidedRows, alert_id: uuid.UUID, seq: int, now: dt.datetime, state: AlertState, closed_by: str
+    rows: DecidedRows, alert_id: uuid.UUID, seq: int, now: dt.datetime, ending: dict[str, Any]
 ) -> bool:
     alert = rows.alerts.get(alert_id)
     if alert is None or not alert.is_open:
         return False
+    state = AlertState.RESOLVED if ending["closed_by"] == "evidence" else AlertState.EXPIRED
     alert.state, alert.closed_at, alert.closed_by, alert.seq = state, now, None, seq
-    alert.details = {**alert.details, "closed_by": closed_by}
+    alert.details = alert.details | ending
     rows.put_alert(alert)
     return True
 

@@ -88,6 +88,24 @@ def test_an_alert_ends_with_its_episode_also_where_another_class_has_ended_the_e
     assert not TeacherDashboardAlert.objects.open().filter(alert_type="accuracy").exists()
 
 
+@pytest.mark.parametrize(
+    ("works_from_s", "state", "words"),
+    [(20, "expired", "Taken back: what the pupil did"), (190, "resolved", "Nothing typed or tapped")],
+)
+def test_a_silence_that_was_the_networks_is_taken_back_in_the_history_too(room, works_from_s, state, words):
+    lesson = Lesson(room, begin_of_lesson())
+    lesson.does(10, "p1", "keypress")
+    lesson.does(works_from_s, "p1", "completion", delay_s=200 - works_from_s)
+    clock = Clock(lesson.begin)
+
+    run_until(worker_at(clock), clock, lesson.at(220), step_s=20, before_step=arriving(lesson.rows))
+
+    alert = TeacherDashboardAlert.objects.get()
+    assert alert.state == state
+    assert alert.details["reason"].startswith(words)
+    assert alert.event.details["reason"].startswith(words)
+
+
 def classwork(room) -> Lesson:
     """A lesson with several struggles, some that overlap, a request for help and a recovery."""
     lesson = Lesson(room, begin_of_lesson())
