@@ -20,6 +20,7 @@
   const DEAD_MS = 2500;
   const ERROR_MS = 100;
   const PLAYING_MS = 10000;
+  const SWAP_MS = 500; // a time is off by its request's way: a return waits, to come after the blur of the tab that was left
   const DISCREET = { credentials: "omit", referrerPolicy: "no-referrer" }; // an address may say more than its page means to
 
   const SHAPES = {
@@ -405,9 +406,15 @@
 
   function listenToAttention() {
     let isHere = null;
+    let coming;
     const look = () => {
       const is = document.visibilityState === "visible" && document.hasFocus();
-      if (is !== isHere && (is || isHere !== null)) watched(is ? "focus" : "blur", 1);
+      if (is === isHere) return;
+      clearTimeout(coming);
+      fold(); // told after a blur, counts would bring the pupil back
+      if (isHere) watched("blur", 1);
+      else if (isHere === false) coming = setTimeout(watched, SWAP_MS, "focus", 1);
+      else if (is) watched("focus", 1);
       isHere = is;
     };
     look();

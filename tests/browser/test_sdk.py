@@ -540,6 +540,33 @@ def test_a_hidden_tab_hands_over_at_once(app: AppSite, context: BrowserContext) 
     assert any("?key=" in request.url for request in seen)
 
 
+def test_leaving_is_told_after_what_was_counted_and_coming_back_not_at_once(
+    app: AppSite, context: BrowserContext
+) -> None:
+    """A count after the blur would bring the pupil back; the blur of another tab must not overtake the focus."""
+    student = pupil()
+    page = app.open(context, student)
+    settled(page)
+    seen = posts(page)
+
+    page.evaluate(
+        """() => {
+          document.body.dispatchEvent(new KeyboardEvent("keydown", { key: "e" }));
+          for (const type of ["blur", "focus", "blur", "focus"]) {
+            document.hasFocus = () => type === "focus";
+            dispatchEvent(new Event(type));
+          }
+          GAIA.hint();
+        }"""
+    )
+    wait_for(lambda: app.stored(student).get("focus", 0) > 1, "the return", STORED_S)
+    settled(page)
+
+    batches = {body["batch_id"]: body["metrics"] for body in (one.post_data_json or {} for one in seen)}
+    told = [metric["metric_type"] for metrics in batches.values() for metric in metrics]
+    assert told == ["keypress", "blur", "blur", "hint", "focus"]
+
+
 def test_a_page_that_is_left_hands_over_and_the_next_one_doubles_nothing(
     app: AppSite, context: BrowserContext
 ) -> None:
