@@ -128,10 +128,9 @@ class ClusterAdmin(Window):
             name: request.GET.get(name, "").replace("\0", "").strip()[:300]
             for name in ("kind", "subject", "actor")
         }
-        before = request.GET.get("before", "")
         rows = CoordinationEvent.objects.filter(**{name: value for name, value in asked.items() if value})
-        if before.isascii() and before.isdigit() and len(before) < 19:
-            rows = rows.filter(raft_index__lt=int(before))
+        if before := re.fullmatch(r"([0-9]{1,18})\.([0-9]{1,9})", request.GET.get("before", "")):
+            rows = rows.filter(pk__lt=tuple(map(int, before.groups())))
         found = list(rows.order_by("-raft_index", "-sequence")[:EVENTS_SHOWN])
         context = {
             **self.admin_site.each_context(request),
@@ -139,7 +138,7 @@ class ClusterAdmin(Window):
             "title": "Audit log",
             "asked": asked,
             "events": [(event, _data(event)) for event in found],
-            "older": found[-1].raft_index if len(found) == EVENTS_SHOWN else None,
+            "older": found[-1] if len(found) == EVENTS_SHOWN else None,
             "watermark": selectors.projected_revision(),
         }
         return TemplateResponse(request, "admin/coordination/events.html", context)

@@ -218,6 +218,11 @@ class HeartbeatsAnswerSerializer(serializers.Serializer):
 
     accepted = serializers.IntegerField()
     rejected = RefusedHeartbeatSerializer(many=True)
+    directives = serializers.DictField(
+        child=DirectiveSerializer(many=True),
+        required=False,
+        help_text="By session name; left out where none has any.",
+    )
 
 
 class ReasonSerializer(StrictSerializer):
@@ -445,7 +450,6 @@ class Heartbeats(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Renew many leases",
-        about="No directives are answered, and a cancel_task or resume that waited for the session is lost.",
         request=HeartbeatsSerializer,
         answers={200: HeartbeatsAnswerSerializer},
         operation_id="send_heartbeats",
@@ -580,12 +584,15 @@ def heartbeats_answer(
     wishes: list[services.Heartbeat], done: list[services.HeartbeatDone | RejectedError]
 ) -> dict[str, Any]:
     """The body that answers many."""
-    rejected = [
-        {"session_name": wish.session_name, "type": one.code, "detail": one.detail}
-        for wish, one in zip(wishes, done, strict=True)
-        if isinstance(one, RejectedError)
-    ]
-    return {"accepted": len(done) - len(rejected), "rejected": rejected}
+    rejected = []
+    directives: dict[str, list[dict[str, Any]]] = {}
+    for wish, one in zip(wishes, done, strict=True):
+        if isinstance(one, RejectedError):
+            rejected.append({"session_name": wish.session_name, "type": one.code, "detail": one.detail})
+        elif one.directives:
+            directives.setdefault(wish.session_name, []).extend(one.directives)
+    answer = {"accepted": len(done) - len(rejected), "rejected": rejected}
+    return answer | {"directives": directives} if directives else answer
 
 
 def check_lesson(lesson_id: Any) -> None:

@@ -410,6 +410,19 @@ def test_a_change_of_the_cluster_that_got_no_answer_is_not_said_to_have_failed(
     ]
 
 
+def test_the_audit_log_goes_on_within_one_entry(client, operator):
+    CoordinationEvent.objects.bulk_create(
+        CoordinationEvent(raft_index=7, sequence=n, kind="of_a_batch", occurred_at=timezone.now())
+        for n in range(150)
+    )
+
+    first = page(client, "coordination_events", kind="of_a_batch")
+    older = re.search(r"before=([0-9.]+)", first)[1]
+    second = page(client, "coordination_events", kind="of_a_batch", before=older)
+
+    assert re.findall(r">7\.([0-9]+)<", first + second) == [str(n) for n in reversed(range(150))]
+
+
 def test_the_audit_log_is_searched(client, operator, fleet):
     assert "session_failed" in page(client, "coordination_events", subject="east/2")
     assert "No event" in page(client, "coordination_events", kind="task_claimed")

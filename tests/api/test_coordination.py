@@ -138,6 +138,17 @@ def test_a_heartbeat_that_tells_no_progress_leaves_it(site, name):
     assert (seen["progress"], seen["progress_note"]) == (66, "the third file")
 
 
+def test_heartbeats_of_many_bring_each_its_directives(site, name):
+    sessions = [site.session(name("s")) for _ in range(2)]
+    told = sessions[0]["session_name"]
+    site.admin("POST", f"sessions/{told}/pause", {})
+    beats = [{key: one[key] for key in ("session_name", "lease_token")} for one in sessions]
+
+    directives = site.agent("POST", "heartbeats", {"heartbeats": beats}).json()["directives"]
+
+    assert {name: [one["kind"] for one in some] for name, some in directives.items()} == {told: ["pause"]}
+
+
 def test_heartbeats_of_many_name_those_refused(site, name):
     one, other = site.session(name("s")), site.session(name("s"))
 
