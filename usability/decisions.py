@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from django.db import DataError, IntegrityError, connection, transaction
+from django.db.models import Q
 from prometheus_client import Counter, Histogram
 
 from usability.decided_rows import DecidedRows
@@ -262,8 +263,12 @@ def _write_alert(
         alert.is_interrupting = alert.is_interrupting or told.interrupts
     rows.put_alert(alert)
     if episode.family == SignalFamily.HELP:
+        own = Q(pk__in=details["observations"], alert=None)
+        # By `begin_lesson`, from another class.
+        brought = Q(classroom=classroom_id, alert__isnull=False) & ~Q(alert__classroom=classroom_id)
+        of_pupil = HelpRequest.objects.filter(student=episode.student_id, app_name=episode.app_name)
         # Its alert may not be stored yet: foreign keys are checked by the commit.
-        HelpRequest.objects.filter(pk__in=details["observations"], alert=None).update(alert=alert)
+        of_pupil.filter(own | brought).update(alert=alert)
 
 
 def _comes_back(alert: TeacherDashboardAlert, told: Told, now: dt.datetime) -> bool:

@@ -18,6 +18,7 @@ from usability.models import (
     Classroom,
     ClassroomMetricsSnapshot,
     Enrollment,
+    HelpRequest,
     StudentAccess,
     TeacherDashboardAlert,
     UsabilityMetric,
@@ -222,3 +223,65 @@ def test_a_class_has_no_snapshot_of_the_lesson_of_another(room, science):
     take_due([room.pk, science.pk], now=lesson.at(400))
 
     assert list(ClassroomMetricsSnapshot.objects.values_list("classroom", flat=True)) == [science.pk]
+
+
+def judged(clock, worker):
+    """What has been stored up to now, by a worker whose clock may be ahead already."""
+    run_until(worker, clock, max(clock.now, timezone.now()) + dt.timedelta(seconds=4), step_s=2)
+
+
+@pytest.fixture
+def hand_up(room, science):
+    """Has p1 ask for help, which goes to 7B, and gives what has the worker go on."""
+    clock = Clock(timezone.now())
+    worker = worker_at(clock)
+    services.record_metrics([KEYS | {"metric_type": "help_request", "metric_value": 1}])
+    judged(clock, worker)
+    assert alerts_of(room) == [("p1", "help", "new")]
+    return lambda: judged(clock, worker)
+
+
+def test_a_hand_that_went_up_just_before_the_lesson_is_seen_in_it(room, science, charlie, hand_up):
+    request = HelpRequest.objects.get()
+
+    services.begin_lesson(science.pk, who=charlie)
+    services.begin_lesson(science.pk, who=charlie)  # as a co-teacher would
+    hand_up()
+
+    (card,) = selectors.live_class(science.pk, who=charlie).signals
+    assert (card.kind, card.reason) == ("help", "Asked for help")
+    services.on_my_way(card.alert_id, who=charlie)
+    assert HelpRequest.objects.get(pk=request.pk).state == "coming"
+    assert alerts_of(room) == [("p1", "help", "new")]  # the tap may have been a mistake
+
+
+@pytest.mark.parametrize("it_is", ["of the lesson before", "answered", "taken back", "of another pupil"])
+def test_other_requests_for_help_stay_where_they_are(room, science, alice, charlie, hand_up, it_is):
+    if it_is == "of the lesson before":
+        HelpRequest.objects.update(requested_at=ago(minutes=6))
+    elif it_is == "answered":
+        services.on_my_way(room.alerts.get().pk, who=alice)
+    elif it_is == "taken back":
+        services.record_metrics([KEYS | {"metric_type": "help_request", "metric_value": 0}])
+        hand_up()
+    else:
+        Enrollment.objects.filter(classroom=science, student="p1").delete()
+
+    services.begin_lesson(science.pk, who=charlie)
+    hand_up()
+
+    assert alerts_of(science) == []
+
+
+def test_a_hand_that_is_fetched_back_went_up_once(room, science, alice, charlie, hand_up):
+    request = HelpRequest.objects.get()
+    services.begin_lesson(science.pk, who=charlie)
+    hand_up()
+
+    services.begin_lesson(room.pk, who=alice)
+    hand_up()
+
+    (card,) = selectors.live_class(room.pk, who=alice).signals
+    assert card.reason == "Asked for help"
+    services.on_my_way(card.alert_id, who=alice)
+    assert HelpRequest.objects.get(pk=request.pk).state == "coming"

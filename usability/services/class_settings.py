@@ -15,13 +15,15 @@ from django.utils import timezone
 
 from usability.access import get_classroom
 from usability.errors import Conflict, Invalid, NotFound
-from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollment
+from usability.kinds import AlertState
+from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollment, HelpRequest
 from usability.policies import PRESETS, holding, parts_of
 from usability.push import hint_after_commit
 from usability.querysets import LESSON_LENGTH
 from usability.selectors.classrooms import pupils_of
 from usability.selectors.signals import name_of
 from usability.services.looks import record_looks
+from usability.services.metrics import record_metrics
 from usability.services.numbering import take_seq
 from usability.services.profiles import save_version
 
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
 
 PAUSE_LIMIT_MINUTES = 24 * 60
 ALERTS_LIMIT = 20
+# A request for help that is older when a lesson begins is taken for one of the lesson before.
+HAND_STILL_UP = dt.timedelta(minutes=5)
 CLOCK = re.compile(r"([01]\d|2[0-3]):[0-5]\d")
 
 
@@ -38,8 +42,35 @@ def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None)
     now = now or timezone.now()
     with transaction.atomic():
         classroom = _set(classroom_id, who, lesson_begun_at=now, lesson_ends_at=now + LESSON_LENGTH)
-        record_looks(who, student_ids=pupils_of(classroom.pk), action="begin_lesson")
+        pupils = pupils_of(classroom.pk)
+        record_looks(who, student_ids=pupils, action="begin_lesson")
+        _ask_again(classroom, pupils, now)
     return classroom
+
+
+def _ask_again(classroom: Classroom, pupils: list[str], now: dt.datetime) -> None:
+    """Requests for help that wait in another class are made here too, as metrics: so they end as any other does.
+
+    The card there stays, for the tap may be a mistake. The pupil's screen follows the one here.
+    """
+    waiting = list(
+        HelpRequest.objects.select_for_update(of=["self"], skip_locked=True)
+        .filter(student__in=pupils, requested_at__gte=now - HAND_STILL_UP, done_at=None)
+        .filter(alert__state=AlertState.NEW)
+        .exclude(classroom=classroom)
+    )
+    cards = {(one.student_id, one.app_name): one for one in classroom.alerts.open().filter(alert_type="help")}
+    for request in waiting:
+        request.classroom = classroom
+        if card := cards.get((request.student_id, request.app_name)):
+            request.alert = card
+    HelpRequest.objects.bulk_update(waiting, ["classroom", "alert"])
+    record_metrics(
+        [
+            {"student_id": student_id, "app_name": app_name, "metric_type": "help_request", "metric_value": 1}
+            for student_id, app_name in {(one.student_id, one.app_name) for one in waiting} - cards.keys()
+        ]
+    )
 
 
 def end_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -> Classroom:
