@@ -2,10 +2,10 @@
 
 `who` is a signed-in user or a `Principal` (gaia_site.keys). Three kinds of caller see anything at all:
 an operator (staff who may operate, or a key with the scope admin) everything; a teacher (a login, or a key with the scope
-teacher) the classrooms this person teaches and the pupils enrolled in them; an app (a key with metrics:read
-that belongs to an app) the pseudonymous records of that app. A key with metrics:read that belongs to no app reads
-those of its owner's pupils. The getters raise `NotFound` for what is absent and for what is somebody else's, in the
-same words.
+teacher) the classrooms this person teaches and the pupils enrolled in them, but not what counted in another's class;
+an app (a key with metrics:read that belongs to an app) the pseudonymous records of that app. A key with metrics:read
+that belongs to no app reads those of its owner's pupils. The getters raise `NotFound` for what is absent and for
+what is somebody else's, in the same words.
 """
 
 from __future__ import annotations
@@ -144,6 +144,16 @@ def visible_help_requests(who: Any) -> QuerySet[HelpRequest]:
     return HelpRequest.objects.none()
 
 
+def classes_within(who: Any, student_id: str) -> list[uuid.UUID] | None:
+    """For sums of a visible pupil's metrics: the classes whose rows the caller may see. None: no row is another's."""
+    teacher_id = reach_of(who).teacher_id
+    if teacher_id is None:
+        return None
+    places = Enrollment.objects.filter(student=student_id)
+    is_mine = dict(places.values_list("classroom_id", _taught_by(teacher_id, "classroom_id")))
+    return None if all(is_mine.values()) else [key for key, mine in is_mine.items() if mine]
+
+
 def _taught_by(teacher_id: Any, classroom: str = "pk") -> Exists:
     return Exists(ClassroomTeacher.objects.filter(classroom_id=OuterRef(classroom), user_id=teacher_id))
 
@@ -161,7 +171,8 @@ def _of_students(rows: QuerySet, who: Any) -> QuerySet:
     if reach.everything:
         return rows
     if reach.teacher_id is not None:
-        return rows.filter(_enrolled_with(reach.teacher_id))
+        mine = Q(classroom=None) | _taught_by(reach.teacher_id, "classroom_id")
+        return rows.filter(_enrolled_with(reach.teacher_id), mine)
     if reach.app_name:
         return rows.filter(app_name=reach.app_name)
     return rows.none()

@@ -8,7 +8,7 @@ import pytest
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
-from usability import selectors, services
+from usability import access, hours, selectors, services
 from usability.backtest import rows
 from usability.backtest.replay import replay
 from usability.backtest.run import PRESENT, policies_of
@@ -26,6 +26,7 @@ from usability.models import (
 from usability.policies import to_ms
 from usability.querysets import LESSON_LENGTH
 from usability.selectors.explain import student_why
+from usability.selectors.watch import Known, news_of_seats
 from usability.services.routing import classroom_of
 from usability.snapshots import take_due, window_before
 
@@ -285,3 +286,61 @@ def test_a_hand_that_is_fetched_back_went_up_once(room, science, alice, charlie,
     assert card.reason == "Asked for help"
     services.on_my_way(card.alert_id, who=alice)
     assert HelpRequest.objects.get(pk=request.pk).state == "coming"
+
+
+@pytest.fixture
+def two_lessons(room, science, charlie):
+    """p1 has two right answers in 7B, then three wrong ones in science, with an episode and a rating."""
+    maths = Lesson(room, ago(minutes=4))
+    maths.answers("p1", "++").store()
+    services.begin_lesson(science.pk, who=charlie, now=maths.at(30))
+    Lesson(science, maths.at(60)).answers("p1", "---").store()
+    about = {"student_id": "p1", "app_name": APP}
+    services.record_event(
+        **about, event_type="accuracy", severity="high", details={}, detected_at=maths.at(70)
+    )
+    services.record_rating(**about, session_id="s", rating=1, feedback_text="too fast")
+    return {"since": maths.begin, "until": timezone.now() + dt.timedelta(minutes=1)}
+
+
+@pytest.mark.parametrize("bucket_s", [60, 3600])
+def test_a_teacher_sees_nothing_of_the_lesson_of_another(
+    alice, bob, charlie, operator, two_lessons, bucket_s
+):
+    while hours.count_step(now=timezone.now() + dt.timedelta(hours=3)):
+        pass
+    span = {"since": ago(hours=3), "until": timezone.now() + dt.timedelta(hours=2)}
+
+    def seen_by(who):
+        page = selectors.student_page("p1", who=who, bucket_s=bucket_s, **span)
+        answers = access.visible_metrics(who).filter(metric_type="answer").count()
+        return answers, sum(one.attempts for one in page.buckets), len(page.episodes), len(page.ratings)
+
+    assert seen_by(alice) == seen_by(bob) == (2, 2, 0, 0)
+    assert seen_by(charlie) == (3, 3, 1, 1)
+    assert seen_by(operator) == (5, 5, 1, 1)
+
+
+def test_a_strip_has_no_marks_of_the_lesson_of_another(room, science, alice, raised, two_lessons):
+    raised()
+    typing = Lesson(science, ago(minutes=1))
+    typing.does(0, "p1", "keypress", 20), typing.does(0, "p1", "backspace", 20)
+    typing.store()
+
+    for page in (
+        selectors.live_class(room.pk, who=alice),
+        selectors.student_now("p1", who=alice, **two_lessons),
+    ):
+        assert [mark.kind for mark in page.signals[0].strip.marks] == ["right", "right"]
+
+
+def test_a_seat_does_not_tell_who_is_away_in_the_lesson_of_another(room, science, alice, charlie):
+    lesson = Lesson(science, ago(minutes=1))
+    lesson.does(0, "p1", "blur")
+    lesson.store()
+
+    picture = selectors.live_class(room.pk, who=alice)
+    (news,) = news_of_seats([Known(room.pk)])
+
+    assert (picture.tally.silent, news.known.seats["p1"].state) == (6, "silent")
+    assert selectors.live_class(science.pk, who=charlie).tally.away == 1

@@ -1,4 +1,7 @@
-"""Questions to the stored metrics about many pupils at once, each one query along (student, timestamp)."""
+"""Questions to the stored metrics about many pupils at once, each one query along (student, timestamp).
+
+`within`, where it is given, leaves out what counted in any other class than these.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +82,14 @@ def presence_of(student_ids: Iterable[str], *, since: dt.datetime, until: dt.dat
     return {student_id: Presence(*found) for student_id, *found in rows}
 
 
-def strips_of(student_ids: Iterable[str], *, until: dt.datetime) -> dict[str, Strip]:
+def present_in(classroom_id: uuid.UUID, presence: Mapping[str, Presence]) -> dict[str, Presence]:
+    """Without those whose last report counted in another class: how they do there is not for this one to know."""
+    return {key: one for key, one in presence.items() if one.classroom_id in (None, classroom_id)}
+
+
+def strips_of(
+    student_ids: Iterable[str], *, until: dt.datetime, within: list[uuid.UUID] | None
+) -> dict[str, Strip]:
     """The last ten minutes of each pupil: answers, hints, pauses, and the share of corrections by half minute."""
     begin = until - dt.timedelta(seconds=STRIP_S)
     wanted = list(student_ids)
@@ -90,14 +100,15 @@ def strips_of(student_ids: Iterable[str], *, until: dt.datetime) -> dict[str, St
         "SELECT student_id, metric_type, timestamp, metric_value,"
         " coalesce((metadata->>'correct')::boolean, metric_value >= 0.5)"
         " FROM usability_metrics WHERE student_id = ANY(%s) AND timestamp > %s AND timestamp <= %s"
+        " AND coalesce(classroom_id = ANY(%s), true)"
         " AND metric_type IN ('answer', 'hint', 'error', 'hesitation', 'pause') ORDER BY timestamp, id",
-        [wanted, begin, until],
+        [wanted, begin, until, within],
     )
     for student_id, metric_type, at, value, is_right in rows:
         mark = _mark(metric_type, (until - at).total_seconds(), value, is_right=is_right)
         if mark is not None:
             marks[student_id].append(mark)
-    for student_id, at, share in _correction_bins(wanted, begin, until):
+    for student_id, at, share in _correction_bins(wanted, begin, until, within):
         marks[student_id].append(Mark("corrections", max(0.0, (until - at).total_seconds()), share))
     return {
         student_id: Strip(
@@ -118,17 +129,18 @@ def _mark(metric_type: str, at_s: float, value: float, *, is_right: bool) -> Mar
 
 
 def _correction_bins(
-    student_ids: list[str], begin: dt.datetime, until: dt.datetime
+    student_ids: list[str], begin: dt.datetime, until: dt.datetime, within: list[uuid.UUID] | None
 ) -> list[tuple[str, dt.datetime, float]]:
     return _rows(
         "SELECT student_id, date_bin(make_interval(secs => %s), timestamp, %s) AS bin,"
         " sum(metric_value) FILTER (WHERE metric_type = 'backspace')"
         " / sum(metric_value)"
         " FROM usability_metrics WHERE student_id = ANY(%s) AND timestamp > %s AND timestamp <= %s"
+        " AND coalesce(classroom_id = ANY(%s), true)"
         " AND metric_type IN ('keypress', 'backspace') AND metric_value > 0"
         " GROUP BY 1, 2 HAVING sum(metric_value) >= %s"
         " AND bool_or(metric_type = 'backspace') AND bool_or(metric_type = 'keypress') ORDER BY 2",
-        [STRIP_BIN_S, ORIGIN, student_ids, begin, until, TYPED_AT_LEAST],
+        [STRIP_BIN_S, ORIGIN, student_ids, begin, until, within, TYPED_AT_LEAST],
     )
 
 
@@ -158,11 +170,13 @@ def buckets_of(
     bucket_s: int,
     app_name: str | None = None,
     metric_type: str | None = None,
+    within: list[uuid.UUID] | None = None,
 ) -> list[Bucket]:
     """Counts by stretch of `bucket_s` seconds, oldest first, without the stretches in which nothing was.
 
     Stretches are aligned to a fixed origin, so the same moment falls into the same bucket whatever was asked.
-    Those of whole hours are read from the hours (`usability.hours`) as far as these are counted.
+    Those of whole hours are read from the hours (`usability.hours`) as far as these are counted; not
+    `within` classes, for the hours know none.
     """
     asked: dict[str, Any] = {"student_id__in": list(student_ids)}
     if app_name is not None:
@@ -170,11 +184,14 @@ def buckets_of(
     if metric_type is not None:
         asked["metric_type"] = metric_type
     by_rows, counted = [(since, until)], None
-    if bucket_s % hours.HOUR_S == 0:
+    rows = UsabilityMetric.objects.filter(**asked)
+    if within is not None:
+        rows = rows.filter(Q(classroom=None) | Q(classroom__in=within))
+    elif bucket_s % hours.HOUR_S == 0:
         by_rows, counted = hours.stretches(since, until)
     found: dict[dt.datetime, Counter[str]] = {}
     for begin, end in by_rows:
-        metrics = UsabilityMetric.objects.filter(timestamp__gte=begin, timestamp__lt=end, **asked)
+        metrics = rows.filter(timestamp__gte=begin, timestamp__lt=end)
         _add(found, _sums_of_rows(metrics.annotate(at=bucket_start(bucket_s))))
     if counted is not None:
         kept = MetricHour.objects.filter(hour__gte=counted[0], hour__lt=counted[1], **asked)

@@ -22,7 +22,7 @@ from usability.models import (
     TeacherDashboardAlert,
 )
 from usability.policies import active_profiles, quiet_until, zone_of
-from usability.selectors.activity import Presence, presence_of, strips_of
+from usability.selectors.activity import Presence, presence_of, present_in, strips_of
 from usability.selectors.shapes import (
     ClassCard,
     Freshness,
@@ -70,7 +70,10 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
         pupils = roster_of(classroom.pk)
         alerts = [alert for alert in _open_alerts(classroom, who) if _is_here(alert, pupils)]
         presence = presence_of(pupils, since=now - LOOK_BACK, until=now)
-        strips = strips_of({alert.student_id for alert in alerts if alert.student_id}, until=now)
+        present = present_in(classroom.pk, presence)
+        strips = strips_of(
+            {alert.student_id for alert in alerts if alert.student_id}, until=now, within=[classroom.pk]
+        )
         signals = in_order(signal_of(alert, pupils, strips) for alert in alerts)
         helped_at = _last_helped(classroom.pk)
         return LiveClass(
@@ -80,9 +83,9 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
             cursor=classroom.alert_seq,
             signals=tuple(one for one in signals if not _is_snoozed(one, now)),
             snoozed=tuple(one for one in signals if _is_snoozed(one, now)),
-            tally=_tally(pupils, signals, presence, now),
-            seats=_seats(pupils, signals, presence, now),
-            working=_working(pupils, signals, presence, helped_at, now),
+            tally=_tally(pupils, signals, present, now),
+            seats=_seats(pupils, signals, present, now),
+            working=_working(pupils, signals, present, helped_at, now),
             elsewhere=tuple(
                 pupil for key, pupil in pupils.items() if _is_elsewhere(presence.get(key), classroom, now)
             ),

@@ -10,7 +10,7 @@ from django.utils import timezone
 
 from usability.errors import NotFound
 from usability.models import Classroom, ClassroomMetricsSnapshot, TeacherDashboardAlert
-from usability.selectors.activity import presence_of
+from usability.selectors.activity import presence_of, present_in
 from usability.selectors.live import LOOK_BACK, seats_of
 from usability.selectors.signals import CHANGES_LIMIT, alerts_after, rosters_of, signal_of, with_people
 
@@ -106,4 +106,4 @@ def _seats(keys: Collection[uuid.UUID], now: dt.datetime) -> dict[uuid.UUID, dic
     ):
         signals[alert.classroom_id].append(signal_of(alert, rosters[alert.classroom_id]))
     presence = presence_of(set().union(*rosters.values()), since=now - LOOK_BACK, until=now)
-    return {key: seats_of(rosters[key], signals[key], presence, now) for key in keys}
+    return {key: seats_of(rosters[key], signals[key], present_in(key, presence), now) for key in keys}
