@@ -59,8 +59,9 @@ def take_snapshot(
     if window_end <= window_start:
         raise ValueError(f"the window ends at {window_end}, before or when it begins ({window_start})")
     pupils = pupils_of(classroom.pk)
-    totals = totals_of(pupils, since=window_start, until=window_end, app_name=app_name)
-    worst = _worst_severities(pupils, app_name, window_start, window_end)
+    totals = totals_of(pupils, since=window_start, until=window_end, app_name=app_name, within=[classroom.pk])
+    here = Q(Q(classroom=classroom) | Q(classroom=None), student_id__in=pupils, app_name=app_name)
+    worst = _worst_severities(here, window_start, window_end)
     present = totals.pupils.union(worst)
     row = ClassroomMetricsSnapshot(
         classroom=classroom,
@@ -71,7 +72,7 @@ def take_snapshot(
         active_count=totals.active,
         struggling_student_count=len(worst),
         average_frustration_level=sum(worst.values()) / len(present) if present else None,
-        average_satisfaction_rating=_average_rating(pupils, app_name, window_start, window_end),
+        average_satisfaction_rating=_average_rating(here, window_start, window_end),
         error_rate=totals.error_rate,
         correction_rate=totals.correction_share,
         hint_rate=totals.hint_rate,
@@ -132,15 +133,12 @@ def _apps_used(classroom: Classroom, begin: dt.datetime, end: dt.datetime) -> se
         return {row[0] for row in cursor.fetchall()}
 
 
-def _worst_severities(
-    pupils: list[str], app_name: str, begin: dt.datetime, end: dt.datetime
-) -> dict[str, int]:
+def _worst_severities(here: Q, begin: dt.datetime, end: dt.datetime) -> dict[str, int]:
     """The gravest severity, as a rank, of each pupil with an event open in the window."""
     events = FrustrationEvent.objects.filter(
         Q(ended_at__isnull=True) | Q(ended_at__gt=begin),
         Q(resolved_at__isnull=True) | Q(resolved_at__gt=begin),
-        student_id__in=pupils,
-        app_name=app_name,
+        here,
         detected_at__lt=end,
         detected_at__gte=begin - dt.timedelta(days=1),
     )
@@ -150,10 +148,8 @@ def _worst_severities(
     return worst
 
 
-def _average_rating(pupils: list[str], app_name: str, begin: dt.datetime, end: dt.datetime) -> float | None:
-    rows = SatisfactionRating.objects.filter(
-        student_id__in=pupils, app_name=app_name, created_at__gte=begin, created_at__lt=end
-    )
+def _average_rating(here: Q, begin: dt.datetime, end: dt.datetime) -> float | None:
+    rows = SatisfactionRating.objects.filter(here, created_at__gte=begin, created_at__lt=end)
     return rows.aggregate(mean=Avg("rating"))["mean"]
 
 

@@ -344,3 +344,10 @@ def test_a_seat_does_not_tell_who_is_away_in_the_lesson_of_another(room, science
 
     assert (picture.tally.silent, news.known.seats["p1"].state) == (6, "silent")
     assert selectors.live_class(science.pk, who=charlie).tally.away == 1
+
+
+def test_a_snapshot_has_nothing_of_a_pupil_who_was_called_away(room, two_lessons):
+    taken = services.take_snapshot(room, APP, two_lessons["since"], two_lessons["until"])
+
+    assert (taken.snapshot_data["attempts"], taken.error_rate) == (2, 0)
+    assert (taken.struggling_student_count, taken.average_satisfaction_rating) == (0, None)

@@ -295,7 +295,7 @@ SELECT student_id, metric_type, 1 AS n, metric_value AS total, {hours.IS_RIGHT}:
   received_at AS last_received
 FROM usability_metrics
 WHERE student_id = ANY(%(students)s) AND timestamp >= %(since_{{number}})s AND timestamp < %(until_{{number}})s
-  AND (%(app)s::text IS NULL OR app_name = %(app)s)
+  AND (%(app)s::text IS NULL OR app_name = %(app)s) AND coalesce(classroom_id = ANY(%(within)s), true)
 """  # noqa: S608 - constants alone
 _OF_HOURS = f"""
 SELECT student_id, metric_type, n, total, right_answers, last_received
@@ -313,11 +313,15 @@ _LAST = "SELECT max(last_received) FROM ({parts}) AS part"
 
 
 def _parts(
-    student_ids: Iterable[str], since: dt.datetime, until: dt.datetime, app_name: str | None
+    student_ids: Iterable[str],
+    since: dt.datetime,
+    until: dt.datetime,
+    app_name: str | None,
+    within: list[uuid.UUID] | None = None,
 ) -> tuple[str, dict[str, Any]]:
     """What these learners did in the stretch, from hours and rows: a query and its parameters."""
-    by_rows, counted = hours.stretches(since, until)
-    asked: dict[str, Any] = {"students": list(student_ids), "app": app_name}
+    by_rows, counted = hours.stretches(since, until) if within is None else ([(since, until)], None)
+    asked: dict[str, Any] = {"students": list(student_ids), "app": app_name, "within": within}
     parts = []
     for number, (begin, end) in enumerate(by_rows):
         parts.append(_OF_ROWS.format(number=number))
@@ -329,13 +333,18 @@ def _parts(
 
 
 def totals_of(
-    student_ids: Iterable[str], *, since: dt.datetime, until: dt.datetime, app_name: str | None = None
+    student_ids: Iterable[str],
+    *,
+    since: dt.datetime,
+    until: dt.datetime,
+    app_name: str | None = None,
+    within: list[uuid.UUID] | None = None,
 ) -> Totals:
     """Sums by metric type over the pupils given, and nobody else.
 
     Answers and hints are counted (their values are a verdict and a level), the others are summed.
     """
-    parts, asked = _parts(student_ids, since, until, app_name)
+    parts, asked = _parts(student_ids, since, until, app_name, within)
     rows = _rows(_TOTALS.format(parts=parts), asked)
     return Totals(
         pupils=frozenset(row[0] for row in _rows(_ACTIVE.format(parts=parts), asked)),
