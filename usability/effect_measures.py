@@ -42,7 +42,7 @@ def measure_of(family: str) -> str:
 class Stretch:
     """What these pupils did from `WINDOW` before `start` to `WINDOW` after `length_s` more; `app_name` "": in any app.
 
-    `classroom_id`: the class whose work tells when there was a lesson.
+    `classroom_id`: the class whose work tells when there was a lesson; what counted in another is left out.
     """
 
     students: tuple[str, ...]
@@ -89,11 +89,12 @@ _GIVEN = """
          %(begins)s::timestamptz[], %(ends)s::timestamptz[]) AS s(k, student, app, room, start, begins, ends)
 """
 _OF_ALL = 'm."timestamp" >= %(first)s AND m."timestamp" < %(last)s'
+_IS_HERE = "coalesce(m.classroom_id = s.room, true)"
 _BIN = f'floor(extract(epoch FROM m."timestamp" - s.start) / {BIN_S})::int'
 _ROWS = f"""
   FROM {_GIVEN} JOIN usability_metrics m ON m.student_id = s.student
     AND m."timestamp" >= s.begins AND m."timestamp" < s.ends AND (m.app_name = s.app OR s.app = '')
-  WHERE {_OF_ALL}
+  WHERE {_OF_ALL} AND {_IS_HERE}
 """
 # `|| ''` keeps the type from the planner, which would look for it by other ways than the pupil's rows.
 _IS_WORK = (
@@ -114,7 +115,8 @@ SELECT s.k, {_BIN}, coalesce(sum(m.metric_value) FILTER (WHERE m.metric_type = '
 GROUP BY 1, 2 HAVING sum(m.metric_value) >= {STROKES_AT_LEAST}
 """,
 }
-# The half minutes in which enough classmates did something. Only so many are looked at, and one row of each.
+# The half minutes in which enough classmates did something, and the pupil's last report was not of another class.
+# Only so many are looked at, and one row of each.
 _LESSON = f"""
 SELECT s.k, (extract(epoch FROM bin - s.start) / {BIN_S})::int
 FROM {_GIVEN}
@@ -129,9 +131,13 @@ WHERE others.needed > 0 AND others.needed = (SELECT count(*) FROM (
   SELECT FROM unnest(others.pupils) AS other CROSS JOIN LATERAL (
     SELECT FROM usability_metrics m
     WHERE m.student_id = other AND m."timestamp" >= bin AND m."timestamp" < bin + interval '{BIN_S} s'
-      AND {_OF_ALL} AND {_IS_WORK}
+      AND {_OF_ALL} AND {_IS_WORK} AND {_IS_HERE}
     ORDER BY m."timestamp" LIMIT 1) AS one
   LIMIT others.needed) AS at_work)
+  AND coalesce((
+    SELECT {_IS_HERE} FROM usability_metrics m
+    WHERE m.student_id = s.student AND m."timestamp" >= s.begins AND m."timestamp" < bin + interval '{BIN_S} s' AND {_OF_ALL}
+    ORDER BY m."timestamp" DESC LIMIT 1), true)
 """  # noqa: S608 - constants alone
 
 

@@ -13,6 +13,7 @@ from usability.backtest import rows
 from usability.backtest.replay import replay
 from usability.backtest.run import PRESENT, policies_of
 from usability.backtest.wish import Wish
+from usability.effect_measures import RIGHT_ANSWERS, WORKING, Stretch, measured
 from usability.importing import import_metrics
 from usability.models import (
     Classroom,
@@ -24,6 +25,7 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.policies import to_ms
+from usability.proportions import Share
 from usability.querysets import LESSON_LENGTH
 from usability.selectors.explain import student_why
 from usability.selectors.watch import Known, news_of_seats
@@ -351,3 +353,27 @@ def test_a_snapshot_has_nothing_of_a_pupil_who_was_called_away(room, two_lessons
 
     assert (taken.snapshot_data["attempts"], taken.error_rate) == (2, 0)
     assert (taken.struggling_student_count, taken.average_satisfaction_rating) == (0, None)
+
+
+def test_the_answers_of_the_next_lesson_are_no_effect_of_help(room, two_lessons):
+    helped_at = two_lessons["since"] + dt.timedelta(seconds=30)
+
+    (course,) = measured([Stretch(("p1",), APP, helped_at, RIGHT_ANSWERS, room.pk)])
+
+    assert (course.around().before, course.around().after) == (Share(2, 2), Share(0, 0))
+
+
+@pytest.mark.parametrize("gone", [["p1"], ["p2", "p3"]], ids=["the pupil", "the others"])
+def test_time_in_another_lesson_is_neither_work_nor_silence_after_help(room, science, gone):
+    here, there = Lesson(room, ago(minutes=20)), Lesson(science, ago(minutes=18))
+    for pupil in ("p1", "p2", "p3"):
+        here.answers(pupil, "++++", every_s=30)
+    for pupil in gone:
+        there.answers(pupil, "+" * 16, every_s=30)
+    for pupil in {"p2", "p3"} - set(gone):
+        here.answers(pupil, "+" * 16, begin_s=125, every_s=30)
+    here.store(), there.store()
+
+    (course,) = measured([Stretch(("p1",), APP, here.begin, WORKING, room.pk)])
+
+    assert course.around().after == Share(4, 4)
