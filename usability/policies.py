@@ -29,6 +29,8 @@ log = logging.getLogger("gaia.detection")
 WINDOW_S = 600  # budgets are told as alerts in ten minutes
 LONGEST_INTERVAL_S = 86_400
 SHORTEST_INTERVAL_S = 30
+# How far back a worker reads a room without a checkpoint.
+REBUILD = dt.timedelta(hours=2)
 
 # The parts of a profile that stand beside the detectors' parameters.
 _PARTS = frozenset({"detectors", "episodes", "class_stuck", "late_s"})
@@ -98,7 +100,7 @@ def room_policies(
 ) -> dict[uuid.UUID, RoomPolicy]:
     """The policy of each classroom, in five queries whatever their number; `trying`: as if that one were active.
 
-    `since`: for judging the past from then on, with the lessons that are over by now.
+    With the lessons that have ended `since`; by default as far back as a worker may have to catch up.
     """
     classrooms = Classroom.objects.filter(pk__in=classroom_ids).select_related("school")
     rows = list(DetectorProfile.objects.filter(state="active").select_related(None))
@@ -110,7 +112,7 @@ def room_policies(
     places = Enrollment.objects.current().filter(classroom__in=classroom_ids)
     lessons: dict[str, list[tuple[uuid.UUID, Stretch]]] = {}
     of_pupils = Enrollment.objects.filter(student_id__in=places.values("student_id"))
-    for classroom_id, begun_at, ends_at, learners in of_pupils.lessons(since or now, now):
+    for classroom_id, begun_at, ends_at, learners in of_pupils.lessons(since or now - REBUILD, now):
         lesson = classroom_id, Stretch(to_ms(begun_at), to_ms(ends_at))
         for student_id in learners:
             lessons.setdefault(student_id, []).append(lesson)

@@ -41,7 +41,7 @@ from usability.ingest.rows import SETTLE, classrooms_heard, least_id, next_rows_
 from usability.ingest.stream import StreamRow, observation_of
 from usability.models import Classroom, DetectionWorker, RoomCheckpoint
 from usability.ownership import CLOCK_AHEAD, Fenced, Holding
-from usability.policies import RoomPolicy, from_ms, room_policies, to_ms
+from usability.policies import REBUILD, RoomPolicy, from_ms, room_policies, to_ms
 from usability.stored_stream import StoredStream
 from usability.stream_partition import partition_of
 
@@ -64,8 +64,6 @@ CHECKPOINT_EVERY_S = 20.0
 # Of a room in which nothing happens; well within REBUILD.
 QUIET_CHECKPOINT_EVERY_S = 600.0
 CURSOR_EVERY_S = 2.0
-# How far back a room without a checkpoint is read.
-REBUILD = dt.timedelta(hours=2)
 # Rows of a room read at once: when it is set up, if that is all; else by page, and then the last seconds whole.
 FEW_ROWS = 2_500
 PAGE_ROWS = 20_000

@@ -377,3 +377,21 @@ def test_time_in_another_lesson_is_neither_work_nor_silence_after_help(room, sci
     (course,) = measured([Stretch(("p1",), APP, here.begin, WORKING, room.pk)])
 
     assert course.around().after == Share(4, 4)
+
+
+@pytest.mark.parametrize("has_checkpoint", [True, False], ids=["stopped", "never ran"])
+def test_a_worker_knows_of_a_lesson_that_was_over_before_it_came(room, science, charlie, has_checkpoint):
+    lesson = Lesson(room, ago(minutes=30).replace(microsecond=0))
+    lesson.answers("p1", "+-").answers("p2", "+-")
+    clock, stored = Clock(lesson.begin), arriving(lesson.rows)
+    if has_checkpoint:
+        first = worker_at(clock)
+        run_until(first, clock, lesson.at(20), before_step=stored)
+        first.stop()
+    services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
+    services.end_lesson(science.pk, who=charlie, now=lesson.at(300))
+    clock.now = lesson.at(310)
+
+    run_until(worker_at(clock, "w2"), clock, lesson.at(330), before_step=stored)
+
+    assert alerts_of(room) == [("p2", "pause", "new")]
