@@ -280,7 +280,7 @@ function identity(node) {
 // What it is to interrupt: the card lights up, a screen reader says it, it chimes, and the tab counts it until it is answered.
 // Each call once: a request for help at once, others when the last one is ten seconds old.
 function announce() {
-  const waiting = new Set(calls.map((call) => call.card)).size;
+  const waiting = cardsOf(calls).size;
   const title = waiting > 0 ? `(${waiting}) ${TITLE}` : TITLE;
   if (document.title !== title) document.title = title;
   if (announcer.hidden) return; // projected: who still waits afterwards is said then
@@ -291,9 +291,12 @@ function announce() {
   lastAnnounced = Date.now();
   // An element of its own: the same words once more would be no change.
   announcer.replaceChildren(Object.assign(document.createElement("span"), { textContent: news.map((call) => call.words).join(" ") }));
-  chime(news.some((call) => call.isHelp) ? "help" : "signal");
-  for (const call of news) cardIn(root, call.card)?.animate(LIT, { duration: 1200, iterations: 3 });
+  if (cardsOf(news).size > 0) chime(news.some((call) => call.isHelp) ? "help" : "signal");
+  for (const card of cardsOf(news)) cardIn(root, card)?.animate(LIT, { duration: 1200, iterations: 3 });
 }
+
+// What a note says has none: others see it, so it is for screen readers alone.
+const cardsOf = (some) => new Set(some.flatMap((call) => call.card ?? []));
 
 // ---- the socket
 

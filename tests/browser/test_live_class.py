@@ -86,6 +86,27 @@ def test_a_pupil_whose_signals_go_to_another_class_is_called_by_beginning_the_le
         expect(page.locator("#lesson")).to_be_hidden()
 
 
+def test_who_is_elsewhere_is_spoken_and_is_projected_without_a_name(teacher: Page, demo: Demo) -> None:
+    pupil = demo.student_ids[0]
+    with demo.with_new_class() as newer, psycopg.connect(demo.database_url, autocommit=True) as connection:
+        connection.execute(
+            "UPDATE usability_enrollment SET student_id = %s WHERE student_id = %s",
+            [pupil, newer.student_ids[0]],
+        )
+        page = opened(teacher, demo)
+        name = name_of(page, demo, pupil)
+        demo.answers(pupil, [1])
+        page.evaluate("refresh()")
+        expect(page.locator("#announcer")).to_contain_text("go to another of their classes")
+
+        page.get_by_role("switch", name="Projector mode").click()
+        expect(page.locator("#elsewhere")).to_contain_text("of 1 pupil go", use_inner_text=True)
+        assert name not in page.locator("body").inner_text()
+        page.get_by_role("button", name="Begin lesson").click()
+        expect(page.get_by_role("button", name="End lesson")).to_be_visible()
+        expect(page.locator("#without-names")).to_be_visible()
+
+
 def test_a_single_pause_is_not_headed_as_a_pupil_who_needs_the_teacher(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     heading = page.locator("#now-h")
