@@ -141,6 +141,18 @@ def test_a_page_that_lacks_one_of_its_files_loads_anew(
         teacher.clock.fast_forward(5_000)
 
 
+def test_a_pupils_page_that_comes_into_sight_after_a_sign_out_is_gone(
+    tablet: BrowserContext, demo: Demo
+) -> None:
+    page = signed_in(tablet, demo, "teacher")
+    page.goto(f"{demo.live_path}students/{demo.student_ids[0]}/")
+    tablet.clear_cookies()
+
+    page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+
+    expect(page.get_by_label("Password")).to_be_visible()
+
+
 def test_pictures_go_on_when_the_clock_of_the_tablet_is_set_back(live: Page, demo: Demo) -> None:
     until(live, "!loading && timer === null")
     live.evaluate("window.passed = -3600000")

@@ -16,7 +16,7 @@ from usability.selectors.shapes import Mark, Strip
 STRIP_LEFT, STRIP_RIGHT = 4.0, 268.0
 STRIP_FLOOR, STRIP_BAR = 31.0, 60.0
 STRIP_APART = 4.0  # of answers, which are 10 wide: a quiz may hand in twenty in one moment
-TIMELINE_LEFT, TIMELINE_RIGHT = 112.0, 790.0
+TIMELINE_LEFT, TIMELINE_RIGHT, TIMELINE_WIDTH = 112.0, 790.0, 800.0
 HALF_A_LABEL = 18.0  # of a tick, which stands in its middle
 
 
@@ -78,6 +78,10 @@ class Axis:
     start: datetime
     end: datetime
     ticks: tuple[tuple[float, datetime], ...]
+
+    last_middle = (
+        TIMELINE_WIDTH - HALF_A_LABEL
+    )  # a label further right would be cut off, and ends at its tick
 
     def x(self, moment: datetime) -> float:
         """The place of `moment`, kept inside the chart."""
