@@ -395,3 +395,14 @@ def test_a_worker_knows_of_a_lesson_that_was_over_before_it_came(room, science, 
     run_until(worker_at(clock, "w2"), clock, lesson.at(330), before_step=stored)
 
     assert alerts_of(room) == [("p2", "pause", "new")]
+
+
+def test_a_sitting_that_is_rated_anew_in_the_next_lesson_is_rated_there(room, science, charlie):
+    sitting = {"student_id": "p1", "app_name": APP, "session_id": "all morning", "rating": 4}
+    services.record_rating(**sitting)
+    services.begin_lesson(science.pk, who=charlie)
+
+    assert services.record_rating(**sitting).classroom_id == room.pk  # only sent twice
+    services.record_rating(**sitting, feedback_text="too fast")
+
+    assert access.visible_ratings(charlie).get().feedback_text == "too fast"

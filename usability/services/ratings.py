@@ -80,10 +80,12 @@ def record_ratings(
             row = rows[_sitting(one)]
             if row.pk == one.pk or row.rating != one.rating:
                 changed[row.pk] = row
+            if (row.rating, row.feedback_text) != (one.rating, one.feedback_text):
+                row.classroom_id = one.classroom_id  # a sitting may outlast a lesson
             if row.pk != one.pk:
                 row.rating, row.feedback_text, row.updated_at = one.rating, one.feedback_text, now
                 again.append(row)
-        SatisfactionRating.objects.bulk_update(again, ["rating", "feedback_text", "updated_at"])
+        SatisfactionRating.objects.bulk_update(again, ["rating", "feedback_text", "classroom", "updated_at"])
         _tell_detection(list(changed.values()), now, committed)
     return [rows[_sitting(one)] for one in told]
 
