@@ -25,7 +25,7 @@ from django.utils.dateparse import parse_datetime
 from django.utils.decorators import method_decorator
 from django.utils.http import url_has_allowed_host_and_scheme
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import gettext_lazy
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_GET, require_POST
 
@@ -159,7 +159,6 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
         "pupil_count": sum(astuple(picture.tally)),
         "is_halted": settings.GAIA.frustration_detection_enabled and is_detection_halted(classroom_id),
         "calls": _calls(picture),
-        "how_many_elsewhere": _how_many_elsewhere(picture),
         "login": _login_mark(request),
         "intervention_kinds": HELP_KINDS.items(),
         "section": "live",
@@ -180,17 +179,9 @@ def _calls(picture: LiveClass) -> str:
         if not rest or (rest == "paused" and one.kind == "help")
     ]
     if picture.elsewhere:  # else silence would pass for all being well
-        calls.append({"id": "elsewhere", "isHelp": False, "words": _how_many_elsewhere(picture)})
+        words = _("Signals of pupils go to another of their classes.")
+        calls.append({"id": "elsewhere", "isHelp": False, "words": words})
     return json.dumps(calls)
-
-
-def _how_many_elsewhere(picture: LiveClass) -> str:
-    many = len(picture.elsewhere)
-    return ngettext(
-        "Signals and requests for help of %(many)d pupil go to another of their classes.",
-        "Signals and requests for help of %(many)d pupils go to another of their classes.",
-        many,
-    ) % {"many": many}
 
 
 def _spoken(signal: Signal) -> str:
