@@ -450,6 +450,15 @@ def test_the_page_names_pupils_whose_work_counts_in_another_class(as_alice, clas
     assert "go to another of their classes: Bartek W.</b>" in page
 
 
+def test_a_class_whose_work_all_counts_in_another_is_not_called_well(as_alice, classroom):
+    at_work("s-0", Classroom.objects.create(school=classroom.school, name="7B Science"))
+
+    page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
+
+    assert "Unknown, not “all well”" in page
+    assert "tally__none" not in page
+
+
 def test_a_lesson_can_be_ended_while_a_pupil_is_in_another(as_alice, alice, classroom):
     services.begin_lesson(classroom.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=10))
     at_work("s-0", Classroom.objects.create(school=classroom.school, name="7B Science"))
