@@ -185,7 +185,9 @@ def _write_episode(
 ) -> bool:
     episode = told.episode
     event = rows.events.get(uuid.UUID(episode.id))
-    if event is not None and (event.revision >= episode.revision or event.ended_at is not None):
+    # An event of the pupil's other class may have ended this one; who asks again is heard all the same.
+    is_over = event is not None and event.ended_at is not None and episode.family != SignalFamily.HELP
+    if is_over or (event is not None and event.revision >= episode.revision):
         return False
     if event is None:
         event = _new_event(classroom_id, episode)

@@ -290,6 +290,18 @@ def test_a_hand_that_is_fetched_back_went_up_once(room, science, alice, charlie,
     assert HelpRequest.objects.get(pk=request.pk).state == "coming"
 
 
+def test_who_is_back_and_asks_again_is_heard(room, science, alice, charlie, hand_up):
+    services.begin_lesson(science.pk, who=charlie)
+    hand_up()
+    services.resolve_alert(room.alerts.get().pk, who=alice)
+    services.end_lesson(science.pk, who=charlie)
+
+    services.record_metrics([KEYS | {"metric_type": "help_request", "metric_value": 1}])
+    hand_up()
+
+    assert alerts_of(room) == [("p1", "help", "new")]
+
+
 @pytest.fixture
 def two_lessons(room, science, charlie):
     """p1 has two right answers in 7B, then three wrong ones in science, with an episode and a rating."""
