@@ -18,7 +18,7 @@ from pysyncobj.node import Node
 from coordination.log import identity, members, wire
 from coordination.log.contract import BUSY, CONFLICT, MISSING, NOT_LEADER, Committed, NotApplied
 from coordination.log.elections import Elections
-from coordination.log.journal import JournalDamaged
+from coordination.log.journal import WHAT_TO_DO, JournalDamaged
 from coordination.log.members import Members
 from coordination.log.seat import FOLLOWER, LEADER, CatchingUp
 from coordination.log.waiting import Waiting
@@ -40,10 +40,7 @@ class Changes(Elections):
             try:
                 base = msgspec.json.decode(self._disk.read(members.FILE_NAME), type=Members)
             except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-                raise JournalDamaged(
-                    f"{members.FILE_NAME} cannot be read ({error}): restore the data directory from a backup, or empty "
-                    "it so that the other members send a snapshot"
-                ) from error
+                raise JournalDamaged(f"{members.FILE_NAME} cannot be read ({error}). {WHAT_TO_DO}") from error
         self._kept_index = base.index
         found = [members.in_command(command) for command, index, _ in self.journal if index > base.index]
         self._memberships = [base, *(each for each in found if each is not None)]

@@ -12,6 +12,7 @@ import msgspec
 
 from coordination.log.disk import Disk
 from coordination.log.handshake import PROTOCOL_VERSION
+from coordination.log.journal import WHAT_TO_DO
 
 FILE_NAME = "identity.json"
 NEW, JOINING, MEMBER = "new", "joining", "member"
@@ -70,7 +71,7 @@ def load(disk: Disk, node_id: str) -> Identity:
             f"this data directory belongs to node {identity.node_id!r}, not to {node_id!r}: check CLUSTER_NODE_ID"
         )
     if identity.standing != NEW and not any(name.startswith("journal-") for name in names):
-        raise WrongIdentity("the journal is missing beside the identity: restore it, or empty the directory")
+        raise WrongIdentity(f"the journal is missing beside the identity. {WHAT_TO_DO}")
     return _taken_over(identity, disk)
 
 
@@ -79,8 +80,8 @@ def _taken_over(identity: Identity, disk: Disk) -> Identity:
     if identity.version > PROTOCOL_VERSION:
         raise WrongIdentity(
             f"a newer GAIA has written to this data directory (protocol {identity.version}, this one speaks "
-            f"{PROTOCOL_VERSION}): start that one again; or restore a backup of before the upgrade; or, where the "
-            "other members speak this one's, empty the directory"
+            f"{PROTOCOL_VERSION}): start that one again; or restore a backup of before the upgrade on all nodes; or, "
+            "where the other members speak this one's, empty the directory"
         )
     if identity.version < PROTOCOL_VERSION:
         identity = msgspec.structs.replace(identity, version=PROTOCOL_VERSION)

@@ -33,6 +33,11 @@ PREFIX = struct.Struct("<4sII")
 CHECKED = struct.Struct("<QBQQ")
 OVERHEAD_BYTES = PREFIX.size + CHECKED.size
 SEGMENT_BYTES = 16 * 1024 * 1024
+WHAT_TO_DO = (
+    "Move the directory away and start with an empty one: the other members send a snapshot. Only where there are none, "
+    "restore this directory from a backup: among others an older copy can undo what was acknowledged"
+)
+"""A copy has the identity of the original, so its vote counts at once, without the entries that it has promised since."""
 
 
 class JournalDamaged(RuntimeError):
@@ -139,10 +144,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         good = 0
         for position, number in enumerate(numbers):
             if numbers[0] + position != number:
-                raise JournalDamaged(
-                    f"{segment_name(numbers[0] + position)} is missing: restore the data directory from a backup, "
-                    "or empty it so that the other members send a snapshot"
-                )
+                raise JournalDamaged(f"{segment_name(numbers[0] + position)} is missing. {WHAT_TO_DO}")
             data = self._disk.read(segment_name(number))
             good = self._replay_segment(number, data)
             is_last = position == len(numbers) - 1
@@ -169,8 +171,8 @@ class Journal(JournalInterface):  # type: ignore[misc]
     def _damage(self, number: int, good: int, behind: int | None) -> str:
         where = f" (whole records follow at {behind})" if behind is not None else ""
         return (
-            f"{segment_name(number)} is damaged at byte {good}{where}: bytes that were synced have changed. Keep a "
-            "copy; restore this directory from a backup, or empty it so that the other members send a snapshot"
+            f"{segment_name(number)} is damaged at byte {good}{where}: bytes that were synced have changed. "
+            f"{WHAT_TO_DO}"
         )
 
     def _replay_segment(self, number: int, data: bytes) -> int:

@@ -27,7 +27,7 @@ from coordination.log import contract, identity, snapshot, wire
 from coordination.log.compaction import Compaction
 from coordination.log.contract import AppliedHook, Machine, MemberSettings, MemberView
 from coordination.log.disk import Disk, DiskFull
-from coordination.log.journal import JournalDamaged
+from coordination.log.journal import WHAT_TO_DO, JournalDamaged
 from coordination.log.members import Seated
 from coordination.log.outbox import Links
 from coordination.log.reads import Reads
@@ -103,8 +103,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         if first > (newest.index if newest else 1):
             raise JournalDamaged(
                 f"the journal begins at entry {first}, the newest whole snapshot ends at {newest.index if newest else 0}: "
-                "entries between are missing. Restore the directory from a backup, or empty it so that the other "
-                "members send a snapshot"
+                f"entries between are missing. {WHAT_TO_DO}"
             )
         if newest is not None and self.journal.term_at(newest.index) != newest.term:
             # Stored, but the crash came before the journal followed: what the journal has instead was never committed.

@@ -23,6 +23,7 @@ from coordination.log.journal import (
     RESET,
     SEGMENT,
     VOTE,
+    WHAT_TO_DO,
     Journal,
     Record,
     follows,
@@ -144,9 +145,7 @@ def inspected(data_dir: Path) -> Iterator[JournalLine]:
         if position and number != numbers[position - 1] + 1:
             is_told = True
             name = segment_name(numbers[position - 1] + 1)
-            yield JournalLine(
-                name, 0, MISSING, note="the file is not there; restore it or the whole directory"
-            )
+            yield JournalLine(name, 0, MISSING, note=f"the file is not there. {WHAT_TO_DO}")
         name, at = segment_name(number), 0
         data = segments[number]
         for records in read_batches(data):

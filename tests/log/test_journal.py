@@ -161,7 +161,7 @@ def test_a_missing_segment_is_refused() -> None:
 
     del disk.files[names[len(names) // 2]]
 
-    with pytest.raises(JournalDamaged, match="is missing"):
+    with pytest.raises(JournalDamaged, match=r"is missing.*empty one.*Only where there are none, restore"):
         Journal(disk)
 
 
