@@ -15,7 +15,7 @@ import msgspec
 from coordination.verify import chains, promises, traffic, verdict
 from coordination.verify.cluster import THIS_VERSION, Build, NotStarted, Settings, ThrowAway, Version
 from coordination.verify.faults import KINDS, Faults, plan, recoveries
-from coordination.verify.history import OPS, Operation, Seen, read
+from coordination.verify.history import OPS, HistoryDamaged, Operation, Seen, read
 from coordination.verify.network import Namespaces, Proxies
 from coordination.verify.promises import Finding, Record, Result
 from coordination.verify.traffic import Api, Load, Names, Recorder, Refused, Traffic
@@ -399,6 +399,20 @@ def recheck(folder: Path) -> Verdict:
         **_seen(folder),
     )
     span_s = _span_s(operations)
+    results = promises.check(record)
+    earlier = _earlier(folder)
+    if earlier is not None:
+        # What was seen of the running system is in no record: that it broke must not be forgotten.
+        judged = {result.check for result in results}
+        results += [result for result in earlier.results if result.check not in judged]
+        return replace(
+            earlier,
+            mode="checked again",
+            folder=str(folder),
+            counts=verdict.counted(operations),
+            results=results,
+        )
+    ops = [op for op in OPS if _has(operations, op)] or OPS
     return Verdict(
         run=folder.name,
         seed=int(folder.name.rpartition("-")[2]) if folder.name.rpartition("-")[2].isdecimal() else 0,
@@ -409,11 +423,17 @@ def recheck(folder: Path) -> Verdict:
         folder=str(folder),
         counts=verdict.counted(operations),
         faults=(),
-        results=[
-            *promises.check(record),
-            verdict.enough_traffic(operations, span_s, [op for op in OPS if _has(operations, op)]),
-        ],
+        results=[*results, verdict.enough_traffic(operations, span_s, ops)],
+        notes=["the run left no verdict: how the system ended is not judged"],
     )
+
+
+def _earlier(folder: Path) -> Verdict | None:
+    path = folder / "verdict.json"
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Verdict) if path.exists() else None
+    except msgspec.MsgspecError as error:
+        raise HistoryDamaged(f"{path.name}: {error}") from error
 
 
 def _has(operations: Sequence[Operation], op: str) -> bool:

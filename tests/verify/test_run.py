@@ -9,9 +9,12 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from coordination.verify.history import OPS, read
+from coordination.verify.history import OPS, encode, read
+from coordination.verify.promises import Finding, Result
 from coordination.verify.run import recheck
+from coordination.verify.verdict import Verdict, as_json
 from tests.running import ROOT, inherited
+from tests.verify.histories import Script
 
 TIMEOUT_S = 240
 SETTINGS = {"RAFT_HEARTBEAT_TIMEOUT": "300ms", "RAFT_ELECTION_TIMEOUT": "900ms"}
@@ -89,3 +92,25 @@ def test_nodes_that_grant_a_held_lock_are_noticed(tmp_path: Path) -> None:
     assert "lock holds" in broken(verdict), told
     witnesses = [finding for result in verdict["results"] for finding in result["findings"]]
     assert any(finding["operations"] for finding in witnesses)
+
+
+def test_a_run_whose_nodes_differed_does_not_hold_when_it_is_checked_again(tmp_path: Path) -> None:
+    script = Script()
+    for number in range(10):
+        script.write(number / 10, number / 10 + 0.05, number)
+    (tmp_path / "history.jsonl").write_bytes(b"".join(map(encode, script.operations)))
+    assert recheck(tmp_path).held
+    differ = Result("convergence", "the same state", 3, (Finding("convergence", "", "nodes differ"),))
+    first = Verdict("run", 7, "throw-away", 3, "proxies", 1.0, str(tmp_path), {}, (), [differ])
+    (tmp_path / "verdict.json").write_text(as_json(first))
+
+    again = recheck(tmp_path)
+
+    assert [result for result in again.results if not result.held] == [differ]
+    assert (again.held, again.nodes) == (False, 3)
+
+
+def test_an_empty_record_does_not_hold(tmp_path: Path) -> None:
+    (tmp_path / "history.jsonl").touch()
+
+    assert [result.check for result in recheck(tmp_path).results if not result.held] == ["traffic"]
