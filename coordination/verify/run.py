@@ -146,6 +146,7 @@ async def _observe(options: Options, run: str, system: ThrowAway, say: Say) -> V
         network=system.network.kind,
         seconds=seconds,
         faults=verdict.faults_of(faults.done, recoveries(faults.done, recorder.successes_ns), begin_ns),
+        notes=verdict.untried(options.kinds, faults.done),
     )
 
 

@@ -96,6 +96,13 @@ def faults_of(
     ]
 
 
+def untried(kinds: Sequence[str], done: Sequence[Done]) -> list[str]:
+    """A note on the faults that were asked for and never happened: a short run holds without them."""
+    tried = {one.kind for one in done if not one.skipped}
+    left = [kind for kind in kinds if kind not in tried]
+    return [f"not tried in this run: {', '.join(left)}"] if left else []
+
+
 def as_json(verdict: Verdict) -> str:
     """One JSON object."""
     return json.dumps(msgspec.to_builtins(verdict) | {"held": verdict.held})
