@@ -140,13 +140,14 @@ class NodeClient:
 
     def status_of_each(self, timeout_s: float = 1.0) -> dict[str, dict[str, Any] | None]:
         """The status of every known node by its address; None for one that does not answer."""
-        found: dict[str, dict[str, Any] | None] = {}
-        for url in self._nodes.urls:
-            try:
-                found[url] = protocol.decode_plain(self._ask_one(url, "GET", "/status", b"", timeout_s))
-            except (NotAvailable, OutcomeUnknown):
-                found[url] = None
+        found: dict[str, dict[str, Any] | None] = dict.fromkeys(self._nodes.urls)
+        with contextlib.suppress(NotAvailable):
+            found |= self.statuses(timeout_s)
         return found
+
+    def statuses(self, timeout_s: float = 1.0) -> dict[str, dict[str, Any]]:
+        """Of those that answer. Raises NotAvailable with the reason of each if none does."""
+        return self._ask_each("GET", "/status", timeout_s)
 
     def read_index(self, deadline_s: float = DEADLINE_S) -> int:
         """The revision that covers every write acknowledged before this call (linearizable)."""
@@ -190,10 +191,13 @@ class NodeClient:
 
     def snapshot(self) -> list[dict[str, Any]]:
         """Have every node that answers take a snapshot; what each said. Raises NotAvailable if none did."""
-        found, failures = [], []
+        return list(self._ask_each("POST", "/snapshot", 5.0).values())
+
+    def _ask_each(self, method: str, path: str, timeout_s: float) -> dict[str, dict[str, Any]]:
+        found, failures = {}, []
         for url in self._nodes.urls:
             try:
-                found.append(protocol.decode_plain(self._ask_one(url, "POST", "/snapshot", b"", 5.0)))
+                found[url] = protocol.decode_plain(self._ask_one(url, method, path, b"", timeout_s))
             except (NotAvailable, OutcomeUnknown) as failure:
                 failures.append(f"{url}: {failure.detail}")
         if not found:

@@ -10,7 +10,7 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error as DatabaseError
 
-from coordination.errors import InvalidError, NotAvailable
+from coordination.errors import InvalidError
 from coordination.log.client import node_client
 from coordination.selectors import projected_revision
 from gaia_site.env import split_address
@@ -61,9 +61,7 @@ SHOWN_S = 3.0
 
 def cluster_status() -> ClusterStatus:
     """What the leader believes, or the node that answers where the leader does not. Raises NotAvailable."""
-    seen = [status for status in node_client().status_of_each().values() if status is not None]
-    if not seen:
-        raise NotAvailable("no node answers")
+    seen = node_client().statuses().values()
     best = max(seen, key=lambda status: (status["role"] == "leader", status["applied_index"]))
     members = tuple(_member(member) for member in best["members"])
     try:

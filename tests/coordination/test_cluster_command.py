@@ -82,6 +82,16 @@ def test_a_backup_restored_into_empty_directories_is_the_same_cluster_again(tmp_
     assert after.revision > before.revision - 1
 
 
+@pytest.mark.usefixtures("live_node")
+def test_a_wrong_secret_is_not_taken_for_nodes_that_are_down(settings, tmp_path):
+    settings.GAIA = dataclasses.replace(settings.GAIA, cluster_secret="another" * 6)
+
+    with pytest.raises(CommandError, match="not signed with this cluster's secret"):
+        said("backup", str(tmp_path / "backup"))
+    with pytest.raises(CommandError, match="not signed with this cluster's secret"):
+        said("status")
+
+
 def test_a_backup_that_does_not_reach_the_disk_leaves_no_file(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
 

@@ -41,7 +41,7 @@ class Command(BaseCommand):
         add.add_argument("address", help="HOST:PORT at which it listens for the other members")
         remove = parts.add_parser("remove", parents=[json_flag], help="send a member away")
         remove.add_argument("node_id")
-        parts.add_parser("snapshot", parents=[json_flag], help="every node takes a snapshot now")
+        parts.add_parser("snapshot", parents=[json_flag], help="each node that answers takes a snapshot")
         transfer = parts.add_parser("transfer", parents=[json_flag], help="hand leadership to a member")
         transfer.add_argument("node_id")
         backup = parts.add_parser("backup", parents=[json_flag], help="write the whole state to a file")
@@ -107,8 +107,8 @@ def _transfer(options: dict[str, Any]) -> list[dict[str, Any]]:
 
 def _backup(options: dict[str, Any]) -> list[dict[str, Any]]:
     """Of the node that knows most: one that was removed, wiped or cut off answers too."""
-    each = node_client().status_of_each(ATTEMPT_TIMEOUT_S)
-    seen = {url: status for url, status in each.items() if status and status["revision"]}
+    each = node_client().statuses(ATTEMPT_TIMEOUT_S)
+    seen = {url: status for url, status in each.items() if status["revision"]}
     if not seen:
         raise NotAvailable("no node that has a state answers")
     best = max(seen, key=lambda url: (seen[url]["revision"], not seen[url]["stale"]))
