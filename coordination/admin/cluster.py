@@ -174,13 +174,13 @@ def sentence_of(status: services.ClusterStatus | None) -> str:
     if not status.leader:
         return "No leader: nothing can be changed until one is elected."
     voters = [member for member in status.members if member.role != "learner"]
-    silent = [member.id for member in voters if not member.is_heard()]
-    spare = (len(voters) - 1) // 2 - len(silent)
+    missing = [member.id for member in voters if not member.counts]
+    spare = (len(voters) - 1) // 2 - len(missing)
     if status.role != "leader":  # no other knows who is heard
         left = "but could not be asked"
-    elif silent:
+    elif missing:
         more = f"{spare} more" if spare > 0 else "no other"
-        left = f"nothing is heard of {get_text_list(silent, 'and')}, {more} may fail"
+        left = f"{get_text_list(missing, 'and')} away or still joining, {more} may fail"
     else:
         left = "one node, none may fail" if len(voters) <= 1 else f"{spare} of {len(voters)} may fail"
     return f"{'Healthy' if status.healthy else 'In trouble'}: {status.leader} leads, {left}."

@@ -27,9 +27,11 @@ class ClusterMember:
     lag: int
     last_seen_s: float | None
 
-    def is_heard(self) -> bool:
-        """Whether it leads, or the leader heard of it a moment ago."""
-        return self.role == "leader" or (self.last_seen_s is not None and self.last_seen_s < SILENCE_MAX_S)
+    @property
+    def counts(self) -> bool:
+        """Whether it helps to a majority now. One that is down keeps the role `follower`."""
+        is_heard = self.last_seen_s is not None and self.last_seen_s < SILENCE_MAX_S
+        return self.role == "leader" or (is_heard and self.role not in ("learner", "joining"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +103,7 @@ def _member(member: dict[str, Any]) -> ClusterMember:
 
 def _majority_is_heard(members: tuple[ClusterMember, ...]) -> bool:
     voters = [member for member in members if member.role != "learner"]
-    heard = sum(member.is_heard() for member in voters)
+    heard = sum(member.counts for member in voters)
     return len(voters) <= 1 or 2 * heard > len(voters)
 
 
