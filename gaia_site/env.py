@@ -246,7 +246,10 @@ class Environment:
     )
     debug: bool = _variable("DEBUG", BOOLEAN, "false", "Django's debug pages. Never in production.")
     allowed_hosts: tuple[str, ...] = _variable(
-        "ALLOWED_HOSTS", WORDS, "localhost,127.0.0.1,[::1]", "Host names the site answers to."
+        "ALLOWED_HOSTS",
+        WORDS,
+        "localhost,127.0.0.1,[::1]",
+        "Host names the site answers to; `up` adds its own address.",
     )
     trusted_origins: tuple[str, ...] = _variable(
         "TRUSTED_ORIGINS",

@@ -79,10 +79,15 @@ class System:
         return "" if self._settings.demo is Demo.OFF else self.url
 
     @property
+    def _host(self) -> str:
+        """As an address names it. We ask there whether the site is ready, so it must answer to it."""
+        host = "127.0.0.1" if self._settings.host in {"0.0.0.0", "::"} else self._settings.host  # noqa: S104
+        return f"[{host}]" if ":" in host else host
+
+    @property
     def url(self) -> str:
         """Where a browser reaches the site."""
-        host = "127.0.0.1" if self._settings.host in {"0.0.0.0", "::"} else self._settings.host  # noqa: S104
-        return f"http://{host}:{self._settings.port}"
+        return f"http://{self._host}:{self._settings.port}"
 
     def run(self) -> None:
         """Start everything, keep it running until a signal comes, stop everything.
@@ -149,7 +154,8 @@ class System:
             if error.errno not in {errno.EADDRINUSE, errno.EACCES}:
                 raise WrongSetting(
                     f"HOST is {host}, where this machine cannot listen ({error.strerror}). "
-                    "HOST=127.0.0.1 serves this machine alone, HOST=0.0.0.0 every network it is in."
+                    "HOST=127.0.0.1 serves this machine alone, HOST=0.0.0.0 every network it is in, "
+                    "under the names in ALLOWED_HOSTS."
                 ) from error
             raise CannotRun(
                 f"Port {port} on {host} cannot be used ({error.strerror}). "
@@ -220,6 +226,7 @@ class System:
             "SECRET_KEY": self._settings.secret_key or own.secret_key,
             "CLUSTER_SECRET": self._settings.cluster_secret or own.cluster_secret,
             "CLUSTER_NODE_URLS": ",".join(node.url for node in self._nodes),
+            "ALLOWED_HOSTS": ",".join((*self._settings.allowed_hosts, self._host)),
             "STATIC_HASHED": "true",
             "LOG_FORMAT": os.environ.get("LOG_FORMAT") or "console",
             "PORT": str(self._settings.port),

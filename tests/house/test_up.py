@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import os
 import re
@@ -19,8 +20,11 @@ import psycopg
 import pytest
 import urllib3
 
+from gaia_site import env
 from gaia_site.demo.setting import APP_NAME
 from gaia_site.embedded import processes
+from gaia_site.embedded.console import Console
+from gaia_site.embedded.system import System
 from tests import monitoring
 from tests.running import (
     GIVEN_BY_THE_TESTS,
@@ -257,6 +261,18 @@ def test_a_second_checkout_runs_beside_it_with_three_nodes_in_one_cluster(
     other = up(NODES="1").wait_until_ready()
     assert len(other.pids("node")) == 3
     wait_for(lambda: "3 nodes run, not 1" in "\n".join(other.lines), "that", 5, other.lines)
+
+
+def test_it_gets_ready_where_the_site_is_given_another_name(up: Callable[..., Up]) -> None:
+    system = up(ALLOWED_HOSTS="gaia.example").wait_until_ready()
+
+    assert status_of(f"{system.url}/readyz") == 200
+
+
+def test_an_ipv6_host_stands_in_brackets() -> None:
+    environment = dataclasses.replace(env.load(ROOT), host="::1", port=8000)
+
+    assert System(environment, folder=ROOT, console=Console()).url == "http://[::1]:8000"
 
 
 def test_a_port_in_use_is_named_and_another_offered(up: Callable[..., Up]) -> None:
