@@ -24,6 +24,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from prometheus_client import REGISTRY
 
+from coordination import checks
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
 from coordination.log.client import AsyncNodeClient, NodeClient
@@ -831,6 +832,15 @@ def test_a_node_that_is_not_a_member_says_so(values):
 
     with pytest.raises(NotAMember):
         require_member(static_members(found.cluster_discovery_nodes, found), found)
+
+
+@pytest.mark.parametrize(
+    ("may_found", "told"), [(True, ["coordination.W001", "coordination.E001"]), (False, [])]
+)
+def test_only_a_founder_is_checked_against_its_list(settings, may_found, told):
+    settings.GAIA = environment(cluster_node_id="c", cluster_bootstrap=may_found)
+
+    assert [one.id for one in (*checks.check_membership(None), *checks.check_node(None))] == told
 
 
 def refusal_of_a_node(**environment: str) -> str:
