@@ -402,13 +402,16 @@ class Environment:
         "CLUSTER_SECRET", SECRET, None, "Authenticates nodes to one another and web to nodes.", secret=True
     )
     raft_heartbeat_timeout_ms: int = _variable(
-        "RAFT_HEARTBEAT_TIMEOUT", _duration("10ms", "10s"), "150ms", "A leader is heard at least this often."
+        "RAFT_HEARTBEAT_TIMEOUT",
+        _duration("10ms", "10s"),
+        "150ms",
+        "Silence after which a leader steps down, and a follower may stand for election.",
     )
     raft_election_timeout_ms: int = _variable(
         "RAFT_ELECTION_TIMEOUT",
         _duration("50ms", "60s"),
         "300ms",
-        "Silence after which a follower stands for election.",
+        "Silence after which a follower stands for election at the latest.",
     )
     raft_snapshot_interval_ms: int = _variable(
         "RAFT_SNAPSHOT_INTERVAL",
