@@ -44,14 +44,15 @@ def broken(verdict: dict[str, Any]) -> set[str]:
 @pytest.mark.timeout(TIMEOUT_S)
 def test_the_system_holds_under_kill_and_pause(tmp_path: Path) -> None:
     code, verdict, told = run(
-        *("manage.py", "verify", "--nodes", "3", "--minutes", "0.3", "--seed", "5", "--json"),
+        *("manage.py", "verify", "--nodes", "3", "--minutes", "0.3", "--seed", "35", "--json"),
         *("--faults", "kill-leader,pause,rolling", "--network", "proxies"),
         GAIA_DATA_DIR=str(tmp_path),
     )
 
     assert (code, broken(verdict), verdict["held"]) == (0, set(), True), told
     assert {fault["kind"] for fault in verdict["faults"]} <= {"kill-leader", "pause"}
-    assert "rolling" in verdict["notes"][0], "it needs more time than the run has"
+    assert verdict["faults"][0]["kind"] == "kill-leader"
+    assert "rolling" in verdict["notes"][0], "there is no time left for it"
     assert all(fault["recovery_s"] is not None for fault in verdict["faults"])
     history = read(Path(verdict["folder"]) / "history.jsonl")
     assert {one.op for one in history} == set(OPS)
