@@ -18,7 +18,7 @@ from coordination.verify.traffic import Api, Refused
 QUIET_S = (2.0, 5.0)
 SETTLE_S = 8.0
 READY_TIMEOUT_S = 45.0
-JOIN_TIMEOUT_S = 30.0
+JOIN_TIMEOUT_S = 60.0
 
 KINDS = (
     "kill",
@@ -311,7 +311,7 @@ class Faults:
         if not added.is_ok:
             done.skipped = f"POST cluster/members answers {added.status}: {_detail(added.body)}"
             return
-        done.detail = f"{name} joined and was removed"
+        done.detail = f"{name} was added and removed"
         spare = self.system.joining_part(number, name)
         spare.start()
         try:
@@ -327,12 +327,15 @@ class Faults:
             await asyncio.to_thread(self.system.forget_member, name)
 
     async def _await_member(self, spare: Part, number: int) -> None:
-        """Wait until the new node has caught up, or the time is over."""
+        """Wait until the new node has caught up. Raises NotStarted."""
         ends_s = time.monotonic() + JOIN_TIMEOUT_S
         while time.monotonic() < ends_s and spare.is_running:
             if await asyncio.to_thread(self.system.has_caught_up, number):
                 return
             await asyncio.sleep(0.2)
+        raise NotStarted(
+            f"{spare.name} was added, and ended or did not catch up within {JOIN_TIMEOUT_S:.0f} s"
+        )
 
 
 def _detail(body: object) -> str:

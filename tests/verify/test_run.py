@@ -1,14 +1,19 @@
 """`manage.py verify` for real: it holds on the system as it is, and not on one with a promise broken."""
 
+import asyncio
 import json
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from django.core.management import CommandError, call_command
 
+from coordination.verify.cluster import THIS_VERSION
+from coordination.verify.faults import Faults, Planned
 from coordination.verify.history import OPS, encode, read
 from coordination.verify.promises import Finding, Result
 from coordination.verify.run import recheck
@@ -116,3 +121,14 @@ def test_an_empty_record_does_not_hold(tmp_path: Path) -> None:
     (tmp_path / "history.jsonl").touch()
 
     assert [result.check for result in recheck(tmp_path).results if not result.held] == ["traffic"]
+
+
+def test_a_new_node_that_never_catches_up_is_a_trouble() -> None:
+    system = Mock(version=THIS_VERSION, network=Mock(spec=["add", "address"]))
+    system.joining_part.return_value = Mock(is_running=False, end=AsyncMock())
+    faults = Faults(system, AsyncMock(), on_done=Mock())
+
+    asyncio.run(faults.run([Planned("membership", 0.0, 0.0, 0)], time.monotonic() + 3600))
+
+    (trouble,) = faults.troubles
+    assert "did not catch up" in trouble
