@@ -118,8 +118,6 @@ class ClusterAdmin(Window):
         try:
             change()
             messages.success(request, done)
-        except OutcomeUnknown as error:
-            messages.warning(request, f"The members may have been changed, or may still be: {error}.")
         except CoordinationError as error:
             messages.error(request, _failure("The members were not changed", error))
 

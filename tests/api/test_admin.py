@@ -369,13 +369,17 @@ def test_somebody_who_may_only_look_gets_no_actions(client, fleet):
     assert "mark_failed" not in text
 
 
+JUST_JOINED_S = 0.0
+
+
 @pytest.mark.parametrize(
     ("answered_by", "seen_s", "words"),
     [
         ("leader", [0.1, 0.1], "1 of 3 may fail"),
-        ("leader", [0.1, 600.0], "nothing is heard of n2, no other may fail"),
-        ("leader", [0.1, None, 0.1, 0.1], "nothing is heard of n2, 1 more may fail"),
-        ("leader", [9.0, 9.0], "nothing is heard of n1 and n2, no other may fail"),
+        ("leader", [0.1, 600.0], "n2 away or still joining, no other may fail"),
+        ("leader", [0.1, None, 0.1, 0.1], "n2 away or still joining, 1 more may fail"),
+        ("leader", [9.0, 9.0], "n1 and n2 away or still joining, no other may fail"),
+        ("leader", [0.1, JUST_JOINED_S], "n2 away or still joining, no other may fail"),
         ("follower", [None, None], "but could not be asked"),
     ],
 )
@@ -383,7 +387,10 @@ def test_a_member_that_has_failed_is_not_one_that_may_fail(answered_by, seen_s, 
     members = [
         ClusterMember("n0", "", "leader", 0, 0, None),
         ClusterMember("new", "", "learner", 0, 0, None),
-        *(ClusterMember(f"n{number}", "", "follower", 0, 0, ago_s) for number, ago_s in enumerate(seen_s, 1)),
+        *(
+            ClusterMember(f"n{number}", "", "joining" if ago_s == JUST_JOINED_S else "follower", 0, 0, ago_s)
+            for number, ago_s in enumerate(seen_s, 1)
+        ),
     ]
     status = SimpleNamespace(role=answered_by, leader="n0", healthy=True, members=members)
 
