@@ -33,7 +33,7 @@ def healthz(request: HttpRequest) -> JsonResponse:
 @require_safe
 def readyz(request: HttpRequest) -> JsonResponse:
     """200, or 503 naming what is missing: `database`, `broker`, `leader`."""
-    probes = {"database": _database_answers, "broker": _broker_answers, "leader": _leader_is_known}
+    probes = {"database": database_takes_writes, "broker": _broker_answers, "leader": _leader_is_known}
     missing = [name for name, probe in probes.items() if not probe()]
     if missing:
         body = {"status": "missing", "missing": missing}
@@ -50,8 +50,8 @@ def metrics(request: HttpRequest) -> HttpResponse:
     return HttpResponse(content, content_type=content_type)
 
 
-def _database_answers() -> bool:
-    """With our tables, and to writes: a standby answers reads."""
+def database_takes_writes() -> bool:
+    """Whether it answers, has our tables, and is no standby. Of a full disk only a write that needs room learns."""
     try:
         with connection.cursor() as cursor:
             cursor.execute(_WOULD_WRITE)

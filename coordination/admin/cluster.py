@@ -173,6 +173,8 @@ def sentence_of(status: services.ClusterStatus | None) -> str:
         return "No node answers: nothing can be registered, claimed or completed."
     if not status.leader:
         return "No leader: nothing can be changed until one is elected."
+    if status.trouble:
+        return f"In trouble: {status.trouble}."
     voters = [member for member in status.members if member.role != "learner"]
     missing = [member.id for member in voters if not member.counts]
     spare = (len(voters) - 1) // 2 - len(missing)
@@ -183,4 +185,4 @@ def sentence_of(status: services.ClusterStatus | None) -> str:
         left = f"{get_text_list(missing, 'and')} away or still joining, {more} may fail"
     else:
         left = "one node, none may fail" if len(voters) <= 1 else f"{spare} of {len(voters)} may fail"
-    return f"{'Healthy' if status.healthy else 'In trouble'}: {status.leader} leads, {left}."
+    return f"Healthy: {status.leader} leads, {left}."

@@ -49,6 +49,7 @@ class ClusterSerializer(serializers.Serializer):
     projected_index = serializers.IntegerField(help_text="The revision that reads cover.")
     members = MemberSerializer(many=True)
     healthy = serializers.BooleanField()
+    trouble = serializers.CharField(allow_blank=True, help_text="Why it is not healthy. Empty where it is.")
     stale = serializers.CharField(
         allow_blank=True,
         help_text="Why this may be old; X-Raft-Stale: true then. Empty where it is not.",

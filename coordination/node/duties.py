@@ -425,7 +425,12 @@ class ProjectDuty:
         self._before_writing = before_writing
         self.pace = Pace()
         self._trimmed_s = 0.0
+        self._noted_s: float | None = None
         self.revision = 0
+
+    def stuck_s(self) -> float:
+        """How long it has neither written the rows nor found them up to date: a second or so while all is well."""
+        return 0.0 if self._noted_s is None else time.monotonic() - self._noted_s
 
     def rest_s(self) -> float:
         """How long to wait, once there are events, before the next step."""
@@ -434,6 +439,7 @@ class ProjectDuty:
     def step(self) -> bool:
         """One transaction; True where the next would be full. Database errors are raised after the connection closed."""
         status = self._status()
+        self._noted_s = self._noted_s or time.monotonic()
         meters.PROJECTION_BACKLOG.set(len(self._backlog))
         try:
             if leads(status):
@@ -506,7 +512,7 @@ class ProjectDuty:
         self._backlog.drop_through(self.revision)
 
     def _note(self, revision: int) -> None:
-        self.revision = revision
+        self.revision, self._noted_s = revision, time.monotonic()
         meters.PROJECTION_REVISION.set(revision)
 
 

@@ -72,6 +72,7 @@ class NodeInterface:
         locks: WaitingLocks,
         key: bytes,
         projected_revision: Callable[[], int],
+        projection_stuck_s: Callable[[], float] = float,
     ) -> None:
         self._member = member
         self._replica = replica
@@ -80,6 +81,7 @@ class NodeInterface:
         self._locks = locks
         self._key = key
         self._projected_revision = projected_revision
+        self._projection_stuck_s = projection_stuck_s
         self._gate = Gate(replica)
         # By method, name, and whether something follows the name.
         self._routes: dict[tuple[str, str, bool], Route] = {
@@ -161,7 +163,8 @@ class NodeInterface:
     async def _status(self, rest: str, body: bytes) -> Response:
         seen = self._replica.read(_machine_view)
         status = asdict(self._member.status())
-        return _packed({**status, **seen, "projected_revision": self._projected_revision()})
+        rows = {"projected_revision": self._projected_revision(), "stuck_s": self._projection_stuck_s()}
+        return _packed({**status, **seen, **rows})
 
     async def _read_index(self, rest: str, body: bytes) -> Response:
         """The revision that covers every write acknowledged before this call."""

@@ -179,6 +179,7 @@ class Node:
             locks=locks,
             key=protocol.derive_key(self._settings.secret),
             projected_revision=lambda: projection.revision,
+            projection_stuck_s=projection.stuck_s,
         )
         await asyncio.to_thread(member.start)
         offering = self._loop.create_task(self._offer_to(claims))

@@ -14,6 +14,7 @@ from coordination.errors import InvalidError
 from coordination.log.client import node_client
 from coordination.selectors import projected_revision
 from gaia_site.env import split_address
+from gaia_site.health import database_takes_writes
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +37,7 @@ class ClusterMember:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """`healthy`: a leader is known, a majority was heard a moment ago, and the rows keep up.
+    """`healthy`: a leader is known, a majority was heard a moment ago, and the rows keep up; else `trouble` says why not.
 
     `stale` says why all this may be old, empty where it is not: no leader is known to the node, or its disk is full.
     """
@@ -54,9 +55,11 @@ class ClusterStatus:
     cluster_id: str
     snapshot_index: int
     stale: str
+    trouble: str
 
 
 LAG_MAX = 10_000
+STUCK_MAX_S = 10.0
 SILENCE_MAX_S = 5.0
 SHOWN_S = 3.0
 
@@ -67,9 +70,19 @@ def cluster_status() -> ClusterStatus:
     best = max(seen, key=lambda status: (status["role"] == "leader", status["applied_index"]))
     members = tuple(_member(member) for member in best["members"])
     try:
-        projected = projected_revision()
+        projected, is_read_only = projected_revision(), not database_takes_writes()
     except (DatabaseError, ImproperlyConfigured):  # members come and go without PostgreSQL too
-        projected = best["projected_revision"]
+        projected, is_read_only = best["projected_revision"], False
+    stuck_s = best.get("stuck_s", 0.0)  # a node of an earlier version does not tell
+    troubles = {
+        "no leader is known": not best["leader"],
+        "no majority of the nodes is heard": not _majority_is_heard(members),
+        "PostgreSQL takes no writes": is_read_only,
+        f"the rows have stood still for {stuck_s:.0f} s: see to PostgreSQL and its disk": stuck_s
+        > STUCK_MAX_S,
+        "the rows are far behind": best["revision"] - projected >= LAG_MAX,
+    }
+    trouble = best["stale"] or next((words for words, holds in troubles.items() if holds), "")
     return ClusterStatus(
         node_id=best["node_id"],
         role=best["role"],
@@ -80,13 +93,11 @@ def cluster_status() -> ClusterStatus:
         revision=best["revision"],
         projected_index=projected,
         members=members,
-        healthy=bool(best["leader"])
-        and not best["stale"]
-        and _majority_is_heard(members)
-        and best["revision"] - projected < LAG_MAX,
+        healthy=not trouble,
         cluster_id=best["cluster_id"],
         snapshot_index=best["snapshot_index"],
         stale=best["stale"],
+        trouble=trouble,
     )
 
 

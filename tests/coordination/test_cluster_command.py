@@ -15,6 +15,7 @@ from django.core.management import CommandError, call_command
 from django.db import OperationalError
 
 from coordination import services
+from coordination.admin.cluster import sentence_of
 from coordination.log.client import node_client
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.machine import Machine
@@ -50,6 +51,28 @@ def test_the_cluster_is_told_of_without_postgresql(monkeypatch, failure):
     (status,) = said("status")
 
     assert status["role"] == "leader"
+
+
+@pytest.mark.usefixtures("live_node")
+def test_it_is_not_healthy_while_the_rows_stand_still_however_few_wait(monkeypatch):
+    seen = node_client().status()
+    stuck = seen | {"stuck_s": seen["stuck_s"] + 3600}
+    monkeypatch.setattr(node_client(), "status_of_each", lambda: {"n0": stuck})
+
+    (status,) = said("status")
+
+    assert not status["healthy"]
+    assert status["trouble"].startswith("the rows have stood still for 36")
+
+
+@pytest.mark.usefixtures("live_node")
+def test_it_is_not_healthy_while_postgresql_takes_no_writes(monkeypatch):
+    monkeypatch.setattr(services.cluster, "database_takes_writes", lambda: False)
+
+    status = services.cluster_status()
+
+    assert not status.healthy
+    assert sentence_of(status) == "In trouble: PostgreSQL takes no writes."
 
 
 @pytest.mark.usefixtures("live_node")

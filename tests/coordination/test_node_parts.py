@@ -8,16 +8,19 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 import urllib3
 from django.core.management import CommandError, call_command
+from django.db import OperationalError
 from django.db.models.functions import Now
 from django.utils import timezone
 from hypothesis import example, given
@@ -512,6 +515,29 @@ def test_events_on_their_way_to_the_backlog_are_no_gap():
     projection.step()
 
     assert ProjectionState.objects.values_list("revision", "reconciled_count").get() == (5, 0)
+
+
+@pytest.mark.django_db
+def test_the_projection_tells_for_how_long_it_is_stuck_and_a_quiet_time_is_none(monkeypatch):
+    now = SimpleNamespace(s=100.0)
+    monkeypatch.setattr(duties, "time", SimpleNamespace(monotonic=lambda: now.s, perf_counter=float))
+    monkeypatch.setattr(duties, "connection", Mock())  # it is closed after a failure
+    log, backlog = Log(), Backlog()
+    projection = ProjectDuty(log.replica, status, backlog, lambda term: None)
+    ProjectionState.objects.all().delete()
+    log.replica.listen(backlog)
+
+    def stuck_s_a_minute_later() -> float:
+        now.s += 60
+        with suppress(OperationalError):
+            projection.step()
+        return projection.stuck_s()
+
+    log.submit([Tick(elapsed_ms=0, term=1)])
+    with monkeypatch.context() as full:
+        full.setattr(duties, "project", Mock(side_effect=OperationalError("No space left on device")))
+        assert [stuck_s_a_minute_later() for _ in range(3)] == [0, 60, 120]
+    assert [stuck_s_a_minute_later() for _ in range(2)] == [0, 0]
 
 
 @pytest.mark.django_db

@@ -131,7 +131,7 @@ def test_with_a_standby_it_is_not_ready_until_it_has_connected_anew(monkeypatch:
         monkeypatch.setattr(health, "hand_back_connection", own.close)
         asked(own, "SELECT set_config('default_transaction_read_only', 'on', false)")
 
-        assert [health._database_answers(), health._database_answers()] == [False, True]
+        assert [health.database_takes_writes(), health.database_takes_writes()] == [False, True]
 
 
 def test_a_migration_that_holds_every_table_does_not_hold_up_readiness(
@@ -141,14 +141,14 @@ def test_a_migration_that_holds_every_table_does_not_hold_up_readiness(
         monkeypatch.setattr(health, "connection", own)
         migration.execute(f"LOCK {', '.join(connection.introspection.table_names())}")
 
-        assert health._database_answers()
+        assert health.database_takes_writes()
 
 
 def test_without_its_tables_it_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     with database_with(options="-c search_path=nowhere") as own:
         monkeypatch.setattr(health, "connection", own)
 
-        assert not health._database_answers()
+        assert not health.database_takes_writes()
 
 
 @pytest.mark.parametrize("encoding", ["LATIN1", "SQL_ASCII"])
