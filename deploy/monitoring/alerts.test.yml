@@ -78,6 +78,20 @@ tests:
           - {labels: '{alertname="GaiaServerErrors"}', value: 1}
           - {labels: '{alertname="GaiaIngestFails"}', value: 1}
 
+  - name: PostgreSQL's disk is full for ten minutes, and of all calls only a few need room
+    interval: 1m
+    input_series:
+      - *web
+      - *leader
+      - *partitions
+      - {series: 'gaia_http_requests_total{job="gaia-web", status="200"}', values: 0+100x30}
+      - {series: 'gaia_http_requests_total{job="gaia-web", status="503"}', values: 0+0x4 1+1x9 10+0x15}
+      - {series: 'gaia_database_disk_full_total{job="gaia-web"}', values: 0+0x4 1+1x9 10+0x15}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 6m, exp_samples: [{labels: '{alertname="GaiaDatabaseFull"}', value: 1}]}
+      - {expr: *firing, eval_time: 26m, exp_samples: []}
+
   - name: one agent of twenty has failed, and after an outage of their model all have
     interval: 1m
     input_series:

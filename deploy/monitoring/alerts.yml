@@ -12,6 +12,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "The {{ $labels.loop }} loop at {{ $labels.instance }} hangs."}
+      # What fits into pages that PostgreSQL has goes on, so the failures may be a small share of all answers.
+      - alert: GaiaDatabaseFull
+        expr: sum(increase(gaia_database_disk_full_total{job=~"gaia-.+"}[10m])) > 0
+        labels: {severity: critical}
+        annotations: {summary: PostgreSQL has no room on its disk.}
 
   - name: gaia-web
     rules:

@@ -13,11 +13,14 @@ from contextlib import contextmanager
 from typing import Any, ClassVar, Self
 
 import psycopg
+from prometheus_client import Counter
 from psycopg.abc import RV, PQGen
 
 from gaia_site.database.lookout import Lookout, lookout_of
 
 log = logging.getLogger("gaia.database")
+
+DISK_FULL = Counter("gaia_database_disk_full_total", "Statements for which PostgreSQL had no room")
 
 SILENT_S = 2.0
 """After so long without a byte the server is looked at, and as often from then on."""
@@ -61,6 +64,9 @@ class WatchedConnection(psycopg.Connection):
         """
         try:
             yield
+        except psycopg.errors.DiskFull:
+            DISK_FULL.inc()  # here, for every statement passes; the connection is as good as any
+            raise
         except psycopg.errors.ReadOnlySqlTransaction as error:
             log.error("database_read_only")  # noqa: TRY400  whoever gets the error has its traceback
             self.pgconn.finish()

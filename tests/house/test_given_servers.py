@@ -18,6 +18,7 @@ from channels.layers import get_channel_layer
 from channels_redis.utils import create_pool
 from django.db import OperationalError, connection
 from django.db.utils import ConnectionHandler
+from prometheus_client import REGISTRY
 
 from gaia_site import env, health, throttling
 from gaia_site.env import WrongSetting
@@ -123,6 +124,15 @@ async def test_so_it_is_for_a_statement_of_the_event_loop() -> None:
 
     with pytest.raises(OperationalError, match="read-only"):
         await refused.run_async([])
+
+
+def test_a_statement_for_which_there_is_no_room_is_counted() -> None:
+    before = REGISTRY.get_sample_value("gaia_database_disk_full_total")
+
+    with database_with() as own, pytest.raises(OperationalError):
+        asked(own, "DO $$ BEGIN RAISE disk_full; END $$")
+
+    assert REGISTRY.get_sample_value("gaia_database_disk_full_total") == before + 1
 
 
 def test_with_a_standby_it_is_not_ready_until_it_has_connected_anew(monkeypatch: pytest.MonkeyPatch) -> None:
