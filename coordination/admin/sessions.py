@@ -18,6 +18,7 @@ from django.utils.safestring import SafeString
 
 from coordination import selectors, services
 from coordination.admin.window import Window, badge
+from coordination.errors import NotAvailable
 from coordination.models import ClaudeSession, SessionAffinity, SessionStatus, TaskAttempt
 
 ORDER = ("failed", "draining", "paused", "busy", "idle", "offline")
@@ -180,6 +181,7 @@ class SessionAdmin(Window):
         return {
             "counts": session_counts(fleet.sessions_by_status, status),
             "fleet": fleet,
+            "trouble": _trouble(),
             "counted_at": timezone.now(),
             "counts_query": f"?status__exact={status}" if status in SessionStatus.values else "",
         }
@@ -284,6 +286,14 @@ class SessionAdmin(Window):
             done="marked as failed",
         )
         return None
+
+
+def _trouble() -> str:
+    """Why the rows may not follow: counted anew, they would look as fresh as ever."""
+    try:
+        return services.cluster_status().trouble
+    except NotAvailable as error:
+        return error.detail
 
 
 def left(until: datetime | None, now: datetime) -> str:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from django.contrib.auth import get_user_model
 from django.urls import reverse
 
 from coordination import services
+from coordination.errors import NotAvailable
 from tests.cluster import eventually
 
 
@@ -139,6 +142,17 @@ def test_the_cluster_page_says_in_one_sentence_how_it_is(site, operator):
     text = operator.get(reverse("admin:coordination_projectionstate_changelist")).content.decode()
 
     assert "Healthy: n0 leads, one node, none may fail." in text
+
+
+def test_the_fleet_says_when_its_rows_may_not_follow(site, operator, monkeypatch):
+    well = replace(services.cluster_status(), trouble="")
+    statuses = [well, replace(well, trouble="no leader is known"), NotAvailable("no node answers")]
+    monkeypatch.setattr(services, "cluster_status", Mock(side_effect=statuses))
+
+    pages = [operator.get(reverse("admin:coordination_fleet_counts")).text for _ in statuses]
+
+    told = [re.findall("may be out of date: (.*?)[.]", page) for page in pages]
+    assert told == [[], ["no leader is known"], ["no node answers"]]
 
 
 def test_leadership_goes_to_members_only(site, operator):

@@ -202,6 +202,18 @@ def test_the_index_does_not_stay_healthy_while_nobody_answers(desk: Page) -> Non
     expect(part).to_contain_text("tasks wait")
 
 
+def test_the_fleet_says_so_while_nobody_answers(desk: Page) -> None:
+    desk.goto(f"{ADMIN}claudesession/")
+    part = desk.locator("#fleet-counts")
+
+    desk.route("**/counts/", lambda one: one.fulfill(status=503))
+    expect(part).to_contain_text("No answer")
+    expect(part).not_to_contain_text("idle")
+
+    desk.unroute("**/counts/")
+    expect(part).to_contain_text("idle")
+
+
 def test_no_cell_of_the_fleet_writes_over_the_next(desk: Page, demo: Demo) -> None:
     name = a_session(demo)
     wait_until(lambda: is_listed(desk, "claudesession", name))
