@@ -17,7 +17,7 @@ from django.utils.text import Truncator
 
 from coordination import selectors, services
 from coordination.access import Caller
-from coordination.admin.window import Window, badge
+from coordination.admin.window import ROWS_MOST, Window, badge
 from coordination.errors import CoordinationError, NotAvailable, NotFound
 from coordination.models import DistributedTask, TaskAttempt
 from gaia_site.window import StepFilter
@@ -26,8 +26,6 @@ KEY_SHOWN = 28
 """Characters of a key in the list."""
 ERROR_SHOWN = 80
 WAY_OUT = "To free it, mark that session as failed, or cancel the task and requeue it."
-REQUEUED_MOST = 2_000
-"""In one request: each is a command of its own, and "select all" may mean millions."""
 
 
 def name_of(task: DistributedTask) -> SafeString:
@@ -209,12 +207,10 @@ class TaskAdmin(Window):
     def requeue(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> None:
         """Retry each, the oldest first and so before those that depend on it; one that is held is told how to get free."""
         count = tasks.count()
-        oldest = tasks.select_related("claimed_by").order_by("created_at", "id")[:REQUEUED_MOST]
-        self.perform(request, oldest, _requeue, done="requeued")
-        if count > REQUEUED_MOST:
-            words = (
-                f"These were the oldest {REQUEUED_MOST} of {count}. Filter by status and select the others."
-            )
+        oldest = tasks.select_related("claimed_by").order_by("created_at", "id")[:ROWS_MOST]
+        self.perform_in_parts(request, oldest, _requeue, done="requeued")
+        if count > ROWS_MOST:
+            words = f"These were the oldest {ROWS_MOST} of {count}. Filter by status and select the others."
             messages.warning(request, words)
 
     @admin.action(description="Cancel", permissions=["act"])
@@ -231,16 +227,24 @@ class TaskAdmin(Window):
         )
         if isinstance(reason, HttpResponse):
             return reason
-        self.perform(
-            request, tasks, lambda row, by: services.cancel(row.pk, by=by, reason=reason), done="cancelled"
+        self.perform_in_parts(
+            request,
+            tasks,
+            lambda part, by: services.cancel_many([task.pk for task in part], by=by, reason=reason),
+            done="cancelled",
         )
         return None
 
 
-def _requeue(task: DistributedTask, by: Caller) -> None:
-    if task.claimed_by is not None:
-        raise CoordinationError(f"Task {task.idempotency_key} is with {task.claimed_by}. {WAY_OUT}")
-    services.retry(task.pk, by=by)
+def _requeue(tasks: list[DistributedTask], by: Caller) -> list[object]:
+    free = [task.pk for task in tasks if task.claimed_by is None]
+    answers = iter(services.retry_many(free, by=by) if free else ())
+    return [
+        next(answers)
+        if task.claimed_by is None
+        else CoordinationError(f"Task {task.idempotency_key} is with {task.claimed_by}. {WAY_OUT}")
+        for task in tasks
+    ]
 
 
 def answer_of(explained: dict[str, Any]) -> str:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 from typing import Any
 
 from django.contrib import messages
@@ -20,8 +21,10 @@ from gaia_site.icons import icon
 
 REASON_MOST = 500
 REFUSALS_TOLD = 5
-ASKED_MOST = 2_000
-"""Rows of one verb that asks for a reason: each is a field of the form, and a command of its own."""
+ROWS_MOST = 2_000
+"""Of a verb on tasks, where "select all" may mean millions, and of one that asks for a reason: each is a field of its form."""
+PART_MOST = 200
+"""Commands of one post: the calls of agents wait while it is applied."""
 
 BADGES = {
     "idle": ("badge-calm", "check"),
@@ -65,27 +68,43 @@ class Window(window.Window):
     def perform(
         self, request: HttpRequest, rows: Sequence[Model], verb: Callable[[Any, Caller], object], *, done: str
     ) -> None:
-        """`verb` for each row and the operator; says how many were `done` ("paused") and why others were not.
+        """`verb` for each row and the operator; says how many were `done` ("paused") and why others were not."""
+        self.perform_in_parts(request, rows, lambda part, by: [verb(part[0], by)], done=done, size=1)
+
+    def perform_in_parts(
+        self,
+        request: HttpRequest,
+        rows: Iterable[Model],
+        verb: Callable[[list[Any], Caller], Sequence[object]],
+        *,
+        done: str,
+        size: int = PART_MOST,
+    ) -> None:
+        """As `perform`, by a verb that takes several rows and answers for each, with its refusal if there is one.
 
         Stops at the first failure of the log itself: the others would wait for it one by one.
         """
-        by, changed, refusals = caller_in_admin(request.user), 0, []
-        for row in rows:
+        by, changed, refusals, left = caller_in_admin(request.user), 0, [], iter(rows)
+        while part := list(islice(left, size)):
             try:
-                verb(row, by)
-                changed += 1
+                answers = verb(part, by)
             except (NotAvailable, OutcomeUnknown) as error:
+                which = f"{part[0]} and {len(part) - 1} more" if part[1:] else part[0]
                 known = (
                     "nothing more was changed"
                     if isinstance(error, NotAvailable)
-                    else f"{row} may have changed"
+                    else f"{which} may have changed"
                 )
                 messages.error(request, f"No answer from the cluster: {known}. Try again in a moment.")
                 break
-            except RejectedError as error:
-                refusals.append(f"{row}: {error.detail}.")
             except CoordinationError as error:
-                refusals.append(f"{row}: {str(error).removesuffix('.')}.")
+                answers = [error] * len(part)
+            for row, answer in zip(part, answers, strict=True):
+                if isinstance(answer, CoordinationError):
+                    why = answer.detail if isinstance(answer, RejectedError) else str(answer)
+                    refusals.append(f"{row}: {why.removesuffix('.')}.")
+                else:
+                    changed += 1
         for refusal in refusals[:REFUSALS_TOLD]:
             messages.warning(request, refusal)
         if untold := refusals[REFUSALS_TOLD:]:
@@ -108,7 +127,7 @@ class Window(window.Window):
             "warning": warning,
             "verb": verb,
             "action": action,
-            "rows": list(rows[:ASKED_MOST]),
+            "rows": list(rows[:ROWS_MOST]),
             "count": rows.count(),
             "checkbox_name": ACTION_CHECKBOX_NAME,
             "is_missing": bool(request.POST.get("confirmed")),

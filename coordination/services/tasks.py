@@ -2,6 +2,7 @@
 
 import json
 import uuid
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -9,7 +10,7 @@ from typing import Any
 
 import msgspec
 from django.db import Error as DatabaseError
-from django.db import connection
+from django.db import connection, transaction
 from django.utils import timezone
 
 from coordination.access import Caller
@@ -23,7 +24,7 @@ from coordination.errors import (
 from coordination.machine import commands
 from coordination.machine.kinds import RejectionCode, TaskStatus
 from coordination.machine.outcomes import ClaimAnswer, CompletedAnswer, Grant, Rejected, TaskAnswer
-from coordination.models import DistributedTask
+from coordination.models import DistributedTask, ProjectionState, TaskAttempt
 from coordination.offers import dependencies_of, depends_of, spec_of
 from coordination.selectors import projected_revision, wait_until_projected
 from coordination.services.enqueueing import sessions_named
@@ -110,6 +111,10 @@ def _change(outcome: Outcome) -> TaskChange:
     )
 
 
+def _change_or_refusal(outcome: Outcome) -> TaskChange | RejectedError:
+    return refusal(outcome) if isinstance(outcome, Rejected) else _change(outcome)
+
+
 # In the queue
 
 
@@ -176,21 +181,44 @@ def retry(task_id: uuid.UUID, *, by: Caller) -> TaskChange:
 
     Raises RejectedError `conflict` while a dependency that would fail it is failed or cancelled itself.
     """
-    # An old one may be about to be deleted: changed now, it is old no more.
-    DistributedTask.objects.filter(pk=task_id).update(updated_at=timezone.now())
-    seen_revision = projected_revision()  # before the row is read
-    task = _row_of(task_id)
-    command = commands.TaskRetry(
-        request_id=id_or_fresh(by.request_id),
-        actor=by.actor,
-        task_id=str(task_id),
-        spec=spec_of(task),
-        row_status=TaskStatus(task.status),
-        seen_revision=seen_revision,
-        attempts=task.attempts.count(),
-        **depends_of(dependencies_of([task_id])[task_id]),
-    )
-    return _change(submit([command], by)[0])
+    command = _retry_commands([task_id], by.actor).get(task_id)
+    if command is None:
+        raise NotFound("task", task_id)
+    return _change(submit([msgspec.structs.replace(command, request_id=id_or_fresh(by.request_id))], by)[0])
+
+
+def retry_many(task_ids: Sequence[uuid.UUID], *, by: Caller) -> list[TaskChange | CoordinationError]:
+    """As `retry` for one after the other, in one post: the change or the refusal for each. The request's id is not used."""
+    wishes = _retry_commands(task_ids, by.actor)
+    answers = dict(zip(wishes, map(_change_or_refusal, submit(list(wishes.values()), by)), strict=True))
+    return [answers.get(task_id) or NotFound("task", task_id) for task_id in task_ids]
+
+
+def _retry_commands(task_ids: Sequence[uuid.UUID], actor: str) -> dict[uuid.UUID, commands.TaskRetry]:
+    """In their order, for those that have a row."""
+    rows = DistributedTask.objects.filter(pk__in=task_ids)
+    with transaction.atomic():
+        if len(task_ids) > 1:  # the projection writes these rows in an order of its own: take turns
+            ProjectionState.objects.select_for_update().filter(pk=1).first()
+        # An old one may be about to be deleted: changed now, it is old no more.
+        rows.update(updated_at=timezone.now())
+    seen_revision = projected_revision()  # before the rows are read
+    tasks = rows.select_related("target_session").defer("task_data", "result").in_bulk()
+    attempts = Counter(TaskAttempt.objects.filter(task_id__in=task_ids).values_list("task_id", flat=True))
+    dependencies = dependencies_of(task_ids)
+    return {
+        task.pk: commands.TaskRetry(
+            request_id=id_or_fresh(b""),
+            actor=actor,
+            task_id=str(task.pk),
+            spec=spec_of(task),
+            row_status=TaskStatus(task.status),
+            seen_revision=seen_revision,
+            attempts=attempts[task.pk],
+            **depends_of(dependencies[task.pk]),
+        )
+        for task in filter(None, map(tasks.get, task_ids))
+    }
 
 
 @verb(answers=_change)
@@ -199,6 +227,17 @@ def cancel(task_id: uuid.UUID, *, by: Caller, reason: str = "") -> commands.Task
     return commands.TaskCancel(
         request_id=id_or_fresh(by.request_id), actor=by.actor, task_id=str(task_id), reason=reason
     )
+
+
+def cancel_many(
+    task_ids: Sequence[uuid.UUID], *, by: Caller, reason: str
+) -> list[TaskChange | CoordinationError]:
+    """As `retry_many`, of `cancel`."""
+    wishes = [
+        commands.TaskCancel(request_id=id_or_fresh(b""), actor=by.actor, task_id=str(task_id), reason=reason)
+        for task_id in task_ids
+    ]
+    return [_change_or_refusal(outcome) for outcome in submit(wishes, by)]
 
 
 def _row_of(task_id: uuid.UUID) -> DistributedTask:

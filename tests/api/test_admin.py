@@ -565,8 +565,10 @@ def test_of_too_many_tasks_the_oldest_are_requeued(client, operator, fleet, monk
     DistributedTask.objects.all().delete()
     tasks = [DistributedTask.objects.create(idempotency_key=key, status="failed") for key in "abc"]
     retried = []
-    monkeypatch.setattr(services, "retry", lambda task_id, by: retried.append(task_id))
-    monkeypatch.setattr("coordination.admin.tasks.REQUEUED_MOST", 2)
+    monkeypatch.setattr(
+        services, "retry_many", lambda task_ids, by: [retried.append(one) for one in task_ids]
+    )
+    monkeypatch.setattr("coordination.admin.tasks.ROWS_MOST", 2)
 
     answer = client.post(
         reverse("admin:coordination_distributedtask_changelist"),

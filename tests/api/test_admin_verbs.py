@@ -91,6 +91,22 @@ def test_a_chain_that_failed_is_requeued_at_once_and_runs_in_its_order(site, ope
         site.agent("POST", f"tasks/{task_id}/complete", {"claim_token": tasks[0]["claim_token"]})
 
 
+def test_many_tasks_are_cancelled_and_requeued_with_few_posts(site, operator, name, monkeypatch):
+    made = [site.task(name("t"))["id"] for _ in range(5)]
+    projected(site)
+    submit = Mock(wraps=services.tasks.submit)
+    monkeypatch.setattr(services.tasks, "submit", submit)
+
+    cancelled = act(operator, "distributedtask", "cancel", *made[1:], confirmed="1", reason="bad batch")
+    projected(site)
+    requeued = act(operator, "distributedtask", "requeue", *made)
+
+    assert "4 tasks were cancelled" in cancelled
+    assert "4 tasks were requeued" in requeued
+    assert f"task {made[0]} is pending" in requeued
+    assert [len(call.args[0]) for call in submit.call_args_list] == [4, 5]
+
+
 def test_a_refused_verb_says_why(site, operator, name):
     made = site.task(name("t"))
     projected(site)
