@@ -215,7 +215,8 @@ class TaskAdmin(Window):
 
     @admin.action(description="Cancel", permissions=["act"])
     def cancel(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> HttpResponse | None:
-        """Cancel each, with a reason."""
+        """Cancel each, with a reason; the newest first, for one whose dependency went before it would fail instead."""
+        tasks = tasks.order_by("-created_at", "-id")
         reason = self.ask(
             request,
             tasks,

@@ -12,6 +12,7 @@ from django.urls import reverse
 
 from coordination import services
 from coordination.errors import NotAvailable
+from gaia_site.needs_now import OLDEST_TASK_FIRST
 from tests.cluster import eventually
 
 
@@ -89,6 +90,21 @@ def test_a_chain_that_failed_is_requeued_at_once_and_runs_in_its_order(site, ope
         tasks = site.agent("POST", "tasks/claim", wish | {"task_types": [kind]}).json()["tasks"]
         assert [task["id"] for task in tasks] == [task_id]
         site.agent("POST", f"tasks/{task_id}/complete", {"claim_token": tasks[0]["claim_token"]})
+
+
+def test_a_chain_is_cancelled_whole_also_from_a_list_that_has_the_oldest_first(site, operator, name):
+    chain: list[str] = []
+    for step in ("build", "test", "deploy"):
+        chain.append(site.task(name(step), depends_on=chain[-1:])["id"])
+    projected(site)
+
+    answer = operator.post(
+        f"{reverse('admin:coordination_distributedtask_changelist')}?{OLDEST_TASK_FIRST}",
+        {"action": "cancel", "_selected_action": chain, "confirmed": "1", "reason": "not needed"},
+        follow=True,
+    )
+
+    assert "3 tasks were cancelled" in answer.text
 
 
 def test_many_tasks_are_cancelled_and_requeued_with_few_posts(site, operator, name, monkeypatch):
