@@ -1001,6 +1001,8 @@ class Worker:
         else:
             self._fatal = error
             self._claiming_stops.set()
+            if error.slug == "not-authenticated":  # no report will be heard, and others get the tasks
+                self._everything_stops.set()
 
     def _lose_lease(self, error: AgentError, lease_token: int) -> None:
         """The lease is over, and with it every claim: stop their work, and register anew if there shall be more.

@@ -434,6 +434,20 @@ def test_a_draining_session_that_loses_its_lease_stops_its_task(server, agent, t
     assert len(server.heard("POST sessions")) == 1
 
 
+def test_a_worker_whose_key_is_revoked_stops_its_task(server, agent, tmp_path):
+    """Its lease runs out unseen: the command worked on beside the one of whoever got the task next."""
+    pid = tmp_path / "pid"
+    server.works(task(1))
+    revoked = problem(401, "not-authenticated")
+    server.on("POST sessions/ann/heartbeat", lambda _: revoked if pid.exists() else (200, {}, ALIVE))
+
+    status, out, _ = agent.begin("run", "--json", "--", *slow(pid)).end()
+
+    assert status == gaia_agent.DENIED
+    assert "handed_back" in out
+    assert not server.heard("POST tasks/t1/complete")
+
+
 def test_a_paused_session_claims_nothing_until_it_is_resumed(server, agent):
     server.works(task(1)).on("POST sessions", (201, {}, GRANTED | {"status": "paused"}))
     server.on("POST sessions/ann/heartbeat", *[ALIVE | {"status": "paused"}] * 3, ALIVE | {"status": "idle"})
