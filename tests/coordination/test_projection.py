@@ -3,6 +3,7 @@
 import threading
 import uuid
 from contextlib import nullcontext
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
@@ -15,13 +16,17 @@ from coordination.machine.commands import (
     LockAcquire,
     RevisionRaise,
     SessionDeregister,
+    SessionFailure,
     SessionRegister,
+    SessionTransition,
+    SessionUpdate,
     TaskClaim,
     TaskComplete,
     TaskEnqueue,
     TaskFail,
     TaskSpec,
 )
+from coordination.machine.kinds import SessionStatus, Tier
 from coordination.machine.policy import Policy
 from coordination.machine.state import State, state_of
 from coordination.models import (
@@ -37,7 +42,7 @@ from coordination.models import (
 )
 from coordination.projection import Author, Behind, Gap, project, read_watermark, reconcile
 from tests.cluster import without_shared_node
-from tests.coordination.histories import LESSONS, TASKS, History
+from tests.coordination.histories import BASE_MS, LESSONS, NAMES, TASKS, History
 
 pytestmark = pytest.mark.django_db
 
@@ -443,3 +448,53 @@ def test_two_projectors_take_turns_and_write_everything_once():
     assert read_watermark().revision == history.state.revision
     assert CoordinationEvent.objects.count() == sum(one.event.audited for one in history.events)
     assert connection.settings_dict["NAME"]
+
+
+able = st.lists(st.sampled_from(["git", "gpu", "sql"]), max_size=3).map(tuple)
+fates = st.sampled_from(["idle", "paused", "draining", "failed", "gone", "changed"])
+offers = st.lists(st.tuples(st.sampled_from(Tier), able, fates), min_size=3, max_size=3)
+wishes = st.lists(
+    st.tuples(st.sampled_from(["", "", *NAMES]), st.sampled_from(["", *Tier]), able), max_size=8
+)
+
+
+@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(offers=offers, wishes=wishes)
+def test_the_rows_that_suit_no_session_are_the_tasks_that_the_machine_would_give_to_none(offers, wishes):
+    """`suiting_no_session` says the rules of fit a second time. Who is paused or draining still counts."""
+    history = History()
+    history.tick(0)
+    for number, (name, (tier, has, fate)) in enumerate(zip(NAMES, offers, strict=True), 1):
+        session_id = str(uuid.UUID(int=number))
+        history.wish(SessionRegister(session_id=session_id, session_name=name, tier=tier, capabilities=has))
+        if fate == "gone":
+            history.wish(SessionDeregister(session_name=name))
+        elif fate == "failed":
+            history.wish(SessionFailure(session_name=name, reason="x"))
+        elif fate == "changed":
+            history.wish(SessionUpdate(session_name=name, capabilities=("gpu",)))
+        else:
+            history.wish(SessionTransition(session_name=name, to=SessionStatus(fate)))
+    with transaction.atomic():
+        ClaudeSession.objects.update(status="offline")  # those that a running node has shown
+        project(history.events, US)
+        for task_id, (target, tier, needs) in zip(TASKS, wishes, strict=False):
+            DistributedTask.objects.create(
+                pk=task_id,
+                idempotency_key=task_id,
+                target_session=ClaudeSession.objects.by_name(target) if target else None,
+                required_tier=tier,
+                required_capabilities=list(needs),
+            )
+            spec = TaskSpec(task_type="t", target_session=target, tier=tier, required_capabilities=needs)
+            history.wish(TaskEnqueue(task_id=task_id, spec=spec))
+        unsuited = DistributedTask.objects.suiting_no_session(datetime.fromtimestamp(BASE_MS / 1000, UTC))
+        found = {str(task.pk) for task in unsuited.filter(pk__in=TASKS)}
+        transaction.set_rollback(True)
+
+    for name, (_, _, fate) in zip(NAMES, offers, strict=True):
+        if fate in ("paused", "draining"):
+            history.wish(SessionTransition(session_name=name, to=SessionStatus.IDLE))
+        history.wish(SessionUpdate(session_name=name, max_concurrent_tasks=len(TASKS)))
+        history.wish(TaskClaim(session_name=name, lease_token=history.lease_of(name), max_tasks=len(TASKS)))
+    assert found == {task_id for task_id in TASKS[: len(wishes)] if not history.token_of(task_id)}
