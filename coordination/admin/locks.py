@@ -44,10 +44,12 @@ class LockAdmin(Window):
         )
         if isinstance(reason, HttpResponse):
             return reason
-        self.perform(
+        self.perform_in_parts(
             request,
             locks,
-            lambda row, by: services.force_release_lock(row.lock_key, reason, by=by),
+            lambda part, by: services.force_release_lock.for_each(
+                [row.lock_key for row in part], reason, by=by
+            ),
             done="freed",
         )
         return None

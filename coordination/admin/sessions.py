@@ -238,31 +238,28 @@ class SessionAdmin(Window):
     @admin.action(description="Pause: keep tasks, take no more", permissions=["act"])
     def pause(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
         """Pause each."""
-        self.perform(
-            request,
-            sessions,
-            lambda row, by: services.pause_session(row.session_name, by=by),
-            done="paused",
-        )
+        self._set_status(request, sessions, "paused", done="paused")
 
     @admin.action(description="Resume: take tasks again", permissions=["act"])
     def resume(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
         """Resume each."""
-        self.perform(
-            request,
-            sessions,
-            lambda row, by: services.resume_session(row.session_name, by=by),
-            done="resumed",
-        )
+        self._set_status(request, sessions, "idle", done="resumed")
 
     @admin.action(description="Drain: finish tasks, take no more", permissions=["act"])
     def drain(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
         """Drain each."""
-        self.perform(
+        self._set_status(request, sessions, "draining", done="told to drain")
+
+    def _set_status(
+        self, request: HttpRequest, sessions: QuerySet[ClaudeSession], to: str, *, done: str
+    ) -> None:
+        self.perform_in_parts(
             request,
             sessions,
-            lambda row, by: services.drain_session(row.session_name, by=by),
-            done="told to drain",
+            lambda part, by: services.set_session_status.for_each(
+                [row.session_name for row in part], to, by=by
+            ),
+            done=done,
         )
 
     @admin.action(description="Mark as failed: give its tasks to others", permissions=["act"])
@@ -279,10 +276,10 @@ class SessionAdmin(Window):
         )
         if isinstance(reason, HttpResponse):
             return reason
-        self.perform(
+        self.perform_in_parts(
             request,
             sessions,
-            lambda row, by: services.fail_session(row.session_name, reason, by=by),
+            lambda part, by: services.fail_sessions([row.session_name for row in part], reason, by=by),
             done="marked as failed",
         )
         return None

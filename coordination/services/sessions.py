@@ -30,6 +30,7 @@ from coordination.services.submitting import (
     submit,
     submit_async,
     submit_one,
+    verb,
 )
 from gaia_site.background import Folded
 from gaia_site.bodies import stored_bytes
@@ -334,16 +335,18 @@ def set_session_health(session_name: str, health: str, *, by: Caller) -> Session
     return _grant(submit([command], by)[0])
 
 
-def set_session_status(session_name: str, to: str, *, by: Caller, reason: str = "") -> SessionGrant:
+@verb(answers=_grant)
+def set_session_status(
+    session_name: str, to: str, *, by: Caller, reason: str = ""
+) -> commands.SessionTransition:
     """Pause (`paused`), drain (`draining`) or resume (`idle`); other transitions are refused."""
-    command = commands.SessionTransition(
+    return commands.SessionTransition(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
         session_name=session_name,
         to=_kind(SessionStatus, to, "status"),
         reason=reason,
     )
-    return _grant(submit([command], by)[0])
 
 
 def pause_session(session_name: str, *, by: Caller) -> SessionGrant:
@@ -363,11 +366,18 @@ def drain_session(session_name: str, *, by: Caller) -> SessionGrant:
 
 def fail_session(session_name: str, reason: str, *, by: Caller) -> Released:
     """Fail a session: its claims are requeued with the retry counted, its locks freed."""
-    command = commands.SessionFailure(
+    answer, revision = _fail(session_name, reason, by=by)
+    return Released(session_name, answer.requeued, answer.failed, revision)
+
+
+@verb(answers=lambda outcome: accepted(outcome, ReleaseAnswer))
+def _fail(session_name: str, reason: str, *, by: Caller) -> commands.SessionFailure:
+    return commands.SessionFailure(
         request_id=id_or_fresh(by.request_id), actor=by.actor, session_name=session_name, reason=reason
     )
-    answer, revision = submit_one(command, by, ReleaseAnswer)
-    return Released(session_name, answer.requeued, answer.failed, revision)
+
+
+fail_sessions = _fail.for_each
 
 
 def requeue_session_tasks(session_id: uuid.UUID, *, by: Caller) -> int:

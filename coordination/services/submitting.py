@@ -7,7 +7,7 @@ import re
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Generic, ParamSpec, TypeVar, cast
+from typing import Any, Generic, ParamSpec, TypeVar, cast
 
 from coordination.access import Caller
 from coordination.errors import RejectedError
@@ -43,6 +43,15 @@ class Verb(Generic[Arguments, Value]):
         """The same; commands that come together share a post."""
         (outcome,) = await submit_async([self._command_of(*args, **kwargs)], cast("Caller", kwargs["by"]))
         return self._read(outcome)
+
+    def for_each(
+        self, firsts: Sequence[object], *args: Any, by: Caller, **kwargs: Any
+    ) -> list[Value | RejectedError]:
+        """As one call after the other with each of these as its first argument, in one post: the answer or the refusal of each."""
+        assert not by.request_id, "all but the first would be taken for its repetitions"
+        command_of = cast("Callable[..., AnyCommand]", self._command_of)
+        outcomes = submit([command_of(first, *args, by=by, **kwargs) for first in firsts], by)
+        return [refusal(one) if isinstance(one, Rejected) else self._read(one) for one in outcomes]
 
 
 def verb(

@@ -229,17 +229,6 @@ def cancel(task_id: uuid.UUID, *, by: Caller, reason: str = "") -> commands.Task
     )
 
 
-def cancel_many(
-    task_ids: Sequence[uuid.UUID], *, by: Caller, reason: str
-) -> list[TaskChange | CoordinationError]:
-    """As `retry_many`, of `cancel`."""
-    wishes = [
-        commands.TaskCancel(request_id=id_or_fresh(b""), actor=by.actor, task_id=str(task_id), reason=reason)
-        for task_id in task_ids
-    ]
-    return [_change_or_refusal(outcome) for outcome in submit(wishes, by)]
-
-
 def _row_of(task_id: uuid.UUID) -> DistributedTask:
     task = DistributedTask.objects.select_related("target_session").filter(pk=task_id).first()
     if task is None:

@@ -12,6 +12,7 @@ from django.urls import reverse
 
 from coordination import services
 from coordination.errors import NotAvailable
+from coordination.log.client import NodeClient
 from gaia_site.needs_now import OLDEST_TASK_FIRST
 from tests.cluster import eventually
 
@@ -22,6 +23,20 @@ def operator(site, client, name):
     client.force_login(user)
     yield client
     user.delete()
+
+
+@pytest.fixture
+def posts(monkeypatch):
+    """How many commands each post of an admin's verb had."""
+    sizes, submit = [], NodeClient.submit
+
+    def counted(self, commands, **more):
+        if commands and commands[0].actor.startswith("admin:"):
+            sizes.append(len(commands))
+        return submit(self, commands, **more)
+
+    monkeypatch.setattr(NodeClient, "submit", counted)
+    return sizes
 
 
 def act(client, model, action, *keys, **more):
@@ -107,11 +122,9 @@ def test_a_chain_is_cancelled_whole_also_from_a_list_that_has_the_oldest_first(s
     assert "3 tasks were cancelled" in answer.text
 
 
-def test_many_tasks_are_cancelled_and_requeued_with_few_posts(site, operator, name, monkeypatch):
+def test_many_tasks_are_cancelled_and_requeued_with_few_posts(site, operator, name, posts):
     made = [site.task(name("t"))["id"] for _ in range(5)]
     projected(site)
-    submit = Mock(wraps=services.tasks.submit)
-    monkeypatch.setattr(services.tasks, "submit", submit)
 
     cancelled = act(operator, "distributedtask", "cancel", *made[1:], confirmed="1", reason="bad batch")
     projected(site)
@@ -120,7 +133,20 @@ def test_many_tasks_are_cancelled_and_requeued_with_few_posts(site, operator, na
     assert "4 tasks were cancelled" in cancelled
     assert "4 tasks were requeued" in requeued
     assert f"task {made[0]} is pending" in requeued
-    assert [len(call.args[0]) for call in submit.call_args_list] == [4, 5]
+    assert posts == [4, 5]
+
+
+def test_so_are_many_sessions_and_locks(site, operator, name, posts):
+    sessions, locks = [site.session(name("s"))["id"] for _ in range(3)], [name("lock") for _ in range(2)]
+    for key in locks:
+        site.agent("POST", f"locks/{key}/acquire", {"owner_id": "a", "ttl_s": 600})
+    projected(site)
+    why = {"confirmed": "1", "reason": "stuck"}
+
+    assert "3 sessions were paused" in act(operator, "claudesession", "pause", *sessions)
+    assert "3 sessions were marked" in act(operator, "claudesession", "mark_failed", *sessions, **why)
+    assert "2 locks were freed" in act(operator, "distributedlock", "force_release", *locks, **why)
+    assert posts == [3, 3, 2]
 
 
 def test_a_refused_verb_says_why(site, operator, name):
