@@ -349,21 +349,6 @@ def set_session_status(
     )
 
 
-def pause_session(session_name: str, *, by: Caller) -> SessionGrant:
-    """It keeps its tasks and takes no more until resumed."""
-    return set_session_status(session_name, "paused", by=by)
-
-
-def resume_session(session_name: str, *, by: Caller) -> SessionGrant:
-    """It takes tasks again, also after it was failed."""
-    return set_session_status(session_name, "idle", by=by)
-
-
-def drain_session(session_name: str, *, by: Caller) -> SessionGrant:
-    """It finishes what it has and takes no more."""
-    return set_session_status(session_name, "draining", by=by)
-
-
 def fail_session(session_name: str, reason: str, *, by: Caller) -> Released:
     """Fail a session: its claims are requeued with the retry counted, its locks freed."""
     answer, revision = _fail(session_name, reason, by=by)

@@ -392,7 +392,7 @@ def test_a_member_that_has_failed_is_not_one_that_may_fail(answered_by, seen_s, 
             for number, ago_s in enumerate(seen_s, 1)
         ),
     ]
-    status = SimpleNamespace(role=answered_by, leader="n0", healthy=True, members=members)
+    status = SimpleNamespace(role=answered_by, leader="n0", trouble="", members=members)
 
     assert sentence_of(status).endswith(f": n0 leads, {words}.")
 

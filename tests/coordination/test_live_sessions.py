@@ -138,11 +138,11 @@ def test_an_orderly_goodbye_gives_tasks_and_locks_back():
 def test_status_changes_go_the_allowed_ways_only():
     grant = registered()
 
-    paused = services.pause_session(grant.session_name, by=CALLER)
+    paused = services.set_session_status(grant.session_name, "paused", by=CALLER)
     assert session_row(grant.session_name, paused.revision).status == "paused"
-    resumed = services.resume_session(grant.session_name, by=CALLER)
+    resumed = services.set_session_status(grant.session_name, "idle", by=CALLER)
     assert session_row(grant.session_name, resumed.revision).status == "idle"
-    drained = services.drain_session(grant.session_name, by=CALLER)
+    drained = services.set_session_status(grant.session_name, "draining", by=CALLER)
     assert session_row(grant.session_name, drained.revision).status == "draining"
 
     with pytest.raises(RejectedError):
@@ -169,7 +169,7 @@ def test_health_set_to_healthy_forgets_failures_in_a_row():
 def test_a_heartbeat_renews_the_lease_and_leaves_the_status_alone():
     """Heartbeats once set every session idle, also paused and failed ones."""
     grant = registered()
-    services.pause_session(grant.session_name, by=CALLER)
+    services.set_session_status(grant.session_name, "paused", by=CALLER)
 
     beat = services.record_heartbeat(Heartbeat(grant.session_name, grant.lease_token, load=0.5), by=CALLER)
 
@@ -232,9 +232,9 @@ def test_failing_a_session_requeues_its_tasks_with_the_retry_counted_and_frees_i
 @pytest.mark.parametrize(
     "change",
     [
-        lambda grant, by: services.pause_session(grant.session_name, by=by),
-        lambda grant, by: services.resume_session(grant.session_name, by=by),
-        lambda grant, by: services.drain_session(grant.session_name, by=by),
+        lambda grant, by: services.set_session_status(grant.session_name, "paused", by=by),
+        lambda grant, by: services.set_session_status(grant.session_name, "idle", by=by),
+        lambda grant, by: services.set_session_status(grant.session_name, "draining", by=by),
         lambda grant, by: services.set_session_health(grant.session_name, "degraded", by=by),
         lambda grant, by: services.requeue_session_tasks(grant.id, by=by),
     ],
@@ -277,7 +277,7 @@ def test_three_failures_in_a_row_stop_a_session_until_it_is_resumed():
     assert session_row(grant.session_name, change.revision).status == "failed"
     found = services.claim(grant.session_name, grant.lease_token, by=CALLER)
     assert (found.tasks, found.reason) == ((), "failed")
-    resumed = services.resume_session(grant.session_name, by=CALLER)
+    resumed = services.set_session_status(grant.session_name, "idle", by=CALLER)
     assert session_row(grant.session_name, resumed.revision).can_take_task()
 
 
