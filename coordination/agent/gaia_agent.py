@@ -774,6 +774,7 @@ class Work:
         self.task = task
         self.id = str(task["id"])
         self.token = int(task["claim_token"])
+        self.renewed_every_s = task.get("claim_expires_in_s", math.inf) / 3  # an older server does not say
         self.cancelled = threading.Event()  # the claim is void: stop, and report nothing
         self.child: Child | None = None
         self.is_waiting = False  # its command said "not now"
@@ -1113,8 +1114,21 @@ class Worker:
 
     # Staying alive
 
+    def _rest(self) -> bool:
+        """Until the next heartbeat, which a short claim needs sooner than the lease; False at the end."""
+        begun = time.monotonic()
+
+        def is_over() -> bool:
+            with self._lock:
+                pauses_s = [work.renewed_every_s for work in self._running if not work.cancelled.is_set()]
+            rested_s = time.monotonic() - begun
+            return self._everything_stops.is_set() or rested_s > max(0.05, min(pauses_s, default=math.inf))
+
+        _sleep(self._interval_s, is_over)
+        return not self._everything_stops.is_set()
+
     def _keep_alive(self) -> None:
-        while not self._everything_stops.wait(self._interval_s):
+        while self._rest():
             with self._lock:
                 progress = [work.progress() for work in self._running]
             lease_token = self._session.lease_token

@@ -216,6 +216,7 @@ class ClaimedTaskSerializer(serializers.Serializer):
     attempt = serializers.IntegerField()
     claim_token = serializers.IntegerField()
     claim_expires_at = serializers.DateTimeField()
+    claim_expires_in_s = serializers.FloatField(help_text="The same for who has another clock.")
     lesson_id = serializers.UUIDField(allow_null=True)
     timeout_s = serializers.FloatField(allow_null=True)
     retry_count = serializers.IntegerField()
@@ -697,6 +698,7 @@ def claim_answer(claimed: services.ClaimedTasks) -> dict[str, Any]:
             "attempt": task.attempt,
             "claim_token": task.claim_token,
             "claim_expires_at": task.claim_expires_at,
+            "claim_expires_in_s": task.claim_expires_in_s,
             "lesson_id": task.lesson_id,
             "timeout_s": task.timeout_s,
             "retry_count": task.retry_count,

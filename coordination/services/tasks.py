@@ -61,6 +61,7 @@ class ClaimedTask(msgspec.Struct, frozen=True):
     attempt: int
     claim_token: int
     claim_expires_at: datetime
+    claim_expires_in_s: float
     lesson_id: uuid.UUID | None
     timeout_s: float | None
     retry_count: int
@@ -349,6 +350,7 @@ def _claimed(grant: Grant, payloads: Payloads) -> ClaimedTask:
         attempt=grant.attempt,
         claim_token=grant.claim_token,
         claim_expires_at=in_ms(grant.ttl_ms),
+        claim_expires_in_s=grant.ttl_ms / 1000,
         lesson_id=uuid.UUID(grant.lesson_id) if grant.lesson_id else None,
         timeout_s=grant.timeout_ms / 1000 if grant.timeout_ms else None,
         retry_count=grant.retry_count,

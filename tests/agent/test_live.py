@@ -61,6 +61,15 @@ def test_the_steps_by_hand(live):
     assert seen(live, task_id)["result"] == {"lines": 3}
 
 
+def test_a_claim_says_how_long_it_lasts_to_who_has_another_clock(live):
+    enqueue(live, 1, claim_ttl_s=45)
+    live.register()
+
+    claimed = live("claim", "--json", "--wait", "10", "--task-type", live.task_type)
+
+    assert json.loads(claimed.stdout)["tasks"][0]["claim_expires_in_s"] == 45
+
+
 def test_another_name_is_advised_only_where_the_name_is_taken(live, tmp_path):
     live.register()
     for number in range(2):

@@ -30,6 +30,10 @@ def slow(path, seconds=30):
     return [sys.executable, "-c", program]
 
 
+def until_there_is(path):
+    return ["sh", "-c", f"until [ -e {path} ]; do sleep 0.05; done"]
+
+
 def kinds(events):
     return [event["event"] for event in events]
 
@@ -222,6 +226,20 @@ def test_a_claim_that_became_void_is_not_worked_on(server, agent):
 
     assert "report_refused" in kinds(events)
     assert not server.heard("POST tasks/t1/complete")
+
+
+def test_a_claim_that_is_shorter_than_the_pause_between_heartbeats_is_renewed(server, agent, tmp_path):
+    server.works(task(1, claim_expires_in_s=0.5))
+    server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 3600}))
+    worker = agent.begin("run", "--json", "--max-tasks", "1", "--", *until_there_is(tmp_path / "go"))
+
+    try:
+        (beat, *_) = eventually(lambda: server.heard("POST sessions/ann/heartbeat")[1:], "two heartbeats")
+    finally:
+        (tmp_path / "go").touch()
+
+    assert beat.body["progress"] == [{"task_id": "t1", "claim_token": 101}]
+    assert "completed" in kinds(worker.events())
 
 
 def test_it_beats_with_progress_while_a_command_works(server, agent):
