@@ -834,6 +834,7 @@ class Worker:
         self._claiming_stops = threading.Event()
         self._everything_stops = threading.Event()
         self._stood_down = ""  # "paused" or "failed": wait for the word to go on
+        self._is_draining = False  # that word may still come, until the last task is done
         self._left = arguments.max_tasks or None
         self._idle_since = time.monotonic()
         self._nothing_at = 0.0  # when the server last said that there is no task
@@ -901,14 +902,15 @@ class Worker:
         stop_at: float | None = None
         while not self._must_stop():
             self._heed_signals()
-            if self._claiming_stops.is_set():
+            if self._claiming_stops.is_set() or self._is_draining:
                 # A claim thread may hang in its long poll: only running commands are waited for, and no outage.
                 with self._lock:
                     if all(work.is_waiting for work in self._running):
                         return
-                stop_at = stop_at or time.monotonic() + self._arguments.drain_s
-                if self._signals and time.monotonic() >= stop_at:
-                    return
+                if self._signals:
+                    stop_at = stop_at or time.monotonic() + self._arguments.drain_s
+                    if time.monotonic() >= stop_at:
+                        return
             elif not any(thread.is_alive() for thread in threads):
                 return
             elif self._is_idle_for_long():
@@ -967,7 +969,7 @@ class Worker:
 
     def _next_task(self) -> dict[str, Any] | None:
         """One claimed task, or None after a while without."""
-        if self._stood_down:
+        if self._stood_down or self._is_draining:
             self._claiming_stops.wait(0.5)
             self._nothing_at = time.monotonic()
             return None
@@ -1017,6 +1019,8 @@ class Worker:
             with self._lock:
                 for work in self._running:
                     work.cancelled.set()
+            if self._is_draining:
+                self._claiming_stops.set()
             if self._claiming_stops.is_set():
                 return
             try:
@@ -1148,12 +1152,12 @@ class Worker:
         if status in ("paused", "failed") and status != self._stood_down:
             self._stood_down = status
             self._tell("paused", status=status, until=f"POST sessions/{self._session.name}/resume")
-        if status in ("idle", "busy") and self._stood_down:
-            self._stood_down = ""
+        if status in ("idle", "busy") and (self._stood_down or self._is_draining):
+            self._stood_down, self._is_draining = "", False
             self._tell("resumed")
-        if status == "draining" and not self._claiming_stops.is_set():
+        if status == "draining" and not (self._is_draining or self._claiming_stops.is_set()):
             self._tell("draining")
-            self._claiming_stops.set()
+            self._is_draining = True
         for directive in directives:
             if directive["kind"] == "cancel_task":
                 self._cancel(directive)

@@ -441,6 +441,29 @@ def test_a_draining_session_finishes_its_task_and_leaves(server, agent):
     assert kinds(events) == ["registered", "claimed", "draining", "completed", "goodbye"]
 
 
+def test_a_draining_session_that_is_resumed_works_on(server, agent, tmp_path):
+    beat = "POST sessions/ann/heartbeat"
+    server.works(task(1), task(2))
+    worker = agent.begin("run", "--json", "--max-tasks", "2", "--", *until_there_is(tmp_path / "go"))
+
+    try:
+        eventually(lambda: server.heard("POST tasks/t1/start"), "a task that runs")
+        server.on(beat, ALIVE | {"status": "draining"}, ALIVE)
+        before = len(server.heard(beat))
+        eventually(lambda: server.heard(beat)[before + 2 :], "a heartbeat after both answers")
+    finally:
+        (tmp_path / "go").touch()
+
+    assert kinds(worker.events())[2:] == [
+        "draining",
+        "resumed",
+        "completed",
+        "claimed",
+        "completed",
+        "goodbye",
+    ]
+
+
 def test_a_draining_session_that_loses_its_lease_stops_its_task(server, agent, tmp_path):
     server.works(task(1))
     lost = problem(409, "lease-expired")
