@@ -1308,22 +1308,29 @@ AFTER_A_TOOL = ("PostToolUse", "PostToolUseFailure")
 HOOK_EVENTS = ("SessionStart", *AFTER_A_TOOL, "Stop", "SessionEnd")
 
 
-def hook_settings(command: str, provider: str) -> dict[str, Any]:
+def hook_settings(command: str, arguments: argparse.Namespace) -> dict[str, Any]:
     """The part of a settings file that calls this program at each event.
 
     `exec` makes the assistant itself its parent, whose life `keep_alive` has the lease follow.
     """
-    timeouts_s, option = dict.fromkeys(HOOK_EVENTS, 10), ""
-    if provider != "claude":
-        option = f" --provider {provider}"
-    if provider == "codex":
+    timeouts_s, options = dict.fromkeys(HOOK_EVENTS, 10), _profile_words(arguments)
+    if arguments.provider == "codex":
         del timeouts_s["PostToolUseFailure"]  # its PostToolUse follows those too
         timeouts_s["SessionEnd"] = 3  # of more it warns at each start
     hooks = {
-        event: {"type": "command", "command": f"exec {command} hook {event}{option}", "timeout": timeout_s}
+        event: {"type": "command", "command": f"exec {command} hook {event}{options}", "timeout": timeout_s}
         for event, timeout_s in timeouts_s.items()
     }
     return {"hooks": {event: [{"hooks": [hook]}] for event, hook in hooks.items()}}
+
+
+def _profile_words(arguments: argparse.Namespace) -> str:
+    """The options that say something else of the session than is said without them, for a shell."""
+    given, plain = vars(arguments), vars(build_parser().parse_args(["hook", "settings"]))
+    names = ("provider", "tier", "lesson", "metadata", "max_concurrent")
+    pairs = [(name.replace("_", "-"), str(given[name])) for name in names if given[name] != plain[name]]
+    pairs += [("capability", one) for one in arguments.capability]
+    return "".join(f" --{name} {shlex.quote(value)}" for name, value in pairs)
 
 
 def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list[str]:
@@ -1812,7 +1819,7 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
     """`hook`: never in the way of the assistant, so it ends well whatever happens."""
     if arguments.event == "settings":
         command = f"python3 {shlex.quote(str(Path(__file__).resolve()))}"
-        sys.stdout.write(json.dumps(hook_settings(command, arguments.provider), indent=2) + "\n")
+        sys.stdout.write(json.dumps(hook_settings(command, arguments), indent=2) + "\n")
         return DONE
     if os.environ.get("GAIA_TASK_ID"):
         return DONE  # `run` started this assistant, and looks after its session and task

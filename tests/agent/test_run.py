@@ -929,6 +929,23 @@ def test_the_settings_are_right_in_a_folder_with_a_name_of_two_words(tmp_path):
     assert shlex.split(command) == ["exec", "python3", str(copy), "hook", "Stop"]
 
 
+def test_the_settings_keep_what_they_were_told_of_the_session(agent):
+    profile = ["--tier", "manager", "--capability", "go", "--capability", "c", "--lesson", "L"]
+    told = agent("hook", "settings", *profile, "--max-concurrent", "2", "--metadata", '{"of": "Ada\'s"}')
+    command = json.loads(told.stdout)["hooks"]["SessionStart"][0]["hooks"][0]["command"]
+
+    arguments = gaia_agent.build_parser().parse_args(shlex.split(command)[3:])
+
+    assert gaia_agent.session_options(arguments) == {
+        "tier": "manager",
+        "provider": "claude",
+        "capabilities": ["go", "c"],
+        "lesson_id": "L",
+        "max_concurrent_tasks": 2,
+        "metadata": {"of": "Ada's"},
+    }
+
+
 def test_the_settings_for_codex_have_its_events_and_its_name(agent):
     hooks = json.loads(agent("hook", "settings", "--provider", "codex").stdout)["hooks"]
 
