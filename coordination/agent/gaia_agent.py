@@ -87,6 +87,10 @@ HOOK_PATIENCE_S = 3.0  # the assistant waits for its hooks
 MCP_CALLS_MOST = 16  # at once
 MCP_TIMEOUT_S = 60.0  # a tool may wait for half of it
 HOOK_PAUSE_S = 60.0  # before a server that was not reached is tried at a tool again
+WAY_BACK = (
+    "this session gets no more tasks: too many in a row failed or ran out, or an operator stopped it. "
+    "Once the cause is mended, have it resumed, or begin anew with `goodbye` and `register`"
+)
 SANDBOXED = (
     "Codex's sandbox has no network: use GAIA's tools by MCP, or ask the user for "
     "sandbox_workspace_write.network_access"
@@ -1708,6 +1712,8 @@ def perform_claim(session: Session, arguments: argparse.Namespace, printer: Prin
         for task in answer["tasks"]
     ]
     printer.answer(answer, "\n".join(lines) or f"nothing: {answer.get('reason', '')}")
+    if answer.get("reason") == "failed":
+        printer.remark(WAY_BACK)
     return DONE if answer["tasks"] else NOTHING
 
 

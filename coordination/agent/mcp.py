@@ -52,6 +52,12 @@ Keep the lease_token and each claim_token: they prove that you still hold what y
 Before you change something that others may change too, such as a file, acquire_lock it, and release_lock it after.
 """
 
+WAY_BACK = (
+    "Your session gets no more tasks: too many in a row failed or ran out, or an operator stopped it. Waiting does not "
+    "help. Tell your user. When they say to go on: leave, and register_session without a lease_token."
+)
+"""Not at once and by itself: a failed session is what keeps a broken agent from emptying the queue."""
+
 SessionName = Annotated[
     str, Field(max_length=255, description="Your name, unique among all agents, such as alice/refactoring.")
 ]
@@ -181,7 +187,8 @@ async def claim_tasks(
     # A claim that ran out puts its task first in the queue: a model would read "take it" and "drop it" in one answer.
     taken = {task["id"] for task in claimed["tasks"]}
     told = [one for one in heard["directives"] if one["kind"] != "cancel_task" or one["task_id"] not in taken]
-    return claimed | {"directives": told}
+    advice = {"advice": WAY_BACK} if claimed.get("reason") == "failed" else {}
+    return claimed | {"directives": told} | advice
 
 
 async def report_progress(

@@ -138,6 +138,31 @@ def test_a_model_is_not_told_to_drop_the_task_that_it_is_given(site, name):
     assert [(one["kind"], one["task_id"]) for one in claimed["directives"]] == [("cancel_task", gone)]
 
 
+def test_an_assistant_whose_session_failed_reads_the_way_back(site, name):
+    kind, me = name("back"), name("mcp")
+    made = site.task(name("t"), task_type=kind)
+
+    async def conversation(call, _):
+        async def begin():
+            lease = await call("register_session", session_name=me, provider="claude")
+            return {"session_name": me, "lease_token": lease["lease_token"]}
+
+        held = await begin()
+        assert site.admin("POST", f"sessions/{me}/fail", {}).status == 200
+        stopped = await call("claim_tasks", **held, task_types=[kind])
+        await call("leave", **held)
+        held = await begin()
+        again = await call("claim_tasks", **held, task_types=[kind])
+        await call("leave", **held)
+        return stopped, again
+
+    stopped, again = converse(site, conversation)
+
+    assert "leave, and register_session" in stopped["advice"]
+    assert [task["id"] for task in again["tasks"]] == [made["id"]]
+    assert "advice" not in again
+
+
 def test_who_finds_a_lock_taken_reads_who_has_it(site):
     key = f"repo/{uuid.uuid4().hex[:8]}.py"
 

@@ -489,6 +489,16 @@ def test_a_worker_whose_key_is_revoked_stops_its_task(server, agent, tmp_path):
     assert not server.heard("POST tasks/t1/complete")
 
 
+def test_who_claims_by_hand_for_a_failed_session_reads_the_way_back(server, agent):
+    server.works().on("POST tasks/claim", {"tasks": [], "reason": "failed"})
+    agent.register()
+
+    done = agent("claim")
+
+    assert (done.returncode, done.stdout) == (gaia_agent.NOTHING, "nothing: failed\n")
+    assert "`goodbye` and `register`" in done.stderr
+
+
 def test_a_paused_session_claims_nothing_until_it_is_resumed(server, agent):
     server.works(task(1)).on("POST sessions", (201, {}, GRANTED | {"status": "paused"}))
     server.on("POST sessions/ann/heartbeat", *[ALIVE | {"status": "paused"}] * 3, ALIVE | {"status": "idle"})
