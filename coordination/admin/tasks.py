@@ -19,6 +19,7 @@ from coordination import selectors, services
 from coordination.access import Caller
 from coordination.admin.window import ROWS_MOST, Window, badge
 from coordination.errors import CoordinationError, NotAvailable, NotFound
+from coordination.machine.scoring import MAX_CANDIDATES
 from coordination.models import DistributedTask, TaskAttempt
 from gaia_site.window import StepFilter
 
@@ -200,6 +201,7 @@ class TaskAdmin(Window):
             "answer": answer_of(explained) if explained else "",
             "way_out": WAY_OUT,
             "candidates": _candidates(explained or {}),
+            "most": MAX_CANDIDATES,
         }
         return TemplateResponse(request, "admin/coordination/explain.html", context)
 

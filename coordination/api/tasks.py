@@ -32,6 +32,7 @@ from coordination.api.fields import (
 from coordination.api.refusals import item
 from coordination.errors import CoordinationError, NotFound
 from coordination.machine.kinds import DependencyPolicy
+from coordination.machine.scoring import MAX_CANDIDATES
 from coordination.models import (
     TASK_DATA_BYTES_MAX,
     AttemptOutcome,
@@ -323,7 +324,9 @@ class ExplanationSerializer(serializers.Serializer):
     )
     session_name = serializers.CharField(help_text="Who has it; empty where nobody does.")
     waited_s = serializers.FloatField(allow_null=True, help_text="Since it came; null for a finished task.")
-    candidates = CandidateSerializer(many=True, help_text="The sessions that are there, best first.")
+    candidates = CandidateSerializer(
+        many=True, help_text=f"The sessions that are there, best first; at most {MAX_CANDIDATES}."
+    )
 
 
 class TaskFilter(django_filters.FilterSet):

@@ -240,6 +240,8 @@ def explain(state: State, task_id: str) -> Explanation | None:
         return None
     candidates = [_judge(state, session, task) for session in state.sessions.values() if session.is_online]
     candidates.sort(key=lambda c: (c.score is None, -(c.score.total if c.score else 0), c.session_name))
+    # What stands against the one it is for is the answer, and must not be cut off.
+    candidates.sort(key=lambda c: c.session_name != task.spec.target_session)
     return Explanation(
         task_id=task_id,
         status=task.status.value,
@@ -251,7 +253,11 @@ def explain(state: State, task_id: str) -> Explanation | None:
 
 
 def _judge(state: State, session: Session, task: Task) -> Candidate:
-    reasons = why_not(session, task, state.stamp_ms)
+    # Answers to claims have one word for both kinds of bad health, and are replicated.
+    reasons = tuple(
+        session.health.value if reason == "unhealthy" else reason
+        for reason in why_not(session, task, state.stamp_ms)
+    )
     return Candidate(
         session_name=session.session_name,
         reasons=reasons,

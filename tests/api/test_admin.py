@@ -179,6 +179,17 @@ def test_only_a_cluster_that_answers_is_said_not_to_hold_a_task(
     assert ("does not hold this task" in text) is is_answered
 
 
+@pytest.mark.parametrize(("count", "is_cut"), [(99, False), (100, True)])
+def test_an_explanation_says_where_its_list_may_be_cut(client, operator, fleet, monkeypatch, count, is_cut):
+    candidates = [{"session_name": "ann", "reasons": ["no_room"], "score": None}] * count
+    explained = {"session_name": "", "obstacles": [], "candidates": candidates}
+    monkeypatch.setattr(services, "explain_task", lambda _: explained)
+
+    text = page(client, "coordination_task_explain", DistributedTask.objects.get().pk)
+
+    assert ("At most 100 are listed" in text) is is_cut
+
+
 def test_the_counters_are_filters(client, operator, fleet):
     text = page(client, "coordination_claudesession_changelist", status__exact="failed")
 

@@ -198,6 +198,29 @@ def test_a_push_to_a_session_that_may_not_have_the_task_says_why():
     assert refused.detail == "session ann: task is for session ben, task asks for tier manager, lacks gpu"
 
 
+def test_explain_names_the_health_that_the_session_shows():
+    wishes = Wishes()
+    wishes.register("ann")
+    wishes.enqueue("t")
+    wishes.wait(16_000)
+
+    (ann,) = scoring.explain(wishes.machine.state, "t").candidates
+
+    assert ann.reasons == ("degraded",)
+
+
+def test_explain_does_not_leave_out_the_session_that_a_task_is_for():
+    wishes = Wishes()
+    for name in [*(f"ann-{number}" for number in range(scoring.MAX_CANDIDATES)), "zoe"]:
+        wishes.register(name)
+    wishes.ask(SessionTransition(session_name="zoe", to=SessionStatus.PAUSED))
+    wishes.enqueue("t", target_session="zoe")
+
+    first = scoring.explain(wishes.machine.state, "t").candidates[0]
+
+    assert (first.session_name, first.reasons) == ("zoe", ("paused",))
+
+
 def test_explain_says_why_and_gives_the_parts_of_each_score():
     wishes = Wishes()
     wishes.register("ann", lesson_id="L")
