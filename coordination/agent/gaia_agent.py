@@ -1503,7 +1503,9 @@ def build_parser() -> argparse.ArgumentParser:
         "--provider", default="claude", choices=["claude", "codex", "ollama", "openai", "gemini"]
     )
     profile.add_argument("--capability", action="append", default=[], help="may be repeated")
-    profile.add_argument("--lesson", default="", help="the id of the lesson to work in")
+    profile.add_argument(
+        "--lesson", default="", help="the id of a lesson whose tasks it prefers; it takes others too"
+    )
     profile.add_argument("--metadata", default="", help="a JSON object")
 
     text = __doc__ or ""

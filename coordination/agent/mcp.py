@@ -175,7 +175,14 @@ async def register_session(
 async def claim_tasks(
     session_name: SessionName,
     lease_token: LeaseToken,
-    max: Annotated[int, Field(ge=1, le=100)] = 1,  # noqa: A002  the API's name
+    max: Annotated[  # noqa: A002  the API's name
+        int,
+        Field(
+            ge=1,
+            le=100,
+            description="Only as many as you work on at once, 5 at most: each needs its own report_progress, or it counts as your failure.",
+        ),
+    ] = 1,
     wait_s: Wait = 0,
     task_types: Annotated[list[str], Field(description="Only of these types; empty: any.")] = [],  # noqa: B006
 ) -> Answer:
@@ -232,7 +239,12 @@ async def leave(session_name: SessionName, lease_token: LeaseToken) -> Answer:
 
 
 async def add_task(
-    idempotency_key: Annotated[str, Field(description="Names the task: the same again adds no second one.")],
+    idempotency_key: Annotated[
+        str,
+        Field(
+            description="Names the task: the same again adds no second one. To try a failed one again, take a new key."
+        ),
+    ],
     task_type: str,
     task_data: Annotated[dict[str, Any], Field(description="What whoever claims it has to know.")],
     priority: int = 0,

@@ -52,7 +52,8 @@ class ChangedAffinitySerializer(StrictSerializer):
         min_value=0,
         max_value=1,
         required=False,
-        help_text="1 is the best, and what a new one has; kept to 0.001.",
+        help_text="1 is the best, and what a new one has; kept to 0.001. What counts halves with every hour since "
+        "last_used, also before its time window opens; results in the lesson move it.",
     )
 
 
@@ -107,7 +108,8 @@ class Affinities(CoordinationEndpoint):
         tag=TAG,
         summary="Set the affinity of a session for a lesson",
         about="A pair that has one already is changed. Without a lesson it is for any work, and counts where the"
-        " session has no affinity for the task's lesson.",
+        " session has no affinity for the task's lesson: for pushed tasks alone. An affinity is a preference, and keeps"
+        " no session from a task.",
         request=NewAffinitySerializer,
         answers={201: SavedAffinitySerializer},
         errors=(404, 409),

@@ -26,6 +26,8 @@ TAG = "lessons"
 ORDERINGS = ("-created_at", "priority", "updated_at")
 DESCRIPTION_MOST = 20_000
 MINUTES_MOST = 1_000_000
+ABOUT_PRIORITY = "Only orders lists of lessons. To have its tasks done sooner, give them priority."
+ABOUT_ESTIMATE = "A label: eta_s comes from the tasks that were completed."
 
 
 class LessonSerializer(serializers.ModelSerializer):
@@ -71,9 +73,14 @@ class NewLessonSerializer(StrictSerializer):
     )
     title = StrictCharField(max_length=255)
     description = StrictCharField(max_length=DESCRIPTION_MOST, allow_blank=True, default="")
-    priority = priority(default=0)
+    priority = priority(default=0, help_text=ABOUT_PRIORITY)
     estimated_duration_minutes = StrictIntegerField(
-        min_value=0, max_value=MINUTES_MOST, required=False, allow_null=True, default=None
+        min_value=0,
+        max_value=MINUTES_MOST,
+        required=False,
+        allow_null=True,
+        default=None,
+        help_text=ABOUT_ESTIMATE,
     )
     metadata = ObjectField(bytes_most=METADATA_BYTES_MAX, default=dict)
 
@@ -84,12 +91,15 @@ class ChangedLessonSerializer(StrictSerializer):
     project = StrictCharField(max_length=255, required=False, allow_null=True, allow_blank=True)
     title = StrictCharField(max_length=255, required=False)
     description = StrictCharField(max_length=DESCRIPTION_MOST, allow_blank=True, required=False)
-    priority = priority(required=False)
+    priority = priority(required=False, help_text=ABOUT_PRIORITY)
     estimated_duration_minutes = StrictIntegerField(
-        min_value=0, max_value=MINUTES_MOST, required=False, allow_null=True
+        min_value=0, max_value=MINUTES_MOST, required=False, allow_null=True, help_text=ABOUT_ESTIMATE
     )
     metadata = ObjectField(bytes_most=METADATA_BYTES_MAX, required=False)
-    archived = StrictBooleanField(required=False, help_text="true archives it, false opens it again.")
+    archived = StrictBooleanField(
+        required=False,
+        help_text="true archives it, false opens it again. A label: its tasks go on, and more may be added.",
+    )
 
 
 class ProgressSerializer(serializers.Serializer):

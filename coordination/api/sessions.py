@@ -42,6 +42,7 @@ ORDERINGS = ("created_at", "session_name", "updated_at")
 TASKS_MOST = 1_000
 LEASE_LEAST_S = 5
 LEASE_MOST_S = 3_600
+ABOUT_LESSON = "It prefers this lesson's tasks, and takes others too."
 
 
 class SessionSerializer(serializers.ModelSerializer):
@@ -86,14 +87,18 @@ class NewSessionSerializer(StrictSerializer):
     """What a session says of itself."""
 
     session_name = SessionNameField()
-    tier = OneOfField(choices=Tier.choices)
-    provider = OneOfField(choices=Provider.choices)
+    tier = OneOfField(choices=Tier.choices, help_text="For a task's required_tier; it gives no rights.")
+    provider = OneOfField(choices=Provider.choices, help_text="A label: no task can ask for it.")
     max_concurrent_tasks = StrictIntegerField(min_value=1, max_value=TASKS_MOST, default=5)
-    lesson_id = StrictUUIDField(required=False, allow_null=True)
+    lesson_id = StrictUUIDField(required=False, allow_null=True, help_text=ABOUT_LESSON)
     time_windows = TimeWindowSerializer(many=True, required=False, max_length=20)
     capabilities = capabilities(required=False)
     metadata = ObjectField(bytes_most=METADATA_BYTES_MAX, required=False)
-    accepts_push = StrictBooleanField(default=False, help_text="Take tasks handed over with a heartbeat.")
+    accepts_push = StrictBooleanField(
+        default=False,
+        help_text="Take tasks handed over with a heartbeat: of every type, whatever task_types its claims name. "
+        "Their task_data comes with the next claim, or by GET tasks/{id}.",
+    )
     lease_token = StrictIntegerField(
         required=False,
         allow_null=True,
@@ -136,7 +141,7 @@ class ChangedSessionSerializer(StrictSerializer):
     """What may be changed of a session; what is not named stays."""
 
     max_concurrent_tasks = StrictIntegerField(required=False, min_value=1, max_value=TASKS_MOST)
-    lesson_id = StrictUUIDField(required=False, allow_null=True)
+    lesson_id = StrictUUIDField(required=False, allow_null=True, help_text=ABOUT_LESSON)
     time_windows = TimeWindowSerializer(many=True, required=False, max_length=20)
     capabilities = capabilities(required=False)
     metadata = ObjectField(bytes_most=METADATA_BYTES_MAX, required=False)
@@ -158,7 +163,13 @@ class HeartbeatSerializer(StrictSerializer):
     """Renews a lease."""
 
     lease_token = StrictIntegerField(min_value=1, max_value=INTEGER_MOST)
-    load = StrictFloatField(required=False, allow_null=True, min_value=0, max_value=1_000)
+    load = StrictFloatField(
+        required=False,
+        allow_null=True,
+        min_value=0,
+        max_value=1_000,
+        help_text="Only shown, until the next heartbeat: it gets no fewer tasks for it.",
+    )
     status = OneOfField(
         choices=SessionStatus.choices,
         required=False,
@@ -228,7 +239,13 @@ class HeartbeatsAnswerSerializer(serializers.Serializer):
 class ReasonSerializer(StrictSerializer):
     """Why; and, from the session itself, its lease."""
 
-    reason = StrictCharField(required=False, allow_blank=True, max_length=500, default="")
+    reason = StrictCharField(
+        required=False,
+        allow_blank=True,
+        max_length=500,
+        default="",
+        help_text="Kept in the history, GET events.",
+    )
     lease_token = StrictIntegerField(required=False, allow_null=True, min_value=1, max_value=INTEGER_MOST)
 
 

@@ -161,11 +161,17 @@ class NewTaskSerializer(StrictSerializer):
     )
     task_type = StrictCharField(max_length=100)
     task_data = ObjectField(bytes_most=TASK_DATA_BYTES_MAX, default=dict)
-    priority = priority(default=0)
+    priority = priority(default=0, help_text="The oldest goes first; a point counts as a minute of age.")
     lesson_id = StrictUUIDField(required=False, allow_null=True, default=None)
     target_session = SessionNameField(required=False, allow_null=True, default=None)
     required_capabilities = capabilities(required=False, default=list)
-    required_tier = OneOfField(choices=Tier.choices, required=False, allow_null=True, default=None)
+    required_tier = OneOfField(
+        choices=Tier.choices,
+        required=False,
+        allow_null=True,
+        default=None,
+        help_text="This very tier, no higher one.",
+    )
     depends_on = serializers.ListField(
         child=StrictUUIDField(), max_length=DEPENDENCIES_MOST, required=False, default=list
     )
@@ -182,10 +188,21 @@ class NewTaskSerializer(StrictSerializer):
         help_text="Left out: as the site is set, 3 unless it says otherwise.",
     )
     claim_ttl_s = StrictFloatField(
-        min_value=0.1, max_value=CLAIM_TTL_MOST_S, required=False, allow_null=True, default=None
+        min_value=0.1,
+        max_value=CLAIM_TTL_MOST_S,
+        required=False,
+        allow_null=True,
+        default=None,
+        help_text="How long a claim lasts unless it is renewed. Left out: as the site is set, 600 unless it says otherwise.",
     )
     timeout_s = StrictFloatField(
-        min_value=0.1, max_value=TIMEOUT_MOST_S, required=False, allow_null=True, default=None
+        min_value=0.1,
+        max_value=TIMEOUT_MOST_S,
+        required=False,
+        allow_null=True,
+        default=None,
+        help_text="The longest time of each attempt, from its claim, however that is renewed; it then ends with "
+        "`claim expired`. It does not prolong claim_ttl_s, nor limit the wait in the queue.",
     )
 
 
@@ -285,6 +302,17 @@ class TaskReasonSerializer(StrictSerializer):
     reason = StrictCharField(required=False, allow_blank=True, max_length=500, default="")
 
 
+class RetrySerializer(StrictSerializer):
+    """Nothing is needed."""
+
+    reason = StrictCharField(
+        required=False,
+        allow_blank=True,
+        max_length=500,
+        help_text="Not kept: the history tells who and when.",
+    )
+
+
 class TaskChangeSerializer(serializers.Serializer):
     """A task after a command."""
 
@@ -370,7 +398,7 @@ class Tasks(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Enqueue a task, or a list of them",
-        about="A known idempotency_key with the same body answers 200 and the task there is; with another body 409. "
+        about="A known idempotency_key with the same body answers 200 and the task there is, also a failed one; with another body 409. "
         "A list answers 200 with one `{status, …}` each, in order; there `state` is the task's status.",
         request=one_or_many(NewTaskSerializer),
         answers={201: TaskSerializer, 200: one_or_lines(TaskSerializer)},
@@ -642,9 +670,9 @@ class Retry(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Queue a failed or cancelled task again",
-        about="Its retries are counted anew, and it waits for what it depends on. "
+        about="Its retries are counted anew, and it waits for what it depends on, but not for a run_after it had. "
         "409 while a dependency that would fail it is failed or cancelled: retry that first.",
-        request=TaskReasonSerializer,
+        request=RetrySerializer,
         answers={200: TaskChangeSerializer},
         errors=(404, 409),
         operation_id="retry_task",
@@ -652,7 +680,7 @@ class Retry(CoordinationEndpoint):
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
         """The task."""
         self.only()
-        self.body(TaskReasonSerializer)
+        self.body(RetrySerializer)
         done = services.retry(task_id, by=self.by)
         return self.answer(task_change(done), revision=done.revision)
 
