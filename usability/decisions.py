@@ -253,7 +253,7 @@ def _write_alert(
             created_at=now,
         )
     else:
-        if _comes_back(alert, told, now):
+        if _comes_back(alert, told):
             # What was asked before has been answered; only the new request is open.
             HelpRequest.objects.filter(alert=alert, done_at=None).update(done_at=now)
             alert.state, alert.closed_at, alert.closed_by = AlertState.NEW, None, None
@@ -273,13 +273,14 @@ def _write_alert(
         of_pupil.filter(own | brought).update(alert=alert)
 
 
-def _comes_back(alert: TeacherDashboardAlert, told: Told, now: dt.datetime) -> bool:
-    """Whether a closed alert is a teacher's matter again."""
+def _comes_back(alert: TeacherDashboardAlert, told: Told) -> bool:
+    """Whether a closed alert is a teacher's matter again. By when it happened: a worker may be catching up."""
     if alert.is_open:
         return False
     if told.episode.family == SignalFamily.HELP:
         return not set(_observations(told.episode)) <= set(alert.details.get("observations", ()))
-    return alert.state == AlertState.RESOLVED and now - alert.closed_at >= REOPEN_AFTER
+    went_on = from_ms(told.episode.changed_ms) - alert.closed_at
+    return alert.state == AlertState.RESOLVED and went_on >= REOPEN_AFTER
 
 
 def _close_episode(rows: DecidedRows, episode: Episode, seq: int, now: dt.datetime) -> bool:

@@ -502,6 +502,24 @@ def test_a_pupil_who_struggles_on_after_help_is_shown_again_five_minutes_later(r
     assert [effects.began_at(one) for one in visits] == [lesson.at(340), lesson.at(700)]
 
 
+def test_a_worker_that_catches_up_brings_nothing_back_for_what_was_before_the_help(room, alice):
+    lesson = Lesson(room, begin_of_lesson())
+    lesson.answers("p1", "-" * 10, every_s=20, item="8")
+    clock = Clock(lesson.begin)
+    first, store = worker_at(clock), arriving(lesson.rows)
+    run_until(first, clock, lesson.at(140), step_s=10, before_step=store)
+    first.stop()
+    alert = TeacherDashboardAlert.objects.select_related("event").get(alert_type="accuracy")
+    services.helped(alert.pk, who=alice, category="explained", now=lesson.at(200))
+    clock.now = lesson.at(510)
+
+    run_until(worker_at(clock, "w2"), clock, lesson.at(530), step_s=10, before_step=store)
+
+    after = TeacherDashboardAlert.objects.get(pk=alert.pk)
+    assert after.event.revision > alert.event.revision
+    assert (after.state, after.closed_by) == ("resolved", alice)
+
+
 def test_what_is_beyond_the_budget_waits_in_the_list(room, alice):
     settle(room.pk, alice, alerts=0)
     lesson = Lesson(room, begin_of_lesson())
