@@ -144,14 +144,11 @@ def visible_help_requests(who: Any) -> QuerySet[HelpRequest]:
     return HelpRequest.objects.none()
 
 
-def classes_within(who: Any, student_id: str) -> list[uuid.UUID] | None:
-    """For sums of a visible pupil's metrics: the classes whose rows the caller may see. None: no row is another's."""
-    teacher_id = reach_of(who).teacher_id
-    if teacher_id is None:
+def classes_within(who: Any) -> list[uuid.UUID] | None:
+    """For sums of a visible pupil's metrics: the classes whose rows a teacher may see. None: the caller is no teacher."""
+    if reach_of(who).teacher_id is None:
         return None
-    places = Enrollment.objects.filter(student=student_id)
-    is_mine = dict(places.values_list("classroom_id", _taught_by(teacher_id, "classroom_id")))
-    return None if all(is_mine.values()) else [key for key, mine in is_mine.items() if mine]
+    return list(visible_classrooms(who).values_list("pk", flat=True))
 
 
 def _taught_by(teacher_id: Any, classroom: str = "pk") -> Exists:

@@ -335,6 +335,16 @@ def test_a_teacher_sees_nothing_of_the_lesson_of_another(
     assert seen_by(operator) == (5, 5, 1, 1)
 
 
+def test_the_lesson_of_another_stays_unseen_when_the_pupils_place_there_is_deleted(
+    science, alice, two_lessons
+):
+    Enrollment.objects.filter(classroom=science).delete()
+
+    page = selectors.student_page("p1", who=alice, **two_lessons)
+
+    assert sum(one.attempts for one in page.buckets) == 2
+
+
 def test_a_strip_has_no_marks_of_the_lesson_of_another(room, science, alice, raised, two_lessons):
     raised()
     typing = Lesson(science, ago(minutes=1))

@@ -54,9 +54,7 @@ def student_now(
     pupil = pupil_of(student_id, student.display_name, enrollments[0].seat if enrollments else "")
     of_app = {} if app_name is None else {"app_name": app_name}
     alerts = with_people(access.visible_alerts(who).filter(student=student, **of_app).open())
-    strips = strips_of(
-        [student_id], until=now or timezone.now(), within=access.classes_within(who, student_id)
-    )
+    strips = strips_of([student_id], until=now or timezone.now(), within=access.classes_within(who))
     return StudentNow(
         pupil=pupil,
         classroom_ids=tuple(one.classroom_id for one in enrollments),
@@ -155,7 +153,7 @@ def student_buckets(
         bucket_s=bucket_s,
         app_name=reach.app_name or app_name,
         metric_type=metric_type,
-        within=access.classes_within(who, student_id),
+        within=access.classes_within(who),
     )
 
 
