@@ -186,8 +186,12 @@ def _holding_among(
 
 
 def _over(own: Mapping[str, Any], tuned: Mapping[str, Any], common: Mapping[str, Any]) -> dict[str, Any]:
-    """`tuned`, but for the entries in which `own` is not as `common`; each whole, for its numbers depend on each other."""
-    changed = {name for name in {*own, *common} if own.get(name) != common.get(name)}
+    """`tuned`, but for the entries in which `own` is not as `common`; each whole, for its numbers depend on each other.
+
+    One that `own` lacks may have come into `common` later: that ends no tuning.
+    """
+    untuned = {name for name in common if tuned.get(name) == common[name]}
+    changed = {name for name in {*own, *untuned} if own.get(name) != common.get(name)}
     kept = {name: value for name, value in tuned.items() if name not in changed}
     return kept | {name: value for name, value in own.items() if name in changed}
 

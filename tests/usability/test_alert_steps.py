@@ -304,6 +304,22 @@ def test_what_a_teacher_has_not_changed_stays_as_an_admin_tuned_it_for_the_app(r
     assert profile_of(holding(room, "slides")) == profile
 
 
+def test_what_is_set_for_everybody_later_does_not_end_the_tuning_of_an_app_in_a_class(room, alice):
+    from usability.policies import holding
+    from usability.services.profiles import save_version
+
+    def tune(app_name, **parameters):
+        save_version(who=alice, classroom=None, app_name=app_name, changes={"parameters": parameters})
+
+    tune("", away={"enabled": False})
+    tune("slides", away={"enabled": False}, idle={"enabled": False})
+    save_version(who=alice, classroom=room, changes={"parameters": {}})  # the class has turned away on
+
+    tune("", away={"enabled": False}, idle={"warn_s": 200})
+
+    assert holding(room, "slides").parameters["detectors"] == {"idle": {"enabled": False}}
+
+
 def test_a_profile_turns_detectors_off(room, alice):
     from usability.detection.registry import DETECTORS
     from usability.policies import room_policies
