@@ -16,6 +16,8 @@ from django.db import models
 from django.db.models import Avg, Case, Exists, IntegerField, OuterRef, Q, Value, When
 from django.utils import timezone
 
+from usability.kinds import AlertState
+
 if TYPE_CHECKING:
     from usability.models import UsabilityMetric
 
@@ -194,6 +196,10 @@ class SatisfactionRatingQuerySet(models.QuerySet):
         return rows.order_by("-created_at", "-id")
 
 
+# One that has come back is new, and remembers who saw it first.
+UNACKNOWLEDGED = Q(acknowledged_at=None) | Q(state=AlertState.NEW)
+
+
 class TeacherDashboardAlertQuerySet(models.QuerySet):
     """Questions about alerts."""
 
@@ -226,7 +232,7 @@ class TeacherDashboardAlertQuerySet(models.QuerySet):
 
     def unacknowledged(self) -> Self:
         """Alerts nobody has taken notice of, worst and oldest first."""
-        return self.filter(acknowledged_at__isnull=True).open().worst_first()
+        return self.filter(UNACKNOWLEDGED).open().worst_first()
 
     def struggling_students(self, app_name: str) -> Self:
         """The pseudonyms of students with an open alert in that app, each once, in order."""

@@ -21,7 +21,7 @@ from usability.api.fields import NoteField, SlugField
 from usability.api.rows import AlertSerializer, InterventionSerializer
 from usability.kinds import OPEN_ALERT_STATES, AlertSeverity, AlertState
 from usability.models import TeacherDashboardAlert
-from usability.querysets import TeacherDashboardAlertQuerySet
+from usability.querysets import UNACKNOWLEDGED, TeacherDashboardAlertQuerySet
 
 TAG = "alerts"
 TEACHERS = ("teacher", "admin")
@@ -38,9 +38,7 @@ class AlertFilter(django_filters.FilterSet):
     student_id = django_filters.CharFilter(field_name="student_id", max_length=100)
     alert_type = django_filters.CharFilter(max_length=100)
     classroom_id = django_filters.UUIDFilter(field_name="classroom_id")
-    unacknowledged = Flag(
-        field_name="acknowledged_at", lookup_expr="isnull", help_text="Nobody has taken notice."
-    )
+    unacknowledged = Flag(method="unnoticed", help_text="Nobody has taken notice, or not since it came back.")
     open = Flag(
         field_name="closed_at", lookup_expr="isnull", help_text="Neither resolved, dismissed nor expired."
     )
@@ -61,6 +59,15 @@ class AlertFilter(django_filters.FilterSet):
     ) -> TeacherDashboardAlertQuerySet:
         """Open ones are looked for among the few that are open."""
         return (rows.open() if state in OPEN_ALERT_STATES else rows).filter(state=state)
+
+    def unnoticed(
+        self,
+        rows: TeacherDashboardAlertQuerySet,
+        _name: str,
+        wanted: bool,  # noqa: FBT001 - as django-filter calls it
+    ) -> TeacherDashboardAlertQuerySet:
+        """Those, or all others."""
+        return rows.filter(UNACKNOWLEDGED if wanted else ~UNACKNOWLEDGED)
 
 
 class RemarkSerializer(StrictSerializer):

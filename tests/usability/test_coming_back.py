@@ -1,0 +1,43 @@
+"""An alert that has come back is new again, and what was done about it before still counts."""
+
+import datetime as dt
+
+import pytest
+from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
+
+from usability import services
+from usability.models import TeacherDashboardAlert
+
+pytestmark = pytest.mark.usefixtures("days")
+
+
+@pytest.fixture
+def came_back(room, alice):
+    """Alice went to p1 and resolved the alert; five minutes later it is back."""
+    lesson = Lesson(room, dt.datetime.now(tz=dt.UTC).replace(microsecond=0) - dt.timedelta(minutes=30))
+    lesson.answers("p1", "-" * 26, every_s=20, item="8")
+    clock = Clock(lesson.begin)
+    worker, store = worker_at(clock), arriving(lesson.rows)
+    run_until(worker, clock, lesson.at(150), step_s=50, before_step=store)
+    alert = TeacherDashboardAlert.objects.get(alert_type="accuracy")
+    services.on_my_way(alert.pk, who=alice, now=lesson.at(150))
+    services.resolve_alert(alert.pk, who=alice, now=lesson.at(160))
+    run_until(worker, clock, lesson.at(500), step_s=50, before_step=store)
+    alert.refresh_from_db()
+    assert alert.state == "new"
+    return alert
+
+
+def test_who_asks_for_what_nobody_has_seen_gets_it(came_back, alice, client, secret_of):
+    def listed(flag):
+        answer = client.get(
+            "/api/v1/usability/alerts",
+            {"unacknowledged": flag, "alert_type": "accuracy"},
+            headers={"Authorization": f"Bearer {secret_of(alice, 'teacher')}"},
+        )
+        return len(answer.json()["results"])
+
+    assert (listed("true"), listed("false")) == (1, 0)
+    assert came_back in TeacherDashboardAlert.objects.unacknowledged()
+    services.acknowledge_alert(came_back.pk, who=alice)
+    assert (listed("true"), listed("false")) == (0, 1)
