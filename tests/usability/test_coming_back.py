@@ -6,6 +6,7 @@ import pytest
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
 from usability import services
+from usability.backtest.run import labels_of
 from usability.models import TeacherDashboardAlert
 
 pytestmark = pytest.mark.usefixtures("days")
@@ -41,3 +42,12 @@ def test_who_asks_for_what_nobody_has_seen_gets_it(came_back, alice, client, sec
     assert came_back in TeacherDashboardAlert.objects.unacknowledged()
     services.acknowledge_alert(came_back.pk, who=alice)
     assert (listed("true"), listed("false")) == (0, 1)
+
+
+def test_not_a_problem_any_more_makes_no_false_alarm_of_what_was_helped(room, came_back, alice):
+    services.record_intervention(came_back.pk, who=alice, kind="explained")
+    services.dismiss_alert(came_back.pk, who=alice)
+
+    (label,) = labels_of(room.pk, came_back.detected_at, came_back.updated_at + dt.timedelta(hours=1))
+
+    assert label.is_problem

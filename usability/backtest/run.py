@@ -193,8 +193,8 @@ def _noted(chunks: Iterator[Any], bins: set[int]) -> Iterator[Any]:
 def labels_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> list[Label]:
     """What teachers made of the alerts of a class in that stretch.
 
-    "Not a problem" is a false alarm. Somebody who saw it, went there, helped or resolved it took it for a
-    problem. Alerts that nobody touched say nothing.
+    "Not a problem" is a false alarm, unless help was given: that one came back and is none any more. Somebody who saw it,
+    went there, helped or resolved it took it for a problem. Alerts that nobody touched say nothing.
     """
     helped = Exists(Intervention.objects.filter(alert=OuterRef("pk")))
     alerts = (
@@ -211,7 +211,7 @@ def labels_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -
     for student_id, app_name, family, at, state, was_helped, *people in alerts:
         is_dismissed = state == AlertState.DISMISSED
         if is_dismissed or was_helped or any(one is not None for one in people):
-            labels.append(Label(student_id, app_name, family, to_ms(at), not is_dismissed))
+            labels.append(Label(student_id, app_name, family, to_ms(at), was_helped or not is_dismissed))
     return labels
 
 
