@@ -283,7 +283,9 @@ def _unhelped_events(now: dt.datetime) -> Any:
     of_class = Intervention.objects.filter(
         alert__classroom=OuterRef("classroom_id"), alert__student__isnull=True, **around
     )
-    visited = TeacherDashboardAlert.objects.filter(event=OuterRef("pk"), helping_at__isnull=False)
+    # An alert that has come back knows of its first visit by its steps alone.
+    set_out = Q(helping_at__isnull=False) | Q(steps__verb=AlertVerb.ON_MY_WAY, steps__undone_at=None)
+    visited = TeacherDashboardAlert.objects.filter(set_out, event=OuterRef("pk"))
     measured_before = UnhelpedMoment.objects.filter(event=OuterRef("pk"))
     return FrustrationEvent.objects.filter(
         ~Exists(measured_before),

@@ -5,7 +5,7 @@ import datetime as dt
 import pytest
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
-from usability import services
+from usability import effects, services
 from usability.backtest.run import labels_of
 from usability.models import TeacherDashboardAlert
 
@@ -51,3 +51,11 @@ def test_not_a_problem_any_more_makes_no_false_alarm_of_what_was_helped(room, ca
     (label,) = labels_of(room.pk, came_back.detected_at, came_back.updated_at + dt.timedelta(hours=1))
 
     assert label.is_problem
+
+
+def test_its_first_visit_makes_it_no_episode_without_help(came_back):
+    event = came_back.event
+    event.ended_at = event.resolved_at = event.detected_at + dt.timedelta(minutes=10)
+    event.save()
+
+    assert effects.measure_unhelped(now=event.ended_at + dt.timedelta(minutes=30)) == 0
