@@ -8,6 +8,6 @@ const AGAIN_MS = 5000;
 addEventListener("error", ({ target }) => {
   const address = target.matches?.("script, link[rel=stylesheet]") ? target.src ?? target.href : "";
   if (!address.startsWith(OUR_FILES)) return;
-  // Not before a server answers, whatever it says: the browser's own page of errors may stay.
-  setInterval(() => fetch(address).then(() => location.reload(), () => {}), AGAIN_MS);
+  // Not before a server answers: the browser's page of errors would stay, and so would a proxy's.
+  setInterval(() => fetch(address).then(({ status }) => { if (status < 500) location.reload(); }, () => {}), AGAIN_MS);
 }, { capture: true });

@@ -25,6 +25,12 @@ window.WebSocket = class extends WebSocket {
 const real = Date.now;
 Date.now = () => real() + (window.passed ?? 0);
 """
+LEAVING_IS_NOTED = """
+window.isLeaving = false;
+navigation.addEventListener("navigate", (event) => { isLeaving = true; event.preventDefault(); });
+const real = fetch;
+window.fetch = (...given) => (window.fetched = real(...given));
+"""
 
 
 @pytest.fixture
@@ -139,6 +145,20 @@ def test_a_page_that_lacks_one_of_its_files_loads_anew(
 
     with teacher.expect_response(lambda answer: answer.request.resource_type == "document"):
         teacher.clock.fast_forward(5_000)
+
+
+def test_a_page_that_lacks_a_file_is_not_given_up_for_a_proxys_page_of_errors(
+    teacher: Page, demo: Demo
+) -> None:
+    teacher.route("**/static/*/live.*.js", lambda asked: asked.fulfill(status=502))
+    teacher.add_init_script(LEAVING_IS_NOTED)
+    teacher.clock.install(time=0)
+    teacher.clock.pause_at(3_600)
+    teacher.goto(demo.live_path)
+
+    teacher.clock.fast_forward(5_000)
+
+    assert teacher.evaluate("fetched.then(() => {}).then(() => isLeaving)") is False
 
 
 def test_a_pupils_page_that_comes_into_sight_after_a_sign_out_is_gone(
