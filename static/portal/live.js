@@ -234,14 +234,15 @@ function release(fresh) {
   for (const id of ["elsewhere", "lesson", "signals"]) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
 }
 
-// Where what had the focus is gone, its card takes it, or else the first that can.
+// Where what had the focus is gone, its card takes it, or the question after the visit, or else the first that can.
 function redraw(mine, theirs) {
   const focused = document.activeElement;
   const card = focused?.closest("[data-card]");
   patch(mine, theirs);
   window.htmx?.process(mine);
   if (!focused || focused.isConnected) return;
-  (card?.isConnected ? card : mine.querySelector("[data-card], a") ?? main).focus({ preventScroll: true });
+  const own = card?.isConnected ? card : card && cardIn(root, `${card.dataset.card} visit`); // as in cards.py
+  (own ?? mine.querySelector("[data-card], a") ?? main).focus({ preventScroll: true });
 }
 
 // What stays is changed where it stands: a screen reader loses its place in what is replaced, and reads it out again.

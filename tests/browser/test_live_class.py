@@ -263,12 +263,26 @@ def test_help_that_worked_can_be_noted_though_its_signal_is_over(teacher: Page, 
     page.mouse.move(0, 0)
 
     demo.answers(pupil, [1, 1, 1])
-    expect(card).to_contain_text("Did you help?", timeout=10 * SECONDS)
+    expect(card).to_contain_text("Did you help?")
     card.get_by_text("I helped").click()
     card.get_by_role("button", name="Explained it").click()
 
     expect(page.locator("#signals [data-card]")).to_have_count(0)
     expect(page.locator("#rest li").filter(has_not_text="not helped yet")).to_have_count(1)
+
+
+def test_the_focus_stays_with_the_pupil_whose_signal_ends_in_a_visit(teacher: Page, demo: Demo) -> None:
+    page, pupil = opened(teacher, demo), demo.student_ids[0]
+    card = card_of(page, asking(page, demo, pupil))
+    asking(page, demo, demo.student_ids[1])
+    card.press("w")
+    expect(card).to_contain_text("On the way")
+    page.evaluate("movedAt = 0")  # the teacher has left the keyboard
+
+    demo.answers(pupil, [1, 1, 1])
+
+    expect(card).to_contain_text("Did you help?")
+    expect(card).to_be_focused()
 
 
 def test_i_helped_closes_the_card_and_is_on_the_pupils_page(teacher: Page, demo: Demo) -> None:
