@@ -49,6 +49,7 @@ let held = null;
 let calls = JSON.parse(root.dataset.calls);
 let announced = new Set(calls.map((call) => call.id));
 let lastAnnounced = 0;
+const unlit = new Set(); // cards that have called and wait behind a frozen list
 let touching = null; // the kind of pointer that is over the list, or touched it last
 let movedAt = 0; // when a finger, the pointer or a key was used last
 let tapped = null; // the card whose button was pressed last: it alone changes while the list is frozen
@@ -232,6 +233,7 @@ function release(fresh) {
   pill.hidden = true;
   // The notes come and go by themselves, and move the list.
   for (const id of ["elsewhere", "lesson", "signals"]) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
+  light();
 }
 
 // Where what had the focus is gone, its card takes it, or the question after the visit, or else the first that can.
@@ -293,7 +295,16 @@ function announce() {
   // An element of its own: the same words once more would be no change.
   announcer.replaceChildren(Object.assign(document.createElement("span"), { textContent: news.map((call) => call.words).join(" ") }));
   if (cardsOf(news).size > 0) chime(news.some((call) => call.isHelp) ? "help" : "signal");
-  for (const card of cardsOf(news)) cardIn(root, card)?.animate(LIT, { duration: 1200, iterations: 3 });
+  for (const card of cardsOf(news)) unlit.add(card);
+  light();
+}
+
+function light() {
+  for (const key of unlit) {
+    const card = cardIn(root, key);
+    card?.animate(LIT, { duration: 1200, iterations: 3 });
+    if (card || held === null) unlit.delete(key);
+  }
 }
 
 // What a note says has none: others see it, so it is for screen readers alone.

@@ -795,6 +795,23 @@ def test_what_interrupts_is_heard_and_seen_and_counts_in_the_title_until_it_is_a
     expect(page).to_have_title(re.compile(r"^\(1\) "))
 
 
+def test_a_card_that_waited_behind_a_frozen_list_lights_up_when_it_is_shown(
+    teacher: Page, demo: Demo
+) -> None:
+    teacher.add_init_script(CALLS_ARE_COUNTED)
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    expect(page).to_have_title(re.compile(r"^\(1\) "))
+    card.hover()
+    demo.asks_for_help(demo.student_ids[1])
+    expect(page).to_have_title(re.compile(r"^\(2\) "))
+
+    page.mouse.move(0, 0)
+
+    expect(page.locator("#signals [data-card]")).to_have_count(2)
+    assert page.evaluate("lit") == 2
+
+
 def test_a_signal_soon_after_another_is_said_later(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     expect(page.locator("#announcer")).to_contain_text(asking(page, demo, demo.student_ids[0]))
