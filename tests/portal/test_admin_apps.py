@@ -8,6 +8,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from usability.admin.apps import ADVICE
+from usability.ingest.roster import types_by_app
 from usability.models import App, AppHealthCount
 
 pytestmark = pytest.mark.django_db
@@ -97,3 +98,26 @@ def test_every_reason_that_ingest_counts_has_its_advice():
     counted = set(re.findall(r'"((?:bad|unknown|too|not|wrong)_[a-z]+|missing)"', source))
 
     assert counted - {"foreign_app", "foreign_student"} == ADVICE.keys()
+
+
+@pytest.mark.parametrize(
+    ("written", "kept"),
+    [("", []), ("drag\r\ndrop", ["drag", "drop"]), ('[{"name":"drag"}]', None), ("x" * 101, None)],
+)
+def test_the_types_of_an_app_are_written_one_a_line(operator, written, kept):
+    """Any JSON was taken, and one that ingest could not read ended the metrics of every app."""
+    answer = operator.post(reverse("admin:usability_app_add"), {"name": "lab", "metric_types": written})
+
+    assert answer.status_code == (200 if kept is None else 302)
+    assert App.objects.values_list("metric_types", flat=True).first() == kept
+    assert types_by_app() == ({"lab": frozenset(kept)} if kept else {})
+
+
+@pytest.mark.parametrize(("kept", "shown"), [(["drag", "drop"], "drag\ndrop"), (5, "5"), ([{}], "{}")])
+def test_an_app_shows_its_types_whatever_was_stored(operator, kept, shown):
+    app = App.objects.create(name="lab", metric_types=kept)
+
+    assert (
+        page(operator, "usability_app_change", app.pk).context["adminform"].form["metric_types"].value()
+        == shown
+    )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
+from django import forms
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
@@ -19,6 +20,7 @@ from usability import selectors
 from usability.admin.growing import Growing
 from usability.errors import NotFound
 from usability.hours import hour_of
+from usability.ingest.decode import TYPE_LIMIT, is_id
 from usability.models import App, AppHealthCount
 from usability.selectors.apps import ITEMS_SHOWN
 
@@ -34,17 +36,43 @@ ADVICE = {
     "too_new": "The time is more than 5 minutes after receipt. Send age_ms, or sent_at beside the times.",
     "too_old": "The time is more than 7 days before receipt. Use replay_metrics --import for old records.",
     "unknown_key": "A field or a key of metadata that the API does not know. There is none for text.",
-    "unknown_type": "A metric type that is not common and not registered for this app.",
+    "unknown_type": "A metric type that is not common and not registered for this app under Apps.",
     "wrong_type": "A value has another type than its field, such as a text for a number.",
 }
 NO_METRIC = "An xAPI statement or Caliper event of which no metric is made; docs/xapi.md says which count."
 
 
+class AppForm(forms.ModelForm):
+    """An app, with its own metric types as lines."""
+
+    metric_types = forms.CharField(
+        required=False,
+        widget=forms.Textarea(attrs={"rows": 3}),
+        help_text="Its own, one a line, such as drag: they are stored, and signal nothing.",
+    )
+
+    class Meta:
+        model = App
+        # Nothing heeds `allowed_origins`: the keys of an app say from which pages they may be used.
+        fields = ("name", "title", "metric_types")
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        kept = self.instance.metric_types  # any JSON was taken once, and is put right here
+        self.initial["metric_types"] = "\n".join(map(str, kept if isinstance(kept, list) else [kept]))
+
+    def clean_metric_types(self) -> list[str]:
+        """The lines."""
+        names = self.cleaned_data["metric_types"].split()
+        if not all(is_id(name, TYPE_LIMIT) for name in names):
+            raise forms.ValidationError(f"Each is 1 to {TYPE_LIMIT} of letters, digits and . _ : / -")
+        return names
+
+
 @admin.register(App)
 class AppAdmin(admin.ModelAdmin):
+    form = AppForm
     list_display = ["name", "title", "metric_types", "health"]
-    # Nothing heeds it: the keys of an app say from which pages they may be used.
-    exclude = ["allowed_origins"]
     search_fields = ["name", "title"]
 
     @admin.display(description="health")
