@@ -191,3 +191,15 @@ def test_a_new_school_is_not_put_into_the_first_zone_of_the_alphabet(admin_clien
     page = admin_client.get("/admin/usability/school/add/")
 
     assert '<option value="UTC" selected>' in page.text
+
+
+def test_a_pseudonym_is_given_once(operator, classroom):
+    """Another one ended in a 500, or left what had been reported where no export or erasure would find it."""
+    operator.post(reverse("admin:usability_student_add"), {"student_id": "new-1"})
+
+    for student_id in ("s-0", "new-1"):
+        pupil = Student.objects.get(student_id=student_id)
+        operator.post(form_of(pupil), {"student_id": "other", "display_name": "Ada"})
+
+        pupil.refresh_from_db()
+        assert (pupil.student_id, pupil.display_name) == (student_id, "Ada")

@@ -19,6 +19,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.locks import beside, until_waited_for
+from usability import services
 from usability.models import Classroom, ClassroomTeacher, Enrollment, School, Student
 from usability.roster import parse
 from usability.roster.apply import import_roster, pseudonym_of
@@ -123,6 +124,21 @@ def without(name: str, *sourced_ids: str) -> dict[str, str]:
 def edited(name: str, old: str, new: str) -> dict[str, str]:
     assert old in BULK[name]
     return BULK | {name: BULK[name].replace(old, new)}
+
+
+@pytest.mark.parametrize("is_in_file", [True, False])
+def test_a_pupil_gets_the_pseudonym_that_an_app_sends(run: Any, admin_user: Any, *, is_in_file: bool) -> None:
+    """The two ways of docs/usability.md."""
+    run(zipped(BULK))
+    Student.objects.ensure({"app-77": "maths"})
+
+    list(services.erase_pupil("S-001", who=admin_user))
+    if not is_in_file:
+        Student.objects.filter(student_id="app-77").update(sourced_id="u1")
+    run(zipped(edited("users", "S-001", "app-77") if is_in_file else BULK))
+
+    assert ("c1", "app-77") in places()
+    assert Student.objects.get(display_name="Amara Obi").student_id == "app-77"
 
 
 # ---------------------------------------------------------------- while lessons go on

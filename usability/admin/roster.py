@@ -211,6 +211,10 @@ class StudentAdmin(OfLearner, RosterAdmin):
     list_per_page = 50
     actions = ["export_data", "erase_data"]
 
+    def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
+        """A pseudonym stays: all that is kept of the pupil is found by it."""
+        return ["student_id"] if obj else []
+
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         """Nobody deletes the row alone: what apps reported would stay. `erase_data` takes all of it."""
         return False
