@@ -100,8 +100,8 @@ def _usability(user: Any) -> list[Need]:
             )
         )
     if user.has_perm("usability.view_student"):
-        unplaced = Student.objects.unassigned().count()
-        address = _address("usability_student", "roster=unassigned")
+        unplaced = Student.objects.unknown().count()
+        address = _address("usability_student", "roster=unknown")
         found.append(Need(unplaced, "pupils on no roster", address, is_bad=unplaced > 0))
     return found
 

@@ -58,6 +58,10 @@ class StudentQuerySet(models.QuerySet):
         places = self.model.enrollments.field.model.objects.current()
         return self.filter(~Exists(places.filter(student=OuterRef("student_id"))))
 
+    def unknown(self) -> Self:
+        """Students whom no roster has named and who were never in a class: not those who have left."""
+        return self.filter(sourced_id=None, enrollments=None)
+
     def ensure(self, apps: Mapping[str, str]) -> None:
         """Give each of these pseudonyms, seen in that app, a row. One of a roster keeps what it has.
 

@@ -23,7 +23,7 @@ from coordination.models import (
     TaskAttempt,
 )
 from usability import services
-from usability.models import StudentAccess
+from usability.models import Student, StudentAccess
 
 pytestmark = pytest.mark.django_db
 
@@ -173,6 +173,22 @@ def test_the_index_says_what_needs_an_operator_now(operator, classroom, alice):
     assert "<b>1</b>critical alerts open" in page
     assert "<b>1</b>tasks wait" in page
     assert "<b>1</b>critical alerts open" in operator.get("/admin/needs-now/").content.decode()
+
+
+def test_who_has_left_is_not_counted_among_the_pupils_on_no_roster(operator, classroom):
+    """After the first leaver the counter was red for a year, and a wrong pseudonym one among many."""
+    Student.objects.ensure({"stranger": "maths"})
+    Student.objects.create(student_id="without-maths", sourced_id="u1")
+    classroom.enrollments.filter(student="s-0").update(ended_on=timezone.now().date())
+
+    def listed(which: str) -> list[str]:
+        shown = operator.get(reverse("admin:usability_student_changelist"), {"roster": which}).context["cl"]
+        return [pupil.student_id for pupil in shown.result_list]
+
+    needs = operator.get("/admin/needs-now/").content.decode()
+    assert '?roster=unknown" class="is-bad"><b>1</b>pupils on no roster' in needs
+    assert listed("unknown") == ["stranger"]
+    assert listed("unassigned") == ["s-0", "stranger", "without-maths"]
 
 
 def test_what_needs_an_operator_is_for_staff(client):

@@ -48,9 +48,11 @@ class RosteredFilter(admin.SimpleListFilter):
     parameter_name = "roster"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        return [("unassigned", "on no roster"), ("assigned", "in a class")]
+        return [("unknown", "on no roster"), ("unassigned", "in no class"), ("assigned", "in a class")]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet) -> QuerySet:
+        if self.value() == "unknown":
+            return queryset.unknown()
         if self.value() == "unassigned":
             return queryset.unassigned()
         if self.value() == "assigned":
