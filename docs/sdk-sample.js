@@ -9,7 +9,7 @@ const WORDS = {
   sent: "Your teacher has been told.",
   seen: "Your teacher has seen it.",
   coming: "Your teacher is coming.",
-  done: "Your teacher has helped.",
+  done: "That is settled.",
 };
 
 function begin() {
@@ -35,7 +35,7 @@ document.getElementById("hint").addEventListener("click", () => {
 });
 document.getElementById("help").addEventListener("click", () => {
   say("…");
-  GAIA.helpPlease((state) => say(WORDS[state] || "Nobody could be told. Please ask aloud."));
+  GAIA.helpPlease((state) => say(WORDS[state] || "No teacher has answered. If you still need help, ask aloud."));
 });
 for (const button of document.querySelectorAll("[data-stars]")) {
   button.addEventListener("click", () => {

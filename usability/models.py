@@ -632,6 +632,15 @@ class HelpRequest(models.Model):
             return "coming"
         return "done"
 
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether nobody came and nobody will: it reaches no teacher, or its alert ended by itself."""
+        if self.done_at is not None:
+            return False
+        if self.alert is None:
+            return self.classroom_id is None or not settings.GAIA.frustration_detection_enabled
+        return not self.alert.is_open and self.alert.closed_by_id is None and self.alert.helping_at is None
+
 
 class Intervention(Stamped):
     """What a teacher did about an alert, and what came after it."""

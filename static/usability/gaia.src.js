@@ -270,8 +270,9 @@
       try {
         const answer = await call(`help-requests/${id}`);
         if (answer.status === 403 || answer.status === 404) break;
-        const found = answer.ok ? (await answer.json()).state : state;
-        if (found !== state) tell(state = found);
+        const found = answer.ok ? await answer.json() : { state };
+        if (found.unanswered) return tell(null);
+        if (found.state !== state) tell(state = found.state);
       } catch { /* no network: ask again */ }
     }
     if (state === "sent") tell(null);

@@ -865,6 +865,15 @@ def test_help_nobody_can_answer_is_told_so(app: AppSite, context: BrowserContext
     assert page.evaluate("GAIA.helpPlease()") is None
 
 
+def test_a_pupil_in_no_class_learns_that_nobody_will_answer(app: AppSite, context: BrowserContext) -> None:
+    page = app.open(context, pupil())
+
+    page.evaluate("window.told = []; void GAIA.helpPlease((state) => told.push(state))")
+
+    until(page, "told.includes(null)", within_s=20)
+    assert page.evaluate("told") == ["sent", None]
+
+
 def test_a_page_whose_callback_fails_goes_on_sending(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
@@ -986,8 +995,8 @@ def test_the_policy_of_the_page_was_never_broken(app: AppSite, context: BrowserC
 # ---------------------------------------------------------------- the sample of the documentation
 
 
-def test_the_sample_page_works_as_it_stands(app: AppSite, context: BrowserContext) -> None:
-    student = pupil()
+def test_the_sample_page_works_as_it_stands(app: AppSite, lesson: Demo, context: BrowserContext) -> None:
+    student = lesson.student_ids[0]
     page = context.new_page()
     page.add_init_script("addEventListener('securitypolicyviolation', () => { window.isBroken = true; })")
     told = f"url={app.demo.url}&student={student}&token={app.token(student)}"

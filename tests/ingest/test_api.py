@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import datetime as dt
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
 from django.contrib.auth import get_user_model
 from django.test import Client
+from django.utils import timezone
 
 from gaia_site import idempotency
 from gaia_site.keys import forget_keys, issue_key
@@ -516,6 +517,34 @@ def test_the_learners_page_follows_its_request_for_help(world: World) -> None:
         world.rosa("POST", f"alerts/{alert.pk}/{step}")
         assert Caller(token)("GET", path).json() == {"state": state}
     assert Caller(other)("GET", path).status_code == 404
+
+
+@pytest.mark.parametrize(
+    ("step", "told"),
+    [("acknowledge", {"state": "done", "unanswered": True}), ("on-my-way", {"state": "done"})],
+)
+def test_a_request_that_ran_out_is_unanswered_unless_somebody_came(
+    world: World, step: str, told: dict
+) -> None:
+    alert = alerted(world)
+    asked = HelpRequest.objects.create(student_id="ada", app_name="maths", alert=alert)
+    world.rosa("POST", f"alerts/{alert.pk}/{step}")
+
+    TeacherDashboardAlert.objects.update(state="expired", closed_at=timezone.now())
+
+    assert world.app("GET", f"help-requests/{asked.pk}").json() == told
+
+
+@pytest.mark.parametrize(("student_id", "is_detecting"), [("stranger", True), ("ada", False)])
+def test_a_request_that_reaches_no_teacher_is_unanswered(
+    world: World, settings: Any, student_id: str, *, is_detecting: bool
+) -> None:
+    settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=is_detecting)
+    recorded(student_id, metric_type="help_request", metric_value=1)
+
+    told = world.app("GET", f"help-requests/{HelpRequest.objects.get().pk}").json()
+
+    assert told == {"state": "sent", "unanswered": True}
 
 
 def test_an_app_sees_its_health(world: World) -> None:

@@ -163,7 +163,8 @@ def test_a_request_for_help_can_be_followed_by_its_learner(site: Web, app: Calle
     (help_id,) = asked.json()["help_requests"]
 
     assert Caller(site.url, tokens["ada"])("GET", f"usability/help-requests/{help_id}").json() == {
-        "state": "sent"
+        "state": "sent",
+        "unanswered": True,  # she is in no class
     }
     assert Caller(site.url, tokens["ben"])("GET", f"usability/help-requests/{help_id}").status == 404
     endings = (f"{help_id}/", f"{help_id}/more", "no-id", f"{help_id}?wait=1")

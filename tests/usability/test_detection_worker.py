@@ -413,12 +413,32 @@ def test_a_request_for_help_is_told_at_once_and_tied_to_the_pupils_request(room,
     services.acknowledge_alert(alert.pk, who=alice)
     states.append(HelpRequest.objects.get().state)
     services.on_my_way(alert.pk, who=alice)
-    states.append(selectors.help_request_state(asked.pk, who=alice))
+    states.append(selectors.help_request_state(asked.pk, who=alice)["state"])
     services.helped(alert.pk, who=alice, category="explained")
-    states.append(selectors.help_request_state(asked.pk, who=alice))
+    states.append(selectors.help_request_state(asked.pk, who=alice)["state"])
 
     assert alert.is_interrupting
     assert states == ["sent", "seen", "coming", "done"]
+
+
+@pytest.mark.parametrize("step", [None, services.on_my_way, services.resolve_alert])
+def test_a_request_that_runs_out_is_unanswered_where_no_teacher_answered(room, alice, step):
+    from usability.models import HelpRequest
+
+    lesson = Lesson(room, begin_of_lesson())
+    asked = lesson.does(10, "p1", "help_request")
+    HelpRequest.objects.create(id=asked.pk, student_id="p1", classroom=room, app_name="fractions-lab")
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(12), before_step=arriving(lesson.rows))
+    if step:
+        step(TeacherDashboardAlert.objects.get().pk, who=alice)
+
+    clock.now = lesson.at(900)
+    run_until(worker, clock, lesson.at(940))
+
+    told = selectors.help_request_state(asked.pk, who=alice)
+    assert (told["state"], "unanswered" in told) == ("done", step is None)
 
 
 def test_a_pupil_who_asks_again_after_help_is_told_again(room, alice):

@@ -208,11 +208,11 @@ def test_a_pupils_token_sees_its_own_help_request_and_no_more(room, operator, ke
     token = services.issue_session_token(who=key, student_id="p1", app_name=APP).token
     pupil = principal_of(token)
 
-    assert selectors.help_request_state(mine.pk, who=pupil) == "sent"
+    assert selectors.help_request_state(mine.pk, who=pupil)["state"] == "sent"
     with pytest.raises(NotFound):
         selectors.help_request_state(others.pk, who=pupil)
     assert not access.visible_students(pupil).exists()
-    assert selectors.help_request_state(others.pk, who=key) == "sent"
+    assert selectors.help_request_state(others.pk, who=key)["state"] == "sent"
 
 
 def test_a_session_token_is_made_by_the_apps_own_writing_key_alone(alice, operator, key_of, room):

@@ -41,6 +41,9 @@ class HelpStateSerializer(serializers.Serializer):
     """How a request for help stands."""
 
     state = serializers.ChoiceField(choices=["sent", "seen", "coming", "done"])
+    unanswered = serializers.BooleanField(
+        required=False, help_text="Nobody came and nobody will: it reaches no teacher, or it ended by itself."
+    )
 
 
 class SessionTokens(UsabilityEndpoint):
@@ -82,7 +85,7 @@ class HelpRequestState(UsabilityEndpoint):
     def get(self, request: Request, request_id: uuid.UUID) -> Response:
         """sent, seen, coming or done."""
         self.only()
-        return Response({"state": selectors.help_request_state(request_id, who=self.caller)})
+        return Response(selectors.help_request_state(request_id, who=self.caller))
 
 
 class AppHealthView(UsabilityEndpoint):

@@ -44,5 +44,5 @@ def routes() -> tuple[Route, ...]:
 async def _help_request_state(request: HotRequest) -> HotResponse:
     """Each pupil who waits for help asks every few seconds."""
     request.only()
-    state = await in_database(selectors.help_request_state, request.path_values["id"], who=request.principal)
-    return HotResponse(200, {"state": state})
+    told = await in_database(selectors.help_request_state, request.path_values["id"], who=request.principal)
+    return HotResponse(200, told)

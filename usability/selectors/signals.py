@@ -203,6 +203,7 @@ def alerts_after(classroom_id: uuid.UUID, seq: int, *, limit: int = CHANGES_LIMI
     ]
 
 
-def help_request_state(request_id: Any, *, who: Any) -> str:
-    """What the pupil's page shows: sent, seen, coming or done. Raises `NotFound` for somebody else's."""
-    return access.get_help_request(who, request_id).state
+def help_request_state(request_id: Any, *, who: Any) -> dict[str, Any]:
+    """What the pupil's page is told: `state`, and `unanswered` where it is. Raises `NotFound` for somebody else's."""
+    asked = access.get_help_request(who, request_id)
+    return {"state": asked.state, **({"unanswered": True} if asked.is_unanswered else {})}
