@@ -54,6 +54,7 @@ TOKEN_TTL_LIMIT_S = 86_400
 
 _PREFIX = re.compile(r"[0-9a-f]{12}")
 _ORIGIN = re.compile(r"\*|[a-z][a-z0-9+.-]*://[^/\s]+")  # pages inside apps have schemes of their own
+_USUAL_PORT = re.compile(r"\A(?:(https://.+):443|(http://.+):80)\Z")
 
 _IMPLIED: dict[str, frozenset[str]] = {
     Scope.ADMIN: frozenset({Scope.AGENT, Scope.METRICS_READ, Scope.TEACHER}),
@@ -156,8 +157,8 @@ def issue_key(
 
 
 def origins_of(given: Iterable[str]) -> list[str]:
-    """The origins as browsers say them, without a slash at their end. Raises ValidationError for what is none."""
-    origins = [origin.lower().rstrip("/") for origin in given]
+    """The origins as browsers say them, without the usual port or a slash. Raises ValidationError for what is none."""
+    origins = [_USUAL_PORT.sub(r"\1\2", origin.lower().rstrip("/")) for origin in given]
     for origin in origins:
         if not _ORIGIN.fullmatch(origin):
             raise ValidationError(f"{origin!r} is no origin such as https://app.example; * allows all.")

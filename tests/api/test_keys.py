@@ -211,6 +211,14 @@ def test_an_origin_is_kept_as_a_browser_says_it(owner):
     assert key.allowed_origins == ["https://app.example"]
 
 
+def test_an_origin_loses_the_port_that_browsers_leave_out(owner):
+    given = ["https://a.example:443/", "http://b.example:80", "http://c.example:443"]
+
+    key, _ = issue_key(name="web", owner=owner, scopes=["metrics:write"], allowed_origins=given)
+
+    assert key.allowed_origins == ["https://a.example", "http://b.example", "http://c.example:443"]
+
+
 @pytest.mark.parametrize("origin", ["app.example", "https://app.example/page", "https://", "https://a b"])
 def test_what_no_browser_says_is_refused_as_an_origin(owner, origin):
     with pytest.raises(ValidationError, match="no origin"):
