@@ -565,6 +565,16 @@ def test_the_live_page_asks_the_database_a_fixed_number_of_times(
         as_alice.get(reverse("portal:live", args=[classroom.pk]))
 
 
+def test_what_a_pupil_wrote_to_a_rating_is_on_the_pupils_page(as_alice, classroom):
+    services.record_rating(
+        student_id="s-0", app_name="fractions-lab", session_id="s", rating=2, feedback_text="<b>Too fast"
+    )
+
+    page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
+
+    assert "&lt;b&gt;Too fast" in page
+
+
 def test_a_look_at_a_pupil_is_recorded_and_the_page_says_so(as_alice, alice, classroom):
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
 
