@@ -57,7 +57,7 @@ def test_the_cluster_is_told_of_without_postgresql(monkeypatch, failure):
 def test_it_is_not_healthy_while_the_rows_stand_still_however_few_wait(monkeypatch):
     seen = node_client().status()
     stuck = seen | {"stuck_s": seen["stuck_s"] + 3600}
-    monkeypatch.setattr(node_client(), "status_of_each", lambda: {"n0": stuck})
+    monkeypatch.setattr(node_client(), "statuses", lambda: {"n0": stuck})
 
     (status,) = said("status")
 
