@@ -300,14 +300,14 @@ def _ending(episode: Episode) -> dict[str, Any]:
     """What its end adds to the details. An absence that was over before it was told was the network's."""
     is_over_before = (episode.closed_ms or episode.changed_ms) < episode.opened_ms
     if episode.family in ABSENCE and episode.closed_by == "evidence" and is_over_before:
-        return {"closed_by": "late", **_words(TAKEN_BACK), "evidence": ""}
+        return {"closed_by": "late", **_words(TAKEN_BACK), "evidence": "", "severity": "low"}
     return {"closed_by": episode.closed_by}
 
 
 def _end_event(event: FrustrationEvent, episode: Episode, ending: dict[str, Any]) -> None:
     ended_at = max(event.detected_at, from_ms(episode.closed_ms or episode.changed_ms))
     event.ended_at, event.revision = ended_at, episode.revision
-    event.details = event.details | ending
+    event.details, event.severity = event.details | ending, ending.get("severity", event.severity)
     # Evidence resolves an episode as much as a person does; `resolved_by` stays empty then.
     event.resolved_at = event.resolved_at or ended_at
 

@@ -6,6 +6,7 @@ import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from threading import Barrier, BrokenBarrierError, Event, Semaphore
 from zoneinfo import ZoneInfo
@@ -500,6 +501,16 @@ def test_a_class_that_no_worker_has_says_so(as_alice, classroom, lease_s, judged
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
     assert ('id="halted" role="alert">' in page) is is_said
+
+
+def test_where_detection_is_switched_off_the_live_class_says_that_nothing_comes(
+    as_alice, classroom, settings
+):
+    settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=False)
+
+    page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
+
+    assert 'id="halted" role="alert">' in page
 
 
 def test_the_fragment_is_what_the_page_shows(as_alice, classroom, alert):

@@ -94,7 +94,7 @@ def test_an_alert_ends_with_its_episode_also_where_another_class_has_ended_the_e
 )
 def test_a_silence_that_was_the_networks_is_taken_back_in_the_history_too(room, works_from_s, state, words):
     lesson = Lesson(room, begin_of_lesson())
-    lesson.does(10, "p1", "keypress")
+    lesson.does(10, "p1", "answer", 0)
     lesson.does(works_from_s, "p1", "completion", delay_s=200 - works_from_s)
     clock = Clock(lesson.begin)
 
@@ -104,6 +104,7 @@ def test_a_silence_that_was_the_networks_is_taken_back_in_the_history_too(room, 
     assert alert.state == state
     assert alert.details["reason"].startswith(words)
     assert alert.event.details["reason"].startswith(words)
+    assert (alert.event.severity == "low") == (state == "expired")  # and so makes no trend
 
 
 def classwork(room) -> Lesson:

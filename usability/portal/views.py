@@ -157,7 +157,7 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
         # Tab comes to this one, the arrow keys to the others.
         "first_taken": next((seat.place for seat in picture.seats if seat.pupil), ""),
         "pupil_count": sum(astuple(picture.tally)),
-        "is_halted": settings.GAIA.frustration_detection_enabled and is_detection_halted(classroom_id),
+        "is_halted": not settings.GAIA.frustration_detection_enabled or is_detection_halted(classroom_id),
         "calls": _calls(picture),
         "login": _login_mark(request),
         "intervention_kinds": HELP_KINDS.items(),
