@@ -5,7 +5,7 @@ A PostgreSQL of its own, in a temporary folder that is removed afterwards, gets 
 which they would have come, so that a pupil's rows lie far apart. It takes about 260 bytes a metric. "Now" is in
 the last lesson, which no vacuum has seen: its pages are known to the indexes as workers make them known. Each question
 is asked for a pupil or class drawn anew, by the teacher whose class it is, through the functions that the API and the
-pages call; those about weeks and months also from the rows alone, in the same rounds.
+pages call; those about weeks and months of a class also from the rows alone, in the same rounds.
 
 Run: python -m bench.storage [--rows 50000000] [--keep FOLDER]
 """
@@ -311,9 +311,8 @@ def questions(now: dt.datetime) -> dict[str, Question]:
     }
 
 
-LONG = ("timeline of a pupil, a lesson", "timeline of a pupil, a week", "timeline of a pupil, a month")
-LONG += ("numbers of a class, a week", "numbers of a class, a month")
-"""Asked from the rows alone as well. A pupil's page looks back a week for the last report, whatever it shows."""
+LONG = ("numbers of a class, a week", "numbers of a class, a month")
+"""Asked from the rows alone as well, as a teacher's page of a pupil always is."""
 
 _numbers: dict[Any, int] = {}
 """Classroom id → number of the class."""
