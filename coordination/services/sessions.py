@@ -14,7 +14,6 @@ from coordination.machine.kinds import DirectiveKind, Health, Provider, SessionS
 from coordination.machine.outcomes import (
     Directive,
     HeartbeatAnswer,
-    Rejected,
     ReleaseAnswer,
     SessionAnswer,
 )
@@ -25,7 +24,7 @@ from coordination.services.submitting import (
     as_json_text,
     id_or_fresh,
     in_ms,
-    refusal,
+    read_each,
     sub_id,
     submit,
     submit_async,
@@ -142,7 +141,7 @@ def register_sessions(sessions: Sequence[NewSession], *, by: Caller) -> list[Ses
         _register_command(session, known, by.actor, sub_id(request, part))
         for part, session in enumerate(sessions)
     ]
-    return [_grant_or_refusal(outcome) for outcome in submit(wishes, by)]
+    return read_each(submit(wishes, by), _grant)
 
 
 _KNOWN_IDS = Statement(
@@ -219,10 +218,6 @@ def _grant(outcome: Outcome) -> SessionGrant:
     )
 
 
-def _grant_or_refusal(outcome: Outcome) -> SessionGrant | RejectedError:
-    return refusal(outcome) if isinstance(outcome, Rejected) else _grant(outcome)
-
-
 def record_heartbeat(heartbeat: Heartbeat, *, by: Caller) -> HeartbeatDone:
     """Renew a lease. Raises RejectedError `lease-expired` for a token that is not the current one."""
     (outcome,) = submit([_heartbeat_command(heartbeat, by.actor, by.request_id)], by)
@@ -231,10 +226,9 @@ def record_heartbeat(heartbeat: Heartbeat, *, by: Caller) -> HeartbeatDone:
 
 def record_heartbeats(heartbeats: Sequence[Heartbeat], *, by: Caller) -> list[HeartbeatDone | RejectedError]:
     """Renew many leases; a result or the refusal for each, in order. The request's id is not used."""
-    return [
-        _heartbeat_or_refusal(outcome)
-        for outcome in submit([_heartbeat_command(heartbeat, by.actor) for heartbeat in heartbeats], by)
-    ]
+    return read_each(
+        submit([_heartbeat_command(heartbeat, by.actor) for heartbeat in heartbeats], by), _heartbeat_done
+    )
 
 
 async def record_heartbeats_async(
@@ -242,7 +236,7 @@ async def record_heartbeats_async(
 ) -> list[HeartbeatDone | RejectedError]:
     """As `record_heartbeats`, from an event loop; what arrives together shares one request to the node."""
     wishes = [_heartbeat_command(heartbeat, by.actor) for heartbeat in heartbeats]
-    return [_heartbeat_or_refusal(outcome) for outcome in await submit_async(wishes, by)]
+    return read_each(await submit_async(wishes, by), _heartbeat_done)
 
 
 def _heartbeat_command(
@@ -276,10 +270,6 @@ def _heartbeat_done(outcome: Outcome) -> HeartbeatDone:
         directives=tuple(_directive(directive) for directive in answer.directives),
         revision=revision,
     )
-
-
-def _heartbeat_or_refusal(outcome: Outcome) -> HeartbeatDone | RejectedError:
-    return refusal(outcome) if isinstance(outcome, Rejected) else _heartbeat_done(outcome)
 
 
 def _directive(directive: Directive) -> dict[str, Any]:

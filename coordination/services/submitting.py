@@ -51,7 +51,7 @@ class Verb(Generic[Arguments, Value]):
         assert not by.request_id, "all but the first would be taken for its repetitions"
         command_of = cast("Callable[..., AnyCommand]", self._command_of)
         outcomes = submit([command_of(first, *args, by=by, **kwargs) for first in firsts], by)
-        return [refusal(one) if isinstance(one, Rejected) else self._read(one) for one in outcomes]
+        return read_each(outcomes, self._read)
 
 
 def verb(
@@ -97,6 +97,11 @@ def accepted(outcome: Outcome, expected: type[Value]) -> tuple[Value, int]:
         raise refusal(outcome)
     assert isinstance(outcome.value, expected), f"{type(outcome.value)} instead of {expected}"
     return outcome.value, outcome.revision
+
+
+def read_each(outcomes: Sequence[Outcome], read: Callable[[Outcome], Value]) -> list[Value | RejectedError]:
+    """The answer or the refusal of each, in order: one that was refused holds up no other."""
+    return [refusal(one) if isinstance(one, Rejected) else read(one) for one in outcomes]
 
 
 def refusal(outcome: Rejected) -> RejectedError:

@@ -35,6 +35,7 @@ from coordination.services.submitting import (
     id_or_fresh,
     in_ms,
     ms_until,
+    read_each,
     refusal,
     submit,
     submit_async,
@@ -112,10 +113,6 @@ def _change(outcome: Outcome) -> TaskChange:
     )
 
 
-def _change_or_refusal(outcome: Outcome) -> TaskChange | RejectedError:
-    return refusal(outcome) if isinstance(outcome, Rejected) else _change(outcome)
-
-
 # In the queue
 
 
@@ -191,7 +188,7 @@ def retry(task_id: uuid.UUID, *, by: Caller) -> TaskChange:
 def retry_many(task_ids: Sequence[uuid.UUID], *, by: Caller) -> list[TaskChange | CoordinationError]:
     """As `retry` for one after the other, in one post: the change or the refusal for each. The request's id is not used."""
     wishes = _retry_commands(task_ids, by.actor)
-    answers = dict(zip(wishes, map(_change_or_refusal, submit(list(wishes.values()), by)), strict=True))
+    answers = dict(zip(wishes, read_each(submit(list(wishes.values()), by), _change), strict=True))
     return [answers.get(task_id) or NotFound("task", task_id) for task_id in task_ids]
 
 
