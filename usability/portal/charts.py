@@ -79,9 +79,8 @@ class Axis:
     end: datetime
     ticks: tuple[tuple[float, datetime], ...]
 
-    last_middle = (
-        TIMELINE_WIDTH - HALF_A_LABEL
-    )  # a label further right would be cut off, and ends at its tick
+    # A label further right would be cut off, and ends at its tick.
+    last_middle = TIMELINE_WIDTH - HALF_A_LABEL
 
     def x(self, moment: datetime) -> float:
         """The place of `moment`, kept inside the chart."""
