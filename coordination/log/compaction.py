@@ -136,6 +136,7 @@ class Compaction(Seat):
             return
         position = (message.index, message.snapshot_term)
         if message.index <= self._commit:
+            self._expect_committed(*position)
             self._answer(node, self._commit + 1, success=True, in_round=message.round)
         elif self._incoming.add(position, message.total, message.offset, message.data):
             self._install(node, message)
@@ -161,7 +162,8 @@ class Compaction(Seat):
         keep = []
         if self.journal.term_at(index) == term:
             keep = self.journal[index + 1 - self.journal.first_index :]
-        # First who the members are: with the snapshot but an older membership it would count the wrong majorities.
+        self.journal.sync()  # the term: with the snapshot but an older term it would follow a leader that lacks it
+        # Then who the members are: with the snapshot but an older membership it would count the wrong majorities.
         self._store_members(held)
         self._snapshots.store(index, term, data)
         self.journal.reset(index, term, keep)

@@ -41,6 +41,11 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.standing == MEMBER
 
 
+def new_instance() -> str:
+    """The name of a directory that has promised nothing yet."""
+    return secrets.token_hex(ID_BYTES)
+
+
 def bootstrap_cluster_id(instances: Iterable[str]) -> str:
     """The id every founding member computes alike from the instances it found, all of them without history."""
     return hashlib.sha256(b"gaia cluster\0" + "\0".join(sorted(instances)).encode()).hexdigest()[
@@ -57,7 +62,7 @@ def load(disk: Disk, node_id: str) -> Identity:
             raise WrongIdentity(
                 f"{FILE_NAME} is missing beside {held[0]}: restore it, or empty the directory"
             )
-        identity = Identity(node_id, secrets.token_hex(ID_BYTES), "", NEW)
+        identity = Identity(node_id, new_instance(), "", NEW)
         store(disk, identity)
         return identity
     try:

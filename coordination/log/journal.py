@@ -37,7 +37,7 @@ WHAT_TO_DO = (
     "Move the directory away and start with an empty one: the other members send a snapshot. Only where there are none, "
     "restore this directory from a backup: among others an older copy can undo what was acknowledged"
 )
-"""A copy has the identity of the original, so its vote counts at once, without the entries that it has promised since."""
+"""A copy has the identity of the original, so its vote counts unless a leader tells it what it has promised since."""
 
 
 class JournalDamaged(RuntimeError):

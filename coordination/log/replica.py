@@ -213,7 +213,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
 
     def _handle(self, node: Node, sender_term: int, message: wire.Message) -> None:
         if isinstance(message, wire.Greeting):
-            self._on_greeting(node, message)
+            self._on_greeting(node, sender_term, message)
             return
         if isinstance(message, wire.Dismissal):  # said once; to hear it promises nothing
             self._on_dismissal(node, sender_term, message)

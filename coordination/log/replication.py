@@ -6,6 +6,7 @@ from pysyncobj.node import Node
 
 from coordination.log import members, wire
 from coordination.log.changes import Changes
+from coordination.log.journal import JournalDamaged
 from coordination.log.seat import FOLLOWER, LEADER
 from coordination.log.waiting import Waiting
 
@@ -51,7 +52,9 @@ class Replication(Changes):
         if not self._follow(node, message.term):
             return
         previous = message.previous_index
-        if previous > self._commit and self.journal.term_at(previous) != message.previous_term:
+        if previous <= self._commit:
+            self._expect_committed(previous, message.previous_term)
+        elif self.journal.term_at(previous) != message.previous_term:
             # One constant hint: a different one for each message on its way would chase the leader for ever.
             hint = max(self._verified[1], self._commit) + 1
             self._answer(node, hint, success=False, in_round=message.round)
@@ -65,7 +68,8 @@ class Replication(Changes):
         """Returns the index up to which our log is now known to equal the leader's."""
         for command, index, term in entries:
             if index <= self._commit:
-                continue  # committed here: the same entry by definition
+                self._expect_committed(index, term)
+                continue
             held = self.journal.term_at(index)
             if held is not None and held != term:
                 self.journal.cut_from(index)
@@ -77,6 +81,18 @@ class Replication(Changes):
                 self._note_members(command)
             matched = index
         return matched
+
+    def _expect_committed(self, index: int, term: int) -> None:
+        """Every leader has what is committed, unless it was elected by a directory that had forgotten and did not know.
+
+        The machine cannot take back what it has applied: to go on would be to answer for another history.
+        """
+        if self.journal.term_at(index) not in (None, term):
+            raise JournalDamaged(
+                f"the leader's entry {index} is not the one that was committed here: acknowledged commands are lost, as "
+                "they can be when an older copy of a member's directory is put back. Keep a copy of this directory, "
+                "which has them, and start with an empty one"
+            )
 
     def _on_append_answer(self, node: Node, sender_term: int, message: wire.AppendAnswer) -> None:
         """An answer raises what is matched, a refusal lowers what is sent next; neither does the other's work."""

@@ -7,7 +7,7 @@ import pysyncobj.syncobj as core
 from pysyncobj.node import Node
 
 from coordination.log import identity, snapshot, wire
-from coordination.log.seat import LEADER, Joiner, Seat
+from coordination.log.seat import FOLLOWER, LEADER, Joiner, Seat
 
 log = logging.getLogger(__name__)
 
@@ -20,6 +20,8 @@ class Standing(Seat):
         has_history = self.raftCurrentTerm > 0 or self.journal.last_index > 1
         mine = self.identity
         self._greeted_with[node] = self.members.index
+        # What is matched may be of an earlier term, and the progress that of a directory that is gone.
+        acknowledged = min(self._match.get(node, 0), self._reign.progress.get(node, 0))
         self._outbox.send(
             node,
             wire.Greeting(
@@ -29,11 +31,17 @@ class Standing(Seat):
                 has_history,
                 self._settings.address,
                 self.members,
+                acknowledged if self._state == LEADER else 0,
             ),
         )
 
-    def _become(self, standing: str, cluster_id: str) -> None:
-        found = msgspec.structs.replace(self.identity, cluster_id=cluster_id, standing=standing)
+    def _become(self, standing: str, cluster_id: str, instance: str = "") -> None:
+        found = msgspec.structs.replace(
+            self.identity,
+            cluster_id=cluster_id,
+            standing=standing,
+            instance=instance or self.identity.instance,
+        )
         if standing == identity.MEMBER and self.members.index == 0:
             self._store_members(self.members)  # they founded it, whatever the configuration says later
         identity.store(self._disk, found)  # first: where it finds no room nothing has changed
@@ -48,7 +56,7 @@ class Standing(Seat):
         for node in self._greeted:
             self.greet(node)
 
-    def _on_greeting(self, node: Node, greeting: wire.Greeting) -> None:
+    def _on_greeting(self, node: Node, sender_term: int, greeting: wire.Greeting) -> None:
         mine = self.identity.cluster_id
         if mine and greeting.cluster_id and mine != greeting.cluster_id:
             self._count("refused_wrong_cluster")
@@ -63,6 +71,8 @@ class Standing(Seat):
         self._learn_addresses(node, greeting)
         if self.identity.standing == identity.NEW:
             self._find_standing()
+        elif self.identity.votes and greeting.acknowledged:
+            self._keep_word(node, sender_term, greeting.acknowledged)
         # The entry that makes us a voter may not have come here before its leader fell, who now needs our vote.
         self._claim_seat(greeting.members)
         if is_new and self._greeted.get(node) is greeting:
@@ -114,6 +124,28 @@ class Standing(Seat):
         else:
             instances = [g.instance for g in founders] + [self.identity.instance]
             self._become(identity.MEMBER, known[0] if known else identity.bootstrap_cluster_id(instances))
+
+    def _keep_word(self, leader: Node, term: int, acknowledged: int) -> None:
+        """A directory that lacks what it has acknowledged is an older copy, or lies on a disk that did not keep what was
+        synced. It has forgotten as a wiped one has, and becomes one: another instance, which waits to be admitted.
+
+        In a later term nothing follows from it: that term's leader may have cut those entries.
+        """
+        if (self.raftCurrentTerm, self.journal.last_index) >= (term, acknowledged):
+            return
+        self._become(identity.JOINING, self.identity.cluster_id, identity.new_instance())
+        self._SyncObj__setState(FOLLOWER)
+        self._count("older_directory")
+        log.error(
+            "older_directory",
+            extra={
+                "node": self.identity.node_id,
+                "peer": leader.id,
+                "acknowledged": acknowledged,
+                "last_entry": self.journal.last_index,
+                "consequence": "it votes again when it has been brought up to date",
+            },
+        )
 
     def _on_admission(self, node: Node, term: int, message: wire.Admission) -> None:
         holds = (

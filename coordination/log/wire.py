@@ -24,6 +24,7 @@ class Malformed(ValueError):
 class Greeting(Struct, frozen=True, array_like=True, tag="greeting"):
     """The first message on each connection, both ways, and again after a change. `history`: this directory has a
     term, a vote or entries. `address`: where the sender listens. `members`: whom the sender takes for the members.
+    `acknowledged`: up to which entry the receiver has answered the sender in the term that this leads; else 0.
     """
 
     cluster_id: Name
@@ -32,6 +33,7 @@ class Greeting(Struct, frozen=True, array_like=True, tag="greeting"):
     history: bool
     address: Name
     members: Members
+    acknowledged: Index = 0
 
 
 class AppendEntries(Struct, frozen=True, array_like=True, tag="append"):

@@ -354,6 +354,42 @@ def wiped_member_votes(world: World) -> None:
     world.run(3.0)
 
 
+def older_copy_put_back(world: World) -> None:
+    """An older copy of a directory has forgotten what was acknowledged since, as a wiped one has, but does not know it.
+    Its leader does, and says so before it falls: the copy's vote for one without it would lose that.
+    """
+    begin(world)
+    elect(world, "n1")
+    copy = world.copy_of("n2")
+    world.cut("n3", "n1", "n2")
+    propose(world, "n1", 10)
+    world.until(lambda: len(world.acked) == 10)
+    world.put_back("n2", copy)
+    world.run(0.1)
+    world.start("n2")
+    world.run(0.5)
+    world.kill("n1")
+    world.heal("n3", "n2")
+    world.run(0.4)
+    stand(world, "n2", "n3")
+    world.run(3.0)
+    world.heal("n1", "n2", "n3")
+    world.restart("n1")
+    world.run(3.0)
+
+
+def older_copy_catches_up(world: World) -> None:
+    """A leader sends nothing again that was acknowledged: the copy would stay behind for as long as it leads."""
+    begin(world)
+    elect(world, "n1")
+    copy = world.copy_of("n2")
+    propose(world, "n1", 5)
+    world.run(0.5)
+    world.put_back("n2", copy)
+    world.run(0.1)
+    world.start("n2")
+
+
 def two_wiped_at_once(world: World) -> None:
     """Five members, of which two have forgotten: neither may wait until the other has confirmed anything."""
     begin(world)
@@ -744,6 +780,8 @@ DIRECTED: dict[str, tuple[Callable[[World], None], int]] = {
     "power_lost_after_answer": (power_lost_after_answer, 3),
     "leader_counts_itself": (leader_counts_itself, 3),
     "wiped_member_votes": (wiped_member_votes, 3),
+    "older_copy_put_back": (older_copy_put_back, 3),
+    "older_copy_catches_up": (older_copy_catches_up, 3),
     "two_wiped_at_once": (two_wiped_at_once, 5),
     "wiped_majority": (wiped_majority, 5),
     "elected_and_wiped": (elected_and_wiped, 5),

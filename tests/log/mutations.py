@@ -177,6 +177,10 @@ def count_the_wiped(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(identity.Identity, "votes", property(lambda self: self.standing != identity.NEW))
 
 
+def trust_older_copy(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Replica, "_keep_word", lambda *_: None)
+
+
 def admit_at_once(patch: pytest.MonkeyPatch) -> None:
     """A wiped directory takes itself for a founder although others have a history."""
     find = Replica._find_standing
@@ -368,6 +372,7 @@ MUTATIONS: dict[str, Mutation] = {
         clear_tail,
         vote_without_log_check,
         count_the_wiped,
+        trust_older_copy,
         admit_at_once,
         admit_a_majority,
         confirm_for_one,

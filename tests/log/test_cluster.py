@@ -1,5 +1,6 @@
 """Three real processes: killed, stopped, wiped and restarted under traffic; nothing acknowledged is lost."""
 
+import shutil
 import signal
 import threading
 import time
@@ -150,6 +151,33 @@ def test_a_wiped_member_catches_up_from_a_snapshot_and_takes_part_again(cluster)
     other = next(name for name in cluster.names if name != wiped)
     cluster.kill(other)  # now the wiped one is needed for a majority
     assert "two are enough" in cluster.write("two are enough")
+
+
+def test_an_older_copy_of_a_directory_is_told_so_and_takes_part_again(tmp_path) -> None:
+    """Only the leader that was answered knows, so this one is given no reason to fall."""
+    cluster = Cluster(tmp_path, heartbeat_timeout_s=3.0, election_timeout_s=3.5)
+    try:
+        cluster.start()
+        leader = cluster.wait_for_leader()
+        older, other = (name for name in cluster.names if name != leader)
+        cluster.write("before the copy")
+        cluster.wait_for_agreement()
+        shutil.copytree(tmp_path / older, tmp_path / "copy")
+        cluster.write("after the copy")
+        cluster.wait_for_agreement()
+        cluster.kill(older)
+        cluster.wipe(older)
+        (tmp_path / "copy").rename(tmp_path / older)
+
+        cluster.start(older)
+
+        wait_until(lambda: cluster.status(older)["counters"].get("older_directory") == 1, "the news", 30.0)
+        wait_until(lambda: cluster.status(older)["role"] == "follower", "admission", 30.0)
+        cluster.kill(other)
+        cluster.write("two are enough")
+        assert len(cluster.wait_for_agreement()) >= 3
+    finally:
+        cluster.close()
 
 
 def test_leadership_is_handed_over_on_request(calm_cluster) -> None:

@@ -2,18 +2,21 @@
 
 import random
 from pathlib import Path
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordination.log import identity, members, wire
+from coordination.log import identity, members, snapshot, wire
 from coordination.log.contract import MemberSettings, NotApplied, Outcome, Peer
+from coordination.log.journal import JournalDamaged
 from coordination.log.replica import Replica
 from coordination.log.waiting import Waiting
 from tests.log.directed import begin, elect, propose
 from tests.log.machines import Items
-from tests.log.world import SimDisk, World
+from tests.log.world import PowerLost, SimDisk, World
 
 
 class Wire:
@@ -62,8 +65,8 @@ class Seated:
     def __init__(self, *, are_silent: bool = False) -> None:
         self.wire, self.machine, self.disk = Wire(), Items(), SimDisk(random.Random(1))
         peers = (Peer("n2", "n2"), Peer("n3", "n3"))
-        settings = MemberSettings("n1", Path("/nowhere"), peers=peers)
-        self.replica = Replica(settings, self.disk, self.wire, self.machine, lambda *_: None)
+        self.settings = MemberSettings("n1", Path("/nowhere"), peers=peers)
+        self.replica = Replica(self.settings, self.disk, self.wire, self.machine, lambda *_: None)
         for peer in ("n2", "n3"):
             self.replica.link_up(peer)
             if not are_silent:
@@ -167,6 +170,58 @@ def test_entries_that_are_here_are_neither_cut_nor_written_again(seated) -> None
     assert seated.facts() == before
 
 
+@pytest.mark.parametrize(
+    "message",
+    [
+        wire.AppendEntries(2, 1, 3, 1, 1, [(b"\0other", 4, 2)]),
+        wire.AppendEntries(2, 1, 8, 2, 1, [(b"\0other", 9, 2)]),
+        wire.SnapshotChunk(2, 6, 2, 4, 0, 1, b"data"),
+    ],
+    ids=["in the place of one", "behind another", "a snapshot"],
+)
+def test_a_member_stops_where_its_leader_lacks_what_is_committed(seated, message) -> None:
+    """It would go on with a state that no other member has, and might lead with it."""
+    seated.fill(8)
+    before = seated.facts()
+
+    with pytest.raises(JournalDamaged, match="acknowledged commands are lost"):
+        seated.hear("n3", 2, message)
+
+    assert seated.facts() == before
+
+
+@pytest.mark.parametrize(
+    ("term", "acknowledged", "standing"),
+    [
+        (3, 8, identity.MEMBER),
+        (3, 9, identity.JOINING),
+        (4, 5, identity.JOINING),
+        (4, 0, identity.MEMBER),
+        (2, 9, identity.MEMBER),
+    ],
+    ids=["all is here", "an entry is not", "the term is not", "a new leader", "a deposed leader"],
+)
+def test_a_directory_that_lacks_what_it_acknowledged_joins_anew(seated, term, acknowledged, standing) -> None:
+    seated.fill(8)
+    seated.hear("n3", 3, wire.AppendEntries(3, 8, 8, 1, 1, []))
+    before = seated.replica.identity
+    told = wire.Greeting(before.cluster_id, "instance", identity.MEMBER, True, "", FOUNDERS, acknowledged)
+
+    seated.hear("n2", term, told)
+
+    stored = identity.load(seated.disk, "n1")
+    assert (stored.standing, stored.instance == before.instance) == (standing, standing == identity.MEMBER)
+
+
+def test_a_greeting_may_have_fewer_fields_or_more() -> None:
+    """So members of this version and of those beside it go through an upgrade together."""
+    plain = greeting("ab", "instance", identity.MEMBER, history=True)
+    term, fields = msgspec.msgpack.decode(wire.encode(1, plain))
+
+    for other in (fields[:-1], [*fields, "of a later version"]):
+        assert wire.decode(msgspec.msgpack.encode([term, other])).message == plain
+
+
 def test_refusals_give_one_constant_hint(seated) -> None:
     seated.fill(4)
 
@@ -197,6 +252,20 @@ def test_a_damaged_snapshot_is_neither_installed_nor_acknowledged(seated) -> Non
     assert answers == []
     assert seated.facts() == before
     assert seated.replica.counters["refused_snapshots"] == 1
+
+
+def test_a_snapshot_is_never_on_the_disk_without_the_term_of_its_sender(seated, monkeypatch) -> None:
+    """With an older term the member would follow a deposed leader, and stop because that lacks what is committed."""
+    seated.fill(4)
+    state = snapshot.Snapshot(60, 5, Items().snapshot())
+    data = snapshot.encode(state, bytes.fromhex(seated.replica.identity.cluster_id))
+    monkeypatch.setattr(seated.replica.journal, "reset", Mock(side_effect=PowerLost))
+
+    with pytest.raises(PowerLost):
+        seated.hear("n3", 7, wire.SnapshotChunk(7, 60, 5, len(data), 0, 1, data, members.encode(FOUNDERS)))
+
+    again = Replica(seated.settings, seated.disk, Wire(), Items(), lambda *_: None)
+    assert (again.snapshot_index, again.raftCurrentTerm) == (60, 7)
 
 
 def test_a_forwarded_payload_over_the_limit_is_refused(seated) -> None:

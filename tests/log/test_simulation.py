@@ -56,6 +56,7 @@ CAUGHT_BY_HISTORY = {
     "clear_tail": "compaction_window",
     "vote_without_log_check": "compaction_window",
     "count_the_wiped": "wiped_member_votes",
+    "trust_older_copy": "older_copy_put_back",
     "admit_at_once": "wiped_member_votes",
     "admit_a_majority": "wiped_majority",
     "confirm_for_one": "elected_and_wiped",

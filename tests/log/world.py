@@ -248,6 +248,7 @@ class Member:
         self.founders: list[str] = []
         self.held = Members(0, ())  # whom it took for the members when it ended
         self.may_found = True
+        self.is_copy = False
 
     @property
     def live(self) -> Replica:
@@ -353,6 +354,16 @@ class World:
     def wipe(self, name: str) -> None:
         self.kill(name)
         self.members[name].disk.files.clear()
+
+    def copy_of(self, name: str) -> dict[str, bytes]:
+        """What a backup, or a snapshot of its volume, has of a directory."""
+        return {file_name: file.durable for file_name, file in self.members[name].disk.files.items()}
+
+    def put_back(self, name: str, copy: dict[str, bytes]) -> None:
+        self.kill(name)
+        member = self.members[name]
+        member.disk.files = {file_name: SimFile(member.disk, data) for file_name, data in copy.items()}
+        member.is_copy = True
 
     def is_whole(self, name: str) -> bool:
         """Whether this member's directory may take part in majorities."""
@@ -580,6 +591,8 @@ class World:
         member.busy_until, member.disk.busy_s = self.now + member.disk.busy_s, 0.0
         member.due = replica.next_wakeup()
         self._note_leader(name)
+        if "older_directory" in replica.counters and not member.is_copy:
+            raise Violation(f"{name} was taken for an older copy of itself")
 
     def _guarded(self, name: str, action: Callable[[], None], *, wakes: bool = True) -> None:
         self.members[name].is_woken |= wakes
