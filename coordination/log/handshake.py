@@ -1,7 +1,7 @@
 """How two members prove to each other that they hold CLUSTER_SECRET, and seal what follows. No I/O here.
 
-    dialer   → hello(nonce, ephemeral key, who, whom)
-    acceptor → hello(nonce, ephemeral key, who, whom), proof over both hellos
+    dialer   → hello(process, nonce, ephemeral key, who, whom)
+    acceptor → hello(process, nonce, ephemeral key, who, whom), proof over both hellos
     dialer   → proof over all of it
 
 Proofs are HMACs under a key derived from the secret; session keys come from an X25519 exchange and the secret
@@ -24,18 +24,21 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 PROTOCOL_VERSION = 3
 """2: memberships in the log. 3: `TasksComplete` in it. Earlier ones would pass over either, so they do not talk."""
 MAGIC = b"GAIAPEER"
-FIXED = struct.Struct("<8sH32s32sBB")
+FIXED = struct.Struct("<8sH16s16s32sBB")
+THIS_PROCESS = secrets.token_bytes(16)
+"""Tells a member that connects again from a second one under its id."""
 PROOF_BYTES = 32
 NONCE = struct.Struct("<4xQ")
 TAG_BYTES = 16
 MIN_SECRET_CHARACTERS = 16
 MAX_HELLO_BYTES = FIXED.size + 2 * 255 + PROOF_BYTES
 
-WRONG_SECRET, WRONG_VERSION, NOT_A_PEER, BAD_FRAME = (
+WRONG_SECRET, WRONG_VERSION, NOT_A_PEER, BAD_FRAME, ID_IN_USE = (
     "wrong_secret",
     "wrong_version",
     "not_a_peer",
     "bad_frame",
+    "id_in_use",
 )
 
 
@@ -75,7 +78,8 @@ class Session:
 
 
 class Handshake:
-    """One side of it. `receive` takes the other's frames and returns what to send; then `session` and `peer` are set.
+    """One side of it. `receive` takes the other's frames and returns what to send; then `session`, `peer` and
+    `peer_process` are set.
 
     A dialer knows whom it wants (`peer`); an acceptor learns who it is. Whoever holds the secret is let in: who is a
     member is a question for the log, which can also tell one that it is none any more.
@@ -86,7 +90,7 @@ class Handshake:
         self._dials = bool(dials)
         self._key = X25519PrivateKey.generate()
         self._transcript = b""
-        self._theirs = b""
+        self._theirs = self.peer_process = b""
         self._awaits_proof = False
         self.session: Session | None = None
 
@@ -106,14 +110,15 @@ class Handshake:
     def _hello(self) -> bytes:
         me, whom = self._node_id.encode(), self.peer.encode()
         public = self._key.public_key().public_bytes_raw()
-        fixed = FIXED.pack(MAGIC, PROTOCOL_VERSION, secrets.token_bytes(32), public, len(me), len(whom))
+        nonce = secrets.token_bytes(16)
+        fixed = FIXED.pack(MAGIC, PROTOCOL_VERSION, THIS_PROCESS, nonce, public, len(me), len(whom))
         return fixed + me + whom
 
     def _read_hello(self, hello: bytes) -> str:
         """Returns who greets; raises Refused unless it speaks our version, means us and is somebody else."""
         if len(hello) < FIXED.size:
             raise Refused(BAD_FRAME, f"{len(hello)} bytes are too few for a hello")
-        magic, version, _, self._theirs, me_bytes, whom_bytes = FIXED.unpack_from(hello)
+        magic, version, self.peer_process, _, self._theirs, me_bytes, whom_bytes = FIXED.unpack_from(hello)
         if magic != MAGIC:
             raise Refused(BAD_FRAME, "it does not speak this protocol")
         if version != PROTOCOL_VERSION:

@@ -152,9 +152,12 @@ class Standing(Seat):
             self._verified[0] == message.term == self.raftCurrentTerm and self._verified[1] >= message.index
         )
         is_seated = self._is_voter and self.members.index > 0
+        # A voter that is not connected with us may be so with the directory before this one, in a process that lives.
+        is_alone = self._others <= self._greeted.keys()
         if (
             holds
             and is_seated
+            and is_alone
             and message.instance == self.identity.instance
             and self.identity.standing == identity.JOINING
         ):

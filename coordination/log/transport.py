@@ -2,8 +2,10 @@
 
 A frame is a 4-byte length, checked before anything is allocated, and as many bytes: a hello until both sides have
 proved themselves (`handshake`), then sealed ones. There is one current connection per peer: a new one that has proved
-itself replaces the old, whose unread bytes are thrown away, so that order holds across connections. The member with
-the smaller id dials; the other only when it has waited in vain, since its address may have changed. Links say something at least every `ping_s`, and a peer silent for `silence_s` is let go.
+itself replaces the old, whose unread bytes are thrown away, so that order holds across connections. But not one of
+another process: two under one id would have two votes. The member with the smaller id dials; the other only when it has
+waited in vain, since its address may have changed. Links say something at least every `ping_s`, and a peer silent for
+`silence_s` is let go.
 """
 
 import contextlib
@@ -24,6 +26,7 @@ from typing import Protocol
 from coordination.log.contract import Peer
 from coordination.log.handshake import (
     BAD_FRAME,
+    ID_IN_USE,
     MAX_HELLO_BYTES,
     MIN_SECRET_CHARACTERS,
     TAG_BYTES,
@@ -36,7 +39,7 @@ from gaia_site.env import split_address
 log = logging.getLogger(__name__)
 
 LENGTH = struct.Struct("<I")
-PING, MESSAGE = b"\x00", b"\x01"
+PING, MESSAGE, TAKEN = b"\x00", b"\x01", b"\x02"
 MAX_FRAME_BYTES = 16 * 1024 * 1024
 MAX_BACKLOG_BYTES = 64 * 1024 * 1024
 READ_BYTES = 1024 * 1024
@@ -104,6 +107,10 @@ def resolve(address: str) -> tuple[int, object]:
     host, port = split_address(address)
     family, _, _, _, found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     return family, found
+
+
+def _two_processes(node_id: str) -> str:
+    return f"another process is connected as {node_id!r}: each node needs a CLUSTER_NODE_ID of its own"
 
 
 class PeerLinks:
@@ -413,6 +420,10 @@ class PeerLinks:
         plain = link.session.open(frame)
         if plain[:1] == MESSAGE:
             self.listener.frame(link.peer, plain[1:])
+        elif plain == TAKEN:
+            if link.peer in self._dials:
+                self._dials[link.peer].due = self._clock() + LATE_S
+            raise Refused(ID_IN_USE, _two_processes(self._node_id))
         elif plain != PING:
             raise Refused(BAD_FRAME, f"unknown kind of frame {plain[:1]!r}")
 
@@ -421,6 +432,10 @@ class PeerLinks:
     def _open(self, link: _Link) -> None:
         link.session, link.peer = link.handshake.session, link.handshake.peer
         old = self._current.get(link.peer)
+        if old is not None and old.handshake.peer_process != link.handshake.peer_process:
+            assert link.session is not None, "a link is opened when it is proved"
+            self._put(link, link.session.seal(TAKEN))
+            raise Refused(ID_IN_USE, _two_processes(link.peer))
         if old is not None:
             self._close(old, "a newer connection took its place")
         self._current[link.peer] = link

@@ -449,7 +449,7 @@ def elected_and_wiped(world: World) -> None:
     world.run(0.2)
     world.wipe("n5")
     world.cut("n5", "n4")
-    world.heal("n5", "n1")
+    world.heal("n5", "n1", "n2", "n3")
     world.start("n5")
     world.until(lambda: world.members["n5"].live.role == JOINING)
     world.run(0.2)  # n2 and n3 confirm n1
@@ -458,7 +458,7 @@ def elected_and_wiped(world: World) -> None:
     world.until(world.members["n4"].live._isLeader)
     world.run(0.2)
     world.wipe("n4")
-    world.heal("n4", "n1")
+    world.heal("n4", "n1", "n5")
     world.start("n4")
     world.run(2.0)
     assert not world.is_whole("n5"), "its vote in the newer term is forgotten, and counts there"
@@ -466,8 +466,7 @@ def elected_and_wiped(world: World) -> None:
     campaign(world, "n1")
     world.run(1.0)
     world.heal("n2", "n1", "n3")
-    world.heal("n4", "n2", "n3", "n5")
-    world.heal("n5", "n2", "n3")
+    world.heal("n4", "n2", "n3")
     stand(world, "n1", "n2", "n3")
 
 

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordination.log import identity, members, snapshot, wire
-from coordination.log.contract import MemberSettings, NotApplied, Outcome, Peer
+from coordination.log.contract import JOINING, MemberSettings, NotApplied, Outcome, Peer
 from coordination.log.journal import JournalDamaged
 from coordination.log.replica import Replica
 from coordination.log.waiting import Waiting
@@ -344,6 +344,23 @@ def test_an_admission_for_another_directory_or_term_is_ignored() -> None:
 
         world.unblock("n3", "n1")
         world.until(lambda: world.is_whole("n2"))
+        world.judge()
+
+
+def test_a_directory_is_not_admitted_while_a_voter_is_not_connected_with_it() -> None:
+    """That voter may hold the connection of another process under this id, and would go on counting that one."""
+    with World(3, 3, quiet=True) as world:
+        begin(world)
+        elect(world, "n1")
+        world.wipe("n2")
+        world.cut("n2", "n3")
+        world.run(0.1)
+        world.restart("n2")
+
+        world.run(2.0)
+
+        wiped, leader = world.members["n2"].live, world.members["n1"].live
+        assert (wiped.role, wiped.journal.last_index) == (JOINING, leader.journal.last_index)
         world.judge()
 
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from coordination.log import transport, wire
+from coordination.log import handshake, transport, wire
 from coordination.log.contract import Peer
 from coordination.log.handshake import MAX_HELLO_BYTES, Handshake
 from coordination.log.transport import MAX_FRAME_BYTES, MESSAGE, PeerLinks, resolve
@@ -223,6 +223,28 @@ def test_a_newer_connection_takes_the_place_of_the_old_one() -> None:
             assert (acceptor.heard.down, acceptor.heard.up) == (["n1"], ["n1"])
     finally:
         acceptor.links.close()
+
+
+def test_a_second_process_under_one_id_waits_until_the_first_is_gone(monkeypatch) -> None:
+    ports = dict(zip(("n1", "n2", "elsewhere"), free_ports(3), strict=True))
+    elsewhere = ports.pop("elsewhere")
+    first, second = End("n1", ports, silence_s=60), End("n1", ports | {"n1": elsewhere})
+    peer = End("n2", ports, silence_s=60)
+    peer.links.forget("n1")  # so that no two connections cross
+    try:
+        poll_until(lambda: first.heard.up and peer.heard.up, first, peer)
+        monkeypatch.setattr(handshake, "THIS_PROCESS", b"another process.")
+
+        poll_until(lambda: "id_in_use" in second.links.counters, first, peer, second)
+
+        assert "id_in_use" in peer.links.counters
+        assert (peer.heard.up, peer.heard.down, peer.heard.frames) == (["n1"], [], [])
+        first.links.forget("n2")
+        first.links.drop("n2", "it ends")
+        poll_until(lambda: len(peer.heard.up) == 2, peer, second)
+    finally:
+        for end in (first, peer, second):
+            end.links.close()
 
 
 def test_links_come_back_after_a_reset() -> None:
