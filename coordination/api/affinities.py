@@ -53,7 +53,7 @@ class ChangedAffinitySerializer(StrictSerializer):
         max_value=1,
         required=False,
         help_text="1 is the best, and what a new one has; kept to 0.001. What counts halves with every hour since "
-        "last_used, also before its time window opens; results in the lesson move it.",
+        "last_used, but not before its time window opens; results in the lesson move it.",
     )
 
 

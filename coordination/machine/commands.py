@@ -329,7 +329,8 @@ class LockWaitCancel(Command, frozen=True, array_like=True, kw_only=True, tag=53
 class AffinitySet(Command, frozen=True, array_like=True, kw_only=True, tag=60):
     """Insert or change the affinity of a session for a lesson. `score_milli` 0 to 1000.
 
-    An empty `lesson_id`: for any work, where the session has no affinity for its lesson.
+    An empty `lesson_id`: for any work, where the session has no affinity for its lesson. With `waits_for_window` it
+    does not decay before its window begins; in earlier logs it did.
     """
 
     affinity_id: str
@@ -338,6 +339,7 @@ class AffinitySet(Command, frozen=True, array_like=True, kw_only=True, tag=60):
     score_milli: int = 1000
     window_start_ms: int = 0
     window_end_ms: int = 0
+    waits_for_window: bool = False
 
 
 class AffinityDelete(Command, frozen=True, array_like=True, kw_only=True, tag=61):

@@ -184,7 +184,7 @@ class Lock(msgspec.Struct, gc=False, array_like=True, kw_only=True):
 
 
 class Affinity(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """How well a session suits a lesson, when it was last used."""
+    """How well a session suits a lesson. It decays from `last_used_ms` on, which lies ahead while its window does."""
 
     affinity_id: str
     session_id: str

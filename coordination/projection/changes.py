@@ -477,7 +477,7 @@ def _lock_freed(changes: Changes, event: e.LockReleased | e.LockExpired, recorde
 def _affinity_changed(changes: Changes, event: e.AffinityEvent, recorded: Recorded) -> None:
     if _has_row(event):
         changes.affinities[event.session_name, event.lesson_id] = _affinity(
-            event, event.session_name, _wall(recorded, event.last_used_ms)
+            event, event.session_name, _wall(recorded, min(event.last_used_ms, recorded.clock_ms))
         )
 
 
@@ -575,7 +575,7 @@ def changes_of(state: State) -> Changes:
         for affinity in rows.values():
             if _has_row(affinity):
                 changes.affinities[name, affinity.lesson_id] = _affinity(
-                    affinity, name, wall_ms(state, affinity.last_used_ms)
+                    affinity, name, wall_ms(state, min(affinity.last_used_ms, state.clock_ms))
                 )
     return changes
 

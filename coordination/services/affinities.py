@@ -41,6 +41,7 @@ def set_affinity(
         score_milli=round(affinity_score * 1000),
         window_start_ms=unix_ms(time_window_start),
         window_end_ms=unix_ms(time_window_end),
+        waits_for_window=True,
     )
     try:
         _, revision = submit_one(command, by, Done)

@@ -9,7 +9,10 @@ from django.db import connection, transaction
 from coordination import selectors, services
 from coordination.access import Caller
 from coordination.errors import InvalidError, NotFound, RejectedError
+from coordination.log.client import node_client
+from coordination.machine.codec import decode_snapshot
 from coordination.machine.policy import Policy
+from coordination.machine.scoring import affinity_now
 from coordination.models import (
     CoordinationEvent,
     DistributedLock,
@@ -307,6 +310,21 @@ def test_an_affinitys_score_and_window_can_be_changed():
     selectors.wait_until_projected(revision)
     row = selectors.affinity(affinity_id)
     assert (row.affinity_score, row.time_window_start) == (0.25, start)
+
+
+def test_an_affinity_for_tomorrow_is_whole_tomorrow_and_not_said_to_be_used_then():
+    affinity_id, _, _ = an_affinity()
+    start = datetime.now(UTC) + timedelta(days=1)
+
+    _, revision = services.update_affinity(
+        affinity_id, affinity_score=1.0, time_window=(start, None), by=CALLER
+    )
+
+    state = decode_snapshot(node_client().state())
+    (kept,) = [one for one in state.affinities if one.affinity_id == str(affinity_id)]
+    assert affinity_now(kept, state.clock_ms + 86_400_000, Policy()) > 950
+    selectors.wait_until_projected(revision)
+    assert selectors.affinity(affinity_id).last_used < start - timedelta(hours=23)
 
 
 @pytest.mark.operation(50)

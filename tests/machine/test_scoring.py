@@ -83,6 +83,28 @@ def test_affinity_counts_only_while_its_window_is_open():
     assert (now, scoring.affinity_for(wishes.machine.state, session, "L")) == (1_000, 0)
 
 
+@pytest.mark.parametrize(("of_today", "counts"), [({"waits_for_window": True}, [1_000, 500]), ({}, [31, 15])])
+def test_an_affinity_decays_from_when_its_window_opens_and_in_earlier_logs_from_before(of_today, counts):
+    wishes = Wishes(affinity_half_life_ms=1_000)
+    token = wishes.register("ann")
+    state = wishes.machine.state
+    wishes.ask(
+        AffinitySet(
+            affinity_id="a", session_name="ann", lesson_id="L", window_start_ms=STAMP_MS + 5_000, **of_today
+        )
+    )
+    wishes.enqueue("early", lesson_id="L")
+    assert wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants
+
+    found = []
+    for passed_ms in (5_000, 1_000):
+        wishes.stamp_ms += passed_ms
+        wishes.wait(passed_ms)
+        found.append(scoring.affinity_for(state, state.sessions["id-ann"], "L"))
+
+    assert found == counts
+
+
 def test_an_affinity_for_any_work_counts_where_there_is_none_for_the_lesson():
     wishes = Wishes()
     wishes.register("ann")

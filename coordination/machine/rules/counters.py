@@ -117,7 +117,7 @@ def use_affinity(
         score_milli=learned(score, completed=completed, failed=failed),
         window_start_ms=0 if known is None else known.window_start_ms,
         window_end_ms=0 if known is None else known.window_end_ms,
-        last_used_ms=state.clock_ms,
+        last_used_ms=state.clock_ms if known is None else max(state.clock_ms, known.last_used_ms),
     )
     if known is not None or len(rows) < state.policy.max_affinities:
         return (used,)

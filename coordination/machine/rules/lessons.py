@@ -54,6 +54,7 @@ def set_affinity(state: State, command: AffinitySet) -> Decision:
     known = rows.get(command.lesson_id)
     if known is None and len(rows) >= state.policy.max_affinities:
         return Refusal(RejectionCode.OVERLOADED, f"{len(rows)} affinities are all a session can have")
+    ahead_ms = max(0, start_ms - state.stamp_ms) if command.waits_for_window else 0
     yield AffinityChanged(
         affinity_id=command.affinity_id,
         session_id=session.session_id,
@@ -62,7 +63,7 @@ def set_affinity(state: State, command: AffinitySet) -> Decision:
         score_milli=command.score_milli,
         window_start_ms=start_ms,
         window_end_ms=end_ms,
-        last_used_ms=state.clock_ms,
+        last_used_ms=state.clock_ms + ahead_ms,
     )
     return Done()
 
