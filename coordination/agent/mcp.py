@@ -239,6 +239,7 @@ async def leave(session_name: SessionName, lease_token: LeaseToken) -> Answer:
 
 
 async def add_task(
+    *,
     idempotency_key: Annotated[
         str,
         Field(
@@ -251,10 +252,21 @@ async def add_task(
     depends_on: Annotated[
         list[str], Field(description="Ids of tasks that have to be completed before.")
     ] = [],  # noqa: B006
+    required_capabilities: Annotated[
+        list[str], Field(description="Only an agent that has all of these gets it; see find_sessions.")
+    ] = [],  # noqa: B006
+    target_session: Annotated[
+        str | None, Field(description="The session_name of the only agent that gets it.")
+    ] = None,
+    lesson_id: Annotated[
+        str | None, Field(description="The group of tasks that it counts in, as a claimed task names it.")
+    ] = None,
 ) -> Answer:
-    """Put work into the queue for any agent."""
+    """Put work into the queue, for any agent unless you say which."""
     wish = {"idempotency_key": idempotency_key, "task_type": task_type, "task_data": task_data}
-    added = await _call("POST", "tasks", wish | {"priority": priority, "depends_on": depends_on})
+    order = {"priority": priority, "depends_on": depends_on, "lesson_id": lesson_id}
+    whom = {"required_capabilities": required_capabilities, "target_session": target_session}
+    added = await _call("POST", "tasks", wish | order | whom)
     return _in_brief(added, TASK)
 
 

@@ -138,6 +138,21 @@ def test_a_model_is_not_told_to_drop_the_task_that_it_is_given(site, name):
     assert [(one["kind"], one["task_id"]) for one in claimed["directives"]] == [("cancel_task", gone)]
 
 
+def test_an_assistant_says_whom_a_task_is_for(site, name):
+    target = site.session(name("s"))["session_name"]
+    lesson = site.agent("POST", "lessons", {"title": "Parser"}).json()["id"]
+    projected(site.cluster.client())
+    whom = {"required_capabilities": ["gpu"], "lesson_id": lesson, "target_session": target}
+
+    async def conversation(call, _):
+        added = await call("add_task", idempotency_key=name("t"), task_type=name("for"), task_data={}, **whom)
+        return await call("get_task", task_id=added["id"])
+
+    task = converse(site, conversation)
+
+    assert {field: task[field] for field in whom} == whom
+
+
 def test_an_assistant_whose_session_failed_reads_the_way_back(site, name):
     kind, me = name("back"), name("mcp")
     made = site.task(name("t"), task_type=kind)
