@@ -195,12 +195,13 @@ class OneLesson(CoordinationEndpoint):
         archived = change.pop("archived", None)
         selectors.lesson(lesson_id)
         with transaction.atomic():  # where the log does not answer, the client reads that nothing was changed
-            lesson = _with_known_project(services.update_lesson, lesson_id, **change)
-            shown, revision = LessonSerializer(lesson).data, self.index_of_rows()
-            if archived is not None:
+            if archived is not None:  # before the row is held: the whole projection would wait for it
+                _with_known_project(services.checked_lesson_changes, **change)
                 status, revision = services.archive_lesson(lesson_id, by=self.by, archived=archived)
-                shown["status"] = status
-        return self.answer(shown, revision=revision)
+            shown = LessonSerializer(_with_known_project(services.update_lesson, lesson_id, **change)).data
+        if archived is None:
+            return self.answer(shown, revision=self.index_of_rows())
+        return self.answer(shown | {"status": status}, revision=revision)
 
     @describes(
         tag=TAG,

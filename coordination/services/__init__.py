@@ -27,6 +27,7 @@ from coordination.services.cluster import (
 from coordination.services.enqueueing import Enqueued, NewTask, enqueue, enqueue_async, enqueue_many
 from coordination.services.lessons import (
     archive_lesson,
+    checked_lesson_changes,
     create_lesson,
     delete_lesson,
     update_lesson,
@@ -102,6 +103,7 @@ __all__ = [
     "add_member",
     "archive_lesson",
     "cancel",
+    "checked_lesson_changes",
     "claim",
     "claim_async",
     "cluster_status",

@@ -49,13 +49,18 @@ def create_lesson(
 
 def update_lesson(lesson_id: uuid.UUID, **changes: Any) -> Lesson:
     """Change the named fields; counters and status are nobody's to write. Raises NotFound, InvalidError."""
+    Lesson.objects.filter(pk=lesson_id).update(**checked_lesson_changes(**changes), updated_at=timezone.now())
+    return _row_of(lesson_id)
+
+
+def checked_lesson_changes(**changes: Any) -> dict[str, Any]:
+    """What `update_lesson` would write; a new project is made. Raises as that does."""
     for name in changes:
         if name not in CHANGEABLE:
             raise InvalidError(name, f"cannot be changed; only {', '.join(sorted(CHANGEABLE))}")
     if "project" in changes:
         changes["project"] = _project(changes["project"])
-    Lesson.objects.filter(pk=lesson_id).update(**_checked(changes), updated_at=timezone.now())
-    return _row_of(lesson_id)
+    return _checked(changes)
 
 
 def archive_lesson(lesson_id: uuid.UUID, *, by: Caller, archived: bool = True) -> tuple[str, int]:

@@ -63,6 +63,25 @@ def test_a_lesson_that_cannot_be_archived_is_not_changed_in_part(api, monkeypatc
     assert selectors.lesson(lesson.pk).title == "A"
 
 
+def test_a_lesson_is_not_written_while_the_log_is_asked(api, monkeypatch):
+    """The projection would wait for its row, and every other row with it."""
+    lesson, titles = services.create_lesson("A"), []
+
+    def archive(lesson_id, **_):
+        titles.append(selectors.lesson(lesson_id).title)
+        return "archived", 7
+
+    monkeypatch.setattr(services, "archive_lesson", archive)
+    patch = {"title": "B", "archived": True}
+
+    refused = api("agent")("PATCH", f"lessons/{lesson.pk}", patch | {"project": str(lesson.pk)})
+    answer = api("agent")("PATCH", f"lessons/{lesson.pk}", patch).json()
+
+    assert refused.json()["errors"][0]["loc"] == ["body", "project"]
+    assert titles == ["A"], "and what is refused is not archived"
+    assert (answer["title"], answer["status"]) == ("B", "archived")
+
+
 def test_a_wrong_method_is_405_and_names_the_right_ones(api):
     answer = api("agent")("PUT", "tasks")
 
