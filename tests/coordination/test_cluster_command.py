@@ -17,6 +17,8 @@ from django.db import OperationalError
 from coordination import services
 from coordination.admin.cluster import sentence_of
 from coordination.log.client import node_client
+from coordination.log.disk import Folder
+from coordination.log.journal import Journal
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.machine import Machine
 from coordination.node.archive import packed, save
@@ -169,3 +171,31 @@ def test_a_folder_that_is_not_there_is_not_an_empty_journal(tmp_path):
         said("inspect-journal", str(tmp_path / "mistyped"))
     with pytest.raises(CommandError, match="there is no journal"):
         said("inspect-journal", str(tmp_path))
+
+
+def journal_in(folder, *, changed_vote):
+    """Three votes, each synced by itself; one has a byte changed."""
+    disk = Folder(folder)
+    journal = Journal(disk)
+    journal.reset(2, 1)
+    for term in (1, 2, 3):
+        journal.setCurrentTerm(term, f"candidate-{term}")
+        journal.sync()
+    journal.close()
+    disk.close()
+    (file,) = folder.glob("journal-*")
+    file.write_bytes(file.read_bytes().replace(b"candidate-%d" % changed_vote, b"candidate-0"))
+    return str(folder)
+
+
+def test_a_damaged_journal_is_listed_and_fails(tmp_path):
+    out = StringIO()
+
+    with pytest.raises(CommandError, match="does not start"):
+        call_command("cluster", "inspect-journal", journal_in(tmp_path, changed_vote=2), stdout=out)
+
+    assert "kind=damaged" in out.getvalue()
+
+
+def test_a_torn_journal_is_no_failure(tmp_path):
+    assert said("inspect-journal", journal_in(tmp_path, changed_vote=3))[-1]["kind"] == "torn"

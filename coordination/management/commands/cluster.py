@@ -13,7 +13,16 @@ from django.db import Error as DatabaseError
 
 from coordination.errors import CoordinationError, NotAvailable
 from coordination.log.client import ATTEMPT_TIMEOUT_S, NodeClient, node_client
-from coordination.node.archive import BackupDamaged, NotEmpty, inspected, packed, restore, save
+from coordination.node.archive import (
+    DAMAGED,
+    MISSING,
+    BackupDamaged,
+    NotEmpty,
+    inspected,
+    packed,
+    restore,
+    save,
+)
 from coordination.services import (
     add_member,
     cluster_status,
@@ -139,4 +148,9 @@ def _inspect(options: dict[str, Any]) -> Iterable[dict[str, Any]]:
         raise CommandError(f"there is no folder {data_dir}")
     if not any(data_dir.glob("journal-*")):
         raise CommandError(f"there is no journal in {data_dir}: name a node's CLUSTER_DATA_DIR")
-    return (asdict(line) for line in inspected(data_dir))
+    kinds = set()
+    for line in inspected(data_dir):
+        kinds.add(line.kind)
+        yield asdict(line)
+    if kinds & {DAMAGED, MISSING}:
+        raise CommandError(f"the journal in {data_dir} is damaged: a node does not start on it")
