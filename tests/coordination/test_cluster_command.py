@@ -199,3 +199,33 @@ def test_a_damaged_journal_is_listed_and_fails(tmp_path):
 
 def test_a_torn_journal_is_no_failure(tmp_path):
     assert said("inspect-journal", journal_in(tmp_path, changed_vote=3))[-1]["kind"] == "torn"
+
+
+@pytest.fixture
+def believes(live_node, monkeypatch):
+    """Has the only node that answers be n0 in this role, among others with a role and when they were last heard."""
+    seen = node_client().status()
+
+    def tell(role, *others):
+        members = [
+            {"id": f"n{number}", "address": "", "role": its, "match_index": 0, "lag": 0, "last_seen_s": ago_s}
+            for number, (its, ago_s) in enumerate([(role, 0.0), *others])
+        ]
+        leader = next((member["id"] for member in members if member["role"] == "leader"), "")
+        status = seen | {"node_id": "n0", "role": role, "leader": leader, "members": members, "stuck_s": 0.0}
+        monkeypatch.setattr(node_client(), "statuses", lambda: {"n0": status})
+
+    return tell
+
+
+def test_a_snapshot_fails_where_a_member_did_not_answer(believes, monkeypatch):
+    monkeypatch.setattr(node_client(), "snapshot", lambda: [{"node_id": "n0", "applied_index": 7}])
+    believes("leader")
+    assert len(said("snapshot")) == 1
+    believes("leader", ("follower", 600.0))
+    out = StringIO()
+
+    with pytest.raises(CommandError, match="not confirmed by n1"):
+        call_command("cluster", "snapshot", stdout=out)
+
+    assert "node_id=n0" in out.getvalue()

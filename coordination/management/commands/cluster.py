@@ -106,8 +106,12 @@ def _remove(options: dict[str, Any]) -> list[dict[str, Any]]:
     return [asdict(member) for member in remove_member(options["node_id"]).members]
 
 
-def _snapshot(options: dict[str, Any]) -> list[dict[str, Any]]:
-    return take_snapshot()
+def _snapshot(options: dict[str, Any]) -> Iterable[dict[str, Any]]:
+    taken = take_snapshot()
+    yield from taken
+    silent = {member.id for member in cluster_status().members} - {one["node_id"] for one in taken}
+    if silent:
+        raise CommandError(f"the snapshot was not confirmed by {', '.join(sorted(silent))}")
 
 
 def _transfer(options: dict[str, Any]) -> list[dict[str, Any]]:
