@@ -10,7 +10,7 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error as DatabaseError
 
-from coordination.errors import InvalidError
+from coordination.errors import InvalidError, NotAvailable, OutcomeUnknown
 from coordination.log.client import node_client
 from coordination.selectors import projected_revision
 from gaia_site.env import split_address
@@ -119,8 +119,16 @@ def _majority_is_heard(members: tuple[ClusterMember, ...]) -> bool:
 
 
 def transfer_leadership(node_id: str) -> str:
-    """Hand leadership to a member; its id. Raises NotAvailable where it could not take over."""
-    node_client().transfer(node_id)
+    """Hand leadership to a member; its id. Raises NotAvailable where it cannot take over, else OutcomeUnknown."""
+    seen = cluster_status()
+    try:
+        node_client().transfer(node_id)
+    except NotAvailable as failure:
+        # A leader that was asked may hand over after its answer, or ours, has run out of time.
+        is_able = any(one.id == node_id and (one.counts or seen.role != "leader") for one in seen.members)
+        if is_able:
+            raise OutcomeUnknown(failure.detail) from failure
+        raise
     return node_id
 
 

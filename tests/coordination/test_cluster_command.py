@@ -16,6 +16,7 @@ from django.db import OperationalError
 
 from coordination import services
 from coordination.admin.cluster import sentence_of
+from coordination.errors import NotAvailable
 from coordination.log.client import node_client
 from coordination.log.disk import Folder
 from coordination.log.journal import Journal
@@ -229,3 +230,14 @@ def test_a_snapshot_fails_where_a_member_did_not_answer(believes, monkeypatch):
         call_command("cluster", "snapshot", stdout=out)
 
     assert "node_id=n0" in out.getvalue()
+
+
+@pytest.mark.parametrize(("target", "is_unknown"), [("n1", True), ("n2", False), ("nobody", False)])
+def test_a_transfer_that_may_have_happened_is_not_called_a_failure(believes, monkeypatch, target, is_unknown):
+    believes("leader", ("follower", 0.1), ("follower", 600.0))
+    monkeypatch.setattr(node_client(), "transfer", Mock(side_effect=NotAvailable("no answer")))
+
+    with pytest.raises(CommandError) as failed:
+        said("transfer", target)
+
+    assert ("not known whether" in str(failed.value)) is is_unknown

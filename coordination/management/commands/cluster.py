@@ -11,7 +11,7 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 from django.db import Error as DatabaseError
 
-from coordination.errors import CoordinationError, NotAvailable
+from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown
 from coordination.log.client import ATTEMPT_TIMEOUT_S, NodeClient, node_client
 from coordination.node.archive import (
     DAMAGED,
@@ -81,6 +81,8 @@ class Command(BaseCommand):
         try:
             for found in parts[options["part"]](options):
                 self.stdout.write(msgspec.json.encode(found).decode() if options["json"] else _as_text(found))
+        except OutcomeUnknown as error:
+            raise CommandError(f"it is not known whether this was done: {error}") from error
         except (CoordinationError, BackupDamaged, NotEmpty, OSError, DatabaseError) as error:
             raise CommandError(str(error)) from error
 
