@@ -30,7 +30,7 @@ class MemberSerializer(serializers.Serializer):
         help_text="leader, follower, candidate; learner: not a voter yet; joining: being admitted again; removed."
     )
     match_index = serializers.IntegerField()
-    lag = serializers.IntegerField()
+    lag = serializers.IntegerField(help_text="Known to a leader alone, as match_index is: another says 0.")
     last_seen_s = serializers.FloatField(allow_null=True)
 
 

@@ -13,6 +13,7 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import OperationalError
+from django.urls import reverse
 
 from coordination import services
 from coordination.admin.cluster import sentence_of
@@ -241,3 +242,15 @@ def test_a_transfer_that_may_have_happened_is_not_called_a_failure(believes, mon
         said("transfer", target)
 
     assert ("not known whether" in str(failed.value)) is is_unknown
+
+
+def test_only_a_leader_tells_how_far_members_lag(believes, admin_client):
+    page, zero = reverse("admin:coordination_projectionstate_changelist"), '<td class="end num">0</td>'
+    believes("leader", ("follower", 0.1))
+    assert [member["lag"] for member in said("members")] == [0, 0]
+    assert zero in admin_client.get(page).text
+
+    believes("candidate", ("follower", None))
+
+    assert [(member["match_index"], member["lag"]) for member in said("members")] == [(None, None)] * 2
+    assert zero not in admin_client.get(page).text

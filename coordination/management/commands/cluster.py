@@ -24,6 +24,7 @@ from coordination.node.archive import (
     save,
 )
 from coordination.services import (
+    ClusterStatus,
     add_member,
     cluster_status,
     remove_member,
@@ -96,16 +97,22 @@ def _status(options: dict[str, Any]) -> list[dict[str, Any]]:
     return [asdict(cluster_status())]
 
 
+def _members_of(status: ClusterStatus) -> list[dict[str, Any]]:
+    """Only a leader knows how far they are: the 0 of another would read as "has caught up"."""
+    unknown = {} if status.role == "leader" else {"match_index": None, "lag": None}
+    return [asdict(member) | unknown for member in status.members]
+
+
 def _members(options: dict[str, Any]) -> list[dict[str, Any]]:
-    return [asdict(member) for member in cluster_status().members]
+    return _members_of(cluster_status())
 
 
 def _add(options: dict[str, Any]) -> list[dict[str, Any]]:
-    return [asdict(member) for member in add_member(options["node_id"], options["address"]).members]
+    return _members_of(add_member(options["node_id"], options["address"]))
 
 
 def _remove(options: dict[str, Any]) -> list[dict[str, Any]]:
-    return [asdict(member) for member in remove_member(options["node_id"]).members]
+    return _members_of(remove_member(options["node_id"]))
 
 
 def _snapshot(options: dict[str, Any]) -> Iterable[dict[str, Any]]:
