@@ -76,7 +76,8 @@ def cluster_status() -> ClusterStatus:
     stuck_s = best.get("stuck_s", 0.0)  # a node of an earlier version does not tell
     troubles = {
         "no leader is known": not best["leader"],
-        "no majority of the nodes is heard": not _majority_is_heard(members),
+        # A follower hears its leader alone, and a leader without a majority steps down.
+        "no majority of the nodes is heard": best["role"] == "leader" and not _majority_is_heard(members),
         "PostgreSQL takes no writes": is_read_only,
         f"the rows have stood still for {stuck_s:.0f} s: see to PostgreSQL and its disk": stuck_s
         > STUCK_MAX_S,

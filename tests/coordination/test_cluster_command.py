@@ -254,3 +254,12 @@ def test_only_a_leader_tells_how_far_members_lag(believes, admin_client):
 
     assert [(member["match_index"], member["lag"]) for member in said("members")] == [(None, None)] * 2
     assert zero not in admin_client.get(page).text
+
+
+def test_a_follower_of_five_does_not_say_that_no_majority_is_heard(believes):
+    """It hears the leader alone, and always."""
+    believes("follower", ("leader", None), *[("follower", None)] * 3)
+    assert sentence_of(services.cluster_status()) == "Healthy: n1 leads, but could not be asked."
+
+    believes("leader", ("follower", 0.1), *[("follower", None)] * 3)
+    assert services.cluster_status().trouble == "no majority of the nodes is heard"
