@@ -118,7 +118,7 @@ async def _observe(options: Options, run: str, system: ThrowAway, say: Say) -> V
             faults = Faults(system, api, on_done=lambda fault: say(f"  {_since(begin_ns)}  {fault}"))
             watching = _watch(load, 0)
             chaining = asyncio.ensure_future(chains.run(load))
-            planned = plan(options.seed, options.seconds, options.kinds)
+            planned = plan(options.seed, options.seconds, _possible(options.kinds, options.nodes))
             await _under_load(load, faults.run(planned, time.monotonic() + options.seconds), options.seconds)
             say(f"  {_since(begin_ns)}  healed; working off what is left")
             seconds = (time.monotonic_ns() - begin_ns) / 1e9
@@ -148,6 +148,12 @@ async def _observe(options: Options, run: str, system: ThrowAway, say: Say) -> V
         faults=verdict.faults_of(faults.done, recoveries(faults.done, recorder.successes_ns), begin_ns),
         notes=verdict.untried(options.kinds, faults.done),
     )
+
+
+def _possible(kinds: Sequence[str], nodes: int) -> tuple[str, ...]:
+    """A cluster of one has nobody to be cut from or to hand leadership to."""
+    alone = ("partition", "partition-one-way", "transfer", "membership")
+    return tuple(kind for kind in kinds if nodes > 1 or kind not in alone)
 
 
 def _listed(check: str, promise: str, troubles: Sequence[str], looked_at: int) -> Result:

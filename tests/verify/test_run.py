@@ -15,7 +15,7 @@ from django.core.management import CommandError, call_command
 from coordination.verify.cluster import THIS_VERSION
 from coordination.verify.faults import Faults, Planned
 from coordination.verify.history import OPS, encode, read
-from coordination.verify.promises import Finding, Result
+from coordination.verify.promises import Finding, Record, Result
 from coordination.verify.run import recheck
 from coordination.verify.verdict import Verdict, as_json
 from tests.running import ROOT, inherited
@@ -115,6 +115,35 @@ def test_a_run_whose_nodes_differed_does_not_hold_when_it_is_checked_again(tmp_p
 
     assert [result for result in again.results if not result.held] == [differ]
     assert (again.held, again.nodes) == (False, 3)
+
+
+def test_a_cluster_of_one_names_the_faults_that_it_cannot_have(tmp_path: Path, monkeypatch) -> None:
+    """The command as it is, around a system in which nothing happens."""
+    system = Mock(folder=tmp_path, deaths=[], parts=[], start=AsyncMock(), close=AsyncMock())
+    system.network.kind = "proxies"
+    faults = Mock(done=[], troubles=[])
+    stand_ins = {
+        "_system": Mock(return_value=system),
+        "Api": Mock(return_value=AsyncMock()),
+        "Faults": Mock(return_value=faults),
+        "_watch": Mock(),
+        "chains.run": AsyncMock(return_value=()),
+        "_under_load": AsyncMock(),
+        "_settle": AsyncMock(return_value=[]),
+        "_final": AsyncMock(return_value=(Record(operations=(), lease_s=6.0, slack_s=0.0), [])),
+        "_converged": AsyncMock(return_value=Result("convergence", "", 0)),
+    }
+    for name, stand_in in stand_ins.items():
+        monkeypatch.setattr(f"coordination.verify.run.{name}", stand_in)
+    monkeypatch.setattr(
+        "coordination.management.commands.verify.settings", Mock(GAIA=Mock(data_dir=tmp_path))
+    )
+
+    with pytest.raises(SystemExit):
+        call_command("verify", "--nodes=1", "--faults=kill,partition", "--network=proxies", "--json")
+
+    assert {fault.kind for fault in faults.run.call_args.args[0]} == {"kill"}
+    assert list(recheck(tmp_path).notes) == ["not tried in this run: kill, partition"]
 
 
 def test_an_empty_record_does_not_hold(tmp_path: Path) -> None:

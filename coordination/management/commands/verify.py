@@ -105,7 +105,7 @@ class Command(BaseCommand):
             seconds=minutes * 60.0,
             nodes=nodes,
             in_namespaces=is_inside,
-            kinds=_possible(kinds, nodes),
+            kinds=kinds,
             version=version,
             keep=options["keep"],
         )
@@ -121,9 +121,3 @@ def _version_in(checkout: Path) -> Version:
 
 def _say_nothing(line: str) -> None:
     """Where the verdict alone is wanted."""
-
-
-def _possible(kinds: tuple[str, ...], nodes: int) -> tuple[str, ...]:
-    """A cluster of one has nobody to be cut from or to hand leadership to."""
-    alone = ("partition", "partition-one-way", "transfer", "membership")
-    return tuple(kind for kind in kinds if nodes > 1 or kind not in alone)
