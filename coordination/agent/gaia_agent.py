@@ -1156,6 +1156,8 @@ class Worker:
         if status in ("paused", "failed") and status != self._stood_down:
             self._stood_down = status
             self._tell("paused", status=status, until=f"POST sessions/{self._session.name}/resume")
+        if status == "paused":  # only by way of a resumption, which may lie between two heartbeats
+            self._is_draining = False
         if status in ("idle", "busy") and (self._stood_down or self._is_draining):
             self._stood_down, self._is_draining = "", False
             self._tell("resumed")

@@ -464,6 +464,30 @@ def test_a_draining_session_that_is_resumed_works_on(server, agent, tmp_path):
     ]
 
 
+def test_a_draining_session_that_is_resumed_and_paused_between_two_heartbeats_stays(server, agent, tmp_path):
+    beat = "POST sessions/ann/heartbeat"
+    server.works(task(1), task(2))
+    worker = agent.begin("run", "--json", "--max-tasks", "2", "--", *until_there_is(tmp_path / "go"))
+
+    def after_heartbeats(count):
+        before = len(server.heard(beat))
+        eventually(
+            lambda: server.heard(beat)[before + count :] or server.heard("DELETE sessions/ann"), "heartbeats"
+        )
+
+    try:
+        eventually(lambda: server.heard("POST tasks/t1/start"), "a task that runs")
+        server.on(beat, ALIVE | {"status": "draining"}, ALIVE | {"status": "paused"})
+        after_heartbeats(2)
+    finally:
+        (tmp_path / "go").touch()
+    eventually(lambda: server.heard("POST tasks/t1/complete"), "the end of the task")
+    after_heartbeats(3)
+    server.on(beat, ALIVE)
+
+    assert kinds(worker.events()).count("completed") == 2
+
+
 def test_a_draining_session_that_loses_its_lease_stops_its_task(server, agent, tmp_path):
     server.works(task(1))
     lost = problem(409, "lease-expired")
