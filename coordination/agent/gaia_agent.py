@@ -1828,6 +1828,7 @@ def end_unread() -> None:
 def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
     """`hook`: never in the way of the assistant, so it ends well whatever happens."""
     if arguments.event == "settings":
+        session_options(arguments)  # refused now, and not at the start of every conversation
         command = f"python3 {shlex.quote(str(Path(__file__).resolve()))}"
         sys.stdout.write(json.dumps(hook_settings(command, arguments), indent=2) + "\n")
         return DONE

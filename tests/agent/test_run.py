@@ -980,6 +980,13 @@ def test_the_settings_keep_what_they_were_told_of_the_session(agent):
     }
 
 
+def test_no_settings_are_printed_with_which_no_session_could_register(agent):
+    told = agent("hook", "settings", "--metadata", "{of: Ada}")
+
+    assert (told.returncode, told.stdout) == (gaia_agent.USAGE, "")
+    assert "--metadata must be JSON" in told.stderr
+
+
 def test_the_settings_for_codex_have_its_events_and_its_name(agent):
     hooks = json.loads(agent("hook", "settings", "--provider", "codex").stdout)["hooks"]
 
