@@ -131,6 +131,33 @@ def test_it_takes_five_pupils_and_two_thirds(stop, go_on, told):
     assert len(told_of(run(*pupils, until_s=STOP_S + 300)[1])) == told
 
 
+def warned_of(decisions):
+    return {each.episode.student_id for each in decisions if getattr(each, "alert", "info") != "info"}
+
+
+@pytest.mark.parametrize(("stop", "minutes", "warned"), [(12, 9, 0), (8, 9, 0), (7, 9, 7), (12, 11, 12)])
+def test_a_third_that_falls_silent_at_once_is_listed_and_no_warning_for_ten_minutes(stop, minutes, warned):
+    until_s = STOP_S + minutes * 60
+
+    _, decisions = run(*at_work(stop), *at_work(24 - stop, until_s, name="busy"), until_s=until_s)
+
+    assert (len(told_of(decisions)), len(warned_of(decisions))) == (stop, warned)
+
+
+def test_who_stopped_at_another_time_than_that_third_is_a_warning():
+    others = [*at_work(1, STOP_S - 100, name="early"), *at_work(1, STOP_S + 100, name="late")]
+
+    _, decisions = run(*at_work(10), *others, *at_work(12, STOP_S + 500, name="busy"), until_s=STOP_S + 500)
+
+    assert warned_of(decisions) == {"early-0", "late-0"}
+
+
+def test_a_third_that_is_done_at_once_takes_no_warning_away():
+    pupils = [*answering(10, STOP_S, name="done"), *at_work(1), *at_work(13, STOP_S + 400, name="busy")]
+
+    assert warned_of(run(*pupils, until_s=STOP_S + 400)[1]) == {"pupil-0"}
+
+
 def test_pupils_who_went_on_in_another_app_have_not_stopped():
     alone, *others = looking_away(at_work(24))
     elsewhere = [works(Pupil(one.student_id, "reading"), STOP_S + 30, STOP_S + 300) for one in others]

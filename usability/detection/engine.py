@@ -297,7 +297,7 @@ def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: Settin
         if setting == "lull":
             student.lull_ms = now_ms
             happenings += _close(student, ABSENCE, now_ms, "lull", ready)
-        elif setting == "no_lesson" and signal.family == SignalFamily.AWAY:
+        elif setting == "group" or (setting == "no_lesson" and signal.family == SignalFamily.AWAY):
             signals[place] = msgspec.structs.replace(signal, strength=Strength.WEAK)
     if signals:
         happenings += _heard(student, signals, ready)

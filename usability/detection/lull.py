@@ -10,6 +10,9 @@ excuses nobody's idling: the last ones at a quiz are told, and so is a class tha
 may be done as well, and excuses only those who went idle within `TOGETHER_MS` (1 min) of that. Who does not come back with
 the others is told `AFTER_MS` (2 min) after the lull was last seen.
 
+A *group*: half that share has stopped in the middle of their work within `TOGETHER_MS` of this pupil. An access point has
+failed, the teacher explains at one table, or they are stuck at the same place. Nothing tells which, so idle is said, weakly.
+
 *No lesson*: they are fewer than a quarter of the roster. Homework ends by closing the app, so away stays weak.
 
 Source: alarms that follow from one known state of the plant are suppressed together (state-based alarming, ISA-18.2).
@@ -27,7 +30,7 @@ AFTER_MS = 120_000
 TOGETHER_MS = 60_000
 LESSON_SHARE = 0.25
 
-Setting = Literal["lesson", "lull", "no_lesson"]
+Setting = Literal["lesson", "lull", "group", "no_lesson"]
 
 
 class Classmate(NamedTuple):
@@ -54,4 +57,11 @@ def setting_of(signal: Signal, pupils: Iterable[Classmate], enrolled: int, polic
         stopped = [pupil for pupil in stopped if pupil.is_unfinished]
     if len(stopped) >= max(policy.lull_minimum, policy.lull_share * len(there)):
         return "lull"
+    if signal.family == SignalFamily.PAUSE:
+        together = sum(
+            pupil.is_unfinished and abs(pupil.last_activity_ms - signal.since_ms) <= TOGETHER_MS
+            for pupil in stopped
+        )
+        if together >= max(policy.lull_minimum, policy.lull_share / 2 * len(there)):
+            return "group"
     return "no_lesson" if len(there) < LESSON_SHARE * enrolled else "lesson"
