@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from django.db.models import Q
+from django.db.models import OuterRef, Q, Subquery
 
 from usability.detection.budget import Controls, Stretch, is_quiet
 from usability.detection.policy import DEFAULT, InvalidProfile, Profile, QuietHours, from_dict
@@ -98,7 +98,7 @@ def room_policies(
     trying: DetectorProfile | None = None,
     since: dt.datetime | None = None,
 ) -> dict[uuid.UUID, RoomPolicy]:
-    """The policy of each classroom, in five queries whatever their number; `trying`: as if that one were active.
+    """The policy of each classroom, in six queries at most whatever their number; `trying`: as if that one were active.
 
     With the lessons that have ended `since`; by default as far back as a worker may have to catch up.
     """
@@ -106,6 +106,7 @@ def room_policies(
     rows = list(DetectorProfile.objects.filter(state="active").select_related(None))
     # The last of a place is the one that counts.
     rows += [trying] if trying else []
+    copied = _copied_by(classroom_ids, rows)
     enrolled: dict[uuid.UUID, set[str]] = {}
     snoozed: dict[uuid.UUID, dict[str, int]] = {}
     elsewhere: dict[uuid.UUID, dict[str, list[Stretch]]] = {}
@@ -125,8 +126,8 @@ def room_policies(
     return {
         room.pk: RoomPolicy(
             roster=frozenset(enrolled.get(room.pk, ())),
-            profile=_for(rows, room.pk, ""),
-            app_profiles=_app_profiles(rows, room.pk),
+            profile=_for(rows, room.pk, "", {}),
+            app_profiles=_app_profiles(rows, room.pk, copied.get(room.pk, {})),
             controls=Controls(
                 paused_until_ms=to_ms(room.paused_until) if room.paused_until else 0,
                 snoozed_until_ms=snoozed.get(room.pk, {}),
@@ -161,13 +162,36 @@ def roster_at(classroom: Classroom, at: dt.datetime) -> frozenset[str]:
     return frozenset(places.values_list("student_id", flat=True))
 
 
-def _for(rows: Iterable[DetectorProfile], classroom_id: uuid.UUID, app_name: str) -> Profile:
-    row = _holding_among(rows, classroom_id, app_name)
+def _for(
+    rows: Iterable[DetectorProfile], classroom_id: uuid.UUID, app_name: str, copied: Mapping[str, Any]
+) -> Profile:
+    row = _holding_among(rows, classroom_id, app_name, copied)
     return DEFAULT if row is None else _usable(row)
 
 
+def _copied_by(
+    classroom_ids: Collection[uuid.UUID], rows: Iterable[DetectorProfile]
+) -> dict[uuid.UUID, dict[str, Any]]:
+    """The parameters for everybody from which each class's own began, where those are retired since.
+
+    Asked only where one of `rows` is an app's.
+    """
+    if not any(row.app_name and row.classroom_id is None for row in rows):
+        return {}
+    then = DetectorProfile.objects.filter(
+        classroom=None,
+        app_name="",
+        state=ProfileState.RETIRED,
+        created_at__lte=OuterRef("created_at"),
+        state_at__gt=OuterRef("created_at"),
+    ).order_by("version")
+    firsts = DetectorProfile.objects.filter(classroom__in=classroom_ids, app_name="", version=1)
+    found = firsts.values_list("classroom", Subquery(then.values("parameters")[:1]))
+    return {classroom_id: parameters for classroom_id, parameters in found if parameters}
+
+
 def _holding_among(
-    rows: Iterable[DetectorProfile], classroom_id: uuid.UUID | None, app_name: str
+    rows: Iterable[DetectorProfile], classroom_id: uuid.UUID | None, app_name: str, copied: Mapping[str, Any]
 ) -> DetectorProfile | None:
     """The most specific: classroom and app, then classroom, then app, then everybody's.
 
@@ -179,19 +203,24 @@ def _holding_among(
     if of_both or not (of_class and of_app):
         return of_both or of_class or of_app or of_all
     own, tuned, common = (parts_of(row.parameters if row else {}) for row in (of_class, of_app, of_all))
-    detectors = _over(*(parts["detectors"] for parts in (own, tuned, common)))
+    layers = own, tuned, common, parts_of(copied)
+    detectors = _over(*(parts["detectors"] for parts in layers))
     both = copy(of_class)
-    both.parameters = _over(own, tuned, common) | {"detectors": detectors}
+    both.parameters = _over(*layers) | {"detectors": detectors}
     return both
 
 
-def _over(own: Mapping[str, Any], tuned: Mapping[str, Any], common: Mapping[str, Any]) -> dict[str, Any]:
+def _over(
+    own: Mapping[str, Any], tuned: Mapping[str, Any], common: Mapping[str, Any], copied: Mapping[str, Any]
+) -> dict[str, Any]:
     """`tuned`, but for the entries in which `own` is not as `common`; each whole, for its numbers depend on each other.
 
-    One that `own` lacks may have come into `common` later: that ends no tuning.
+    One that `own` lacks may have come into `common` later, and one that it has `copied` may have changed there: neither
+    ends a tuning.
     """
     untuned = {name for name in common if tuned.get(name) == common[name]}
     changed = {name for name in {*own, *untuned} if own.get(name) != common.get(name)}
+    changed -= {name for name in own if own[name] == copied.get(name)}
     kept = {name: value for name, value in tuned.items() if name not in changed}
     return kept | {name: value for name, value in own.items() if name in changed}
 
@@ -208,9 +237,11 @@ def _usable(row: DetectorProfile) -> Profile:
         return DEFAULT
 
 
-def _app_profiles(rows: list[DetectorProfile], classroom_id: uuid.UUID) -> dict[str, Profile]:
+def _app_profiles(
+    rows: list[DetectorProfile], classroom_id: uuid.UUID, copied: Mapping[str, Any]
+) -> dict[str, Profile]:
     apps = {row.app_name for row in rows if row.app_name and row.classroom_id in (None, classroom_id)}
-    return {app_name: _for(rows, classroom_id, app_name) for app_name in sorted(apps)}
+    return {app_name: _for(rows, classroom_id, app_name, copied) for app_name in sorted(apps)}
 
 
 def holding(classroom: Classroom | None, app_name: str) -> DetectorProfile:
@@ -218,7 +249,8 @@ def holding(classroom: Classroom | None, app_name: str) -> DetectorProfile:
     rows = DetectorProfile.objects.filter(
         Q(classroom=classroom) | Q(classroom=None), state=ProfileState.ACTIVE
     )
-    return _holding_among(rows, classroom.pk if classroom else None, app_name) or DetectorProfile()
+    copied = _copied_by([classroom.pk], rows).get(classroom.pk, {}) if classroom else {}
+    return _holding_among(rows, classroom.pk if classroom else None, app_name, copied) or DetectorProfile()
 
 
 def active_profiles(classrooms: Collection[Classroom]) -> dict[uuid.UUID, DetectorProfile]:

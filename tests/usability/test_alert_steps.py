@@ -320,6 +320,27 @@ def test_what_is_set_for_everybody_later_does_not_end_the_tuning_of_an_app_in_a_
     assert holding(room, "slides").parameters["detectors"] == {"idle": {"enabled": False}}
 
 
+@pytest.mark.parametrize("later", [{"error_streak": {"warn": 3}}, {}], ids=["changed", "taken out"])
+def test_what_a_class_has_copied_from_everybody_never_ends_the_tuning_of_an_app(room, alice, later):
+    from usability.policies import holding, profile_of, room_policies
+    from usability.services.profiles import save_version
+
+    def tune(app_name, **parameters):
+        save_version(who=alice, classroom=None, app_name=app_name, changes={"parameters": parameters})
+
+    tune("", away={"enabled": False})  # over before the class copies: the teacher's switch is her own
+    tune("", error_streak={"warn": 4})
+    tune("slides", error_streak={"warn": 2}, away={"away_s": 90})
+    settle(room.pk, alice, burst=5)
+
+    tune("", **later)
+    settle(room.pk, alice, off={"away"})
+
+    row = holding(room, "slides")
+    assert row.parameters["detectors"] == {"error_streak": {"warn": 2}, "away": {"enabled": False}}
+    assert room_policies([room.pk], timezone.now())[room.pk].app_profiles["slides"] == profile_of(row)
+
+
 def test_a_profile_turns_detectors_off(room, alice):
     from usability.detection.registry import DETECTORS
     from usability.policies import room_policies
