@@ -284,14 +284,17 @@ def _unhelped_events(now: dt.datetime) -> Any:
         alert__classroom=OuterRef("classroom_id"), alert__student__isnull=True, **around
     )
     # An alert that has come back knows of its first visit by its steps alone.
-    set_out = Q(helping_at__isnull=False) | Q(steps__verb=AlertVerb.ON_MY_WAY, steps__undone_at=None)
-    visited = TeacherDashboardAlert.objects.filter(set_out, event=OuterRef("pk"))
+    stepped = Q(steps__verb__in=(AlertVerb.ON_MY_WAY, AlertVerb.RESOLVE), steps__undone_at=None)
+    visited = TeacherDashboardAlert.objects.filter(
+        Q(helping_at__isnull=False) | stepped, event=OuterRef("pk")
+    )
     measured_before = UnhelpedMoment.objects.filter(event=OuterRef("pk"))
     return FrustrationEvent.objects.filter(
         ~Exists(measured_before),
         ~Exists(of_pupil),
         ~Exists(of_class),
         ~Exists(visited),
+        ~Q(details__contains={"closed_by": "late"}),  # taken back: the pupil was at work
         resolved_at__gte=now - MEASURED_BACK,
         resolved_at__lte=now - WINDOW - GRACE,
         ended_at__isnull=False,

@@ -213,6 +213,21 @@ def test_an_episode_is_not_measured_before_its_time_has_passed(room, noon):
     assert effects.measure_unhelped(now=noon + 15 * MINUTE) > 0
 
 
+def test_a_silence_that_was_taken_back_is_no_moment_without_help(room, noon):
+    episode(room, "p0", noon, 0, event_type="pause", severity="low", details={"closed_by": "late"})
+    real = episode(room, "p1", noon, 0, event_type="pause", details={"closed_by": "evidence"})
+
+    effects.measure_unhelped(now=noon + 60 * MINUTE)
+
+    assert UnhelpedMoment.objects.get().event == real
+
+
+def test_nor_is_an_episode_whose_alert_was_dealt_with_without_saying_how(room, alice, noon):
+    services.resolve_alert(alert_of(episode(room, "p0", noon)).pk, who=alice, now=noon + MINUTE)
+
+    assert effects.measure_unhelped(now=noon + 60 * MINUTE) == 0
+
+
 def test_help_for_the_pupil_for_the_class_and_a_visit_are_no_moments_without_help(room, alice, noon):
     events = [episode(room, f"p{number}", noon + number * 40 * MINUTE) for number in (0,)]
     helped = alert_of(events[0])
