@@ -163,6 +163,17 @@ def test_a_lower_threshold_raises_more_and_shows_where(room, lesson):
     assert lesson.begin.isoformat() <= example["at"] <= (lesson.begin + 10 * MINUTE).isoformat()
 
 
+def test_the_classes_take_turns_in_the_examples(room, other_room, lesson, monkeypatch):
+    monkeypatch.setattr("usability.backtest.run.EXAMPLES", 2)
+    Lesson(other_room, lesson.begin).answers("q0", "+----++++++", every_s=20).store()
+    off = ["error_streak.enabled=false", "low_recent_success.enabled=false"]
+
+    found = run(make_wish(classrooms=["all"], since=lesson.begin, until=lesson.at(600), changes=off))
+
+    assert found["difference"]["lost"] > 2
+    assert [one["student_id"] for one in found["examples"]["lost"]] == ["p1", "q0"]
+
+
 def test_a_class_hour_is_counted_where_there_was_work(room, lesson):
     found = run(wish_for(room, lesson))
 

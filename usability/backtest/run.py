@@ -13,6 +13,7 @@ import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
 from dataclasses import dataclass, replace
+from itertools import chain, zip_longest
 from typing import Any
 
 from django.db import connection, connections
@@ -215,6 +216,10 @@ def labels_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -
     return labels
 
 
+Examples = dict[str, list[list[dict[str, Any]]]]
+"""By kind, a list for each class."""
+
+
 def _result(wish: Wish, folded: Sequence[Folded], elapsed_s: float) -> dict[str, Any]:
     by_class: dict[uuid.UUID, list[Folded]] = {}
     for one in folded:
@@ -223,7 +228,7 @@ def _result(wish: Wish, folded: Sequence[Folded], elapsed_s: float) -> dict[str,
     tallies = {PRESENT: Tally(), CANDIDATE: Tally()}
     counts = dict.fromkeys(("kept", "moved", "new", "lost", "starts_interrupting", "stops_interrupting"), 0)
     labelled = {"problems_missed": 0, "problems_found": 0, "dismissals_spared": 0, "dismissals_added": 0}
-    examples: dict[str, list[dict[str, Any]]] = {"new": [], "lost": [], "moved": []}
+    examples: Examples = {"new": [], "lost": [], "moved": []}
     classes, bins, metrics = [], 0, 0
     for classroom_id, parts in sorted(by_class.items(), key=lambda pair: names.get(pair[0], "")):
         outcomes = {side: outcome for part in parts for side, outcome in part.outcomes.items()}
@@ -256,7 +261,7 @@ def _result(wish: Wish, folded: Sequence[Folded], elapsed_s: float) -> dict[str,
         CANDIDATE: tallies[CANDIDATE].as_json(hours),
         "difference": counts,
         "labels": labelled,
-        "examples": examples,
+        "examples": {kind: _by_turns(of_classes) for kind, of_classes in examples.items()},
         "classes": classes,
         "apps_not_reached": [] if wish.app_name else _apps_with_own_profiles(wish.classroom_ids),
         "elapsed_s": round(elapsed_s, 2),
@@ -287,16 +292,22 @@ def _add_counts(counts: dict[str, int], found: Difference) -> None:
         counts["stops_interrupting"] += pair.before.interrupts and not pair.after.interrupts
 
 
-def _add_examples(
-    examples: dict[str, list[dict[str, Any]]], found: Difference, classroom_id: uuid.UUID, name: str
-) -> None:
+def _add_examples(examples: Examples, found: Difference, classroom_id: uuid.UUID, name: str) -> None:
     """Some of each kind, the gravest first: they are what a person looks at to believe the counts."""
     for kind, raised in (("new", found.new), ("lost", found.lost)):
-        shown = [_example(one, classroom_id, name) for one in sorted(raised, key=_gravest)]
-        examples[kind] += shown[: max(0, EXAMPLES - len(examples[kind]))]
-    for pair in found.moved[: max(0, EXAMPLES - len(examples["moved"]))]:
+        examples[kind].append(
+            [_example(one, classroom_id, name) for one in sorted(raised, key=_gravest)[:EXAMPLES]]
+        )
+    moved = []
+    for pair in found.moved[:EXAMPLES]:
         shift_s = round((pair.after.opened_ms - pair.before.opened_ms) / 1000)
-        examples["moved"].append({**_example(pair.before, classroom_id, name), "shift_s": shift_s})
+        moved.append({**_example(pair.before, classroom_id, name), "shift_s": shift_s})
+    examples["moved"].append(moved)
+
+
+def _by_turns(of_classes: list[list[dict[str, Any]]]) -> list[dict[str, Any]]:
+    """The first of each class, then the second, until there are enough."""
+    return [one for one in chain.from_iterable(zip_longest(*of_classes)) if one][:EXAMPLES]
 
 
 _GRAVITY = {"critical": 0, "high": 1, "medium": 2, "low": 3}
