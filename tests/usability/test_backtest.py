@@ -368,6 +368,7 @@ def test_the_command_tells_a_person(room, lesson):
 
     assert "alerts a class-hour" in said
     assert "44 metrics of 1 classes" in said
+    assert "snoozes of then are not replayed" in said
 
 
 def test_the_command_names_an_app_whose_own_profile_the_candidate_does_not_reach(room, alice, lesson):

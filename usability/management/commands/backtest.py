@@ -156,6 +156,7 @@ def in_words(result: dict[str, Any]) -> str:
         f"{found['starts_interrupting']} start interrupting, {found['stops_interrupting']} stop",
         f"{labels['problems_missed']} that teachers took for a problem would be missed",
         f"{labels['dismissals_spared']} that teachers dismissed would be spared",
+        "Pauses and snoozes of then are not replayed.",
     ]
     for kind in ("new", "lost", "moved"):
         lines += [
