@@ -312,7 +312,7 @@ def test_late_metrics_are_counted() -> None:
 
     decoded = judged([good(timestamp=(NOW - dt.timedelta(seconds=age)).isoformat()) for age in ages])
 
-    assert decoded.late == 2
+    assert [count for key, count in counts_of(decoded, "", NOW).items() if key[2] == "late"] == [2]
 
 
 # ---------------------------------------------------------------- whatever comes

@@ -33,9 +33,6 @@ VERSION_LIMIT = 32
 NUMBER_LIMIT = 1e15
 KEY_SHOWN_LIMIT = 60
 
-# What is older than this on receipt counts towards the app's late share.
-LATE_AFTER = dt.timedelta(seconds=60)
-
 METRIC_TYPES = frozenset(
     {
         "keypress",
@@ -168,7 +165,6 @@ class Decoded:
     at_us: list[int]
     rejected: list[Rejection] = field(default_factory=list)
     batch_id: str | None = None
-    late: int = 0
 
 
 class Malformed(ValueError):
@@ -456,8 +452,6 @@ def _judge(batch: _Batch, received_at: dt.datetime, rules: Rules) -> Decoded:
         judged.metrics += metrics
         judged.sittings += sittings
         judged.at_us += at
-    late_us = received_us - _microseconds(_EPOCH + LATE_AFTER)
-    judged.late = sum([at_us < late_us for at_us in judged.at_us])
     judged.rejected.sort(key=attrgetter("index"))
     return judged
 

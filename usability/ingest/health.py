@@ -14,9 +14,11 @@ from django.db import connection
 from msgspec import UNSET
 
 from usability.hours import hour_of
-from usability.ingest.decode import CLICK_TYPES, LATE_AFTER, Decoded
+from usability.ingest.decode import CLICK_TYPES, Decoded
 from usability.kinds import HealthMeasure
 
+# What is older than this on receipt counts towards the app's late share.
+LATE_AFTER = dt.timedelta(seconds=60)
 SDK_LABEL_LIMIT = 40
 # What one metric may add to the counts, whatever a pupil's browser says: counts too large for their column would be
 # refused, and with them the metrics they are stored with.
@@ -55,8 +57,8 @@ def counts_of(decoded: Decoded, caller_app: str, received_at: dt.datetime) -> Co
     for app_name, amount in Counter([app_name for _, app_name, _ in decoded.sittings]).items():
         counts[app_name, hour, HealthMeasure.ACCEPTED, ""] += amount
     sole = caller_app or (decoded.metrics[0].app_name if decoded.metrics else "")
-    if decoded.late:
-        late_us = round((received_at - LATE_AFTER).timestamp() * 1e6)
+    late_us = round((received_at - LATE_AFTER).timestamp() * 1e6)
+    if min(decoded.at_us, default=late_us) < late_us:
         timed = zip(decoded.metrics, decoded.at_us, strict=True)
         for app_name, amount in Counter([one.app_name for one, at_us in timed if at_us < late_us]).items():
             counts[app_name, hour, HealthMeasure.LATE, ""] += amount
