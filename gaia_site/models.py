@@ -49,7 +49,9 @@ class ApiKey(models.Model):
         max_length=50,
         blank=True,
         default="",
-        validators=[RegexValidator(r"\A[A-Za-z0-9._:-]*\Z")],
+        validators=[
+            RegexValidator(r"\A[A-Za-z0-9._:/-]*\Z", "Only letters, digits and . _ : / - are allowed.")
+        ],
         help_text="The one app a metrics:write key writes for; empty allows every app.",
     )
     allowed_origins = ArrayField(

@@ -211,6 +211,12 @@ def test_an_origin_is_kept_as_a_browser_says_it(owner):
     assert key.allowed_origins == ["https://app.example"]
 
 
+def test_a_key_is_bound_to_an_app_of_any_name_that_metrics_may_have(owner):
+    _, secret = issue_key(name="web", owner=owner, scopes=["metrics:write"], app_name="acme/maths")
+
+    assert principal_of(secret).app_name == "acme/maths"
+
+
 def test_an_origin_loses_the_port_that_browsers_leave_out(owner):
     given = ["https://a.example:443/", "http://b.example:80", "http://c.example:443"]
 

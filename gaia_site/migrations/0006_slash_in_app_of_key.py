@@ -1,0 +1,28 @@
+"""The app of a key may have a slash, as that of a metric may. No table changes."""
+
+import django.core.validators
+from django.db import migrations, models
+
+
+class Migration(migrations.Migration):
+    dependencies = [
+        ("gaia_site", "0005_believed_time"),
+    ]
+
+    operations = [
+        migrations.AlterField(
+            model_name="apikey",
+            name="app_name",
+            field=models.CharField(
+                blank=True,
+                default="",
+                help_text="The one app a metrics:write key writes for; empty allows every app.",
+                max_length=50,
+                validators=[
+                    django.core.validators.RegexValidator(
+                        "\\A[A-Za-z0-9._:/-]*\\Z", "Only letters, digits and . _ : / - are allowed."
+                    )
+                ],
+            ),
+        ),
+    ]
