@@ -110,8 +110,8 @@ class ApiKeyAdmin(admin.ModelAdmin):
 
     @admin.display(description="alive", boolean=True)
     def is_alive(self, key: ApiKey) -> bool:
-        """Neither revoked nor expired."""
-        return key.is_usable()
+        """Neither revoked nor expired, and its owner is active."""
+        return key.is_usable() and key.owner.is_active
 
     def save_model(self, request: HttpRequest, obj: ApiKey, form: Any, change: Any) -> None:
         """Issues the key; the secret stays in memory until the answer is written."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
+from urllib.parse import urlencode
 
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
@@ -16,10 +18,13 @@ from coordination.admin.cluster import sentence_of
 from coordination.admin.tasks import TaskAdmin
 from coordination.errors import NotAvailable
 from coordination.models import LIVE_CLAIM, DistributedTask
+from gaia_site.models import ApiKey
 from usability.models import Student, TeacherDashboardAlert
 
 ADDRESS = "admin:{}_changelist"
 OLDEST_TASK_FIRST = f"o={TaskAdmin.list_display.index('created_at') + 1}"
+# A key is told of for so long before its end, and after it.
+KEY_NOTICE = timedelta(days=14)
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +46,7 @@ def picture(user: Any) -> dict[str, Any]:
         "sentence": sentence_of(cluster),
         "is_healthy": cluster is not None and cluster.healthy,
         "may_see_cluster": user.has_perm("coordination.view_projectionstate"),
-        "needs": [*_coordination(user), *_usability(user)],
+        "needs": [*_coordination(user), *_usability(user), *_keys(user)],
         "counted_at": timezone.now(),
     }
 
@@ -104,6 +109,21 @@ def _usability(user: Any) -> list[Need]:
         address = _address("usability_student", "roster=unknown")
         found.append(Need(unplaced, "pupils on no roster", address, is_bad=unplaced > 0))
     return found
+
+
+def _keys(user: Any) -> list[Need]:
+    """Only where there are any. Who has replaced a key revokes it."""
+    if not user.has_perm("gaia_site.view_apikey"):
+        return []
+    now = timezone.now()
+    which = {
+        "revoked_at__isnull": True,
+        "expires_at__gte": now - KEY_NOTICE,
+        "expires_at__lt": now + KEY_NOTICE,
+    }
+    ending = ApiKey.objects.filter(**which).count()
+    address = _address("gaia_site_apikey", urlencode(which))
+    return [Need(ending, "keys expire soon or just have", address, is_bad=True)] if ending else []
 
 
 def _need(number: int, word: str, page: str, status: str) -> Need:

@@ -29,8 +29,9 @@ from coordination.models import (
     TaskAttempt,
 )
 from coordination.services.cluster import ClusterMember
-from gaia_site.keys import principal_of
+from gaia_site.keys import issue_key, principal_of, revoke_key
 from gaia_site.models import ApiKey
+from gaia_site.needs_now import picture
 from gaia_site.problems import Problem
 from tests.cluster import empty_tables
 
@@ -495,6 +496,40 @@ def test_a_key_that_ends_in_the_past_is_not_made(client, operator):
     )
 
     assert not ApiKey.objects.exists()
+
+
+def test_the_index_counts_the_keys_that_run_out_until_they_are_revoked(client, operator):
+    def key(name, days):
+        expires_at = None if days is None else timezone.now() + timedelta(days=days)
+        return issue_key(name=name, owner=operator, scopes=["agent"], expires_at=expires_at)[0]
+
+    def counters():
+        return [need for need in picture(operator)["needs"] if "keys" in need.word]
+
+    key("for good", None)
+    key("next year", 365)
+    key("long ago", -365)
+    revoke_key(key("replaced", 3))
+    assert not counters()
+
+    key("soon", 13)
+    key("this morning", -0.1)
+
+    (need,) = counters()
+    assert (need.number, need.is_bad) == (2, True)
+    assert {one.name for one in client.get(need.address).context["cl"].result_list} == {
+        "soon",
+        "this morning",
+    }
+
+
+def test_the_key_of_an_inactive_owner_is_not_listed_as_alive(client, operator):
+    gone = get_user_model().objects.create_user("gone", is_active=False)
+    issue_key(name="app", owner=gone, scopes=["metrics:write"])
+
+    assert '<td class="field-is_alive"><img src="/static/admin/img/icon-no' in page(
+        client, "gaia_site_apikey_changelist"
+    )
 
 
 def test_a_key_is_revoked_from_the_list(client, operator, secret_of):
