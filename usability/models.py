@@ -639,7 +639,8 @@ class HelpRequest(models.Model):
             return False
         if self.alert is None:
             return self.classroom_id is None or not settings.GAIA.frustration_detection_enabled
-        return not self.alert.is_open and self.alert.closed_by_id is None and self.alert.helping_at is None
+        has_ended_alone = not self.alert.is_open and self.alert.closed_by_id is None
+        return has_ended_alone and self.alert.helping_at is None and not self.alert.interventions.exists()
 
 
 class Intervention(Stamped):

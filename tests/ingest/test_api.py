@@ -535,6 +535,16 @@ def test_a_request_that_ran_out_is_unanswered_unless_somebody_came(
     assert world.app("GET", f"help-requests/{asked.pk}").json() == told
 
 
+def test_a_request_whose_help_was_noted_is_not_unanswered(world: World) -> None:
+    alert = alerted(world)
+    asked = HelpRequest.objects.create(student_id="ada", app_name="maths", alert=alert)
+    alert.interventions.create(kind="explained")
+
+    TeacherDashboardAlert.objects.update(state="resolved", closed_at=timezone.now())
+
+    assert world.app("GET", f"help-requests/{asked.pk}").json() == {"state": "done"}
+
+
 @pytest.mark.parametrize(("student_id", "is_detecting"), [("stranger", True), ("ada", False)])
 def test_a_request_that_reaches_no_teacher_is_unanswered(
     world: World, settings: Any, student_id: str, *, is_detecting: bool
