@@ -102,7 +102,13 @@ def test_every_reason_that_ingest_counts_has_its_advice():
 
 @pytest.mark.parametrize(
     ("written", "kept"),
-    [("", []), ("drag\r\ndrop", ["drag", "drop"]), ('[{"name":"drag"}]', None), ("x" * 101, None)],
+    [
+        ("", []),
+        ("drag\r\ndrop", ["drag", "drop"]),
+        ('[{"name":"drag"}]', None),
+        ("x" * 101, None),
+        ("rating", None),  # detection would read it as so many of five stars
+    ],
 )
 def test_the_types_of_an_app_are_written_one_a_line(operator, written, kept):
     """Any JSON was taken, and one that ingest could not read ended the metrics of every app."""

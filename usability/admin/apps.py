@@ -18,6 +18,7 @@ from gaia_site.keys import principal_in_admin
 from gaia_site.window import StepFilter
 from usability import selectors
 from usability.admin.growing import Growing
+from usability.detection.kinds import MetricType
 from usability.errors import NotFound
 from usability.hours import hour_of
 from usability.ingest.decode import TYPE_LIMIT, is_id
@@ -66,6 +67,8 @@ class AppForm(forms.ModelForm):
         names = self.cleaned_data["metric_types"].split()
         if not all(is_id(name, TYPE_LIMIT) for name in names):
             raise forms.ValidationError(f"Each is 1 to {TYPE_LIMIT} of letters, digits and . _ : / -")
+        if MetricType.RATING in names:
+            raise forms.ValidationError("rating is taken: ratings are sent to usability/ratings.")
         return names
 
 
