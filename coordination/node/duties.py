@@ -164,7 +164,9 @@ class BeginDuty:
             begin_at = max(revision, shown) + REVISION_MARGIN
             commands.append(RevisionRaise(revision=begin_at, actor=ACTOR))
             log.warning("revision_raised", extra={"to": begin_at, "rows_showed": shown})
-        if policy != self._policy:
+        if (
+            policy != self._policy or not has_begun
+        ):  # until the log has one, each member has that of its own settings
             commands.append(PolicySet(policy=self._policy, actor=ACTOR))
         commands.append(Tick(elapsed_ms=0, term=status.term, actor=ACTOR))
         self._submit(commands)

@@ -164,7 +164,7 @@ class NodeInterface:
         seen = self._replica.read(_machine_view)
         status = asdict(self._member.status())
         rows = {"projected_revision": self._projected_revision(), "stuck_s": self._projection_stuck_s()}
-        return _packed({**status, **seen, **rows})
+        return _packed({**status, **seen, **rows, "fingerprint": self._replica.fingerprint})
 
     async def _read_index(self, rest: str, body: bytes) -> Response:
         """The revision that covers every write acknowledged before this call."""
@@ -297,6 +297,9 @@ def observe(member: Member, replica: Replica, projected_revision: int) -> None:
         claimed = sum(len(tasks) for tasks in state.claims_index.values())
         failed = [session.status for session in state.sessions.values()].count(SessionStatus.FAILED)
         counts = (len(state.sessions) - len(state.offline_index), len(state.tasks), len(state.locks))
+    if (fingerprint := replica.fingerprint) is not None:
+        meters.FINGERPRINT.labels(fingerprint.layout).set(fingerprint.value)
+        meters.FINGERPRINT_TIME.set(fingerprint.stamp_ms / 1000)
     meters.REVISION.set(revision)
     meters.PROJECTION_LAG.set(max(0, revision - projected_revision))
     meters.SESSIONS_ONLINE.set(counts[0])

@@ -11,6 +11,7 @@ from typing import Protocol, TypeVar
 
 from coordination.machine.capture import Capture
 from coordination.machine.events import Recorded
+from coordination.machine.fingerprint import PERIOD_MS, Fingerprint, fingerprint_of
 from coordination.machine.machine import Applied, Machine
 from coordination.machine.policy import Policy
 from coordination.machine.state import State
@@ -33,12 +34,15 @@ class Listener(Protocol):
 
 
 class Replica:
-    """What `log.raft.Member` drives; see `log.contract.Machine`."""
+    """What `log.raft.Member` drives; see `log.contract.Machine`. Who says `is_compared` calls `take_fingerprint`."""
 
-    def __init__(self, policy: Policy) -> None:
+    def __init__(self, policy: Policy, *, is_compared: bool = False) -> None:
         self._machine = Machine(policy)
         self._lock = threading.Lock()
         self._listeners: list[Listener] = []
+        self._is_compared = is_compared
+        self._held: tuple[int, Capture] | None = None
+        self.fingerprint: Fingerprint | None = None
 
     def listen(self, listener: Listener) -> None:
         """Add a listener; call it before the member starts."""
@@ -47,7 +51,13 @@ class Replica:
     def apply(self, payload: bytes) -> Applied:
         """Apply one entry of the log; the result has one outcome a command."""
         with self._lock:
+            state = self._machine.state
+            period = state.stamp_ms // PERIOD_MS
             applied = self._machine.apply(payload)
+            if self._is_compared and state.stamp_ms // PERIOD_MS > period:
+                if self._held is not None:
+                    self._held[1].close()  # a replay passes many periods in a moment
+                self._held = state.stamp_ms, self._machine.capture()
             # Under the lock: a revision whose events are not in the backlog would be taken for a gap.
             if applied.events:
                 for listener in self._listeners:
@@ -73,6 +83,14 @@ class Replica:
         finally:
             with self._lock:
                 capture.close()
+
+    def take_fingerprint(self) -> bool:
+        """Of the state that is held for it, if one is; in a thread that may wait."""
+        with self._lock:
+            held, self._held = self._held, None
+        if held is not None:
+            self.fingerprint = fingerprint_of(held[0], self._pieces(held[1]))
+        return held is not None
 
     def encoded(self) -> bytes:
         """The whole state in one piece; the member goes on meanwhile."""

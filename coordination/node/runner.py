@@ -52,6 +52,7 @@ BACK_OFF_MAX_S = 2.0
 STOP_S = 10.0
 SCHEDULE_WAIT_S = 0.25
 """How long a new leader may take to see that it schedules now; what comes to be scheduled is told at once."""
+FINGERPRINT_PAUSE_S = 1.0
 BEGIN_PAUSE_S = 0.1
 """A node that looks for a new term of its own more often would spend most of its idle time on that."""
 
@@ -151,7 +152,8 @@ class Node:
         self._ended = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._ended.set)
-        replica = Replica(self._settings.policy)
+        # With our own policy for the log of an earlier version, which may begin without one.
+        replica = Replica(self._settings.policy, is_compared=self._settings.member.bind != "")
         backlog = Backlog()
         member = Member(self._settings.member, replica, on_stopped=self._on_stopped)
         self._member = member
@@ -208,6 +210,7 @@ class Node:
         self._start("begin", begin.step, lambda: self._pause(BEGIN_PAUSE_S))
         self._start("tick", tick.step, lambda: self._pause(TICK_MS / 1000))
         self._start("schedule", schedule.step, lambda: schedule.await_change(SCHEDULE_WAIT_S))
+        self._start("fingerprint", replica.take_fingerprint, lambda: self._pause(FINGERPRINT_PAUSE_S))
         if self._settings.has_database:
             self._start("feed", FeedDuty(member.belief, self._submit).step, lambda: self._pause(FEED_PAUSE_S))
             self._start("project", projection.step, lambda: self._await_events(backlog, projection))

@@ -12,6 +12,7 @@ from django.db import Error as DatabaseError
 
 from coordination.errors import InvalidError, NotAvailable, OutcomeUnknown
 from coordination.log.client import node_client
+from coordination.machine.fingerprint import Fingerprint, parted
 from coordination.selectors import projected_revision
 from gaia_site.env import split_address
 from gaia_site.health import database_takes_writes
@@ -37,7 +38,8 @@ class ClusterMember:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """`healthy`: a leader is known, a majority was heard a moment ago, and the rows keep up; else `trouble` says why not.
+    """`healthy`: a leader is known, a majority was heard a moment ago, the nodes' states agree and the rows keep up;
+    else `trouble` says why not.
 
     `stale` says why all this may be old, empty where it is not: no leader is known to the node, or its disk is full.
     """
@@ -74,7 +76,11 @@ def cluster_status() -> ClusterStatus:
     except (DatabaseError, ImproperlyConfigured):  # members come and go without PostgreSQL too
         projected, is_read_only = best["projected_revision"], False
     stuck_s = best.get("stuck_s", 0.0)  # a node of an earlier version does not tell
+    states = parted(
+        {one["node_id"]: Fingerprint(*one["fingerprint"]) for one in seen if one.get("fingerprint")}
+    )
     troubles = {
+        f"the nodes' states differ: {' against '.join(', '.join(nodes) for nodes in states)}": bool(states),
         "no leader is known": not best["leader"],
         # A follower hears its leader alone, and a leader without a majority steps down.
         "no majority of the nodes is heard": best["role"] == "leader" and not _majority_is_heard(members),

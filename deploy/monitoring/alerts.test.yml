@@ -57,6 +57,22 @@ tests:
           - {labels: '{alertname="GaiaMemberBehind"}', value: 1}
           - {labels: '{alertname="GaiaLeaderChangesOften"}', value: 1}
 
+  - name: one node is late with its fingerprints, one is of another version, and from minute 20 on one differs
+    interval: 1m
+    input_series:
+      - *web
+      - *leader
+      - *partitions
+      - {series: 'gaia_machine_fingerprint{job="gaia-node", instance="a", layout="x"}', values: 1+0x9 2+0x9 3+0x9}
+      - {series: 'gaia_machine_fingerprint{job="gaia-node", instance="b", layout="x"}', values: 1+0x12 2+0x6 4+0x9}
+      - {series: 'gaia_machine_fingerprint{job="gaia-node", instance="c", layout="y"}', values: 5+0x9 6+0x9 7+0x9}
+      - {series: 'gaia_machine_fingerprint_time_seconds{job="gaia-node", instance="a"}', values: 1+0x9 2+0x9 3+0x9}
+      - {series: 'gaia_machine_fingerprint_time_seconds{job="gaia-node", instance="b"}', values: 1+0x12 2+0x6 3+0x9}
+      - {series: 'gaia_machine_fingerprint_time_seconds{job="gaia-node", instance="c"}', values: 1+0x9 2+0x9 3+0x9}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing", alertname="GaiaStatesDiffer"}[19m])', eval_time: 19m, exp_samples: []}
+      - {expr: *firing, eval_time: 22m, exp_samples: [{labels: '{alertname="GaiaStatesDiffer"}', value: 1}]}
+
   - name: PostgreSQL is away
     interval: 1m
     input_series:

@@ -61,6 +61,16 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.member }} is more than 1,000 entries behind the leader."}
+      # Only those that have come to the newest fingerprint are compared; in the moment of a new one that is nobody.
+      - alert: GaiaStatesDiffer
+        expr: >-
+          max_over_time(count by (layout) (count_values by (layout) ("fingerprint",
+            gaia_machine_fingerprint{job="gaia-node"} and on (instance)
+            gaia_machine_fingerprint_time_seconds{job="gaia-node"}
+            == scalar(max(gaia_machine_fingerprint_time_seconds{job="gaia-node"}))
+          ))[5m:1m]) > 1
+        labels: {severity: critical}
+        annotations: {summary: The nodes have made different states of the same log.}
       - alert: GaiaLeaderChangesOften
         expr: max(changes(gaia_raft_term{job="gaia-node"}[15m])) > 5
         labels: {severity: warning}

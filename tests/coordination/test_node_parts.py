@@ -411,6 +411,17 @@ def test_the_first_step_of_a_leader_makes_the_first_revision_once_a_term():
     assert log.replica.read(lambda state: (state.policy, state.term)) == (Policy(), 1)
 
 
+def test_a_log_comes_to_one_state_whatever_the_settings_of_who_replays_it():
+    """Another member, or this one after SESSION_LEASE_TIMEOUT was changed."""
+    first, other = Log(), Log(Policy(lease_ms=60_000))
+    begun(first)
+    first.submit([register("s")])
+
+    other.submit(first.commands)
+
+    assert other.replica.encoded() == first.replica.encoded()
+
+
 def projected_days_ago(log: Log) -> None:
     shown = {"revision": log.replica.read(lambda state: state.revision), "clock_ms": log.clock_ms}
     ProjectionState.objects.update_or_create(id=1, defaults={**shown, "cluster_id": "c1"})

@@ -91,11 +91,11 @@ def _end_lock_time(state: State, lock_key: str) -> Consequences:
 
 
 def set_policy(state: State, command: PolicySet) -> Decision:
-    """Replace the policy by one that is possible."""
+    """Replace the policy by one that is possible. The first is an event on every member, whatever it began with."""
     problems = command.policy.problems()
     if problems:
         return invalid("; ".join(problems))
-    if command.policy != state.policy:
+    if command.policy != state.policy or not state.has_begun:
         yield PolicyChanged(policy=command.policy)
     return Done()
 
