@@ -134,14 +134,11 @@ def visible_help_requests(who: Any) -> QuerySet[HelpRequest]:
     """Help requests: a pupil's session token sees its own, a writing app those of its pupils."""
     if isinstance(who, Principal) and who.kind == "student":
         return HelpRequest.objects.filter(student_id=who.student_id, app_name=who.app_name)
-    reach = reach_of(who)
-    if reach.everything:
+    if reach_of(who).everything:
         return HelpRequest.objects.all()
     if isinstance(who, Principal) and who.app_name and who.has_any(Scope.METRICS_WRITE, Scope.METRICS_READ):
         return HelpRequest.objects.filter(app_name=who.app_name)
-    if reach.teacher_id is not None:
-        return HelpRequest.objects.filter(_enrolled_with(reach.teacher_id))
-    return HelpRequest.objects.none()
+    return _of_students(HelpRequest.objects.all(), who)
 
 
 def classes_within(who: Any) -> list[uuid.UUID] | None:

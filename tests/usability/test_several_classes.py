@@ -14,6 +14,7 @@ from usability.backtest.replay import replay
 from usability.backtest.run import PRESENT, policies_of
 from usability.backtest.wish import Wish
 from usability.effect_measures import RIGHT_ANSWERS, WORKING, Stretch, measured
+from usability.errors import NotFound
 from usability.importing import import_metrics
 from usability.models import (
     Classroom,
@@ -428,3 +429,43 @@ def test_a_sitting_that_is_rated_anew_in_the_next_lesson_is_rated_there(room, sc
     services.record_rating(**sitting, feedback_text="too fast")
 
     assert access.visible_ratings(charlie).get().feedback_text == "too fast"
+
+
+def test_the_numbers_of_a_class_have_nothing_of_the_lesson_of_another(room, alice, two_lessons):
+    while hours.count_step(now=timezone.now() + dt.timedelta(hours=3)):
+        pass
+
+    found = selectors.classroom_metrics(
+        room.pk, who=alice, since=ago(hours=3), until=timezone.now() + dt.timedelta(hours=2)
+    )
+
+    assert (found.counts, found.error_rate) == ({"answer": 2}, 0)
+
+
+def test_a_pupil_was_not_last_seen_in_the_lesson_of_another(room, alice, two_lessons):
+    last_here = UsabilityMetric.objects.filter(classroom=room).latest("timestamp")
+
+    assert selectors.student_page("p1", who=alice, **two_lessons).last_seen == last_here.received_at
+
+
+def test_who_works_in_the_lesson_of_another_is_not_active_here(alice, charlie, two_lessons):
+    assert [selectors.classrooms_of(who)[0].active for who in (alice, charlie)] == [0, 1]
+
+
+def test_the_health_of_an_app_does_not_tell_when_it_was_used_in_another_class(science, alice, charlie):
+    lesson = Lesson(science, ago(minutes=1))
+    lesson.does(0, "p1", "keypress", app_name="reading-aid")
+    lesson.store()
+    span = {"since": lesson.begin, "until": lesson.at(1)}
+
+    assert selectors.app_health("reading-aid", who=charlie, **span).app_name == "reading-aid"
+    with pytest.raises(NotFound):
+        selectors.app_health("reading-aid", who=alice, **span)
+
+
+def test_a_request_for_help_in_the_lesson_of_another_is_not_found(science, alice, charlie):
+    asked = HelpRequest.objects.create(student_id="p1", app_name=APP, classroom=science)
+
+    assert selectors.help_request_state(asked.pk, who=charlie) == {"state": "sent"}
+    with pytest.raises(NotFound):
+        selectors.help_request_state(asked.pk, who=alice)

@@ -85,8 +85,8 @@ class ClassroomMetricsView(ClassroomEndpoint):
     @describes(
         tag=TAG,
         summary="Counts and rates of a class",
-        about="Of the pupils now enrolled; the last hour where no span is given. "
-        "`struggling_student_count` is of now, whatever the span.",
+        about="Of the pupils now enrolled, for a teacher without what counted in another's class; the last hour where no "
+        "span is given. `struggling_student_count` is of now, whatever the span.",
         answers={200: ClassroomMetricsSerializer},
         parameters=[SINCE, UNTIL, APP_NAME],
         errors=(404,),

@@ -123,7 +123,7 @@ class StudentFrustration(StudentEndpoint):
         tag=TAG,
         summary="A learner's struggle signals",
         about="Newest first, of the last year where no span is given. `last_metric_at` is when the learner was last "
-        "heard of at all. `metric_type` and `bucket_s` are the same as on the learner's other pages and narrow nothing "
+        "heard of, by what the caller may see. `metric_type` and `bucket_s` are the same as on the learner's other pages and narrow nothing "
         "here.",
         answers={200: StudentFrustrationSerializer},
         parameters=[SINCE, UNTIL, APP_NAME, METRIC_TYPE, BUCKET_S, *LIST_PARAMETERS],

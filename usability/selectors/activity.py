@@ -357,8 +357,13 @@ def totals_of(
 
 
 def last_received_of(
-    student_id: str, *, since: dt.datetime, until: dt.datetime, app_name: str | None = None
+    student_id: str,
+    *,
+    since: dt.datetime,
+    until: dt.datetime,
+    app_name: str | None = None,
+    within: list[uuid.UUID] | None = None,
 ) -> dt.datetime | None:
     """When the last report about the pupil (in that app) in that stretch came; None where there was none."""
-    parts, asked = _parts([student_id], since, until + dt.timedelta(minutes=5), app_name)
+    parts, asked = _parts([student_id], since, until + dt.timedelta(minutes=5), app_name, within)
     return _rows(_LAST.format(parts=parts), asked)[0][0]

@@ -11,7 +11,7 @@ from usability import access
 from usability.errors import NotFound
 from usability.hours import hour_of
 from usability.kinds import HealthMeasure
-from usability.models import App, AppHealthCount, UsabilityMetric
+from usability.models import App, AppHealthCount
 from usability.selectors.shapes import AppHealth
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ def _may_see(app_name: str, who: Any, since: dt.datetime, until: dt.datetime) ->
         return False
     listed = access.visible_classrooms(who).values_list("app_names", flat=True)
     pupils = list(access.visible_students(who).values_list("student_id", flat=True))
-    reported = UsabilityMetric.objects.filter(
+    reported = access.visible_metrics(who).filter(
         student_id__in=pupils, app_name=app_name, timestamp__gte=since, timestamp__lt=until
     )
     return any(app_name in app_names for app_names in listed) or reported.exists()

@@ -31,10 +31,10 @@ SUGGESTED_HELP = {
 def classroom_metrics(
     classroom_id: Any, *, who: Any, since: dt.datetime, until: dt.datetime, app_name: str | None = None
 ) -> ClassroomMetrics:
-    """Counts and rates of the pupils now enrolled, and of nobody else. Raises `NotFound`."""
+    """Counts and rates of the pupils now enrolled, as far as the caller may see them. Raises `NotFound`."""
     classroom = access.get_classroom(who, classroom_id)
     pupils = pupils_of(classroom.pk)
-    totals = totals_of(pupils, since=since, until=until, app_name=app_name)
+    totals = totals_of(pupils, since=since, until=until, app_name=app_name, within=access.classes_within(who))
     open_alerts = access.visible_alerts(who).filter(classroom=classroom, student_id__in=pupils).open()
     ratings = access.visible_ratings(who).filter(
         student_id__in=pupils, created_at__gte=since, created_at__lt=until

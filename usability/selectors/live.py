@@ -327,7 +327,8 @@ def _card(
     presence: Sequence[Presence | None],
     now: dt.datetime,
 ) -> ClassCard:
-    seen = [one.last_seen for one in presence if one is not None]
+    seen = [one for one in presence if one is not None]
+    here = [one for one in seen if one.classroom_id in (None, classroom.pk)]
     of_pupils = [alert for alert in alerts if alert.student_id]
     helped = {alert.student_id for alert in of_pupils if alert.state == AlertState.HELPING}
     asked = {
@@ -347,8 +348,8 @@ def _card(
         pupils=len(presence),
         needs_now=len(grave - asked - helped),
         asked_for_help=len(asked),
-        active=sum(1 for at in seen if now - at <= SILENT_AFTER),
+        active=sum(1 for one in here if now - one.last_seen <= SILENT_AFTER),
         has_data=bool(seen),
-        last_metric_at=max(seen, default=None),
+        last_metric_at=max((one.last_seen for one in seen), default=None),
         pause=_pause(classroom, profile, now),
     )

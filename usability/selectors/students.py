@@ -120,6 +120,7 @@ def student_page(
             since=min(since, now - dt.timedelta(days=7)),
             until=now,
             app_name=access.reach_of(who).app_name or None,
+            within=access.classes_within(who),
         ),
         late_count=sum(bucket.late for bucket in buckets),
     )
