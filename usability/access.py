@@ -138,6 +138,8 @@ def visible_help_requests(who: Any) -> QuerySet[HelpRequest]:
         return HelpRequest.objects.all()
     if isinstance(who, Principal) and who.app_name and who.has_any(Scope.METRICS_WRITE, Scope.METRICS_READ):
         return HelpRequest.objects.filter(app_name=who.app_name)
+    if isinstance(who, Principal) and who.has_any(Scope.METRICS_WRITE):
+        return HelpRequest.objects.all()  # it writes for all, and can make the token of any
     return _of_students(HelpRequest.objects.all(), who)
 
 

@@ -215,6 +215,18 @@ def test_a_pupils_token_sees_its_own_help_request_and_no_more(room, operator, ke
     assert selectors.help_request_state(others.pk, who=key)["state"] == "sent"
 
 
+@pytest.mark.parametrize("scopes", [["metrics:write"], ["metrics:write", "metrics:read"]])
+def test_a_key_that_writes_for_every_app_follows_the_requests_it_sent(room, charlie, key_of, scopes):
+    from usability.models import HelpRequest
+
+    asked = HelpRequest.objects.create(student_id="p1", app_name=APP, classroom=room)
+
+    assert selectors.help_request_state(asked.pk, who=key_of(charlie, *scopes)) == {"state": "sent"}
+    for stranger in (key_of(charlie, "metrics:read"), key_of(charlie, *scopes, app_name="other-app")):
+        with pytest.raises(NotFound):
+            selectors.help_request_state(asked.pk, who=stranger)
+
+
 def test_a_session_token_is_made_by_the_apps_own_writing_key_alone(alice, operator, key_of, room):
     for who in (alice, key_of(alice, "teacher"), key_of(operator, "metrics:write", app_name="other-app")):
         with pytest.raises(NotPermitted):
