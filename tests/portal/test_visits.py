@@ -57,6 +57,26 @@ def test_a_visit_that_did_not_happen_leaves_a_moment_without_help(as_alice, alic
     assert QUESTION not in live(as_alice, classroom)
 
 
+@pytest.mark.parametrize("step", [services.snooze_alert, services.acknowledge_alert])
+@pytest.mark.parametrize(("is_over", "state"), [(True, "resolved"), (False, "acknowledged")])
+def test_a_visit_is_taken_back_whatever_a_co_teacher_did_since(
+    as_alice, alice, bob, classroom, alert, step, is_over, state
+):
+    services.on_my_way(alert.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=2))
+    by_bob = step(alert.pk, who=bob, now=(then := timezone.now()))
+    if is_over:
+        ends(alert)
+
+    assert tap(as_alice, classroom, alert, "undo").status_code == 200
+
+    alert.refresh_from_db()
+    assert (alert.state, alert.helping_at, alert.snoozed_until) == (state, None, by_bob.snoozed_until)
+    assert [one.actor for one in alert.steps.filter(undone_at=None)] == [bob]
+    assert QUESTION not in live(as_alice, classroom)
+    undone = services.undo(alert.pk, who=bob, now=then)
+    assert (undone.state, undone.helping_by, undone.snoozed_until) == (state, None, None)
+
+
 def test_nobody_is_asked_when_help_would_no_longer_count_from_the_visit(as_alice, alice, classroom, alert):
     services.on_my_way(alert.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=11))
     ends(alert)

@@ -201,7 +201,12 @@ class UndoAlert(AlertStep):
 
     remark = EmptySerializer
 
-    @_describes_step("Undo your last step", "undo_alert", EmptySerializer, about="Within ten seconds.")
+    @_describes_step(
+        "Undo your last step",
+        "undo_alert",
+        EmptySerializer,
+        about="Within ten seconds; else your `on-my-way`, until a person has closed the alert.",
+    )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """The alert as it was."""
         return self.done(services.undo, alert_id)

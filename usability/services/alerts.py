@@ -218,23 +218,30 @@ def record_intervention(
 def undo(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherDashboardAlert:
     """Takes back this person's last step with the alert, within ten seconds of it.
 
-    "On my way" can be taken back for as long as it is the last step, also after the signal has ended: plans change.
-    Raises `Conflict` where there is none, where it is too late, or where somebody else has acted since.
+    Else their "On my way", until a person has closed the alert, also after the signal has ended: plans change.
+    Raises `Conflict` where there is no step, where it is too late, or where somebody else has acted since.
     """
     now = now or timezone.now()
     found = get_alert(who, alert_id)
     with transaction.atomic():
         seq = take_seq(found.classroom_id)
         alert = _locked(found.pk)
-        step = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id").first()
-        if step is None or step.actor_id != getattr(person(who), "pk", None):
+        steps = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id")
+        step, me = steps.first(), getattr(person(who), "pk", None)
+        is_mine = step is not None and step.actor_id == me
+        is_still_going = is_mine and step.verb == AlertVerb.ON_MY_WAY and alert.closed_by_id is None
+        set_out = steps.filter(verb=AlertVerb.ON_MY_WAY, actor=me, at=alert.helping_at).last()
+        if is_still_going or (is_mine and now - step.at <= UNDO_WITHIN + UNDO_GRACE):
+            _put_back(alert, step, seq)
+        elif set_out is not None and alert.closed_by_id is None:
+            step = set_out
+            _call_off(alert, seq)
+        elif is_mine:
+            raise Conflict(f"A step can be undone for {UNDO_WITHIN.seconds} s; this one is older.")
+        else:
             raise Conflict(
                 "There is no step of yours to undo: nothing was done, or somebody else acted since."
             )
-        is_still_going = step.verb == AlertVerb.ON_MY_WAY and alert.closed_by_id is None
-        if now - step.at > UNDO_WITHIN + UNDO_GRACE and not is_still_going:
-            raise Conflict(f"A step can be undone for {UNDO_WITHIN.seconds} s; this one is older.")
-        _put_back(alert, step, seq)
         step.undone_at = now
         step.save(update_fields=["undone_at"])
         hint_after_commit(alert.classroom_id, seq)
@@ -420,6 +427,19 @@ def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
         _snooze_pupil(alert, alert.snoozed_until)
     if "intervention" in step.before:
         Intervention.objects.filter(pk=uuid.UUID(step.before["intervention"]), alert=alert).delete()
+
+
+def _call_off(alert: TeacherDashboardAlert, seq: int) -> None:
+    """Nobody is on the way. What was done since stays, and undoing that does not bring the visit back."""
+    for later in alert.steps.filter(before__helping_at=_plain(alert.helping_at)):
+        later.before |= {"helping_at": None, "helping_by_id": None}
+        if later.before["state"] == AlertState.HELPING:
+            later.before["state"] = AlertState.ACKNOWLEDGED
+        later.save(update_fields=["before"])
+    if alert.is_open:
+        alert.state = AlertState.ACKNOWLEDGED
+    alert.helping_at, alert.helping_by, alert.seq = None, None, seq
+    alert.save()
 
 
 def _plain(value: Any) -> Any:
