@@ -5,7 +5,7 @@ import datetime as dt
 import pytest
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
-from usability import effects, services
+from usability import consumers, effects, selectors, services
 from usability.backtest.run import labels_of
 from usability.models import TeacherDashboardAlert
 
@@ -59,3 +59,17 @@ def test_its_first_visit_makes_it_no_episode_without_help(came_back):
     event.save()
 
     assert effects.measure_unhelped(now=event.ended_at + dt.timedelta(minutes=30)) == 0
+
+
+def test_a_hand_that_goes_up_again_was_detected_once_and_waits_anew(room, alice, lesson):
+    lesson.does(0, "p1", "help_request"), lesson.does(120, "p1", "help_request")
+    clock = Clock(lesson.begin)
+    worker, store = worker_at(clock), arriving(lesson.rows)
+    run_until(worker, clock, lesson.at(20), step_s=20, before_step=store)
+    alert = services.resolve_alert(room.alerts.get().pk, who=alice, now=clock.now)
+    run_until(worker, clock, lesson.at(140), step_s=60, before_step=store)
+
+    told = consumers.alert_json(selectors.live_signal(alert.pk, who=alice))
+
+    assert (told["state"], told["detected_at"]) == ("new", alert.detected_at)
+    assert told["since"] >= lesson.at(120)

@@ -50,8 +50,9 @@ class Strip:
 class Signal:
     """One card of the live class. `kind` is help, class, or student; `state` is the alert's.
 
-    `since` is the event time at which it began, `seq` the alert's number in the classroom (the cursor after
-    this card), `interrupts` whether the budget let it interrupt. `helpers` are the names of who is on the way.
+    `detected_at` is the event time at which it began, and so is `since` unless the pupil has asked again after an answer.
+    `seq` is the alert's number in the classroom (the cursor after this card), `interrupts` whether the budget let it
+    interrupt. `helpers` are the names of who is on the way.
     """
 
     alert_id: UUID
@@ -67,6 +68,7 @@ class Signal:
     reason: str
     evidence: str
     details: dict[str, Any]
+    detected_at: datetime
     since: datetime
     updated_at: datetime
     interrupts: bool

@@ -103,6 +103,7 @@ def signal_of(
         reason=str(details.get("reason", alert.alert_type.replace("_", " "))),
         evidence=str(details.get("evidence", "")),
         details=details,
+        detected_at=alert.detected_at,
         since=parse_datetime(str(details.get("asked_again_at", ""))) or alert.detected_at,
         updated_at=alert.updated_at,
         interrupts=alert.is_interrupting,
