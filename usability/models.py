@@ -175,6 +175,7 @@ class Enrollment(Stamped):
     snoozed_until = models.DateTimeField(
         null=True, blank=True, help_text="no alert about this learner before"
     )
+    helped_at = models.DateTimeField(null=True, blank=True, help_text="last helped without a signal")
     ended_on = models.DateField(null=True, blank=True)
 
     objects = querysets.EnrollmentQuerySet.as_manager()

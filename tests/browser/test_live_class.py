@@ -271,6 +271,18 @@ def test_help_that_worked_can_be_noted_though_its_signal_is_over(teacher: Page, 
     expect(page.locator("#rest li").filter(has_not_text="not helped yet")).to_have_count(1)
 
 
+def test_help_without_a_signal_is_noted_by_one_tap_and_undone_by_another(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    names = page.locator("#rest .strong")
+    name = names.first.inner_text()
+
+    page.get_by_role("button", name=f"I helped {name}").click()
+    expect(names.last).to_have_text(name)
+
+    page.get_by_role("button", name="Undo").click()
+    expect(names.first).to_have_text(name)
+
+
 def test_the_focus_stays_with_the_pupil_whose_signal_ends_in_a_visit(teacher: Page, demo: Demo) -> None:
     page, pupil = opened(teacher, demo), demo.student_ids[0]
     card = card_of(page, asking(page, demo, pupil))

@@ -122,7 +122,7 @@ def test_only_the_pupil_who_has_changed_is_drawn_again(as_alice, classroom):
     again = as_alice.get(path)
 
     assert [one.name for one in again.templates[1:]] == ["portal/_seat.html", "portal/_working.html"]
-    assert again.text.count("&lt;Renamed&gt;") == 2
+    assert again.text.count("&lt;Renamed&gt;") == 3  # seat, list, and the list's button
 
 
 def test_a_part_is_drawn_anew_for_another_time_zone():

@@ -1,14 +1,16 @@
 """Help that works ends its signal while the teacher is still at the desk. It can be noted all the same."""
 
 import datetime as dt
+import re
 
 import pytest
 from django.test import Client
+from django.urls import reverse
 from django.utils import timezone
 
-from tests.portal.test_actions import live, tap
-from usability import services
-from usability.models import Intervention, TeacherDashboardAlert
+from tests.portal.test_actions import HTMX, live, tap
+from usability import selectors, services
+from usability.models import Enrollment, Intervention, TeacherDashboardAlert
 
 pytestmark = pytest.mark.django_db
 QUESTION = "Did you help?</span>"
@@ -104,3 +106,39 @@ def test_a_new_signal_of_that_pupil_has_a_card_beside_the_question(as_alice, cla
     page = live(as_alice, classroom)
 
     assert page.index("Paused for 40 s") < page.index(QUESTION)
+
+
+def helps(client, classroom, student_id):
+    return client.post(reverse("portal:helped", args=[classroom.pk, student_id]), headers=HTMX)
+
+
+@pytest.mark.parametrize("before", [None, dt.datetime(2026, 1, 12, 9, 30, 0, 123456, tzinfo=dt.UTC)])
+def test_help_without_a_signal_moves_the_pupil_down_the_list_until_it_is_undone(
+    as_alice, alice, bob, classroom, before
+):
+    def listed():
+        return [one.pupil.student_id for one in selectors.live_class(classroom.pk, who=bob).working]
+
+    earlier = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
+    services.helped(raised(classroom).pk, who=alice, category="hinted", now=earlier)
+    services.note_help(classroom.pk, "s-0", who=alice, at=before)
+    services.note_help(classroom.pk, "s-1", who=alice, at=earlier)
+    services.helped(raised(classroom, "s-1").pk, who=alice, category="hinted")
+    assert listed() == ["s-2", "s-0", "s-1"]
+
+    toast = helps(as_alice, classroom, "s-0").content.decode()
+
+    assert "Noted: you helped Bartek W." in toast
+    assert listed() == ["s-2", "s-1", "s-0"]
+    assert Intervention.objects.count() == TeacherDashboardAlert.objects.count() == 2
+    undone = as_alice.post(re.search(r'hx-post="([^"]+)"', toast)[1], headers=HTMX)
+    assert "Undone: Bartek W." in undone.content.decode()
+    assert Enrollment.objects.get(student="s-0").helped_at == before
+
+
+def test_help_is_noted_for_ones_own_pupils_alone(as_alice, as_charlie, classroom):
+    Enrollment.objects.filter(student="s-1").update(ended_on=dt.date(2026, 1, 1))
+
+    assert helps(as_charlie, classroom, "s-0").status_code == 404
+    assert helps(as_alice, classroom, "s-1").status_code == 404
+    assert not Enrollment.objects.exclude(helped_at=None).exists()

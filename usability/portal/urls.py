@@ -34,6 +34,7 @@ urlpatterns = [
     path("classes/<uuid:classroom_id>/pause/", class_pages.pause, name="pause"),
     path("classes/<uuid:classroom_id>/alerts/<uuid:alert_id>/<slug:verb>/", views.act, name="act"),
     path("classes/<uuid:classroom_id>/students/<pupil:student_id>/", views.student, name="student"),
+    path("classes/<uuid:classroom_id>/helped/<pupil:student_id>/", views.helped, name="helped"),
     path(
         "classes/<uuid:classroom_id>/fragment/<pupil:student_id>/",
         views.student_fragment,

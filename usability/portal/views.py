@@ -23,7 +23,7 @@ from django.utils import timezone
 from django.utils.crypto import salted_hmac
 from django.utils.dateparse import parse_datetime
 from django.utils.decorators import method_decorator
-from django.utils.http import url_has_allowed_host_and_scheme
+from django.utils.http import url_has_allowed_host_and_scheme, urlencode
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 from django.views.decorators.csrf import csrf_exempt
@@ -42,7 +42,7 @@ from usability.portal.pacing import paced
 from usability.portal.words import HELP_KINDS
 from usability.selectors.live import is_detection_halted, room_of
 from usability.selectors.shapes import LiveClass, Signal, StudentNow
-from usability.selectors.signals import name_of
+from usability.selectors.signals import name_of, roster_of
 from usability.selectors.visits import visits_to_note
 
 THEME_AGE = timedelta(days=365)
@@ -242,10 +242,27 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
     can_undo = verb != "undo" and not is_second
     context = {
         "sentence": sentence % {"name": _name_on_toast(signal), "helper": name_of(changed.helping_by)},
-        "card": Card(signal),
+        "about": Card(signal).key,
         "undo": reverse("portal:act", args=[classroom_id, changed.pk, "undo"]) if can_undo else "",
         "also": [one.pk for one in also],
     }
+    return render(request, "portal/_toast.html", context)
+
+
+@require_POST
+@teacher_page
+def helped(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpResponse:
+    """Help for a pupil who has no card. The toast's undo brings in `back_to` what was noted before."""
+    now, back_to = timezone.now(), request.GET.get("back_to")
+    at = now if back_to is None else _moment(back_to)
+    before = services.note_help(classroom_id, student_id, who=request.user, at=at and min(at, now))
+    if not request.htmx:
+        return redirect("portal:live", classroom_id)
+    name = roster_of(classroom_id)[student_id].short_name
+    context = {"about": student_id, "sentence": SENTENCES["undo"] % {"name": name}}
+    if back_to is None:
+        context["sentence"] = SENTENCES["helped"] % {"name": name}
+        context["undo"] = f"{request.path}?{urlencode({'back_to': before or ''})}"
     return render(request, "portal/_toast.html", context)
 
 

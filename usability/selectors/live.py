@@ -244,7 +244,8 @@ def _last_helped(classroom_id: uuid.UUID) -> dict[str, dt.datetime]:
         .values_list("alert__student_id")
         .annotate(at=Max("at"))
     )
-    return dict(rows)
+    without_signal = Enrollment.objects.filter(classroom_id=classroom_id, helped_at__isnull=False)
+    return dict(rows.union(without_signal.values_list("student_id", "helped_at")).order_by("at"))
 
 
 def _freshness(classroom: Classroom, presence: Iterable[Presence], now: dt.datetime) -> Freshness:

@@ -79,6 +79,19 @@ def end_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
     return _set(classroom_id, who, lesson_ends_at=now) if classroom.lesson_until(now) else classroom
 
 
+def note_help(classroom_id: Any, student_id: str, *, who: Any, at: dt.datetime | None) -> dt.datetime | None:
+    """When the pupil was last helped without a signal; answers what was noted before, which undoes it.
+
+    It is no intervention: without an episode there is nothing to measure or to compare with. Raises `NotFound`.
+    """
+    classroom = get_classroom(who, classroom_id)
+    place = Enrollment.objects.current().filter(classroom=classroom, student_id=student_id)
+    before = list(place.values_list("helped_at", flat=True))
+    if not place.update(helped_at=at):
+        raise NotFound
+    return before[0]
+
+
 def pause_class(classroom_id: Any, *, who: Any, minutes: float, now: dt.datetime | None = None) -> Classroom:
     """Nothing interrupts for so many minutes, help requests aside; the list goes on."""
     if not 0 < minutes <= PAUSE_LIMIT_MINUTES:

@@ -1,0 +1,15 @@
+"""A place in a class knows when its pupil was last helped without a signal. Runs before the code."""
+
+from django.db import migrations, models
+
+
+class Migration(migrations.Migration):
+    dependencies = [("usability", "0016_lessons")]
+
+    operations = [
+        migrations.AddField(
+            model_name="enrollment",
+            name="helped_at",
+            field=models.DateTimeField(null=True, blank=True, help_text="last helped without a signal"),
+        ),
+    ]
