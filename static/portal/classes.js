@@ -18,9 +18,11 @@ async function refresh() {
 
 const parts = (page) => new Map([...page.querySelectorAll("#read-at, #classes > li")].map((part) => [part.id, part]));
 const loginOf = (page) => page.getElementById("main").dataset.login;
+// As in live.js; a file for both might be the one that is missing in an upgrade.
+const mayLoadAnew = () => performance.getEntriesByType("navigation")[0]?.type !== "reload" || performance.now() > 60000;
 
 function apply(fresh) {
-  if (loginOf(fresh) !== loginOf(document)) { location.reload(); return; } // somebody signed in in another tab
+  if (loginOf(fresh) !== loginOf(document) && mayLoadAnew()) { location.reload(); return; } // another login or version
   const mine = parts(document);
   const theirs = parts(fresh);
   if (mine.size !== theirs.size || [...theirs.keys()].some((id) => !mine.has(id))) { location.reload(); return; }

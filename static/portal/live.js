@@ -146,9 +146,12 @@ const topOf = (id) => document.getElementById(id).getBoundingClientRect().top;
 
 const parsed = (html) => new DOMParser().parseFromString(html, "text/html").body.firstElementChild;
 
+// While servers of two versions answer, every other picture is of the other one: a page just loaded anew makes do with it.
+const mayLoadAnew = () => performance.getEntriesByType("navigation")[0]?.type !== "reload" || performance.now() > 60000;
+
 function apply(html, card) {
   const fresh = parsed(html);
-  if (fresh.dataset.login !== root.dataset.login) { location.reload(); return; } // somebody signed in in another tab
+  if (fresh.dataset.login !== root.dataset.login && mayLoadAnew()) { location.reload(); return; } // another login or version
   cursor = fresh.dataset.cursor;
   ahead = aheadOf(fresh);
   drawnWhen = fresh.dataset.when;

@@ -31,6 +31,13 @@ navigation.addEventListener("navigate", (event) => { isLeaving = true; event.pre
 const real = fetch;
 window.fetch = (...given) => (window.fetched = real(...given));
 """
+ANOTHER_VERSION_ANSWERS = """(isLive) => {
+  const theirs = document.cloneNode(true);
+  const marked = theirs.querySelector("[data-login]");
+  marked.dataset.login = "another";
+  apply(isLive ? marked.outerHTML : theirs, null);
+  return isLeaving;
+}"""
 
 
 @pytest.fixture
@@ -159,6 +166,21 @@ def test_a_page_that_lacks_a_file_is_not_given_up_for_a_proxys_page_of_errors(
     teacher.clock.fast_forward(5_000)
 
     assert teacher.evaluate("fetched.then(() => {}).then(() => isLeaving)") is False
+
+
+@pytest.mark.parametrize("is_live", [True, False])
+def test_between_servers_of_two_versions_a_page_loads_anew_once_a_minute(
+    teacher: Page, demo: Demo, *, is_live: bool
+) -> None:
+    def is_leaving_at(age_ms: int) -> bool:
+        teacher.evaluate(f"void (performance.now = () => {age_ms})")
+        return teacher.evaluate(ANOTHER_VERSION_ANSWERS, is_live)
+
+    teacher.goto(demo.live_path if is_live else "/")
+    teacher.reload()
+    teacher.evaluate(f"() => {{ {LEAVING_IS_NOTED} }}")
+
+    assert [is_leaving_at(59_000), is_leaving_at(61_000)] == [False, True]
 
 
 def test_a_pupils_page_that_comes_into_sight_after_a_sign_out_is_gone(
