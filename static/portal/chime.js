@@ -7,11 +7,18 @@ const LOUDNESS = 0.25;
 
 const soundSwitch = document.getElementById("sound");
 let audio = null;
+let screenLock = null; // the promise of one
 
 const wantsSound = () => localStorage.getItem("sound") === "true";
 // A browser keeps a new page silent until it is touched: the switch tells what is so, not what is wanted.
 const sounds = () => wantsSound() && audio?.state === "running";
-const showSound = () => soundSwitch.setAttribute("aria-checked", String(sounds()));
+
+// A tablet that sleeps hears nothing. The browser takes the lock from a page out of sight, and may refuse it.
+function showSound() {
+  soundSwitch.setAttribute("aria-checked", String(sounds()));
+  screenLock?.then((lock) => lock?.release());
+  screenLock = sounds() ? navigator.wakeLock?.request("screen").catch(() => null) : null;
+}
 
 async function wakeSound() {
   if (wantsSound()) {
@@ -40,5 +47,6 @@ soundSwitch.addEventListener("click", async () => {
   chime("signal"); // to set the volume by
 });
 document.addEventListener("click", wakeSound);
+document.addEventListener("visibilitychange", showSound);
 addEventListener("storage", showSound);
 wakeSound();

@@ -38,6 +38,14 @@ ANOTHER_VERSION_ANSWERS = """(isLive) => {
   apply(isLive ? marked.outerHTML : theirs, null);
   return isLeaving;
 }"""
+SCREEN_IS_LOCKED = """
+window.locks = new Set();
+WakeLock.prototype.request = async () => {
+  const lock = { release: async () => locks.delete(lock) };
+  locks.add(lock);
+  return lock;
+};
+"""
 
 
 @pytest.fixture
@@ -181,6 +189,21 @@ def test_between_servers_of_two_versions_a_page_loads_anew_once_a_minute(
     teacher.evaluate(f"() => {{ {LEAVING_IS_NOTED} }}")
 
     assert [is_leaving_at(59_000), is_leaving_at(61_000)] == [False, True]
+
+
+def test_the_screen_stays_on_for_as_long_as_the_sound_is(teacher: Page, demo: Demo) -> None:
+    teacher.add_init_script(SCREEN_IS_LOCKED)
+    page = opened(teacher, demo)
+    assert page.evaluate("locks.size") == 0
+
+    page.get_by_role("switch", name="Sound").click()
+    until(page, "locks.size === 1")
+
+    page.evaluate("locks.clear(), document.dispatchEvent(new Event('visibilitychange'))")  # was out of sight
+    until(page, "locks.size === 1")
+
+    page.get_by_role("switch", name="Sound").click()
+    until(page, "locks.size === 0")
 
 
 def test_a_pupils_page_that_comes_into_sight_after_a_sign_out_is_gone(
