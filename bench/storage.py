@@ -260,7 +260,6 @@ Question = Callable[[Any, Any, str], object]
 
 def questions(now: dt.datetime) -> dict[str, Question]:
     """What is asked, by name."""
-    from gaia_site.keys import Principal  # noqa: PLC0415
     from usability.ingest.rows import rows_of_class  # noqa: PLC0415
     from usability.models import Classroom  # noqa: PLC0415
     from usability.selectors.classrooms import classroom_metrics, snapshots, struggling  # noqa: PLC0415
@@ -270,10 +269,6 @@ def questions(now: dt.datetime) -> dict[str, Question]:
 
     def since(**length: float) -> dict[str, dt.datetime]:
         return {"since": now - dt.timedelta(**length), "until": now}
-
-    def numbers(**length: float) -> Question:
-        operator = Principal("key", "key:bench", "bench", frozenset({"admin"}), None)
-        return lambda _, room, __: classroom_metrics(room, who=operator, **since(**length))
 
     def snapshot(_: Any, classroom: Any, __: str) -> object:
         window = now - dt.timedelta(minutes=5), now
@@ -292,10 +287,14 @@ def questions(now: dt.datetime) -> dict[str, Question]:
         "timeline of a pupil, a month": lambda who, _, pupil: student_page(
             pupil, who=who, now=now, **since(days=DAYS)
         ),
-        "numbers of a class, a lesson": numbers(minutes=45),
-        "numbers of a class, a day": numbers(days=1),
-        "numbers of a class, a week": numbers(days=7),
-        "numbers of a class, a month": numbers(days=DAYS),
+        "numbers of a class, a lesson": lambda who, room, _: classroom_metrics(
+            room, who=who, **since(minutes=45)
+        ),
+        "numbers of a class, a day": lambda who, room, _: classroom_metrics(room, who=who, **since(days=1)),
+        "numbers of a class, a week": lambda who, room, _: classroom_metrics(room, who=who, **since(days=7)),
+        "numbers of a class, a month": lambda who, room, _: classroom_metrics(
+            room, who=who, **since(days=DAYS)
+        ),
         "snapshots of a class, a week": lambda who, room, _: list(snapshots(room, who=who, **since(days=7))),
         "taking a snapshot": snapshot,
         "taking what is due of a class": lambda _, room, __: take_due([room], now=now),
@@ -313,7 +312,7 @@ def questions(now: dt.datetime) -> dict[str, Question]:
 
 
 LONG = ("numbers of a class, a week", "numbers of a class, a month")
-"""Asked from the rows alone as well, as a teacher's always are."""
+"""Asked from the rows alone as well."""
 
 _numbers: dict[Any, int] = {}
 """Classroom id → number of the class."""

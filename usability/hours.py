@@ -1,6 +1,6 @@
 """Metrics counted by hour: what questions about weeks and months read instead of every row.
 
-One line a learner, hour, app and metric type, under one name on either store. TimescaleDB keeps it as a continuous
+One line a learner, hour, app, metric type and class, under one name on either store. TimescaleDB keeps it as a continuous
 aggregate. Elsewhere it is a table that a worker adds to: each step counts the rows of the next stretch of *receipt*,
 whatever their own time, and moves the mark in the same transaction, so that a row is counted once or, after a crash,
 not yet. The mark stays `SETTLED_AFTER` behind the clock, when all commits of before are visible and clocks of web
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import datetime as dt
 import logging
+import uuid
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -25,7 +26,6 @@ from usability.models import MetricHour, MetricHoursMark
 from usability.querysets import TIMESTAMP_AFTER_RECEIPT, TIMESTAMP_BEFORE_RECEIPT
 
 if TYPE_CHECKING:
-    import uuid
     from collections.abc import Sequence
 
     from django.db.backends.base.base import BaseDatabaseWrapper
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("gaia.detection")
 
 TABLE = "usability_metrics_hourly"
+NO_CLASS = uuid.UUID(int=0)
+"""Stands for none: a key has no nulls."""
 HOUR = dt.timedelta(hours=1)
 HOUR_S = 3600
 SETTLED_AFTER = dt.timedelta(minutes=2)
@@ -51,8 +53,10 @@ IS_RIGHT = (
 )
 IS_LATE = "(coalesce(metadata ->> 'late', '') = 'true')"
 
+_KEY = "student_id, hour, app_name, metric_type, classroom_id"
+_CLASS = f"coalesce(classroom_id, '{NO_CLASS}')"
 _COUNTED = (
-    f"app_name, metric_type, count(*) AS n, sum(metric_value) AS total,"
+    f"app_name, metric_type, {_CLASS} AS classroom_id, count(*) AS n, sum(metric_value) AS total,"
     f" count(*) FILTER (WHERE {IS_RIGHT}) AS right_answers,"
     f" count(*) FILTER (WHERE {IS_LATE}) AS late, max(received_at) AS last_received"
 )
@@ -63,12 +67,13 @@ CREATE_TABLE = (
     hour timestamptz NOT NULL,
     app_name varchar(50) NOT NULL,
     metric_type varchar(100) NOT NULL,
+    classroom_id uuid NOT NULL,
     n integer NOT NULL,
     total double precision NOT NULL,
     right_answers integer NOT NULL,
     late integer NOT NULL,
     last_received timestamptz NOT NULL,
-    PRIMARY KEY (student_id, hour, app_name, metric_type)
+    PRIMARY KEY ({_KEY})
 ) WITH (fillfactor = 80)""",
     # For dropping what is too old.
     f"CREATE INDEX metric_hour_by_time ON {TABLE} USING brin (hour)",
@@ -79,7 +84,7 @@ CREATE_AGGREGATE = (
     (
         f"CREATE MATERIALIZED VIEW {TABLE} WITH (timescaledb.continuous, timescaledb.materialized_only = false) AS"  # noqa: S608 - constants alone
         f" SELECT student_id, time_bucket(INTERVAL '1 hour', \"timestamp\") AS hour, {_COUNTED}"
-        f" FROM {partitions.TABLE} GROUP BY student_id, 2, app_name, metric_type WITH NO DATA"
+        f" FROM {partitions.TABLE} GROUP BY 1, 2, 3, 4, 5 WITH NO DATA"
     ),
     (
         f"SELECT add_continuous_aggregate_policy('{TABLE}', start_offset => NULL,"
@@ -91,12 +96,11 @@ CREATE_AGGREGATE = (
 _ADD = f"""
 WITH counted AS (
   SELECT student_id, date_bin('1 hour', "timestamp", TIMESTAMPTZ '2000-01-01Z') AS hour, {_COUNTED}
-  FROM {partitions.TABLE} WHERE {{which}} GROUP BY 1, 2, 3, 4
+  FROM {partitions.TABLE} WHERE {{which}} GROUP BY 1, 2, 3, 4, 5
 ), added AS (
-  INSERT INTO {TABLE} AS kept (student_id, hour, app_name, metric_type, n, total, right_answers, late, last_received)
-  SELECT student_id, hour, app_name, metric_type, n, total, right_answers, late, last_received
-  FROM counted ORDER BY 1, 2, 3, 4
-  ON CONFLICT (student_id, hour, app_name, metric_type) DO UPDATE SET
+  INSERT INTO {TABLE} AS kept ({_KEY}, n, total, right_answers, late, last_received)
+  SELECT {_KEY}, n, total, right_answers, late, last_received FROM counted ORDER BY {_KEY}
+  ON CONFLICT ({_KEY}) DO UPDATE SET
     n = kept.n + excluded.n, total = kept.total + excluded.total,
     right_answers = kept.right_answers + excluded.right_answers, late = kept.late + excluded.late,
     last_received = greatest(kept.last_received, excluded.last_received)
@@ -108,13 +112,11 @@ _ADD_RECEIVED = _ADD.format(
     which='received_at >= %s AND received_at < %s AND "timestamp" >= %s AND "timestamp" <= %s'
 )
 _ADD_IDS = _ADD.format(which='id = ANY(%s) AND received_at < %s AND "timestamp" >= %s AND "timestamp" <= %s')
-_DELETE_LINES = (
-    f"DELETE FROM {TABLE} WHERE last_received >= %s RETURNING student_id, hour, app_name, metric_type"  # noqa: S608 - a constant
-)
+_DELETE_LINES = f"DELETE FROM {TABLE} WHERE last_received >= %s RETURNING {_KEY}"  # noqa: S608 - a constant
 _ADD_LINES = _ADD.format(
-    which='received_at < %s AND "timestamp" >= %s AND student_id = ANY(%s)'
-    " AND (student_id, date_bin('1 hour', \"timestamp\", TIMESTAMPTZ '2000-01-01Z'), app_name, metric_type)"
-    " IN (SELECT * FROM unnest(%s::text[], %s::timestamptz[], %s::text[], %s::text[]))"
+    which='received_at < %s AND "timestamp" >= %s AND student_id = ANY(%s)'  # noqa: S608 - constants alone
+    " AND (student_id, date_bin('1 hour', \"timestamp\", TIMESTAMPTZ '2000-01-01Z'), app_name, metric_type,"
+    f" {_CLASS}) IN (SELECT * FROM unnest(%s::text[], %s::timestamptz[], %s::text[], %s::text[], %s::uuid[]))"
 )
 
 
@@ -253,8 +255,8 @@ def _go_back(mark: MetricHoursMark, to: dt.datetime) -> None:
     with connection.cursor() as cursor:
         cursor.execute(_DELETE_LINES, [to])
         if lines := cursor.fetchall():
-            pupils, begins, apps, types = map(list, zip(*lines, strict=True))
-            cursor.execute(_ADD_LINES, [to, min(begins), list(set(pupils)), pupils, begins, apps, types])
+            pupils, begins, *rest = map(list, zip(*lines, strict=True))
+            cursor.execute(_ADD_LINES, [to, min(begins), list(set(pupils)), pupils, begins, *rest])
     mark.counted_until = to
     mark.save()
 

@@ -275,16 +275,17 @@ class UsabilityMetric(models.Model):
 
 
 class MetricHour(models.Model):
-    """What one learner did in one app and hour (UTC), by metric type; `usability.hours` counts and reads it.
+    """What one learner did in one app, class and hour (UTC), by metric type; `usability.hours` counts and reads it.
 
     A table, or a view where TimescaleDB keeps it as a continuous aggregate.
     """
 
-    pk = models.CompositePrimaryKey("student_id", "hour", "app_name", "metric_type")
+    pk = models.CompositePrimaryKey("student_id", "hour", "app_name", "metric_type", "classroom_id")
     student_id = models.CharField(max_length=50)
     hour = models.DateTimeField()
     app_name = models.CharField(max_length=50)
     metric_type = models.CharField(max_length=100)
+    classroom_id = models.UUIDField()  # `hours.NO_CLASS` where the metrics have none
     n = models.IntegerField()
     total = models.FloatField()
     right_answers = models.IntegerField()

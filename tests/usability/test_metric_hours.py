@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import random
 import time
+import uuid
 from collections import Counter
 from contextlib import contextmanager
 
@@ -28,6 +29,8 @@ WEEK = {
     "until": MORNING + dt.timedelta(days=2, minutes=23),
 }
 PUPILS = ("ada", "ben", "cleo")
+OURS, ANOTHERS = uuid.UUID(int=1), uuid.UUID(int=2)
+CLASSES = (None, OURS, ANOTHERS)
 TYPES = ("answer", "keypress", "backspace", "error", "hint", "hesitation", "pause", "click")
 METADATA = (None, {"correct": True}, {"correct": False}, {"late": True}, {"late": True, "correct": False}, {})
 
@@ -36,8 +39,19 @@ def minutes(number: float) -> dt.timedelta:
     return dt.timedelta(minutes=number)
 
 
-def row(received_at, *, age_s=1.0, who="ada", kind="answer", value=1.0, metadata=None, app_name="maths"):
+def row(
+    received_at,
+    *,
+    age_s=1.0,
+    who="ada",
+    kind="answer",
+    value=1.0,
+    metadata=None,
+    app_name="maths",
+    classroom_id=None,
+):
     return UsabilityMetric(
+        classroom_id=classroom_id,
         timestamp=received_at - dt.timedelta(seconds=age_s),
         received_at=received_at,
         student_id=who,
@@ -53,14 +67,16 @@ def store(*rows):
 
 
 def answers(app_name=None, **stretch):
-    """What readers are told: totals and stretches of an hour, of half a day, and of ten minutes."""
-    stretch = stretch or WEEK
-    told = [activity.totals_of(PUPILS, **stretch, app_name=app_name)]
-    told += [
-        activity.buckets_of(PUPILS, **stretch, bucket_s=bucket_s, app_name=app_name)
-        for bucket_s in (600, 3600, 43_200)
-    ]
-    told += [activity.last_received_of(who, **stretch) for who in PUPILS]
+    """What an operator and a teacher are told: totals and stretches of an hour, of half a day, and of ten minutes."""
+    told = []
+    for within in [None] if app_name else [None, [OURS]]:
+        asked = {**(stretch or WEEK), "within": within}
+        told += [activity.totals_of(PUPILS, **asked, app_name=app_name)]
+        told += [
+            activity.buckets_of(PUPILS, **asked, bucket_s=bucket_s, app_name=app_name)
+            for bucket_s in (600, 3600, 43_200)
+        ]
+        told += [activity.last_received_of(who, **asked) for who in PUPILS]
     return told
 
 
@@ -102,6 +118,7 @@ some_rows = st.lists(
         value=st.sampled_from([0.0, 1.0, 2.0, 0.5, 17.25]),
         metadata=st.sampled_from(METADATA),
         app_name=st.sampled_from(["maths", "piano"]),
+        classroom_id=st.sampled_from(CLASSES),
     ),
     max_size=12,
 )
@@ -171,6 +188,7 @@ def test_hours_behind_the_mark_are_really_read_from_the_table(table):
 
     assert hours.whole_hours(MORNING, MORNING + minutes(180)) == (MORNING, MORNING + minutes(120))
     assert told.attempts == 201
+    assert activity.totals_of(["ada"], since=MORNING, until=MORNING + minutes(180), within=[OURS]) == told
 
 
 def test_the_open_edge_is_read_from_the_rows_at_once(table):
@@ -203,6 +221,18 @@ def test_what_comes_after_the_clock_was_set_back_is_counted_and_nothing_twice(ta
 
     counted = MetricHour.objects.order_by("hour").values_list("hour", "n")
     assert list(counted) == [(MORNING, 2), (MORNING + minutes(60), 2), (MORNING + minutes(180), 1)]
+
+
+def test_a_clock_set_back_counts_the_same_hour_in_another_class_once(table):
+    counted_until_the_end(MORNING)
+    store(row(MORNING + minutes(5), classroom_id=ANOTHERS))
+    store(row(MORNING + minutes(200), age_s=195 * 60, classroom_id=OURS))
+    counted_until_the_end(MORNING + minutes(210))
+
+    counted_until_the_end(MORNING + minutes(80))
+    counted_until_the_end(MORNING + minutes(300))
+
+    assert dict(MetricHour.objects.values_list("classroom_id", "n")) == {OURS: 1, ANOTHERS: 1}
 
 
 def test_nothing_is_read_from_hours_before_counting_has_begun(table):
@@ -302,6 +332,7 @@ def test_hours_go_with_the_days_they_were_counted_from(table):
             hour=hour,
             app_name="maths",
             metric_type="click",
+            classroom_id=OURS,
             n=1,
             total=1,
             right_answers=0,
@@ -356,6 +387,7 @@ def test_on_either_store_hours_say_what_rows_say_after_each_refresh(monkeypatch,
                     value=chance.choice([0, 1, 3]),
                     metadata=chance.choice(METADATA),
                     app_name=chance.choice(["maths", "piano"]),
+                    classroom_id=chance.choice(CLASSES),
                 )
                 for _ in range(200)
             )

@@ -175,8 +175,7 @@ def buckets_of(
     """Counts by stretch of `bucket_s` seconds, oldest first, without the stretches in which nothing was.
 
     Stretches are aligned to a fixed origin, so the same moment falls into the same bucket whatever was asked.
-    Those of whole hours are read from the hours (`usability.hours`) as far as these are counted; not
-    `within` classes, for the hours know none.
+    Those of whole hours are read from the hours (`usability.hours`) as far as these are counted.
     """
     asked: dict[str, Any] = {"student_id__in": list(student_ids)}
     if app_name is not None:
@@ -184,17 +183,18 @@ def buckets_of(
     if metric_type is not None:
         asked["metric_type"] = metric_type
     by_rows, counted = [(since, until)], None
-    rows = UsabilityMetric.objects.filter(**asked)
+    rows, kept = UsabilityMetric.objects.filter(**asked), MetricHour.objects.filter(**asked)
     if within is not None:
         rows = rows.filter(Q(classroom=None) | Q(classroom__in=within))
-    elif bucket_s % hours.HOUR_S == 0:
+        kept = kept.filter(classroom_id__in=[hours.NO_CLASS, *within])
+    if bucket_s % hours.HOUR_S == 0:
         by_rows, counted = hours.stretches(since, until)
     found: dict[dt.datetime, Counter[str]] = {}
     for begin, end in by_rows:
         metrics = rows.filter(timestamp__gte=begin, timestamp__lt=end)
         _add(found, _sums_of_rows(metrics.annotate(at=bucket_start(bucket_s))))
     if counted is not None:
-        kept = MetricHour.objects.filter(hour__gte=counted[0], hour__lt=counted[1], **asked)
+        kept = kept.filter(hour__gte=counted[0], hour__lt=counted[1])
         _add(found, _sums_of_hours(kept.annotate(at=bucket_start(bucket_s, field="hour"))))
     return [_bucket(at, found[at]) for at in sorted(found)]
 
@@ -302,6 +302,7 @@ SELECT student_id, metric_type, n, total, right_answers, last_received
 FROM {hours.TABLE}
 WHERE student_id = ANY(%(students)s) AND hour >= %(begin)s AND hour < %(end)s
   AND (%(app)s::text IS NULL OR app_name = %(app)s)
+  AND (classroom_id = '{hours.NO_CLASS}' OR coalesce(classroom_id = ANY(%(within)s), true))
 """  # noqa: S608 - constants alone
 _TOTALS = """
 SELECT metric_type, CASE WHEN metric_type IN ('answer', 'hint') THEN sum(n) ELSE sum(total) END, sum(n)::bigint,
@@ -320,7 +321,7 @@ def _parts(
     within: list[uuid.UUID] | None = None,
 ) -> tuple[str, dict[str, Any]]:
     """What these learners did in the stretch, from hours and rows: a query and its parameters."""
-    by_rows, counted = hours.stretches(since, until) if within is None else ([(since, until)], None)
+    by_rows, counted = hours.stretches(since, until)
     asked: dict[str, Any] = {"students": list(student_ids), "app": app_name, "within": within}
     parts = []
     for number, (begin, end) in enumerate(by_rows):
