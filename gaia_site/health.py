@@ -81,8 +81,9 @@ def _client_of(url: str) -> Redis:
     return Redis.from_url(url, socket_timeout=PROBE_TIMEOUT_S, socket_connect_timeout=PROBE_TIMEOUT_S)
 
 
+# Each probe beyond `maxsize` at one time costs a warning in the log.
 _nodes = urllib3.PoolManager(
-    timeout=urllib3.Timeout(total=PROBE_TIMEOUT_S), retries=False, maxsize=2, block=False
+    timeout=urllib3.Timeout(total=PROBE_TIMEOUT_S), retries=False, maxsize=32, block=False
 )
 
 
