@@ -273,5 +273,6 @@ class Member:
             peers=(),  # the replica says whom to meet
             ping_s=silence_s / 4,
             silence_s=silence_s,
+            listed=settings.peers,
             clock=core.monotonicTime,
         )

@@ -99,6 +99,7 @@ class _Dial:
     due: float
     is_late: bool
     wait_s: float = FIRST_RETRY_S
+    tries: int = 0
     resolving: "Future[tuple[int, object]] | None" = None
 
 
@@ -114,7 +115,11 @@ def _two_processes(node_id: str) -> str:
 
 
 class PeerLinks:
-    """All connections of one member. Only `wake` may be called from another thread."""
+    """All connections of one member. Only `wake` may be called from another thread.
+
+    `listed`: where the configuration has the peers. Every second try goes there: of two that have both moved neither
+    can tell the other.
+    """
 
     def __init__(
         self,
@@ -125,6 +130,7 @@ class PeerLinks:
         peers: tuple[Peer, ...],
         ping_s: float,
         silence_s: float,
+        listed: tuple[Peer, ...] = (),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         if bind and len(secret) < MIN_SECRET_CHARACTERS:
@@ -133,6 +139,7 @@ class PeerLinks:
             raise ValueError("each peer has a node id of its own, other than this member's")
         self._node_id, self._secret, self._clock = node_id, secret, clock
         self._ping_s, self._silence_s = ping_s, silence_s
+        self._listed = {peer.node_id: peer for peer in listed}
         self._dials: dict[str, _Dial] = {}
         self._links: set[_Link] = set()
         self._current: dict[str, _Link] = {}
@@ -290,7 +297,9 @@ class PeerLinks:
         if self._resolver is None:
             self._resolver = ThreadPoolExecutor(1, "resolver")
         if dial.resolving is None:
-            dial.resolving = self._resolver.submit(resolve, dial.peer.address)
+            peer = self._listed.get(dial.peer.node_id, dial.peer) if dial.tries % 2 else dial.peer
+            dial.tries += 1
+            dial.resolving = self._resolver.submit(resolve, peer.address)
             dial.resolving.add_done_callback(lambda _: self.wake())
         if not dial.resolving.done():
             dial.due = now + LAST_RETRY_S
@@ -442,7 +451,7 @@ class PeerLinks:
         link.heard = self._clock()
         self._quiet_until = 0.0
         if link.peer in self._dials:
-            self._dials[link.peer].wait_s = FIRST_RETRY_S
+            self._dials[link.peer].wait_s, self._dials[link.peer].tries = FIRST_RETRY_S, 0
         log.info("peer_connected", extra={"peer": link.peer, "connection": link.number})
         self.listener.link_up(link.peer)
 

@@ -182,6 +182,20 @@ def test_a_member_that_moves_is_found_at_its_new_address(seats) -> None:
     assert set(shown) == {"a", "b", "c"}
 
 
+def test_members_that_have_all_moved_find_one_another_by_their_list(seats) -> None:
+    for name in "abc":
+        seats.start(name, "abc")
+    cluster_id = seats.leader().status().cluster_id
+    seats.close()
+    for name in "abc":
+        seats.move(name)
+
+    for name in "abc":
+        seats.start(name, "abc")
+
+    assert seats.leader().status().cluster_id == cluster_id
+
+
 def test_members_added_at_a_wrong_address_find_one_another_after_a_restart(seats) -> None:
     seats.start("a", "a")
     for name, wrong in (("b", "127.0.0.1:1"), ("c", "127.0.0.1:2")):
