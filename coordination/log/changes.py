@@ -21,6 +21,7 @@ from coordination.log.elections import Elections
 from coordination.log.journal import WHAT_TO_DO, JournalDamaged
 from coordination.log.members import Members
 from coordination.log.seat import FOLLOWER, LEADER, CatchingUp
+from coordination.log.snapshot import BASE_INDEX
 from coordination.log.waiting import Waiting
 
 log = logging.getLogger(__name__)
@@ -41,7 +42,10 @@ class Changes(Elections):
                 base = msgspec.json.decode(self._disk.read(members.FILE_NAME), type=Members)
             except (msgspec.MsgspecError, UnicodeDecodeError) as error:
                 raise JournalDamaged(f"{members.FILE_NAME} cannot be read ({error}). {WHAT_TO_DO}") from error
-        self._kept_index = base.index
+            self._kept_index = base.index
+        elif self.snapshot_index > BASE_INDEX:
+            # The journal may have forgotten the members, and the configured ones may be no majority of them.
+            raise JournalDamaged(f"{members.FILE_NAME} is missing beside a snapshot. {WHAT_TO_DO}")
         found = [members.in_command(command) for command, index, _ in self.journal if index > base.index]
         self._memberships = [base, *(each for each in found if each is not None)]
 

@@ -187,7 +187,8 @@ class Seat(SyncObj):  # type: ignore[misc]
         self.identity = identity.load(disk, settings.node_id)
         self.journal = Journal(disk, settings.segment_bytes)
         self._memberships: list[members.Members] = []
-        self._settled_index = self._kept_index = 0
+        self._settled_index = 0
+        self._kept_index = -1  # of the membership in its file, while there is none
         self._known: dict[str, Node] = {}
         self._nodes: dict[str, Node] = {}
         self._voters: dict[str, Node] = {}

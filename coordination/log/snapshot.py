@@ -27,6 +27,8 @@ CHECKSUM = struct.Struct("<I")
 COMPRESSION_LEVEL = 3
 MAX_STATE_BYTES = 1 << 32
 FILE_NAME = re.compile(r"snapshot-([0-9]{20})-([0-9]{10,})")
+BASE_INDEX, BASE_TERM = 2, 1
+"""Where the log of a restored cluster begins: behind its state."""
 
 Found = TypeVar("Found")
 

@@ -32,13 +32,12 @@ from coordination.log.journal import (
     segment_name,
     segment_numbers,
 )
+from coordination.log.snapshot import BASE_INDEX, BASE_TERM
 from coordination.machine.codec import Undecodable, decode_commands, decode_snapshot, encode_snapshot
 from coordination.machine.state import Snapshot
 
 MAGIC = b"GAIABACKUP1\n"
 DIGEST_BYTES = 32
-BASE_INDEX, BASE_TERM = 2, 1
-"""Where the log of a restored cluster begins: behind its state."""
 
 
 class BackupDamaged(Exception):

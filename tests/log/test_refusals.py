@@ -243,6 +243,29 @@ def test_a_chunk_of_an_older_snapshot_changes_nothing(seated) -> None:
     assert seated.facts() == before
 
 
+def test_a_directory_that_has_lost_its_membership_does_not_start(seated) -> None:
+    """It would go by its list: one that names nobody else makes it the leader of a cluster of one."""
+    seated.fill(8)
+    seated.replica.forceLogCompaction()
+    seated.replica.step()
+    seated.disk.remove(members.FILE_NAME)
+
+    with pytest.raises(JournalDamaged, match=r"membership\.json is missing.*start with an empty one"):
+        Replica(seated.settings, seated.disk, Wire(), Items(), lambda *_: None)
+
+
+def test_a_snapshot_from_before_the_first_membership_keeps_nobody_from_starting() -> None:
+    joiner = Seated(are_silent=True)
+    joiner.hear("n2", 1, greeting("ab" * 16, "instance", identity.MEMBER, history=True))
+    joiner.fill(8)
+    joiner.replica.forceLogCompaction()
+    joiner.replica.step()
+
+    again = Replica(joiner.settings, joiner.disk, Wire(), Items(), lambda *_: None)
+
+    assert again.snapshot_index == 8
+
+
 def test_a_damaged_snapshot_is_neither_installed_nor_acknowledged(seated) -> None:
     seated.fill(4)
     before = seated.facts()
