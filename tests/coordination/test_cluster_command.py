@@ -139,6 +139,19 @@ def test_a_file_restored_under_another_name_is_another_cluster(tmp_path, setting
     assert cluster_id("left over") != cluster_id("a", "--name", "again") == cluster_id("b", "--name", "again")
 
 
+def test_a_backup_is_not_restored_where_no_cluster_may_begin(tmp_path, settings):
+    """The lists of a cluster that has grown differ, and each node would take its own for the members."""
+    save(packed(Machine().snapshot()), tmp_path / "backup")
+    settings.GAIA = dataclasses.replace(
+        settings.GAIA, cluster_data_dir=tmp_path / "data", cluster_bootstrap=False
+    )
+
+    with pytest.raises(CommandError, match="the same CLUSTER_DISCOVERY_NODES"):
+        said("restore", str(tmp_path / "backup"))
+
+    assert not (tmp_path / "data").exists()
+
+
 def test_a_damaged_backup_is_refused(tmp_path):
     file = tmp_path / "backup"
     file.write_bytes(os.urandom(100))

@@ -142,6 +142,12 @@ def _backup(options: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _restore(options: dict[str, Any]) -> list[dict[str, Any]]:
+    if not settings.GAIA.cluster_bootstrap:
+        raise CommandError(
+            "a restore begins a new cluster, which CLUSTER_BOOTSTRAP=false forbids. Give every node the same "
+            "CLUSTER_DISCOVERY_NODES, with all members, and CLUSTER_BOOTSTRAP=true. Where the others still run, "
+            "restore nothing: start this one empty"
+        )
     data_dir = settings.GAIA.cluster_data_dir
     restored = restore(options["file"].read_bytes(), data_dir, settings.GAIA.cluster_node_id, options["name"])
     return [
