@@ -213,6 +213,17 @@ def test_a_directory_that_lacks_what_it_acknowledged_joins_anew(seated, term, ac
     assert (stored.standing, stored.instance == before.instance) == (standing, standing == identity.MEMBER)
 
 
+def test_a_copy_from_before_its_promotion_does_not_take_the_seat() -> None:
+    """The membership names it, for it is the same instance; but it has nothing of what that has acknowledged since."""
+    copy = Seated(are_silent=True)
+    copy.hear("n3", 1, greeting("ab" * 16, "instance", identity.MEMBER, history=True))
+    promoted = FOUNDERS.with_promoted(5, "n1", copy.replica.identity.instance, "n1")
+
+    copy.hear("n2", 1, wire.Greeting("ab" * 16, "instance", identity.MEMBER, True, "", promoted, 9))
+
+    assert identity.load(copy.disk, "n1").standing == identity.JOINING
+
+
 def test_a_greeting_may_have_fewer_fields_or_more() -> None:
     """So members of this version and of those beside it go through an upgrade together."""
     plain = greeting("ab", "instance", identity.MEMBER, history=True)
