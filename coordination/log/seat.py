@@ -213,6 +213,7 @@ class Seat(SyncObj):  # type: ignore[misc]
         self._heard = -math.inf
         self._verified = (0, 0)
         self._greeted: dict[Node, wire.Greeting] = {}
+        self._waits_for: list[str] = []
         self._incoming = snapshot.Incoming()
         self._compacting: Future[int] | None = None
         self._told = (0, 0)

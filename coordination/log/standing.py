@@ -152,16 +152,16 @@ class Standing(Seat):
             self._verified[0] == message.term == self.raftCurrentTerm and self._verified[1] >= message.index
         )
         is_seated = self._is_voter and self.members.index > 0
+        is_ours = message.instance == self.identity.instance and self.identity.standing == identity.JOINING
+        if not (holds and is_seated and is_ours):
+            return
         # A voter that is not connected with us may be so with the directory before this one, in a process that lives.
-        is_alone = self._others <= self._greeted.keys()
-        if (
-            holds
-            and is_seated
-            and is_alone
-            and message.instance == self.identity.instance
-            and self.identity.standing == identity.JOINING
-        ):
+        missing = sorted(voter.id for voter in self._others - self._greeted.keys())
+        if not missing:
             self._become(identity.MEMBER, self.identity.cluster_id)
+        elif missing != self._waits_for:
+            log.info("admission_waits", extra={"node": self.identity.node_id, "not_connected": missing})
+        self._waits_for = missing
 
     def _consider_admission(self, node: Node, instance: str) -> None:
         joiner = self._reign.joiners.get(node)

@@ -443,8 +443,9 @@ class PeerLinks:
         old = self._current.get(link.peer)
         if old is not None and old.handshake.peer_process != link.handshake.peer_process:
             assert link.session is not None, "a link is opened when it is proved"
+            host = link.socket.getpeername()[0]
             self._put(link, link.session.seal(TAKEN))
-            raise Refused(ID_IN_USE, _two_processes(link.peer))
+            raise Refused(ID_IN_USE, f"it is at {host}, and {_two_processes(link.peer)}")
         if old is not None:
             self._close(old, "a newer connection took its place")
         self._current[link.peer] = link

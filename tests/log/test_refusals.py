@@ -381,8 +381,9 @@ def test_an_admission_for_another_directory_or_term_is_ignored() -> None:
         world.judge()
 
 
-def test_a_directory_is_not_admitted_while_a_voter_is_not_connected_with_it() -> None:
+def test_a_directory_is_not_admitted_while_a_voter_is_not_connected_with_it(caplog) -> None:
     """That voter may hold the connection of another process under this id, and would go on counting that one."""
+    caplog.set_level("INFO")
     with World(3, 3, quiet=True) as world:
         begin(world)
         elect(world, "n1")
@@ -395,6 +396,7 @@ def test_a_directory_is_not_admitted_while_a_voter_is_not_connected_with_it() ->
 
         wiped, leader = world.members["n2"].live, world.members["n1"].live
         assert (wiped.role, wiped.journal.last_index) == (JOINING, leader.journal.last_index)
+        assert [one.not_connected for one in caplog.records if one.msg == "admission_waits"] == [["n3"]]
         world.judge()
 
 

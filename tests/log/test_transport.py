@@ -225,7 +225,7 @@ def test_a_newer_connection_takes_the_place_of_the_old_one() -> None:
         acceptor.links.close()
 
 
-def test_a_second_process_under_one_id_waits_until_the_first_is_gone(monkeypatch) -> None:
+def test_a_second_process_under_one_id_waits_until_the_first_is_gone(monkeypatch, caplog) -> None:
     ports = dict(zip(("n1", "n2", "elsewhere"), free_ports(3), strict=True))
     elsewhere = ports.pop("elsewhere")
     first, second = End("n1", ports, silence_s=60), End("n1", ports | {"n1": elsewhere})
@@ -238,6 +238,7 @@ def test_a_second_process_under_one_id_waits_until_the_first_is_gone(monkeypatch
         poll_until(lambda: "id_in_use" in second.links.counters, first, peer, second)
 
         assert "id_in_use" in peer.links.counters
+        assert any("it is at 127.0.0.1" in getattr(one, "detail", "") for one in caplog.records)
         assert (peer.heard.up, peer.heard.down, peer.heard.frames) == (["n1"], [], [])
         first.links.forget("n2")
         first.links.drop("n2", "it ends")
