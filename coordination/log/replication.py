@@ -87,7 +87,9 @@ class Replication(Changes):
 
         The machine cannot take back what it has applied: to go on would be to answer for another history.
         """
-        if self.journal.term_at(index) not in (None, term):
+        held = self.journal.term_at(index)
+        # Of what only a snapshot has, this much is known: terms never fall along a log.
+        if term > self.journal[0][2] if held is None else term != held:
             raise JournalDamaged(
                 f"the leader's entry {index} is not the one that was committed here: acknowledged commands are lost, as "
                 "they can be when an older copy of a member's directory is put back. Keep a copy of this directory, "

@@ -190,6 +190,17 @@ def test_a_member_stops_where_its_leader_lacks_what_is_committed(seated, message
     assert seated.facts() == before
 
 
+def test_a_member_stops_where_its_leaders_log_ends_within_its_snapshot(seated) -> None:
+    """It would answer for entries that it does not store, until the leader's log has grown to its own."""
+    seated.fill(8)
+    seated.replica.forceLogCompaction()
+    seated.replica.step()
+    seated.hear("n3", 2, wire.AppendEntries(2, 1, 3, 1, 1, [(b"\0four", 4, 1)]))
+
+    with pytest.raises(JournalDamaged, match="acknowledged commands are lost"):
+        seated.hear("n3", 2, wire.AppendEntries(2, 1, 4, 1, 1, [(b"\0other", 5, 2)]))
+
+
 @pytest.mark.parametrize(
     ("term", "acknowledged", "standing"),
     [
