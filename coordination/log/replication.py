@@ -89,7 +89,8 @@ class Replication(Changes):
         """
         held = self.journal.term_at(index)
         # Of what only a snapshot has, this much is known: terms never fall along a log.
-        if term > self.journal[0][2] if held is None else term != held:
+        is_other = term > self.journal[0][2] if held is None else term != held
+        if is_other:
             raise JournalDamaged(
                 f"the leader's entry {index} is not the one that was committed here: acknowledged commands are lost, as "
                 "they can be when an older copy of a member's directory is put back. Keep a copy of this directory, "
