@@ -293,6 +293,34 @@ async def test_a_database_that_does_not_answer_is_given_up(
     assert await count() == 2
 
 
+@pytest.mark.parametrize("is_copying", [False, True])
+async def test_a_web_that_hangs_within_a_transaction_does_not_keep_its_batch_ids(
+    commits: buffer.GroupCommit, monkeypatch: pytest.MonkeyPatch, is_copying: bool
+) -> None:
+    hanging = await commits._connect()
+    try:
+        await commits._begin(hanging, [batch(1, key="b1")])
+        if is_copying:
+            hanging.pgconn.send_query(buffer.COPY_STATEMENT.encode())
+        with psycopg.connect(_conninfo(), autocommit=True) as asking, monkeypatch.context() as patch:
+            is_read = (
+                "SELECT FROM pg_stat_activity WHERE pid = %s AND wait_event = 'ClientRead' AND state = %s"
+            )
+            wanted = [hanging.info.backend_pid, "active" if is_copying else "idle in transaction"]
+            await until(lambda: asking.execute(is_read, wanted).fetchall())
+            patch.setattr(buffer, "COMMIT_TIMEOUT_S", 3600)
+            await (await commits._connect()).close()
+            assert asking.execute(is_read, wanted).fetchall(), "it is not over its time yet"
+            patch.setattr(buffer, "COMMIT_TIMEOUT_S", 0)
+            await (await commits._connect()).close()
+
+        assert await commits.store(batch(1, key="b1")) is False
+    finally:
+        await hanging.close()
+
+    assert await count() == 1
+
+
 async def test_connections_that_broke_are_rebuilt(ingest: Ingest) -> None:
     await asyncio.gather(*(sent(ingest, metric()) for _ in range(4)))
     await sync_to_async(end_connections)()

@@ -364,6 +364,14 @@ class GroupCommit:
                 " CASE WHEN pg_backend_pid() = %s THEN set_config('statement_timeout', %s, false) END",
                 [connection.info.backend_pid, str(int(COMMIT_TIMEOUT_S * 1000))],
             )
+            # The last connection may have been given up behind a web that hangs, whose batches were sent here again.
+            # No time limit of the server's ends a COPY that waits for its data.
+            await connection.execute(
+                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'gaia-ingest'"
+                " AND datname = current_database() AND usename = current_user"
+                " AND wait_event = 'ClientRead' AND xact_start < now() - %s",
+                [dt.timedelta(seconds=COMMIT_TIMEOUT_S)],
+            )
         except BaseException:
             await connection.close()
             raise
