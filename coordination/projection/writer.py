@@ -21,6 +21,8 @@ from coordination.projection.tables import Patch
 
 GAP_SEQUENCE = 2_000_000_000
 """Where the note of a gap stands in the history: after every event of its revision."""
+HANGS_AFTER = "30s"
+"""Between two statements of a turn. Far more than it takes to prepare the rows of the largest state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,15 +102,18 @@ def project(events: Sequence[Recorded], author: Author) -> int:
 
 
 def take_turn(cursor: CursorWrapper) -> Watermark:
-    """The watermark with its row locked until the transaction ends."""
-    select = "SELECT revision, cluster_id FROM coordination_projectionstate WHERE id = 1 FOR UPDATE"
-    cursor.execute(select)
+    """The watermark with its row locked until the transaction ends. PostgreSQL ends it if this node hangs."""
+    select = (
+        "SELECT revision, cluster_id, set_config('idle_in_transaction_session_timeout', %s, true)"
+        " FROM coordination_projectionstate WHERE id = 1 FOR UPDATE"
+    )
+    cursor.execute(select, [HANGS_AFTER])
     found = cursor.fetchone()
     if found is None:
         cursor.execute("INSERT INTO coordination_projectionstate (id) VALUES (1) ON CONFLICT DO NOTHING")
-        cursor.execute(select)
+        cursor.execute(select, [HANGS_AFTER])
         found = cursor.fetchone()
-    return Watermark(*found)
+    return Watermark(*found[:2])
 
 
 def _require_next(new: Sequence[Recorded], watermark: Watermark, author: Author) -> None:

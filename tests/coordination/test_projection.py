@@ -2,12 +2,13 @@
 
 import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from django.db import connection, connections, transaction
+from django.db import Error, connection, connections, transaction
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
@@ -40,7 +41,7 @@ from coordination.models import (
     TaskAttempt,
     TaskResult,
 )
-from coordination.projection import Author, Behind, Gap, project, read_watermark, reconcile
+from coordination.projection import Author, Behind, Gap, project, read_watermark, reconcile, writer
 from tests.cluster import without_shared_node
 from tests.coordination.histories import BASE_MS, LESSONS, NAMES, TASKS, History
 
@@ -448,6 +449,25 @@ def test_two_projectors_take_turns_and_write_everything_once():
     assert read_watermark().revision == history.state.revision
     assert CoordinationEvent.objects.count() == sum(one.event.audited for one in history.events)
     assert connection.settings_dict["NAME"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_leader_that_hangs_within_its_turn_does_not_keep_the_watermark(monkeypatch):
+    base_rows()
+    history = busy_history()
+    turn = transaction.atomic()
+    with ThreadPoolExecutor(1) as hanging:
+        with monkeypatch.context() as patch:
+            patch.setattr(writer, "HANGS_AFTER", "2s")
+            hanging.submit(turn.__enter__).result()
+            hanging.submit(lambda: writer.take_turn(connection.cursor())).result()
+        try:
+            assert project(history.events, US) == history.state.revision
+        finally:
+            commit = hanging.submit(turn.__exit__, None, None, None)
+            hanging.submit(connections.close_all)
+
+    assert isinstance(commit.exception(), Error)
 
 
 able = st.lists(st.sampled_from(["git", "gpu", "sql"]), max_size=3).map(tuple)
