@@ -67,6 +67,18 @@ def test_what_the_code_counts_on_holds_whatever_the_server_is_set_to(
         assert asked(own, sql) == answer
 
 
+def test_the_server_is_told_to_notice_a_client_whose_host_has_vanished() -> None:
+    # On a Unix socket their values read 0, whatever they are set to.
+    told = "SELECT array_agg(name ORDER BY name) FROM pg_settings WHERE name ~ '^tcp_' AND source = 'session'"
+
+    assert asked(connection, told) == [
+        "tcp_keepalives_count",
+        "tcp_keepalives_idle",
+        "tcp_keepalives_interval",
+        "tcp_user_timeout",
+    ]
+
+
 def test_connections_that_the_server_ended_while_they_were_idle_cost_no_wait() -> None:
     pool = connection.settings_dict["OPTIONS"]["pool"] | {"min_size": 5, "max_size": 5}
     with database_with(pool=pool, application_name="idle") as own:
