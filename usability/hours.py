@@ -301,10 +301,9 @@ def count_imported(ids: Sequence[uuid.UUID], *, first: dt.datetime, last: dt.dat
 
 def drop_expired() -> int:
     """Delete the hours of before the oldest day whose rows are kept; how many. An aggregate's policy does it itself."""
-    if _is_kept_by_timescale() or not partitions.is_native():
+    if _is_kept_by_timescale():
         return 0
-    days = partitions.existing_days()
-    if not days:
-        return 0
+    # A hypertable has days only where it has rows.
+    days = partitions.existing_days() or [partitions.oldest_kept(dt.datetime.now(tz=dt.UTC).date())]
     oldest = dt.datetime.combine(days[0], dt.time(), tzinfo=dt.UTC)
     return MetricHour.objects.filter(hour__lt=oldest).delete()[0]

@@ -1,6 +1,6 @@
 """The store of metrics: one table divided by time, in TimescaleDB where it is there, else natively by day.
 
-TimescaleDB makes and drops its chunks by itself. The native store has no default partition (a stray row in
+TimescaleDB makes its chunks by itself. The native store has no default partition (a stray row in
 one would block the creation of its own day), so the days must exist before their rows come:
 `ensure_partitions` is called by the migration, by every worker and `up` at start, and hourly after that. Where no
 worker has run for longer than the days ahead, whoever finds a day missing makes it.
@@ -62,8 +62,15 @@ def has_two_btrees(db: BaseDatabaseWrapper = connection) -> bool:
 
 
 def existing_days(db: BaseDatabaseWrapper = connection) -> list[dt.date]:
-    """The days that have a partition, oldest first."""
+    """The days that have a partition or a chunk, oldest first."""
     with db.cursor() as cursor:
+        if not is_native(db):
+            cursor.execute(
+                "SELECT (range_start AT TIME ZONE 'UTC')::date FROM timescaledb_information.chunks"
+                " WHERE hypertable_schema = current_schema AND hypertable_name = %s ORDER BY 1",
+                [TABLE],
+            )
+            return [row[0] for row in cursor.fetchall()]
         cursor.execute(
             "SELECT c.relname FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid"
             " WHERE i.inhparent = to_regclass(%s)",
@@ -114,12 +121,10 @@ def oldest_kept(today: dt.date, keep_days: int = RETENTION_DAYS) -> dt.date:
 
 
 def drop_expired(today: dt.date, *, keep_days: int = RETENTION_DAYS) -> list[dt.date]:
-    """Drop the days that ended more than `keep_days` ago; which. A hypertable's policy does it by itself.
+    """Drop the days that ended more than `keep_days` ago; which. A hypertable may have no policy for it.
 
     Where a long query holds the table, the rest is left for the next call.
     """
-    if not is_native():
-        return []
     expired = [day for day in existing_days() if day < oldest_kept(today, keep_days)]
     return list(takewhile(_drop_day, expired))
 
@@ -128,7 +133,11 @@ def _drop_day(day: dt.date) -> bool:
     try:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("SELECT set_config('lock_timeout', %s, true)", [DROP_LOCK_TIMEOUT])
-            cursor.execute(f"DROP TABLE IF EXISTS {partition_name(day)}")
+            if is_native():
+                cursor.execute(f"DROP TABLE IF EXISTS {partition_name(day)}")
+            else:
+                end = dt.datetime.combine(day + dt.timedelta(days=1), dt.time(), tzinfo=dt.UTC)
+                cursor.execute(f"SELECT drop_chunks('{TABLE}', older_than => %s::timestamptz)", [end])
     except DatabaseError:
         return False
     return True

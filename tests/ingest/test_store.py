@@ -89,7 +89,7 @@ def test_a_stray_row_is_refused_rather_than_kept_in_a_default_partition(native_d
         stored(timestamp=NOW - dt.timedelta(days=400))
 
 
-def test_days_beyond_retention_are_dropped_with_their_rows_and_no_others(native_days: None) -> None:
+def test_days_beyond_retention_are_dropped_with_their_rows_and_no_others(days: None) -> None:
     old = [TODAY - dt.timedelta(days=n) for n in (91, 92, 90)]
     partitions.create_days(old)
     for day in old:

@@ -322,9 +322,7 @@ def test_an_import_behind_the_mark_is_counted_with_its_rows(table, monkeypatch):
 
 
 def test_hours_go_with_the_days_they_were_counted_from(table):
-    if not partitions.is_native():
-        pytest.skip("a hypertable's days go by its own policy")
-    oldest = partitions.existing_days()[0]
+    oldest = min(partitions.existing_days(), default=partitions.oldest_kept(timezone.now().date()))
     begin = dt.datetime.combine(oldest, dt.time(), tzinfo=dt.UTC)
     for hour in (begin - hours.HOUR, begin):
         MetricHour.objects.create(
