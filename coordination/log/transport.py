@@ -1,4 +1,4 @@
-"""Sealed TCP connections between members, driven by one thread: no event loop, no thread of its own but a resolver.
+"""Sealed TCP connections between members, driven by one thread: no event loop, no thread of its own but resolvers.
 
 A frame is a 4-byte length, checked before anything is allocated, and as many bytes: a hello until both sides have
 proved themselves (`handshake`), then sealed ones. There is one current connection per peer: a new one that has proved
@@ -45,6 +45,8 @@ MAX_BACKLOG_BYTES = 64 * 1024 * 1024
 READ_BYTES = 1024 * 1024
 MAX_READ_PER_POLL_BYTES = 8 * 1024 * 1024
 MAX_STRANGERS = 32
+RESOLVERS = 16
+"""One for each peer: the name of one that is gone may take as long as the name server likes."""
 HANDSHAKE_S = 2.0
 FIRST_RETRY_S, LAST_RETRY_S = 0.05, 0.5
 LATE_S = 1.0
@@ -295,7 +297,7 @@ class PeerLinks:
     def _dial(self, dial: _Dial, now: float) -> None:
         """Resolve aside, then connect; the next try is due after a growing, jittered pause."""
         if self._resolver is None:
-            self._resolver = ThreadPoolExecutor(1, "resolver")
+            self._resolver = ThreadPoolExecutor(RESOLVERS, "resolver")
         if dial.resolving is None:
             peer = self._listed.get(dial.peer.node_id, dial.peer) if dial.tries % 2 else dial.peer
             dial.tries += 1

@@ -110,6 +110,25 @@ def test_two_members_find_each_other_and_talk_in_order() -> None:
         assert second.heard.frames == [b"%d" % number * 50 for number in range(300)]
 
 
+def test_a_name_that_nobody_answers_for_keeps_no_other_peer_waiting(monkeypatch) -> None:
+    is_over = threading.Event()
+
+    def resolve_but_one(address: str) -> tuple[int, object]:
+        if address == "gone:1":
+            is_over.wait()
+        return resolve(address)
+
+    monkeypatch.setattr(transport, "resolve", resolve_but_one)
+    with two() as (first, second), ExitStack() as stack:
+        stack.callback(is_over.set)
+        first.links.forget("n2")
+        second.links.forget("n1")
+        first.links.meet("n3", "gone:1")
+        first.links.meet("n2", f"127.0.0.1:{second.links._listening.getsockname()[1]}")
+
+        poll_until(lambda: first.heard.up, first, second)
+
+
 def test_a_peer_is_dialled_as_soon_as_its_address_is_known(monkeypatch) -> None:
     is_known = threading.Event()
 
