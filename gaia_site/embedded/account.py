@@ -38,8 +38,24 @@ class Account:
 def choose_account(folder: Path, postgres_version: int) -> Account:
     """The account for servers whose data belongs below `folder` (made by us, private to us).
 
-    Raises EmbeddedServerError where root has no way to run them.
+    Raises EmbeddedServerError where root has no way to run them, or they would begin anew beside data of before.
     """
+    account = _possible_account(folder, postgres_version)
+    note = folder / "elsewhere"
+    places = [folder, Path(note.read_text().strip())] if note.exists() else [folder]
+    found = [place / "postgres" for place in places if (place / "postgres").exists()]
+    if found and not (account.folder / "postgres").exists():
+        message = (
+            f"The servers must now keep their data in another folder than before. Move {found[0]} to "
+            f"{account.folder}, or away to begin anew."
+        )
+        raise EmbeddedServerError(message)
+    if account.folder != folder:
+        note.write_text(f"{account.folder}\n")
+    return account
+
+
+def _possible_account(folder: Path, postgres_version: int) -> Account:
     binaries = find_binaries(postgres_version)
     if os.geteuid() != 0:
         return Account(OURSELVES, folder, binaries)
@@ -106,7 +122,7 @@ def named(identity: Identity) -> Identity:
 
 
 def _elsewhere(folder: Path, binaries: Binaries) -> Account | None:
-    """Data and copied programs (38 MB) in a folder of root's that others may pass; `folder/elsewhere` names it."""
+    """Data and copied programs (38 MB) in a folder of root's that others may pass."""
     if not (_is_free(SERVER_UID) and _can_become(SERVER_UID)):
         return None
     name = f"gaia-{_digest(folder)}"
@@ -117,7 +133,6 @@ def _elsewhere(folder: Path, binaries: Binaries) -> Account | None:
         there.mkdir(mode=0o711, exist_ok=True)
         if not _is_private_folder(there, owner=0, mode=0o711):
             continue
-        (folder / "elsewhere").write_text(f"{there}\n")
         return Account(Identity(uid=SERVER_UID), there, _copied(binaries, there))
     return None
 

@@ -252,6 +252,27 @@ def test_root_uses_a_folder_elsewhere_where_nothing_else_is_allowed(
         shutil.rmtree(there)
 
 
+@pytest.mark.parametrize("was_elsewhere", [False, True])
+def test_no_empty_database_is_begun_beside_data_that_lies_in_the_other_place(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, was_elsewhere: bool
+) -> None:
+    here, there = folder / "here", folder / "there"
+    here.mkdir()
+    (here / "elsewhere").write_text(f"{there}\n")
+    before, now = (there, here) if was_elsewhere else (here, there)
+    (before / "postgres").mkdir(parents=True)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(
+        accounts, "_as_plain_number", lambda _, found: accounts.Account(processes.OURSELVES, now, found)
+    )
+
+    with pytest.raises(EmbeddedServerError, match=f"Move {before / 'postgres'} to {now}"):
+        choose_account(here, 18)
+    now.mkdir(exist_ok=True)
+    (before / "postgres").rename(now / "postgres")
+    assert choose_account(here, 18).folder == now
+
+
 @is_root
 def test_root_without_any_way_gets_a_sentence(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for way in ("_as_plain_number", "_in_a_namespace", "_elsewhere"):
