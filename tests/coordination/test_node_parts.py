@@ -103,6 +103,8 @@ def test_a_request_is_accepted_as_it_was_signed_and_no_other(method, path, body,
     assert protocol.signed_at(KEY, header, method, path, body) == at_ms
     assert protocol.signed_at(KEY, header, method, path, body + b"x") is None
     assert protocol.signed_at(KEY, header, method, path + "x", body) is None
+    assert protocol.signed_at(KEY, header, "DELETE", path, body) is None
+    assert protocol.signed_at(KEY, header.replace(f" {at_ms}.", f" {at_ms + 1}."), method, path, body) is None
     assert protocol.signed_at(protocol.derive_key(SECRET + "x"), header, method, path, body) is None
 
 
@@ -136,16 +138,17 @@ async def test_commands_that_are_too_long_for_one_post_together_take_several(liv
     assert [type(outcome) for (outcome,) in answers] == [Rejected] * count
 
 
-def test_a_request_of_another_time_is_not_carried_out(live_node, settings):
+@pytest.mark.parametrize("off_ms", [-protocol.CLOCK_SKEW_MS_MAX - 1_000, 2 * protocol.CLOCK_SKEW_MS_MAX])
+def test_a_request_of_another_time_is_not_carried_out(live_node, settings, off_ms):
     """One that was recorded is of no use later, and what the node answers to it is of use to nobody else."""
-    old_ms = time.time_ns() // 1_000_000 - protocol.CLOCK_SKEW_MS_MAX - 1_000
+    now_ms = time.time_ns() // 1_000_000
     url, key = live_node.nodes[0].url, protocol.derive_key(settings.GAIA.cluster_secret)
-    header = protocol.sign(key, "GET", "/status", b"", old_ms)
+    header = protocol.sign(key, "GET", "/status", b"", now_ms + off_ms)
 
     answer = urllib3.request("GET", url + "/status", headers={"Authorization": header})
 
     assert answer.status == 401
-    assert protocol.clock_in(key, header, answer.data.decode()) > old_ms
+    assert protocol.clock_in(key, header, answer.data.decode()) >= now_ms
     assert protocol.clock_in(key, header + "0", answer.data.decode()) is None
 
 

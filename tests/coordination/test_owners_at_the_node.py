@@ -1,6 +1,7 @@
 """What a node proposes for an owner, over the real machine with a member that may lag."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -171,3 +172,27 @@ async def test_a_post_of_an_earlier_web_process_names_no_owners_and_is_taken(nod
     (outcome,) = await node._interface._outcomes(protocol.decode_submit(protocol.encode([[HEARTBEAT], 0])))
 
     assert outcome.value.session_id == "s"
+
+
+async def test_a_linearizable_read_at_a_node_that_lags_covers_what_was_committed(node):
+    node.committed = [register(ALICE)]
+
+    answer = await node._interface._read_index("", b"")
+
+    assert protocol.decode_read_index(answer.body).revision == 1
+
+
+async def test_no_command_is_proposed_before_the_first_term_has_begun(node):
+    """A restored cluster would grant tokens that are out already."""
+    with pytest.raises(NotAvailable, match="being started"):
+        await node._interface._commands("", protocol.encode(protocol.Submit([register(ALICE)])))
+
+
+async def test_nothing_but_probes_and_metrics_is_answered_unsigned(node):
+    routes = [one for one in node._interface._routes if one[1] not in {"healthz", "readyz", "metrics"}]
+    assert len(routes) > 5
+
+    for method, name, has_rest in routes:
+        target = f"/{name}/x" if has_rest else f"/{name}"
+        request = SimpleNamespace(method=method, target=target, authorization="", body=b"")
+        assert (await node._interface.answer(request)).status == 401, target

@@ -3,6 +3,7 @@
 import struct
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from coordination.log import handshake
 from coordination.log.handshake import FIXED, Handshake, Refused, Session
@@ -21,8 +22,8 @@ def shake(dialer: Handshake, acceptor: Handshake) -> list[bytes]:
     return [hello, answer, proof]
 
 
-def pair(secret: str = SECRET) -> tuple[Session, Session]:
-    dialer, acceptor = Handshake(SECRET, "n1", dials="n2"), Handshake(secret, "n2")
+def pair() -> tuple[Session, Session]:
+    dialer, acceptor = Handshake(SECRET, "n1", dials="n2"), Handshake(SECRET, "n2")
     shake(dialer, acceptor)
     assert dialer.session is not None
     assert acceptor.session is not None
@@ -40,10 +41,13 @@ def test_both_sides_know_each_other_and_read_each_other() -> None:
 
 
 def test_a_dialer_refuses_an_acceptor_with_another_secret() -> None:
+    dialer, acceptor = Handshake(SECRET, "n1", dials="n2"), Handshake("another secret of the same kind", "n2")
+
     with pytest.raises(Refused) as refused:
-        pair("another secret of the same kind")
+        dialer.receive(acceptor.receive(dialer.hello()))
 
     assert refused.value.reason == handshake.WRONG_SECRET
+    assert dialer.session is None
 
 
 def test_an_acceptor_refuses_a_dialer_that_cannot_prove_itself() -> None:
@@ -82,6 +86,16 @@ def test_a_call_by_nobody_by_oneself_or_for_somebody_else_is_refused(who: str, w
 
     with pytest.raises(Refused) as refused:
         Handshake(SECRET, "n2").receive(dialer.hello())
+
+    assert refused.value.reason == handshake.NOT_A_PEER
+
+
+def test_an_answer_by_another_than_was_called_is_refused() -> None:
+    dialer, other = Handshake(SECRET, "n1", dials="n2"), Handshake(SECRET, "n3", dials="n1")
+    dialer.hello()
+
+    with pytest.raises(Refused) as refused:
+        dialer.receive(other.hello() + bytes(32))
 
     assert refused.value.reason == handshake.NOT_A_PEER
 
@@ -138,3 +152,13 @@ def test_sessions_share_no_keys() -> None:
 
     with pytest.raises(Refused):
         second.open(first.seal(b"elsewhere"))
+
+
+def test_the_secret_and_a_recorded_handshake_open_no_frame() -> None:
+    listener, acceptor = Handshake(SECRET, "n1", dials="n2"), Handshake(SECRET, "n2")
+    answer = acceptor.receive(listener.hello())
+    listener._key = X25519PrivateKey.generate()  # it knows all that the dialer knew but this
+    acceptor.receive(listener.receive(answer))
+
+    with pytest.raises(Refused):
+        listener.session.open(acceptor.session.seal(b"recorded"))

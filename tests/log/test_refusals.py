@@ -5,6 +5,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import msgspec
+import pysyncobj.syncobj as core
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -60,17 +61,20 @@ def greeting(
 
 
 class Seated:
-    """A member of three whose peers are played by the test; it founds a cluster with them unless they are silent."""
+    """A member, of three unless said, whose peers the test plays; it founds a cluster unless they are silent."""
 
-    def __init__(self, *, are_silent: bool = False) -> None:
+    def __init__(self, *, are_silent: bool = False, others: tuple[str, ...] = ("n2", "n3")) -> None:
         self.wire, self.machine, self.disk = Wire(), Items(), SimDisk(random.Random(1))
-        peers = (Peer("n2", "n2"), Peer("n3", "n3"))
+        founders = members.configured("n1", "n1", tuple((peer, peer) for peer in others))
+        peers = tuple(Peer(peer, peer) for peer in others)
         self.settings = MemberSettings("n1", Path("/nowhere"), peers=peers)
         self.replica = Replica(self.settings, self.disk, self.wire, self.machine, lambda *_: None)
-        for peer in ("n2", "n3"):
+        for peer in others:
             self.replica.link_up(peer)
             if not are_silent:
-                self.hear(peer, 0, greeting("", f"instance of {peer}", identity.NEW, history=False))
+                self.hear(
+                    peer, 0, greeting("", f"instance of {peer}", identity.NEW, history=False, of=founders)
+                )
 
     def hear(self, peer: str, term: int, message: wire.Message) -> list[wire.Message]:
         """Deliver one message, let a step pass, and return what was answered to that peer."""
@@ -420,3 +424,41 @@ def test_a_member_that_never_led_has_nothing_to_hand_over() -> None:
         world.members[follower].live.hand_over(Waiting(outcomes.append, world.now + 1))
 
         assert outcomes == [NotApplied("this member does not lead")]
+
+
+@pytest.fixture
+def no_time_passes(monkeypatch) -> None:
+    now_s = core.monotonicTime()
+    monkeypatch.setattr(core, "monotonicTime", lambda: now_s)
+
+
+def test_a_vote_that_is_granted_again_counts_once(no_time_passes) -> None:
+    """pysyncobj counts grants, not voters: of five, two would do for a leader."""
+    seated = Seated(others=("n2", "n3", "n4", "n5"))
+    seated.replica._campaign()
+    seated.replica.step()
+
+    for _ in range(2):
+        seated.hear("n2", 1, wire.VoteGranted(1))
+    assert seated.replica.leader_id == ""
+
+    seated.hear("n3", 1, wire.VoteGranted(1))
+    assert seated.replica.leader_id == "n1"
+
+
+def test_who_lacks_entries_is_not_told_that_it_could_win(no_time_passes, seated) -> None:
+    seated.fill(5)
+    seated.replica.link_down("n2")
+
+    assert wire.PreVoteGranted(2) not in seated.hear("n3", 1, wire.PreVote(2, 4, 1))
+    assert wire.PreVoteGranted(2) in seated.hear("n3", 1, wire.PreVote(2, 5, 1))
+
+
+def test_nobody_but_its_leader_makes_a_member_stand_at_once(no_time_passes, seated) -> None:
+    seated.fill(5)
+
+    seated.hear("n3", 1, wire.TimeoutNow(1))
+    assert seated.replica.raftCurrentTerm == 1
+
+    seated.hear("n2", 1, wire.TimeoutNow(1))
+    assert seated.replica.raftCurrentTerm == 2

@@ -230,7 +230,7 @@ def _prove(connection: socket.socket, dialer: Handshake, acceptor: End) -> None:
 
 def test_a_newer_connection_takes_the_place_of_the_old_one() -> None:
     ports = dict(zip(("n1", "n2"), free_ports(2), strict=True))
-    acceptor = End("n2", ports)
+    acceptor = End("n2", ports, silence_s=60)  # or its silence would close the old one within the test
     try:
         with stranger(acceptor) as old, stranger(acceptor) as new:
             _prove(old, Handshake(SECRET, "n1", dials="n2"), acceptor)
