@@ -28,7 +28,11 @@ def test_a_teacher_changes_hers_and_stays_signed_in_there_alone(ada, as_ada):
 
 @pytest.mark.parametrize(
     "wrong",
-    [{"password": "guess"}, {"new_password2": "typo"}, {"new_password1": "short", "new_password2": "short"}],
+    [
+        {"password": "guess"},
+        {"new_password2": "typo"},
+        *({"new_password1": new, "new_password2": new} for new in ("short", "eleven-long", "1qaz2wsx3edc")),
+    ],
     ids=str,
 )
 def test_it_takes_the_old_one_and_a_good_new_one_twice(as_ada, wrong):

@@ -82,8 +82,7 @@ def test_an_offer_ends(as_ada, monkeypatch):
 
 
 def test_it_ends_the_other_logins_and_copies_of_this_one_and_nobody_elses(as_ada, admin_client):
-    other, copy = halfway(), Client()
-    copy.cookies["sessionid"] = as_ada.session.session_key
+    other, copy = halfway(), copy_of(as_ada)
 
     set_up(as_ada)
 
@@ -103,6 +102,29 @@ def test_also_one_whose_password_is_being_looked_at_just_then(ada, as_ada, monke
 
     assert not is_signed_in(as_ada)
     assert type(ada).objects.get().password == ada.password
+
+
+def copy_of(client):
+    copy = Client()
+    copy.cookies["sessionid"] = client.session.session_key
+    return copy
+
+
+def test_a_copy_of_the_cookie_is_not_shown_the_secret(as_ada):
+    copy = copy_of(as_ada)
+
+    scan(as_ada)
+
+    assert not is_signed_in(copy)
+
+
+def test_a_copy_that_was_made_while_it_was_shown_ends_with_the_first_code(as_ada):
+    phone = scan(as_ada)
+    copy = copy_of(as_ada)
+
+    as_ada.post(f"{FACTOR}scan/", {"code": phone.code()})
+
+    assert not is_signed_in(copy)
 
 
 def test_no_row_holds_the_secret_or_a_recovery_code(as_ada):
@@ -130,6 +152,13 @@ def test_a_change_takes_the_password_and_a_code(phone, as_ada, step, wrong):
     assert SecondFactor.objects.values_list("recovery_digests").get() == before
 
 
+def test_without_the_password_no_code_is_looked_at(phone, as_ada):
+    """Else whoever finds the browser open could use codes up, or keep its owner waiting by wrong ones."""
+    as_ada.post(f"{FACTOR}new-codes/", {"password": "", "code": phone.recovery[0]})
+
+    assert is_signed_in(signed_in_with(phone.recovery[0]))
+
+
 def test_a_new_device_takes_the_place_of_the_old(phone, as_ada):
     new = set_up(as_ada, code=phone.recovery[0])
 
@@ -146,10 +175,27 @@ def test_new_recovery_codes_take_the_place_of_the_old(phone, as_ada):
 
 
 def test_turned_off_the_password_is_enough_again(phone, as_ada):
+    copy = copy_of(as_ada)
+
     as_ada.post(f"{FACTOR}turn-off/", {"password": PASSWORD, "code": phone.code()})
 
     assert is_signed_in(as_ada)
+    assert not is_signed_in(copy)
     assert is_signed_in(halfway())
+
+
+@pytest.mark.parametrize("page", ["set-up", "scan", "turn-off"])
+def test_a_login_that_ends_while_its_code_is_looked_at_does_not_come_back(phone, as_ada, monkeypatch, page):
+    def ended_meanwhile(*_given, **_named):
+        Session.objects.all().delete()
+        return 1
+
+    scan(as_ada, code=phone.recovery[0])
+    monkeypatch.setattr(codes, "step_of", ended_meanwhile)
+
+    as_ada.post(f"{FACTOR}{page}/", {"password": PASSWORD, "code": "123456"})
+
+    assert not is_signed_in(as_ada)
 
 
 def removal(user, **more):

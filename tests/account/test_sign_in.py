@@ -149,6 +149,34 @@ def test_the_code_is_no_longer_awaited_of_who_was_locked_or_has_another_password
     assert "This sign-in is over" in client.post(CODE, {"code": phone.code()}).text
 
 
+def test_nor_of_who_has_another_factor(ada, phone):
+    client = halfway()
+    recovery = factors.enrol(ada, sealed=codes.new_sealed_secret(), step=0)
+
+    assert "This sign-in is over" in client.post(CODE, {"code": recovery[0]}).text
+
+
+def test_a_sign_in_whose_answer_is_not_written_yet_is_ended_by_a_new_factor(ada, monkeypatch):
+    recovery = []
+
+    def enrolled_meanwhile(*_call):
+        recovery[:] = factors.enrol(ada, sealed=codes.new_sealed_secret(), step=0)
+
+    for step in ("gaia_site.sign_in", "gaia_site.account.views"):
+        monkeypatch.setattr(f"{step}.remember_browser", enrolled_meanwhile)
+
+    assert not is_signed_in(halfway())
+    assert not is_signed_in(signed_in_with(recovery[0]))
+
+
+def test_a_cookie_that_was_planted_before_the_password_awaits_no_code(client, phone):
+    planted = Client()
+    planted.cookies["sessionid"] = client.session.session_key
+    client.post("/sign-in/", RIGHT)
+
+    assert "This sign-in is over" in planted.get(CODE).text
+
+
 def test_who_signs_in_where_another_gave_up_stays_for_eight_hours(phone, django_user_model):
     django_user_model.objects.create_user("bob", password=RIGHT["password"])
     client = halfway()

@@ -100,10 +100,12 @@ def test_gzip_is_inflated():
 def test_a_gzip_bomb_is_refused_before_it_is_held():
     bomb = gzip.compress(b"0" * (50 * 1024 * 1024))
 
-    with pytest.raises(Problem) as caught:
-        inflate(bomb, "gzip")
+    def refuse():
+        with pytest.raises(Problem) as caught:
+            inflate(bomb, "gzip")
+        assert caught.value.slug == "payload-too-large"
 
-    assert caught.value.slug == "payload-too-large"
+    assert taken_by(refuse).most_bytes < 4 * LIMIT_BYTES
 
 
 def test_a_body_of_exactly_the_limit_is_accepted():

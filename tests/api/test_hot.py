@@ -8,18 +8,21 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from unittest.mock import AsyncMock
 from urllib.parse import quote, urlencode
 
 import pytest
+from asgiref.testing import ApplicationCommunicator
 from axes.models import AccessAttempt
 from django.db import connection
 
 from coordination.log.client import node_client
-from gaia_site import hot
+from gaia_site import hot, throttling
 from gaia_site.bodies import LIMIT_BYTES
 from gaia_site.problems import Problem
 from tests.api.live import Caller, Web, gauge, waiting
 from tests.cluster import eventually
+from tests.ingest.senders import app_key
 from tests.running import status_of
 
 CLAIM = {"session_name": "nobody", "lease_token": 1}
@@ -343,6 +346,10 @@ def test_a_key_used_from_a_foreign_page_is_refused(site, page_key):
     assert "Access-Control-Allow-Origin" not in answer.headers
 
 
+def test_nor_does_a_page_call_the_tools_of_mcp(site):
+    assert site.agent("POST", "/mcp", {}, Origin="https://evil.example").status == 403
+
+
 def test_an_error_too_can_be_read_by_the_page(site, page_key):
     answer = Caller(site.url, page_key)("POST", "usability/metrics", b"{", Origin="https://app.example")
 
@@ -396,6 +403,51 @@ async def test_a_body_beyond_the_limit_is_refused_while_it_comes():
 
     assert refused.value.status == 413
     assert taken <= LIMIT_BYTES + 1_000_000
+
+
+async def statuses(path, *bodies, query=b"", headers=(), client="192.0.2.1"):
+    """What each is answered in front of a Django that reads all it is given. `/hot` is a hot route."""
+
+    async def django(_scope, receive, send):
+        await all_of(receive)
+        await send({"type": "http.response.start", "status": 200})
+
+    async def handler(_request):
+        return hot.HotResponse(200)
+
+    route = hot.Route("POST", "/hot", handler, ("metrics:write",), yields_to_django=False)
+    scope = {"method": "POST", "path": path, "query_string": query, "client": (client, 1)}
+    scope["headers"] = [(b"host", b"localhost"), *headers]
+    found = []
+    for body in bodies:
+        call = ApplicationCommunicator(hot.Hot(django, (route,), asyncio.Event()), scope)
+        await call.send_input({"type": "http.request", "body": body, "more_body": False})
+        found.append((await call.receive_output(10))["status"])
+        await call.wait(10)
+    return found
+
+
+@pytest.fixture
+def one_a_window(settings, monkeypatch, one_window):
+    """Any secret is one key, and this process counts for itself."""
+    principal = app_key()
+    monkeypatch.setattr(hot, "principal_of_async", AsyncMock(return_value=principal))
+    monkeypatch.setattr(throttling, "_has_redis", lambda: False)
+    settings.RATE_LIMITS = {"hot": (1, 60), "anonymous": (1, 60)}
+
+
+async def test_django_is_given_no_body_beyond_the_limit_though_no_length_was_declared():
+    assert await statuses("/cold", b"x" * LIMIT_BYTES, b"x" * (LIMIT_BYTES + 1)) == [200, 413]
+
+
+async def test_hot_calls_beyond_the_limit_are_refused(one_a_window):
+    assert await statuses("/hot", b"", b"", headers=[(b"authorization", b"Bearer k")]) == [200, 429]
+
+
+async def test_so_are_those_of_nobody_and_a_key_in_the_address_is_none_where_no_page_calls(
+    one_a_window, name
+):
+    assert await statuses("/hot", b"", b"", query=b"key=k", client=name("address")) == [401, 429]
 
 
 def test_a_key_that_may_do_more_than_write_has_no_place_in_an_address(site):

@@ -91,6 +91,14 @@ def test_a_key_belongs_to_its_caller_and_address(site, name):
     assert (other_caller.status, other_address.status) == (201, 201)
 
 
+def test_nobody_is_answered_what_another_was_at_an_address_that_django_serves(site, name):
+    key = name("key")
+
+    ours, theirs = (call("POST", "lessons", {"title": "A"}, key=key) for call in (site.agent, site.admin))
+
+    assert ours.json()["id"] != theirs.json()["id"]
+
+
 def test_a_refusal_is_kept_too(site, name):
     session = site.session(name("s"))
     key = name("key")

@@ -144,7 +144,7 @@ def test_a_session_token_is_its_student_in_its_app_only(owner):
     token, ends = issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)
     principal = principal_of(token)
 
-    assert principal.kind == "student"
+    assert (principal.kind, principal.user) == ("student", None)
     assert (principal.student_id, principal.app_name) == ("s1", "maths")
     assert principal.scopes == {"metrics:write"}
     assert 58 <= (ends - timezone.now()).total_seconds() <= 60
@@ -152,13 +152,18 @@ def test_a_session_token_is_its_student_in_its_app_only(owner):
 
 def test_no_two_learners_are_one_caller(owner):
     issuer = principal_of(issue_key(name="k", owner=owner, scopes=["metrics:write"])[1])
+    learners = [("maths", "7b:ada"), ("maths:7b", "ada"), ("maths", "ada")]
 
     tokens = [
         issue_session_token(issuer, student_id=student_id, app_name=app_name, ttl_s=60)[0]
-        for app_name, student_id in (("maths", "7b:ada"), ("maths:7b", "ada"))
+        for app_name, student_id in learners
     ]
 
-    assert len({principal_of(token).subject for token in tokens}) == 2
+    assert len({principal_of(token).subject for token in tokens}) == len(learners)
+
+
+def test_nor_are_two_people_who_are_signed_in(owner, admin_user):
+    assert keys.principal_of_user(owner).subject != keys.principal_of_user(admin_user).subject
 
 
 def test_a_session_token_ends_with_its_time_and_with_its_key(owner):
@@ -181,6 +186,44 @@ def test_a_session_token_cannot_be_changed(owner):
     other, _ = issue_session_token(principal_of(secret), student_id="s2", app_name="maths", ttl_s=60)
 
     refused(other.rpartition(".")[0] + "." + token.rpartition(".")[2])
+
+
+def test_a_session_token_does_not_pass_for_one_of_another_key(owner):
+    """It would outlive its own, and have the origins and the store of the other."""
+    (ours, secret), (other, _) = (issue_key(name="k", owner=owner, scopes=["metrics:write"]) for _ in "ab")
+    token, _ = issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)
+
+    refused(token.replace(ours.prefix, other.prefix))
+
+
+def test_a_session_token_is_not_made_without_the_sites_secret(owner, settings):
+    _, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"])
+    token, _ = issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)
+
+    settings.SECRET_KEY = "another-key-for-tests-0123456789abcdef"
+
+    refused(token)
+
+
+def test_a_session_token_writes_only_if_its_key_may(owner):
+    _, secret = issue_key(name="k", owner=owner, scopes=["metrics:read"])
+
+    refused(issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)[0])
+
+
+def test_what_was_last_known_of_a_key_stands_without_the_database_but_not_for_ever(owner, monkeypatch):
+    def away(_prefixes):
+        raise OperationalError
+
+    _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
+    principal_of(secret)
+    monkeypatch.setattr(keys, "_read_all", away)
+    monkeypatch.setattr(keys, "CACHE_S", 0.0)
+    assert principal_of(secret).user == owner
+
+    monkeypatch.setattr(keys, "STALE_LIMIT_S", -1.0)
+    with pytest.raises(Problem, match="cannot be checked"):
+        principal_of(secret)
 
 
 def test_the_command_prints_a_key_that_opens(owner, capsys):
@@ -229,6 +272,28 @@ def test_an_origin_loses_the_port_that_browsers_leave_out(owner):
 def test_what_no_browser_says_is_refused_as_an_origin(owner, origin):
     with pytest.raises(ValidationError, match="no origin"):
         issue_key(name="web", owner=owner, scopes=["metrics:write"], allowed_origins=[origin])
+
+
+@pytest.mark.parametrize("page", ["https://app.example.evil.example", "https://app.example:8443"])
+def test_a_page_whose_name_only_begins_as_a_keys_origin_is_another(owner, page):
+    _, secret = issue_key(name="k", owner=owner, scopes=["agent"], allowed_origins=["https://app.example"])
+
+    assert cors.headers(principal_of(secret), page) == {}
+    with pytest.raises(Problem, match="not meant for"):
+        cors.check(principal_of(secret), page)
+
+
+def test_the_pages_of_a_key_that_is_over_are_listed_no_longer(owner):
+    def listing(page, **more):
+        return issue_key(name="k", owner=owner, scopes=["agent"], allowed_origins=[page], **more)[0]
+
+    listing("https://alive.example")
+    listing("https://expired.example", expires_at=timezone.now())
+    revoke_key(listing("https://revoked.example"))
+
+    assert cors._read_origins() & {f"https://{one}.example" for one in ("alive", "expired", "revoked")} == {
+        "https://alive.example"
+    }
 
 
 def test_the_command_names_an_owner_it_does_not_know():

@@ -11,6 +11,8 @@ import pytest
 import urllib3
 import websockets
 from channels.testing import WebsocketCommunicator
+from django.contrib.auth import SESSION_KEY, get_user_model
+from django.test import Client
 
 from coordination.api import events
 from coordination.models import CoordinationEvent
@@ -154,13 +156,18 @@ async def test_a_revoked_key_loses_its_socket(site):
     assert caught.value.rcvd.code == 4401
 
 
-async def test_a_browser_that_signs_out_loses_its_socket(site):
+def leave_the_staff(client):
+    get_user_model().objects.filter(pk=client.session[SESSION_KEY]).update(is_staff=False)
+
+
+@pytest.mark.parametrize("leave", [Client.logout, leave_the_staff])
+async def test_a_browser_that_signs_out_or_may_operate_no_longer_loses_its_socket(site, leave):
     client = await in_database(site.signed_in)
     cookie = f"sessionid={client.cookies['sessionid'].value}"
     address = site.url.replace("http", "ws", 1) + "/ws/coordination/"
     async with websockets.connect(address, origin=site.url, additional_headers={"Cookie": cookie}) as socket:
         assert json.loads(await asyncio.wait_for(socket.recv(), 10))["type"] == "hello"
-        await in_database(client.logout)
+        await in_database(leave, client)
         with pytest.raises(websockets.ConnectionClosed) as caught:
             await asyncio.wait_for(receive_all(socket), 15)
 
@@ -198,6 +205,7 @@ def test_a_stream_goes_on_and_resumes_after_the_last_event_id(site, name):
     assert int(fields["id"]) > start
     assert fields["event"] == "session_registered"
     assert json.loads(fields["data"])["subject"] == session_name
+    assert "lease_token" not in json.loads(fields["data"])["data"]
 
 
 def test_who_is_cut_off_between_two_events_of_one_index_is_told_both_again():
@@ -206,19 +214,33 @@ def test_who_is_cut_off_between_two_events_of_one_index_is_told_both_again():
     assert events.cursors(5, found) == [8, 8, 8, 9, 12]
 
 
-def test_a_revoked_key_loses_its_stream(site):
-    key, secret = site.passing_key("agent")
+def opened_stream(site, **headers):
     stream = urllib3.request(
         "GET",
         f"{site.url}/api/v1/events",
-        headers={"Authorization": f"Bearer {secret}", "Accept": "text/event-stream"},
+        headers={"Accept": "text/event-stream", **headers},
         preload_content=False,
         timeout=urllib3.Timeout(connect=5, read=10),  # less than until the stream says that it is still there
         retries=False,
     )
     assert stream.read1(64) == b": connected\n\n"
+    return stream
+
+
+def test_a_revoked_key_loses_its_stream(site):
+    key, secret = site.passing_key("agent")
+    stream = opened_stream(site, Authorization=f"Bearer {secret}")
 
     revoke_key(key)
+
+    assert stream.read().count(b"still here") == 0
+
+
+def test_so_does_a_browser_that_may_operate_no_longer(site):
+    client = site.signed_in()
+    stream = opened_stream(site, Cookie=f"sessionid={client.cookies['sessionid'].value}")
+
+    leave_the_staff(client)
 
     assert stream.read().count(b"still here") == 0
 

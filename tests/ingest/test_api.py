@@ -172,6 +172,10 @@ def test_only_the_own_teacher_can_act(world: World, path: str) -> None:
     assert world.rosa("POST", path, {}).status_code in (200, 201)
 
 
+def test_another_teacher_finds_nothing_to_undo(world: World) -> None:
+    assert world.otto("POST", f"alerts/{alerted(world).pk}/undo", {}).status_code == 404
+
+
 def test_lists_hold_the_callers_own_rows_alone(world: World) -> None:
     alerted(world, "ada")
     alerted(world, "cleo")
@@ -221,12 +225,21 @@ def test_every_look_at_one_learner_is_recorded(world: World) -> None:
     ]
 
 
-def test_the_list_of_alerts_is_a_look_at_those_in_it(world: World) -> None:
-    alerted(world)
+@pytest.mark.parametrize(
+    ("path", "action"),
+    [
+        ("alerts", "list_alerts"),
+        ("alerts/{alert}", "view_alert"),
+        ("frustration-events", "list_frustration"),
+        ("ratings", "list_ratings"),
+    ],
+)
+def test_rows_about_learners_are_a_look_at_those_in_them(world: World, path: str, action: str) -> None:
+    services.record_rating(**rating())
 
-    world.rosa("GET", "alerts")
+    world.rosa("GET", filled(path, world, alerted(world)))
 
-    assert list(StudentAccess.objects.values_list("student_id", "action")) == [("ada", "list_alerts")]
+    assert list(StudentAccess.objects.values_list("student_id", "action")) == [("ada", action)]
 
 
 # ---------------------------------------------------------------- what comes back
@@ -389,6 +402,15 @@ def test_the_same_key_records_one_intervention(world: World) -> None:
     assert Intervention.objects.count() == 1
 
 
+def test_a_call_that_was_not_permitted_takes_no_key(world: World) -> None:
+    answers = [
+        world.app("POST", "ratings", rating(app_name=app_name), Idempotency_Key="tap-1")
+        for app_name in ("piano", "maths")
+    ]
+
+    assert [answer.status_code for answer in answers] == [403, 201]
+
+
 def test_no_intervention_stays_whose_answer_was_not_kept(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -492,6 +514,28 @@ def test_a_session_token_writes_for_its_learner_alone(world: World) -> None:
     assert browser("GET", "ratings").status_code == 403
     assert browser("GET", "students/ada/metrics").status_code == 403
     assert browser("POST", "sessions", {"student_id": "ada", "app_name": "maths"}).status_code == 403
+
+
+def browser_of_ada(world: World) -> Caller:
+    return Caller(world.app("POST", "sessions", {"student_id": "ada", "app_name": "maths"}).json()["token"])
+
+
+@pytest.mark.parametrize("path", ["caliper", "xapi/statements"])
+def test_a_session_token_opens_no_call_that_is_for_an_apps_server(world: World, path: str) -> None:
+    """Its scope is theirs, and an envelope may be about any learner."""
+    assert browser_of_ada(world)("POST", path, {}).status_code == 403
+
+
+def test_a_session_token_has_a_pupils_rate(world: World) -> None:
+    assert browser_of_ada(world)("POST", "ratings", rating())["RateLimit"].startswith('"pupil"')
+
+
+def test_the_slow_way_holds_a_token_to_its_learner_and_app(world: World) -> None:
+    batch = [metric(student_id="ada"), metric(student_id="ben"), metric(student_id="ada", app_name="piano")]
+
+    answer = browser_of_ada(world)("POST", "metrics", batch)
+
+    assert [one["index"] for one in answer.json()["rejected"]] == [1, 2]
 
 
 def test_a_token_is_made_by_the_apps_own_key(world: World) -> None:
@@ -598,6 +642,8 @@ def test_a_batch_id_is_known_to_the_slow_way_as_well(world: World) -> None:
     assert (first.status_code, first.json()["accepted"], len(first.json()["rejected"])) == (202, 1, 1)
     assert (first.json()["duplicate"], second.json()["duplicate"]) == (False, True)
     assert UsabilityMetric.objects.count() == 1
+    of_another_app = world.piano("POST", "metrics", batch | {"metrics": [metric(app_name="piano")]})
+    assert not of_another_app.json()["duplicate"]
 
 
 def test_the_slow_way_reads_lines_and_judges_without_storing(world: World) -> None:
@@ -628,3 +674,11 @@ def test_a_call_for_help_is_named_also_to_another_key_of_the_app_that_repeats_it
 
     assert first["help_requests"] == [str(HelpRequest.objects.get().pk)]
     assert again == first | {"duplicate": True}
+
+
+def test_a_repeated_batch_is_not_told_of_the_call_for_help_in_another_app(world: World) -> None:
+    batch = {"batch_id": "b-1", "metrics": [metric(metric_type="help_request", metric_value=1)]}
+    first = world.app("POST", "metrics", batch)
+    recorded("stu-0001", app_name="piano", metric_type="help_request", metric_value=1)
+
+    assert world.app("POST", "metrics", batch).json()["help_requests"] == first.json()["help_requests"]

@@ -448,3 +448,17 @@ def test_an_answer_is_right_or_wrong_and_nothing_between(value: float) -> None:
 def test_a_body_of_millions_of_values_is_refused_before_they_are_read(body: bytes, *, lines: bool) -> None:
     with pytest.raises(TooManyItems, match="more values"):
         judged(body, lines=lines)
+
+
+def test_an_id_that_was_found_right_for_a_sitting_is_still_too_long_for_a_pupil() -> None:
+    assert [is_id("x" * 77, limit) for limit in (100, 50)] == [True, False]
+
+
+def test_words_in_place_of_an_apps_name_do_not_become_a_name_in_the_health_of_apps() -> None:
+    body = (
+        b'[{"student_id": "s", "app_name": "what a pupil typed", "metric_type": "click", "metric_value": 1}]'
+    )
+
+    (refused,) = decode(body, is_lines=False, received_at=NOW, rules=Rules()).rejected
+
+    assert refused.app_name == ""

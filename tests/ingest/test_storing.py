@@ -112,6 +112,21 @@ async def test_batch_ids_of_two_apps_do_not_meet(ingest: Ingest) -> None:
     assert len(await rows()) == 2
 
 
+@pytest.mark.parametrize("name", ["batch_id", "idempotency_key"])
+async def test_nor_do_the_names_that_pupils_and_keys_without_an_app_give(ingest: Ingest, name: str) -> None:
+    """Else a pupil could take the names of a classmate's batches, which would be acknowledged and lost."""
+    callers = [app_key("maths", student_id="ada"), app_key("maths", student_id="ben"), app_key(), app_key()]
+
+    for caller in callers:
+        body, named = {"metrics": [metric(student_id=caller.student_id or "cleo")]}, {name: "b-1"}
+        if name == "batch_id":
+            await sent(ingest, body | named, principal=caller)
+        else:
+            await sent(ingest, body, principal=caller, **named)
+
+    assert len(await rows()) == len(callers)
+
+
 async def test_a_repeated_idempotency_key_gets_the_first_answer(ingest: Ingest) -> None:
     caller = app_key("maths")
     body = [metric()]

@@ -52,6 +52,7 @@ def test_it_signs_a_teacher_in_for_eight_hours(client, alice, classroom):
     assert answer.redirect_chain[-1][0] == "/"
     assert b"7B Maths" in answer.content
     assert client.session.get_expiry_age() == 8 * 3600
+    assert (client.cookies["sessionid"]["httponly"], client.cookies["sessionid"]["samesite"]) == (True, "Lax")
 
 
 @pytest.mark.django_db(transaction=True)
@@ -82,6 +83,31 @@ def test_a_pupil_who_tries_passwords_shuts_no_teacher_out(alice, bob):
     assert guesses[-1].status_code == 429
 
 
+def known_browser(name, password):
+    """The cookie of a browser in which that name has signed in."""
+    answer = Client().post("/sign-in/", {"username": name, "password": password})
+    return answer.cookies[sign_in.BROWSER_COOKIE].value
+
+
+def showing(cookie):
+    client = Client()
+    client.cookies[sign_in.BROWSER_COOKIE] = cookie
+    return client
+
+
+@pytest.mark.parametrize("cookie_is", ["another's", "made up"])
+def test_no_cookie_but_one_of_her_own_sign_in_gives_more_tries_at_her_password(alice, bob, cookie_is):
+    right = {"username": "alice", "password": "a-long-password-1"}
+    cookie = {
+        "another's": known_browser("bob", "a-long-password-2"),
+        "made up": "0" + known_browser(*right.values()),
+    }[cookie_is]
+    for _ in range(10):
+        Client().post("/sign-in/", right | {"password": "guess"})
+
+    assert showing(cookie).post("/sign-in/", right).status_code == 429
+
+
 def test_nor_an_operator_out_of_the_admin(operator):
     theirs, right = Client(), {"username": "operator", "password": "a-long-password-9"}
     theirs.post("/admin/login/", right)
@@ -105,23 +131,26 @@ def test_the_addresses_of_one_ipv6_network_are_one_place_for_wrong_passwords(ali
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("page", ["/sign-in/", "/admin/login/"])
-def test_passwords_of_a_name_are_tried_one_after_the_other(alice, monkeypatch, page):
+@pytest.mark.parametrize("is_known", [False, True])
+def test_passwords_of_a_name_are_tried_one_after_the_other(alice, monkeypatch, page, is_known):
     """Those that are tried together are all tried before the first counts as wrong, however many are allowed."""
     both, met = Barrier(2), []
+    cookie = known_browser("alice", "a-long-password-1") if is_known else ""
+    monkeypatch.setattr(sign_in, "_strangers_cores", Semaphore(2))  # on two cores they take turns anyway
 
     def tried(*_arguments, **_given):
         with suppress(BrokenBarrierError):
             met.append(both.wait(0.5))
 
-    def sign_in(password):
+    def guess(password):
         try:
-            return Client().post(page, {"username": "alice", "password": password}).status_code
+            return showing(cookie).post(page, {"username": "alice", "password": password}).status_code
         finally:
             connections.close_all()
 
     monkeypatch.setattr(ModelBackend, "authenticate", tried)
     with ThreadPoolExecutor(2) as pool:
-        assert list(pool.map(sign_in, ["one", "other"])) == [200, 200]
+        assert list(pool.map(guess, ["one", "other"])) == [200, 200]
 
     assert met == []
 

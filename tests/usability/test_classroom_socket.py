@@ -306,6 +306,11 @@ async def test_a_key_without_the_scope_closes_with_4403(room, alice, secret_of):
         assert await socket.closed_with() == 4403
 
 
+async def test_so_does_a_key_that_reads_metrics_and_may_know_no_name(room, alice, secret_of):
+    async with Socket(room.pk, await in_thread(secret_of, alice, "metrics:read")) as socket:
+        assert await socket.closed_with() == 4403
+
+
 async def test_nobody_closes_with_4401(room):
     async with Socket(room.pk) as socket:
         assert await socket.closed_with() == 4401
@@ -339,9 +344,10 @@ async def test_a_signed_in_browser_is_let_in_and_another_sites_page_is_not(room,
     async with Socket(room.pk, headers=[cookie, (b"origin", b"http://localhost")]) as socket:
         assert (await socket.next())["type"] == "hello"
 
-    stranger = Socket(room.pk, headers=[cookie, (b"origin", b"https://evil.example")])
-    connected, _ = await stranger._link.connect(timeout=SOON_S)
-    assert not connected
+    for origin in (b"https://evil.example", b"http://localhost.evil.example"):
+        stranger = Socket(room.pk, headers=[cookie, (b"origin", origin)])
+        connected, _ = await stranger._link.connect(timeout=SOON_S)
+        assert not connected
 
 
 async def test_a_teacher_who_leaves_the_class_is_shown_out(room, alice, raised, alices_key, monkeypatch):

@@ -218,6 +218,30 @@ def test_a_worker_that_was_stopped_and_wakes_up_writes_nothing(room):
     assert outcome() == before
 
 
+def test_nor_what_its_successor_has_not_come_to_yet_nor_a_checkpoint_at_its_end(room):
+    """What both would write is written once anyway."""
+    lesson = Lesson(room, begin_of_lesson())
+    lesson.answers("p1", "++------")
+    clock, store = Clock(lesson.begin), arriving(lesson.rows)
+    stopped = worker_at(clock, "stopped")
+    run_until(stopped, clock, lesson.at(15), before_step=store)
+    let_leases_pass()
+    ownership.renew("successor", (), now=clock.now)
+    RoomCheckpoint.objects.all().delete()
+    (its_room,) = stopped.rooms.values()
+
+    with pytest.raises(ownership.Fenced):
+        stopped._save(its_room)
+    stopped._renewed_s = clock.monotonic_s() + 3_600
+    its_room.checkpoint_due_s = stopped._renewed_s
+    clock.now = lesson.at(120)
+    store(clock.now)
+    stopped.step()
+
+    assert stopped.held == {}
+    assert (outcome(), RoomCheckpoint.objects.count()) == ([], 0)
+
+
 def test_a_worker_tells_what_it_holds_and_that_it_holds_nothing_once_it_forgot(room):
     def told() -> list[float | None]:
         return [REGISTRY.get_sample_value(f"gaia_detection_{what}") for what in ("partitions", "rooms")]

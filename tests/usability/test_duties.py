@@ -41,6 +41,7 @@ from usability.models import (
     MetricHoursMark,
     SatisfactionRating,
     ShadowCount,
+    StreamPartition,
     Student,
     StudentAccess,
     UsabilityMetric,
@@ -374,3 +375,23 @@ def test_a_worker_that_has_forgotten_what_it_held_does_not_wait_for_its_own_leas
     before, after = (ownership.renew("one", (), now=timezone.now()) for _ in range(2))
 
     assert [after[number].epoch - held.epoch for number, held in before.items()] == [1] * len(before)
+
+
+def test_what_it_held_before_that_is_fenced_though_the_name_is_the_same(db):
+    before, _ = (ownership.renew("one", (), now=timezone.now()) for _ in range(2))
+
+    with pytest.raises(ownership.Fenced), ownership.fenced("one", [before[0]]):
+        pass
+
+
+@pytest.mark.django_db(transaction=True)
+def test_nobody_takes_a_partition_while_its_owner_writes_though_the_lease_is_over():
+    held = ownership.renew("first", (), now=timezone.now())
+    StreamPartition.objects.update(until=timezone.now() - dt.timedelta(minutes=1))
+    DetectionWorker.objects.all().delete()
+
+    with ThreadPoolExecutor(1) as other, ownership.fenced("first", [held[0]]):
+        taken = other.submit(ownership.renew, "second", (), now=timezone.now()).result()
+        other.submit(connections.close_all)
+
+    assert taken.keys() == held.keys() - {0}

@@ -15,7 +15,7 @@ from django.utils import timezone
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from usability import hours, importing, partitions
+from usability import hours, importing, partitions, services
 from usability.models import MetricHour, MetricHoursMark, UsabilityMetric
 from usability.ownership import LEASE
 from usability.selectors import activity
@@ -189,6 +189,15 @@ def test_hours_behind_the_mark_are_really_read_from_the_table(table):
     assert hours.whole_hours(MORNING, MORNING + minutes(180)) == (MORNING, MORNING + minutes(120))
     assert told.attempts == 201
     assert activity.totals_of(["ada"], since=MORNING, until=MORNING + minutes(180), within=[OURS]) == told
+
+
+def test_the_hours_of_a_pupil_are_erased_with_the_pupil(table):
+    store(row(MORNING, who="ada"), row(MORNING, who="ben"))
+    counted_until_the_end(MORNING + minutes(62) + hours.SETTLED_AFTER)
+
+    list(services.erase_pupil("ada", who=None))
+
+    assert list(MetricHour.objects.values_list("student_id", flat=True)) == ["ben"]
 
 
 def test_the_open_edge_is_read_from_the_rows_at_once(table):

@@ -34,11 +34,11 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.services import pupil_data
-from usability.xapi.models import XapiDocument
+from usability.xapi.models import XapiDocument, XapiStatement
 
 ABOUT_P0 = {
     "student": 1, "enrollment": 1, "metric": 6, "event": 1, "alert": 2, "alert_step": 1, "intervention": 1,
-    "help_request": 1, "rating": 1, "document": 1, "look": 1,
+    "help_request": 1, "rating": 1, "unhelped_moment": 1, "statement": 1, "document": 1, "look": 1,
 }  # fmt: skip
 
 
@@ -69,12 +69,24 @@ def kept(room, alice, days):
             )
             for back in (0, 0, 0, 1, 2, 2)
         )
-        FrustrationEvent.objects.create(
+        event = FrustrationEvent.objects.create(
             student_id=student_id,
             app_name="fractions-lab",
             event_type="error_streak",
             severity="high",
             detected_at=now,
+        )
+        event.unhelped_moments.create(
+            classroom=room, after_s=60, at=now, before_good=0, before_n=1, after_good=1, after_n=1
+        )
+        XapiStatement.objects.create(
+            statement_id=event.pk,
+            stored=now,
+            student_id=student_id,
+            body={},
+            digest=b"",
+            keys=[],
+            size_bytes=2,
         )
         services.helped(_alert(room, student_id).pk, who=alice, category="hinted")
         _alert(room, student_id)
@@ -155,11 +167,22 @@ def test_erased_are_a_back_tests_examples_of_that_pupil_and_no_others(kept):
     test = BackTest.objects.create(
         wish={}, result={"examples": {"new": examples("p0", "p1", ""), "lost": [], "moved": examples("p0")}}
     )
+    for kind in ("lost", "moved"):
+        BackTest.objects.create(wish={}, result={"examples": {kind: examples("p0")}})
 
     list(services.erase_pupil("p0", who=None))
 
     test.refresh_from_db()
     assert test.result == {"examples": {"new": examples("p1", ""), "lost": [], "moved": []}}
+    assert "p0" not in str(list(BackTest.objects.values_list("result")))
+
+
+def test_erased_is_the_checkpoint_of_a_class_that_the_pupil_was_taken_out_of(kept):
+    Enrollment.objects.filter(student_id="p0").delete()
+
+    list(services.erase_pupil("p0", who=None))
+
+    assert not RoomCheckpoint.objects.exists()
 
 
 def test_the_admins_record_of_changes_to_the_row_goes_on_by_the_pseudonym(kept, operator):

@@ -336,6 +336,21 @@ def test_a_teacher_sees_nothing_of_the_lesson_of_another(
     assert seen_by(operator) == (5, 5, 1, 1)
 
 
+def test_nor_is_a_teacher_told_of_it_by_the_api(room, alice, charlie, client, two_lessons):
+    def told(who):
+        client.force_login(who)
+        paths = ("students/p1/metrics?metric_type=answer", "students/p1/frustration", "students/p1/ratings")
+        pages = [client.get(f"/api/v1/usability/{path}").json() for path in (*paths, "ratings")]
+        return [len(page["results"]) for page in pages], pages[1]["last_metric_at"]
+
+    (hers, last_in_maths), (his, last_in_science) = told(alice), told(charlie)
+
+    assert (hers, his) == ([2, 0, 0, 0], [3, 1, 1, 1])
+    assert last_in_maths != last_in_science
+    assert selectors.student_page("p1", who=alice, **two_lessons).classroom_ids == (room.pk,)
+    assert selectors.classroom_metrics(room.pk, who=alice, **two_lessons).average_satisfaction_rating is None
+
+
 def test_the_lesson_of_another_stays_unseen_when_the_pupils_place_there_is_deleted(
     science, alice, two_lessons
 ):

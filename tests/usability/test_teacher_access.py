@@ -10,10 +10,11 @@ from django.test import Client
 from django.utils import timezone
 from usability_lessons import APP, Lesson, settle
 
+from gaia_site.keys import principal_of
 from tests.described import undescribed_answer
 from usability import access, selectors, services
 from usability.errors import NotFound, NotPermitted
-from usability.models import Classroom, Enrollment, Student
+from usability.models import Classroom, Enrollment, HelpRequest, Student, TeacherDashboardAlert
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -59,6 +60,7 @@ def callers(alice, bob, charlie, operator, key_of, everything):
         "alice's reading key": key_of(alice, "metrics:read"),
         "operator's teacher key": key_of(operator, "teacher"),
         "operator's admin key": key_of(operator, "admin"),
+        "charlie's key that names the app": key_of(charlie, "teacher", "metrics:read", app_name=APP),
         "app's reading key": key_of(operator, "metrics:read", app_name=APP),
         "other app's reading key": key_of(operator, "metrics:read", app_name="other-app"),
         "app's writing key": key_of(operator, "metrics:write", app_name=APP),
@@ -91,6 +93,7 @@ EXPECTED = {
     "alice's reading key": ALL - {"alerts", "interventions"},
     "operator's teacher key": set(),
     "operator's admin key": ALL,
+    "charlie's key that names the app": {"classrooms"},
     "app's reading key": OF_AN_APP,
     "other app's reading key": set(),
     "app's writing key": set(),
@@ -199,9 +202,6 @@ def test_a_teacher_who_was_deactivated_sees_nothing(alice, everything):
 
 
 def test_a_pupils_token_sees_its_own_help_request_and_no_more(room, operator, key_of):
-    from gaia_site.keys import principal_of
-    from usability.models import HelpRequest
-
     key = key_of(operator, "metrics:write", app_name=APP)
     mine = HelpRequest.objects.create(student_id="p1", app_name=APP)
     others = HelpRequest.objects.create(student_id="p2", app_name=APP)
@@ -217,14 +217,41 @@ def test_a_pupils_token_sees_its_own_help_request_and_no_more(room, operator, ke
 
 @pytest.mark.parametrize("scopes", [["metrics:write"], ["metrics:write", "metrics:read"]])
 def test_a_key_that_writes_for_every_app_follows_the_requests_it_sent(room, charlie, key_of, scopes):
-    from usability.models import HelpRequest
-
     asked = HelpRequest.objects.create(student_id="p1", app_name=APP, classroom=room)
 
     assert selectors.help_request_state(asked.pk, who=key_of(charlie, *scopes)) == {"state": "sent"}
     for stranger in (key_of(charlie, "metrics:read"), key_of(charlie, *scopes, app_name="other-app")):
         with pytest.raises(NotFound):
             selectors.help_request_state(asked.pk, who=stranger)
+
+
+def test_a_request_for_help_is_seen_by_the_pupils_teachers_and_its_own_app(callers, operator, key_of):
+    def token(app_name):
+        made = services.issue_session_token(
+            who=key_of(operator, "metrics:write"), **about | {"app_name": app_name}
+        )
+        return principal_of(made.token)
+
+    about = {"student_id": "p1", "app_name": APP}
+    HelpRequest.objects.create(**about)
+    callers |= {"her token": token(APP), "her token in another app": token("other-app")}
+
+    assert {name for name, who in callers.items() if access.visible_help_requests(who).exists()} == {
+        *(name for name, seen in EXPECTED.items() if "metrics" in seen),
+        "app's writing key",
+        "charlie's key that names the app",
+        "her token",
+    }
+
+
+def test_an_alert_for_one_teacher_alone_is_not_shown_to_another(room, alice, bob, raised):
+    TeacherDashboardAlert.objects.filter(pk=raised().pk).update(teacher=bob)
+
+    def shown_to(who):
+        signals = selectors.live_class(room.pk, who=who).signals
+        return [access.visible_alerts(who).count(), len(signals), len(selectors.struggling(room.pk, who=who))]
+
+    assert (shown_to(alice), shown_to(bob)) == ([0, 0, 0], [1, 1, 1])
 
 
 def test_a_session_token_is_made_by_the_apps_own_writing_key_alone(alice, operator, key_of, room):

@@ -33,6 +33,12 @@ def test_what_is_no_key_is_refused(store: Store, wrong: str) -> None:
     assert store("GET", "statements", headers={"Authorization": wrong}).status_code == 401
 
 
+def test_callers_without_a_key_have_a_rate_too(store: Store, settings: Any) -> None:
+    settings.RATE_LIMITS = {"anonymous": (0, 60)}
+
+    assert store("GET", "statements", **ABSENT).status_code == 429
+
+
 def test_a_key_is_taken_as_bearer_too(key: Callable[..., str]) -> None:
     secret = key()
 

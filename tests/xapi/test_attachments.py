@@ -224,3 +224,11 @@ def test_a_signature_must_be_in_the_request(store: Store) -> None:
     )
 
     assert store("POST", "statements", statement() | {"attachments": [there]}).status_code == 400
+
+
+def test_who_knows_the_digest_of_another_apps_attachment_is_not_given_it(store: Store, other: Store) -> None:
+    store("POST", "statements", **mixed(statement(attachments=[described(PICTURE)]), part(PICTURE)))
+    other.put(statement(attachments=[described(PICTURE, fileUrl="https://piano.example/picture")]))
+
+    assert PICTURE in store("GET", "statements", attachments="true").content
+    assert PICTURE not in other("GET", "statements", attachments="true").content

@@ -519,6 +519,15 @@ def test_an_envelope_is_taken_once_and_says_what_was_kept_out(key: Callable[...,
 
 
 @pytest.mark.django_db
+def test_the_same_envelope_of_another_app_is_no_repetition(key: Callable[..., str]) -> None:
+    sent = envelope(graded())
+
+    answers = [posted("caliper", sent, key(app_name=app_name)) for app_name in ("maths", "piano")]
+
+    assert [answer.json()["duplicate"] for answer in answers] == [False, False]
+
+
+@pytest.mark.django_db
 def test_the_clock_of_a_sensor_is_corrected(key: Callable[..., str]) -> None:
     slow = dt.datetime.now(tz=dt.UTC) - dt.timedelta(days=30)
 
