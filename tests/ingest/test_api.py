@@ -230,6 +230,7 @@ def test_every_look_at_one_learner_is_recorded(world: World) -> None:
     [
         ("alerts", "list_alerts"),
         ("alerts/{alert}", "view_alert"),
+        ("alerts/{alert}/interventions", "list_interventions"),
         ("frustration-events", "list_frustration"),
         ("ratings", "list_ratings"),
     ],

@@ -240,6 +240,8 @@ class Interventions(UsabilityEndpoint):
         """One page, newest first, each with its effect once it is known."""
         self.only("limit", "cursor", "ordering")
         alert = access.get_alert(self.caller, alert_id)
+        if alert.student_id:
+            self.looked_at("list_interventions", alert.student_id)
         rows = access.visible_interventions(self.caller).filter(alert=alert)
         found = page(request, rows, orderings=("-at",))
         return Response(found.as_json(InterventionSerializer(found.rows, many=True).data))
