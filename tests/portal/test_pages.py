@@ -34,6 +34,7 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.selectors import live_signal
+from usability.services.looks import VISIT
 from usability.stream_partition import partition_of
 
 pytestmark = pytest.mark.django_db
@@ -647,6 +648,22 @@ def test_what_a_tap_changes_is_drawn_anew_within_the_same_look(as_alice, classro
     assert 'id="given"' in part
     assert "Ratings" not in part
     assert StudentAccess.objects.count() == 1
+
+
+def test_asked_for_without_the_page_it_is_a_look_of_its_own(as_alice, alice, bob, classroom):
+    earlier = {"user": alice, "student_id": "s-0", "action": "view_timeline"}
+    for other in (
+        {"user": bob},
+        {"student_id": "s-1"},
+        {"action": "begin_lesson"},
+        {"at": timezone.now() - VISIT},
+    ):
+        StudentAccess.objects.create(**earlier | other)
+
+    for _ in range(2):
+        as_alice.get(reverse("portal:student-fragment", args=[classroom.pk, "s-0"]))
+
+    assert StudentAccess.objects.filter(**earlier).count() == 2
 
 
 def test_the_part_that_is_drawn_anew_is_for_those_who_may_see_the_pupil(as_alice, as_charlie, classroom):

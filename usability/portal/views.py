@@ -300,8 +300,9 @@ def student(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpRe
 @require_GET
 @teacher_page
 def student_fragment(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpResponse:
-    """The part of the pupil's page that a tap changes. It belongs to a visit that is recorded already."""
+    """The part of the pupil's page that a tap changes. Whoever asks for it without the page looks too."""
     context = _student_context(request, classroom_id, student_id, selectors.student_now)
+    services.continue_look(request.user, student_id=student_id, action="view_timeline")
     return render(request, "portal/_student.html", context)
 
 

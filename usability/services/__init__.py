@@ -30,7 +30,7 @@ from usability.services.class_settings import (
     set_seats,
 )
 from usability.services.events import acknowledge_event, record_event, resolve_event
-from usability.services.looks import record_look, record_looks
+from usability.services.looks import continue_look, record_look, record_looks
 from usability.services.metrics import record_metrics
 from usability.services.pupil_data import erase_pupil, export_name, export_pupil
 from usability.services.ratings import issue_session_token, record_rating
@@ -41,6 +41,7 @@ __all__ = [
     "acknowledge_alert",
     "acknowledge_event",
     "begin_lesson",
+    "continue_look",
     "dismiss_alert",
     "end_lesson",
     "erase_pupil",
