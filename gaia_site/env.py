@@ -543,6 +543,8 @@ def _completed(environment: Environment, folder: Path) -> Environment:
 def _left_by_up(data_dir: Path) -> Mapping[str, str]:
     """What a running `up` wrote down for other processes of this checkout; empty where there is none."""
     secrets, run = _json_object(data_dir / "secrets.json"), _json_object(data_dir / "run.json")
+    if is_copied(run, data_dir):
+        run = {}
     found = {
         "SECRET_KEY": secrets.get("secret_key"),
         "CLUSTER_SECRET": secrets.get("cluster_secret"),
@@ -551,6 +553,11 @@ def _left_by_up(data_dir: Path) -> Mapping[str, str]:
         "CLUSTER_NODE_URLS": ",".join(run.get("node_urls", ())),
     }
     return {name: text for name, text in found.items() if text}
+
+
+def is_copied(run: Mapping[str, Any], data_dir: Path) -> bool:
+    """Whether this `run.json` was written in another folder: the servers and processes it names are the original's."""
+    return run.get("folder") not in {None, str(data_dir.resolve())}
 
 
 def _json_object(path: Path) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from gaia_site.embedded import processes
-from gaia_site.env import WrongSetting, split_address
+from gaia_site.env import WrongSetting, is_copied, split_address
 
 START_TIME_TOLERANCE_S = 1.0
 NODE_PORTS = range(20_000, 30_000)
@@ -164,8 +164,11 @@ class DataFolder:
 
         A process is taken for ours only if it began when `run.json` says that ours did: numbers are used again.
         """
+        run = self.read("run.json")
+        if is_copied(run, self.path):
+            return []
         ended = []
-        for entry in [*self.read("run.json").get("processes", []), *self.read("run.json").get("others", [])]:
+        for entry in [*run.get("processes", []), *run.get("others", [])]:
             if entry.get("role") in {"up", "postgres", "redis"}:
                 continue  # the servers' own modules know them better
             began = processes.started_at(entry["pid"])

@@ -336,6 +336,7 @@ class System:
             "run.json",
             {
                 "url": self.url,
+                "folder": str(self._data.path.resolve()),
                 "database_url": self._addresses.database_url,
                 "redis_url": self._addresses.redis_url,
                 "node_urls": [node.url for node in self._nodes],

@@ -24,6 +24,7 @@ from gaia_site import env
 from gaia_site.demo.setting import APP_NAME
 from gaia_site.embedded import processes
 from gaia_site.embedded.console import Console
+from gaia_site.embedded.data_folder import DataFolder
 from gaia_site.embedded.system import System
 from tests import monitoring
 from tests.running import (
@@ -150,6 +151,22 @@ def running() -> Iterator[Up]:
     system.send(signal.SIGTERM)
     assert system.wait_for_end() == 0
     shutil.rmtree(parent, ignore_errors=True)
+
+
+def test_a_copy_of_a_running_systems_folder_leaves_that_system_alone(
+    running: Up, data: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A start in the copy once ended the original's processes, and a command in it went to the original's database."""
+    data.mkdir()
+    shutil.copy(running.data / "run.json", data)
+    for name in GIVEN_BY_THE_TESTS:
+        monkeypatch.delenv(name, raising=False)
+
+    assert DataFolder(data).end_left_behind() == []
+    monkeypatch.setenv("GAIA_DATA_DIR", str(data))
+    assert env.load(data.parent).database_url is None
+    monkeypatch.setenv("GAIA_DATA_DIR", str(running.data))
+    assert env.load(data.parent).database_url == running.run_file()["database_url"]
 
 
 @pytest.fixture
