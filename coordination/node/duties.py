@@ -18,7 +18,7 @@ from itertools import takewhile
 from django.db import Error as DatabaseError
 from django.db import connection
 
-from coordination.errors import CoordinationError
+from coordination.errors import CoordinationError, NotAvailable
 from coordination.log.contract import LEADER, Belief
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import (
@@ -61,6 +61,7 @@ from coordination.projection import (
     project,
     read_watermark,
     reconcile,
+    show_life,
     uncounted_ms,
 )
 from gaia_site.clock import is_believed
@@ -72,6 +73,10 @@ ReadBarrier = Callable[[], None]
 Status = Callable[[], Belief]
 
 ACTOR = "coordinator"
+ROWS_TAKEN = (
+    "another cluster has written to this database: see to DATABASE_URL, CLUSTER_ENABLED and CLUSTER_DATA_DIR;"
+    " to take its place, stop it and start this node again"
+)
 TICK_MS = 200
 TICK_COUNTED_MS_MAX = 500
 """The most time one tick adds: a process that stood still longer could hear no heartbeat meanwhile, and its
@@ -82,6 +87,11 @@ REVISION_MARGIN = 10_000_000_000
 sessions take 170 million revisions a day."""
 UNCOUNTED_MS_MIN = 5_000
 """What an election takes is not worth a command for each task that waits for its time."""
+SHOW_LIFE_S = 2.0
+LIVES_S = 10.0
+"""A cluster whose leader was at the rows within so long still runs: no other takes them."""
+REFUSED_AFTER_S = 30.0
+"""A leader that has waited so long for another cluster to stop does not take the rows when that has its next outage."""
 FEED_ROWS_MAX = 1_000
 FEED_PAUSE_S = 1.0
 SCHEDULE_MAX = 100
@@ -137,13 +147,30 @@ class BeginDuty:
         self._done_in_term = self._shortened_in_term = -1
         self._rows_before = RowsBefore(term=-1, revision=0, clock_ms=0)
         self._rows_lock = threading.Lock()
+        self._found_taken_s: float | None = None
+        self._refused_in_term = -1
 
     def rows_before(self, term: int) -> RowsBefore:
-        """Read once a term, by whichever thread asks first: the projection's first write wipes out how old they were."""
+        """Read once a term, by whichever thread asks first: the projection's first write wipes out how old they were.
+
+        Raises NotAvailable where they are those of another cluster that runs: both would hand out the same tasks.
+        """
         with self._rows_lock:
             if self._has_database and self._rows_before.term < term:
-                self._rows_before = RowsBefore(term, read_watermark().revision, uncounted_ms(0))
+                watermark = read_watermark()
+                self._require_free(watermark, term)
+                self._rows_before = RowsBefore(term, watermark.revision, uncounted_ms(0))
             return self._rows_before
+
+    def _require_free(self, watermark: Watermark, term: int) -> None:
+        if watermark.is_foreign_to(self._status().cluster_id) and watermark.age_s < LIVES_S:
+            self._found_taken_s = self._found_taken_s or time.monotonic()
+            if time.monotonic() - self._found_taken_s >= REFUSED_AFTER_S:
+                self._refused_in_term = term
+        elif self._refused_in_term != term:
+            self._found_taken_s = None
+            return
+        raise NotAvailable(ROWS_TAKEN)
 
     def step(self) -> bool:
         """Once a term, on its leader: raise the revision where the rows are ahead, set the policy, tick."""
@@ -203,7 +230,7 @@ def _waits_ms(state: State, revision: int) -> dict[str, int]:
 
 def _is_above(watermark: Watermark, cluster_id: str, revision: int) -> bool:
     """Whether the rows show what this cluster does not have: it lost data, or another one was before it."""
-    is_foreign = watermark.revision > 0 and watermark.cluster_id != cluster_id
+    is_foreign = watermark.is_foreign_to(cluster_id)
     return watermark.revision > revision or (is_foreign and watermark.revision == revision)
 
 
@@ -416,7 +443,10 @@ class Pace:
 
 
 class ProjectDuty:
-    """Writes events into PostgreSQL on the leader; elsewhere keeps those that are not written yet."""
+    """Writes events into PostgreSQL on the leader; elsewhere keeps those that are not written yet.
+
+    `has_rows`: when last seen they were this cluster's. Another's are neither fed nor deleted, and count as not written.
+    """
 
     def __init__(
         self, replica: Replica, status: Status, backlog: Backlog, before_writing: Callable[[int], object]
@@ -429,6 +459,7 @@ class ProjectDuty:
         self._trimmed_s = 0.0
         self._noted_s: float | None = None
         self.revision = 0
+        self.has_rows = False
 
     def stuck_s(self) -> float:
         """How long it has neither written the rows nor found them up to date: a second or so while all is well."""
@@ -444,15 +475,23 @@ class ProjectDuty:
         self._noted_s = self._noted_s or time.monotonic()
         meters.PROJECTION_BACKLOG.set(len(self._backlog))
         try:
-            if leads(status):
-                self._before_writing(status.term)
+            if leads(status) and self._may_write(status.term):
                 return self._project(status)
-            self._trim()
+            self._trim(status)
         except DatabaseError:
             meters.PROJECTION_FAILURES.inc()
             connection.close()
             raise
         return False
+
+    def _may_write(self, term: int) -> bool:
+        try:
+            self._before_writing(term)
+        except NotAvailable:
+            return (
+                False  # `BeginDuty` says why. To back off here would leave the term's first events to a gap.
+            )
+        return True
 
     def _project(self, status: Belief) -> bool:
         events = self._backlog.first(PROJECT_EVENTS_MAX)
@@ -477,18 +516,24 @@ class ProjectDuty:
         if time.monotonic() - self._trimmed_s < TRIM_PAUSE_S:
             return False
         self._trimmed_s = time.monotonic()
-        watermark = read_watermark()
-        self._note(watermark.revision)
+        watermark = self._look(status)
         revision = self._replica.read(lambda state: state.revision)
         if revision > watermark.revision and len(self._backlog) == 0:
             self._close_gap(
                 Gap(watermark, watermark.revision + 1),
                 Author(status.node_id, status.cluster_id, status.term),
             )
+        elif watermark.age_s >= SHOW_LIFE_S:
+            show_life(status.cluster_id)
         return False
 
     def _close_gap(self, gap: Gap, author: Author) -> None:
         """From the events the state itself still has, or else from the state."""
+        if gap.watermark.is_foreign_to(author.cluster_id):
+            self.has_rows = False
+            is_below = self._replica.read(lambda state: state.revision) <= gap.watermark.revision
+            if is_below or read_watermark().age_s < LIVES_S:  # two that began at once both found them free
+                raise NotAvailable(ROWS_TAKEN)
         missed = self._replica.events_after(gap.watermark.revision)
         if missed and gap.watermark.cluster_id in ("", author.cluster_id):
             try:
@@ -506,15 +551,23 @@ class ProjectDuty:
         meters.RECONCILIATIONS.inc()
         log.warning("projection_reconciled", extra={"from": gap.watermark.revision, "to": state.revision})
 
-    def _trim(self) -> None:
+    def _trim(self, status: Belief) -> None:
         if time.monotonic() - self._trimmed_s < TRIM_PAUSE_S:
             return
         self._trimmed_s = time.monotonic()
-        self._note(read_watermark().revision)
+        self._look(status)
         self._backlog.drop_through(self.revision)
 
+    def _look(self, status: Belief) -> Watermark:
+        watermark = read_watermark()
+        if watermark.is_foreign_to(status.cluster_id):
+            self.has_rows = False
+        else:
+            self._note(watermark.revision)
+        return watermark
+
     def _note(self, revision: int) -> None:
-        self.revision, self._noted_s = revision, time.monotonic()
+        self.revision, self._noted_s, self.has_rows = revision, time.monotonic(), True
         meters.PROJECTION_REVISION.set(revision)
 
 

@@ -212,10 +212,15 @@ class Node:
         self._start("schedule", schedule.step, lambda: schedule.await_change(SCHEDULE_WAIT_S))
         self._start("fingerprint", replica.take_fingerprint, lambda: self._pause(FINGERPRINT_PAUSE_S))
         if self._settings.has_database:
-            self._start("feed", FeedDuty(member.belief, self._submit).step, lambda: self._pause(FEED_PAUSE_S))
+            feed = FeedDuty(member.belief, self._submit)
+            self._start(
+                "feed", lambda: projection.has_rows and feed.step(), lambda: self._pause(FEED_PAUSE_S)
+            )
             self._start("project", projection.step, lambda: self._await_events(backlog, projection))
             forget = ForgetDuty(replica, member.belief, self._settings.kept)
-            self._start("forget", forget.step, lambda: self._pause(forget.pause_s))
+            self._start(
+                "forget", lambda: projection.has_rows and forget.step(), lambda: self._pause(forget.pause_s)
+            )
 
     def _start(self, name: str, step: Callable[[], bool], pause: Callable[[], object]) -> None:
         thread = threading.Thread(

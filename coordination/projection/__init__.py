@@ -15,6 +15,7 @@ from coordination.projection.writer import (
     project,
     read_watermark,
     reconcile,
+    show_life,
     uncounted_ms,
 )
 
@@ -30,5 +31,6 @@ __all__ = [
     "project",
     "read_watermark",
     "reconcile",
+    "show_life",
     "uncounted_ms",
 ]

@@ -1,5 +1,6 @@
 """Transactions of the projection: the watermark's row is locked, changes are written set-wise, it moves on."""
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -36,10 +37,15 @@ class Author:
 
 @dataclass(frozen=True, slots=True)
 class Watermark:
-    """The last revision in the rows, and the cluster it is one of."""
+    """The last revision in the rows, the cluster it is one of, and how long ago its leader was last here."""
 
     revision: int
     cluster_id: str
+    age_s: float = math.inf
+
+    def is_foreign_to(self, cluster_id: str) -> bool:
+        """Whether another cluster than this one wrote the rows."""
+        return self.revision > 0 and self.cluster_id != cluster_id
 
 
 class Gap(Exception):
@@ -57,9 +63,24 @@ class Behind(Exception):
 def read_watermark() -> Watermark:
     """The watermark, without taking a turn."""
     with connection.cursor() as cursor:
-        cursor.execute("SELECT revision, cluster_id FROM coordination_projectionstate WHERE id = 1")
+        cursor.execute(
+            # A time to come is of a clock that has been set back since.
+            "SELECT revision, cluster_id, abs(extract(epoch FROM now() - updated_at))::float8"
+            " FROM coordination_projectionstate WHERE id = 1"
+        )
         found = cursor.fetchone()
     return Watermark(*found) if found else Watermark(0, "")
+
+
+def show_life(cluster_id: str) -> None:
+    """Make the watermark of a cluster young that has nothing to write. `uncounted_ms` stays what it is."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "UPDATE coordination_projectionstate SET updated_at = now(),"
+            " clock_ms = clock_ms + (extract(epoch FROM now() - updated_at) * 1000)::bigint WHERE id IN"
+            " (SELECT id FROM coordination_projectionstate WHERE cluster_id = %s FOR UPDATE SKIP LOCKED)",
+            [cluster_id],
+        )
 
 
 def database_now() -> datetime:
@@ -117,8 +138,7 @@ def take_turn(cursor: CursorWrapper) -> Watermark:
 
 
 def _require_next(new: Sequence[Recorded], watermark: Watermark, author: Author) -> None:
-    is_foreign = watermark.revision > 0 and watermark.cluster_id != author.cluster_id
-    if is_foreign:
+    if watermark.is_foreign_to(author.cluster_id):
         raise Gap(watermark, new[0].revision if new else watermark.revision)
     last = watermark.revision
     for recorded in new:
@@ -301,7 +321,7 @@ def reconcile(state: State, author: Author) -> int:
     """
     with transaction.atomic(), connection.cursor() as cursor:
         watermark = take_turn(cursor)
-        is_foreign = watermark.revision > 0 and watermark.cluster_id != author.cluster_id
+        is_foreign = watermark.is_foreign_to(author.cluster_id)
         if is_foreign and state.revision <= watermark.revision:
             raise Behind(f"the rows show revision {watermark.revision} of another cluster")
         if not is_foreign and state.revision <= watermark.revision:

@@ -279,6 +279,23 @@ def test_postgresql_may_go_away_and_come_back(servers, cluster):
     eventually(lambda: left in tasks_of(cluster), what="the feeder, whose connection was cut too")
 
 
+def test_a_node_that_founds_a_second_cluster_leaves_the_rows_to_the_first(servers, cluster):
+    """As when CLUSTER_ENABLED is forgotten. It took them, and handed out the tasks that were being worked on."""
+    wait_until_projected(servers, cluster.client())
+    stray = Cluster(1, database_url=servers.postgres.url)
+    (node,) = stray.nodes
+    try:
+        node.start()
+        eventually(lambda: "another cluster has written" in node.log, 60.0, what="its refusal")
+        worker = worker_on(cluster, servers, 3).start().join()
+        wait_until_projected(servers, cluster.client())
+
+        check_rows(servers, [worker])
+        assert stray.client().status()["revision"] == 0
+    finally:
+        stray.close()
+
+
 def test_a_cluster_that_lost_all_its_data_begins_above_the_rows(servers, cluster):
     worker = worker_on(cluster, servers, 5).start().join()
     (left,) = insert_rows(servers, 1, "left")

@@ -83,7 +83,7 @@ from coordination.node.membership import NotAMember, require_member, static_memb
 from coordination.node.proposer import ENTRY_COMMANDS_MAX, HEARTBEAT_PERIOD_S, HEARTBEATS_AT_ONCE, Proposer
 from coordination.node.replica import Replica
 from coordination.node.waiters import WaitingLocks
-from coordination.projection import Watermark
+from coordination.projection import Watermark, database_now, read_watermark, uncounted_ms
 from gaia_site import env
 from tests.cluster import ROOT, eventually
 from tests.coordination import rows
@@ -552,6 +552,65 @@ def test_the_projection_tells_for_how_long_it_is_stuck_and_a_quiet_time_is_none(
         full.setattr(duties, "project", Mock(side_effect=OperationalError("No space left on device")))
         assert [stuck_s_a_minute_later() for _ in range(3)] == [0, 60, 120]
     assert [stuck_s_a_minute_later() for _ in range(2)] == [0, 0]
+
+
+def rows_of_another(*, revision: int, age_s: int) -> None:
+    ProjectionState.objects.update_or_create(id=1, defaults={"revision": revision, "cluster_id": "other"})
+    written_at = database_now() - timedelta(seconds=age_s)
+    ProjectionState.objects.update(updated_at=written_at)
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(("waited_s", "begins"), [(5, True), (60, False)], ids=["stops", "has an outage"])
+def test_a_cluster_begins_when_the_one_before_has_stopped(monkeypatch, waited_s, begins):
+    now = SimpleNamespace(s=100.0)
+    monkeypatch.setattr(duties, "time", SimpleNamespace(monotonic=lambda: now.s))
+    log = Log()
+    duty = BeginDuty(log.replica, status, log.submit, lambda: None, Policy(), has_database=True)
+    rows_of_another(revision=7, age_s=1)
+    for _ in range(2):
+        with pytest.raises(NotAvailable, match="another cluster"):
+            duty.step()
+        now.s += waited_s
+    assert not log.commands
+
+    rows_of_another(revision=7, age_s=20)
+    with suppress(NotAvailable):
+        duty.step()
+
+    assert bool(log.commands) is begins
+
+
+@pytest.mark.django_db
+def test_a_cluster_with_nothing_to_write_shows_that_it_runs():
+    log = Log()
+    begun(log)
+    projected_days_ago(log)
+    uncounted = uncounted_ms(0)
+
+    ProjectDuty(log.replica, status, Backlog(), lambda term: None).step()
+
+    assert read_watermark().age_s == 0
+    assert uncounted_ms(0) == uncounted
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(("revision", "age_s"), [(1_000, 20), (1, 1)], ids=["above", "below, and runs"])
+def test_rows_of_another_cluster_do_not_count_as_written(revision, age_s):
+    """They did, so a cluster whose rows were taken called itself healthy, and no alert fired."""
+    log, backlog = Log(), Backlog()
+    log.replica.listen(backlog)
+    log.submit([Tick(elapsed_ms=0, term=term) for term in (1, 2)])
+    rows_of_another(revision=revision, age_s=age_s)
+    leader = ProjectDuty(log.replica, status, backlog, lambda term: None)
+    follower = ProjectDuty(log.replica, lambda: status(role="follower"), backlog, lambda term: None)
+
+    with pytest.raises(NotAvailable, match="another cluster"):
+        leader.step()
+    follower.step()
+
+    assert [(duty.revision, duty.has_rows) for duty in (leader, follower)] == [(0, False)] * 2
+    assert read_watermark().cluster_id == "other"
 
 
 @pytest.mark.django_db
