@@ -13,6 +13,7 @@ from django.db import Error as DatabaseError
 from coordination.errors import InvalidError, NotAvailable, OutcomeUnknown
 from coordination.log.client import node_client
 from coordination.machine.fingerprint import Fingerprint, parted
+from coordination.projection import read_watermark
 from coordination.selectors import projected_revision
 from gaia_site.env import split_address
 from gaia_site.health import database_takes_writes
@@ -64,6 +65,7 @@ LAG_MAX = 10_000
 STUCK_MAX_S = 10.0
 SILENCE_MAX_S = 5.0
 SHOWN_S = 3.0
+OTHER_ROWS = "this database is not kept by these nodes: see to DATABASE_URL and CLUSTER_NODE_URLS, and for a second cluster"
 
 
 def cluster_status() -> ClusterStatus:
@@ -73,8 +75,9 @@ def cluster_status() -> ClusterStatus:
     members = tuple(_member(member) for member in best["members"])
     try:
         projected, is_read_only = projected_revision(), not database_takes_writes()
+        is_apart = has_other_rows(best)
     except (DatabaseError, ImproperlyConfigured):  # members come and go without PostgreSQL too
-        projected, is_read_only = best["projected_revision"], False
+        projected, is_read_only, is_apart = best["projected_revision"], False, False
     stuck_s = best.get("stuck_s", 0.0)  # a node of an earlier version does not tell
     states = parted(
         {one["node_id"]: Fingerprint(*one["fingerprint"]) for one in seen if one.get("fingerprint")}
@@ -85,6 +88,7 @@ def cluster_status() -> ClusterStatus:
         # A follower hears its leader alone, and a leader without a majority steps down.
         "no majority of the nodes is heard": best["role"] == "leader" and not _majority_is_heard(members),
         "PostgreSQL takes no writes": is_read_only,
+        OTHER_ROWS: is_apart,
         f"the rows have stood still for {stuck_s:.0f} s: see to PostgreSQL and its disk": stuck_s
         > STUCK_MAX_S,
         "the rows are far behind": best["revision"] - projected >= LAG_MAX,
@@ -106,6 +110,15 @@ def cluster_status() -> ClusterStatus:
         stale=best["stale"],
         trouble=trouble,
     )
+
+
+def has_other_rows(status: dict[str, Any]) -> bool:
+    """Whether our database is another cluster's, or lacks what the node that has just said this has seen in its own."""
+    written = status["projected_revision"]
+    if not written and not status.get("stuck_s"):
+        return False  # the node has no database
+    watermark = read_watermark()
+    return watermark.is_foreign_to(status["cluster_id"]) or watermark.revision < written
 
 
 def _member(member: dict[str, Any]) -> ClusterMember:

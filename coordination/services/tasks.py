@@ -19,14 +19,17 @@ from coordination.errors import (
     InvalidError,
     NotAvailable,
     NotFound,
+    OutcomeUnknown,
     RejectedError,
 )
+from coordination.log.client import node_client
 from coordination.machine import commands
 from coordination.machine.kinds import RejectionCode, TaskStatus
 from coordination.machine.outcomes import ClaimAnswer, CompletedAnswer, Grant, Rejected, TaskAnswer
 from coordination.models import DistributedTask, ProjectionState, TaskAttempt
 from coordination.offers import dependencies_of, depends_of, spec_of
 from coordination.selectors import projected_revision, wait_until_projected
+from coordination.services.cluster import OTHER_ROWS, has_other_rows
 from coordination.services.enqueueing import sessions_named
 from coordination.services.submitting import (
     Outcome,
@@ -42,7 +45,7 @@ from coordination.services.submitting import (
     submit_one,
     verb,
 )
-from gaia_site.background import Folded
+from gaia_site.background import Folded, in_database_aside
 from gaia_site.bodies import stored_bytes
 from gaia_site.statements import Statement
 
@@ -255,7 +258,7 @@ def claim(
     payloads = _payloads([grant.task_id for grant in answer.grants])
     lost = _cancellations_of_lost(answer, payloads)
     if lost:
-        submit(lost, by)
+        _cancel_lost(lost, by)
     return _claimed_tasks(answer, payloads, revision)
 
 
@@ -277,7 +280,7 @@ async def claim_async(
     payloads = await _payloads_together([grant.task_id for grant in answer.grants])
     lost = _cancellations_of_lost(answer, payloads)
     if lost:
-        await submit_async(lost, by)
+        await in_database_aside(_cancel_lost, lost, by)
     return _claimed_tasks(answer, payloads, revision)
 
 
@@ -306,6 +309,13 @@ def _cancellations_of_lost(answer: ClaimAnswer, payloads: Payloads) -> list[comm
         for grant in answer.grants
         if _is_lost(grant, payloads)
     ]
+
+
+def _cancel_lost(cancellations: list[commands.TaskCancel], by: Caller) -> None:
+    """Not by the word of a copy of the database, which lacks every task that was sent since it was made."""
+    if has_other_rows(node_client().status()):
+        raise OutcomeUnknown(OTHER_ROWS)
+    submit(cancellations, by)
 
 
 def _claimed_tasks(answer: ClaimAnswer, payloads: Payloads, revision: int) -> ClaimedTasks:

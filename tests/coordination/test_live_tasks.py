@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from coordination import selectors, services
 from coordination.api.refusals import problem_of
-from coordination.errors import InvalidError, NotFound, RejectedError, Stored
+from coordination.errors import InvalidError, NotFound, OutcomeUnknown, RejectedError, Stored
 from coordination.log.client import NodeClient, node_client
 from coordination.log.contract import LEADER
 from coordination.machine import commands
@@ -218,6 +218,25 @@ def test_a_task_that_a_restore_of_postgresql_took_away_is_given_to_nobody():
 
     assert found.tasks == ()
     assert services.explain_task(lost.pk) is None, "the machine has let it go"
+
+
+@pytest.mark.parametrize(
+    "said", [{"projected_revision": 2**62}, {"cluster_id": "other"}], ids=["a copy", "another cluster's"]
+)
+def test_a_web_with_another_database_than_the_nodes_cancels_nothing(monkeypatch, said):
+    """One on a dump of production, with production's nodes, cancelled each task that was sent since."""
+    session, task_type = registered(), fresh("type")
+    task = enqueued(task_type=task_type)
+    DistributedTask.objects.filter(pk=task.pk).delete()
+    seen = node_client().status() | {"projected_revision": 1} | said
+    monkeypatch.setattr(node_client(), "status", lambda: seen)
+    monkeypatch.setattr(node_client(), "statuses", lambda: {"n0": seen})
+
+    with pytest.raises(OutcomeUnknown, match="not kept by these nodes"):
+        services.claim(session.session_name, session.lease_token, by=CALLER, task_types=(task_type,))
+
+    assert services.explain_task(task.pk) is not None
+    assert "not kept by these nodes" in services.cluster_status().trouble
 
 
 def test_a_waiting_claim_is_given_the_task_that_comes():
