@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 from django.db import Error as DatabaseError
+from django.db import ProgrammingError
 from prometheus_client import Counter, Gauge, Histogram
 
 from usability import decisions, ownership
@@ -192,6 +193,11 @@ class Worker:
             log.warning("partition_fenced", extra={"worker": self.name, "why": str(fenced)})
             self.forget()
             return True
+        except ProgrammingError:
+            # Tables of another version, as before `migrate`. Each try renews the leases, as if the classes were tended.
+            self.forget()
+            ownership.release(self.name)
+            raise
         except DatabaseError:
             self.forget()
             raise

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import datetime as dt
 import itertools
+from unittest.mock import Mock
 
 import pytest
+from django.db import ProgrammingError
 from django.db.models import F
 from django.utils import timezone
 from prometheus_client import REGISTRY
@@ -25,6 +27,7 @@ from usability.models import (
     TeacherDashboardAlert,
     UsabilityMetric,
 )
+from usability.selectors.live import is_detection_halted
 from usability.worker import Worker
 
 pytestmark = pytest.mark.usefixtures("days")
@@ -61,6 +64,19 @@ def test_wrong_answers_in_a_row_become_one_event_and_one_alert(room):
     assert "wrong" in alert.details["reason"]
     assert alert.details["opened_at"].endswith("Z")
     assert all(one["since"].endswith("Z") for one in alert.details["findings"])
+
+
+def test_a_worker_that_was_started_before_migrate_keeps_no_class(room, monkeypatch):
+    """It renewed its leases at each try: no other worker took the class, and the page did not say that none detects."""
+    monkeypatch.setattr(
+        "usability.worker.room_policies", Mock(side_effect=ProgrammingError("no such column"))
+    )
+
+    with pytest.raises(ProgrammingError):
+        worker_at(Clock(begin_of_lesson())).step()
+
+    assert is_detection_halted(room.pk)
+    assert not DetectionWorker.objects.exists()
 
 
 def test_right_answers_raise_nothing(room):

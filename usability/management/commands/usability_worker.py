@@ -135,6 +135,7 @@ def _repeat(
             if not step():
                 stopping.wait(rest_s)
         except DatabaseError as error:
-            log.warning("worker_waits_for_database", extra={"worker": name, "error": type(error).__name__})
+            kind = type(error.__cause__ or error).__name__  # psycopg's tells a missing column from an outage
+            log.warning("worker_waits_for_database", extra={"worker": name, "error": kind})
             connections.close_all()
             stopping.wait(RETRY_S)
