@@ -488,9 +488,8 @@ class ProjectDuty:
         try:
             self._before_writing(term)
         except NotAvailable:
-            return (
-                False  # `BeginDuty` says why. To back off here would leave the term's first events to a gap.
-            )
+            # `BeginDuty` says why. To back off here would leave the term's first events to a gap.
+            return False
         return True
 
     def _project(self, status: Belief) -> bool:
