@@ -257,7 +257,9 @@ def test_a_store_that_is_empty_begins_to_count_now_and_another_with_its_oldest_d
     store(row(MORNING))
     hours.count_step(now=MORNING)
 
-    assert MetricHoursMark.objects.get().counted_until < MORNING - dt.timedelta(days=4)
+    # A hypertable has no days without rows.
+    oldest = MORNING - dt.timedelta(days=4) if partitions.is_native() else MORNING - hours.HOUR
+    assert MetricHoursMark.objects.get().counted_until < oldest
 
 
 def test_an_odd_row_holds_nobody_up(table):
