@@ -90,6 +90,14 @@ CREATE_AGGREGATE = (
         f"SELECT add_continuous_aggregate_policy('{TABLE}', start_offset => NULL,"
         " end_offset => INTERVAL '1 hour', schedule_interval => INTERVAL '1 minute')"
     ),
+    # Only what is newer than all that is counted is read from the rows: with the newest first, older hours would read
+    # as empty until their turn. Not as an argument above, which older versions refuse.
+    (
+        "SELECT alter_job(job_id, config => config || jsonb_build_object('refresh_newest_first', false))"  # noqa: S608 - a constant
+        " FROM timescaledb_information.jobs, timescaledb_information.continuous_aggregates"
+        f" WHERE proc_name = 'policy_refresh_continuous_aggregate' AND view_name = '{TABLE}'"
+        " AND view_schema = current_schema AND jobs.hypertable_name IN (view_name, materialization_hypertable_name)"
+    ),
     f"SELECT add_retention_policy('{TABLE}', INTERVAL '{partitions.RETENTION_DAYS} days')",
 )
 

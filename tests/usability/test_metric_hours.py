@@ -427,3 +427,29 @@ def test_an_aggregate_is_refreshed_and_dropped_by_policies():
             "policy_refresh_continuous_aggregate": 1,
             "policy_retention": 1,
         }
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("hours_emptied_afterwards")
+def test_an_aggregate_says_what_rows_say_while_its_policy_has_counted_a_part(monkeypatch):
+    if not hours.is_aggregate():
+        pytest.skip("a worker keeps the hours here")
+    with connection.cursor() as cursor:
+        cursor.execute(f"DROP MATERIALIZED VIEW {hours.TABLE}")
+        with transaction.atomic():
+            for statement in hours.CREATE_AGGREGATE:
+                cursor.execute(statement)
+            cursor.execute(
+                "SELECT job_id, config::text, alter_job(job_id, scheduled => false,"
+                """ config => config || '{"max_batches_per_execution": 3}')"""
+                " FROM timescaledb_information.jobs WHERE proc_name = 'policy_refresh_continuous_aggregate'"
+            )
+            job, config, _ = cursor.fetchone()
+        store(*(row(MORNING + minutes(60 * hour)) for hour in range(-30, 30)))
+
+        cursor.execute("CALL run_job(%s)", [job])
+        cursor.execute("SELECT alter_job(%s, config => %s::jsonb)", [job, config])
+
+    told = answers()
+    with rows_alone(monkeypatch):
+        assert told == answers()
