@@ -125,18 +125,19 @@ def drop_expired(today: dt.date, *, keep_days: int = RETENTION_DAYS) -> list[dt.
 
     Where a long query holds the table, the rest is left for the next call.
     """
-    expired = [day for day in existing_days() if day < oldest_kept(today, keep_days)]
-    return list(takewhile(_drop_day, expired))
+    kept = oldest_kept(today, keep_days)
+    expired = [day for day in existing_days() if day < kept]
+    return list(takewhile(lambda day: _drop_day(day, kept), expired))
 
 
-def _drop_day(day: dt.date) -> bool:
+def _drop_day(day: dt.date, kept: dt.date) -> bool:
     try:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("SELECT set_config('lock_timeout', %s, true)", [DROP_LOCK_TIMEOUT])
             if is_native():
                 cursor.execute(f"DROP TABLE IF EXISTS {partition_name(day)}")
-            else:
-                end = dt.datetime.combine(day + dt.timedelta(days=1), dt.time(), tzinfo=dt.UTC)
+            else:  # a chunk may be longer than its first day, and goes only as a whole
+                end = dt.datetime.combine(kept, dt.time(), tzinfo=dt.UTC)
                 cursor.execute(f"SELECT drop_chunks('{TABLE}', older_than => %s::timestamptz)", [end])
     except DatabaseError:
         return False

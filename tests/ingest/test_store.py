@@ -103,6 +103,18 @@ def test_days_beyond_retention_are_dropped_with_their_rows_and_no_others(days: N
     assert partitions.drop_expired(TODAY, keep_days=90) == []
 
 
+def test_a_chunk_of_a_week_goes_when_all_of_it_is_beyond_retention(hypertable: None) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT set_chunk_time_interval('usability_metrics', INTERVAL '7 days')")
+    stored(timestamp=NOW - dt.timedelta(days=400))
+    end = partitions.existing_days()[0] + dt.timedelta(days=7)
+
+    partitions.drop_expired(end + dt.timedelta(days=89))
+    assert UsabilityMetric.objects.count() == 1
+    partitions.drop_expired(end + dt.timedelta(days=90))
+    assert UsabilityMetric.objects.count() == 0
+
+
 def test_a_day_is_a_utc_day(native_days: None) -> None:
     stored(timestamp=dt.datetime.combine(TODAY, dt.time(23, 59, 59, 999_999), tzinfo=dt.UTC))
 
