@@ -15,6 +15,7 @@ import psycopg
 import pytest
 from asgiref.sync import sync_to_async
 from django.db import connection
+from psycopg.conninfo import make_conninfo
 from uuid_utils.compat import uuid7
 
 from gaia_site.problems import Problem
@@ -317,6 +318,21 @@ async def test_a_web_that_hangs_within_a_transaction_does_not_keep_its_batch_ids
         assert await commits.store(batch(1, key="b1")) is False
     finally:
         await hanging.close()
+
+    assert await count() == 1
+
+
+@pytest.mark.parametrize("what", ["EXECUTE ON FUNCTION pg_terminate_backend", "SELECT ON pg_stat_activity"])
+async def test_a_role_that_may_not_end_other_connections_stores_all_the_same(stored: None, what: str) -> None:
+    role = "pg_write_all_data"
+    restricted = buffer.GroupCommit(make_conninfo(_conninfo(), options=f"-c role={role}"), lambda _: None)
+    with psycopg.connect(_conninfo(), autocommit=True) as owner:
+        owner.execute(f"REVOKE {what} FROM PUBLIC")
+        try:
+            await restricted.store(batch(1))
+        finally:
+            owner.execute(f"GRANT {what} TO PUBLIC")
+            await restricted.close()
 
     assert await count() == 1
 

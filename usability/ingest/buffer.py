@@ -21,6 +21,7 @@ import select
 import socket
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import psycopg
@@ -366,12 +367,13 @@ class GroupCommit:
             )
             # The last connection may have been given up behind a web that hangs, whose batches were sent here again.
             # No time limit of the server's ends a COPY that waits for its data.
-            await connection.execute(
-                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'gaia-ingest'"
-                " AND datname = current_database() AND usename = current_user"
-                " AND wait_event = 'ClientRead' AND xact_start < now() - %s",
-                [dt.timedelta(seconds=COMMIT_TIMEOUT_S)],
-            )
+            with suppress(psycopg.errors.InsufficientPrivilege):  # a server may withhold that from our role
+                await connection.execute(
+                    "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'gaia-ingest'"
+                    " AND datname = current_database() AND usename = current_user"
+                    " AND wait_event = 'ClientRead' AND xact_start < now() - %s",
+                    [dt.timedelta(seconds=COMMIT_TIMEOUT_S)],
+                )
         except BaseException:
             await connection.close()
             raise
