@@ -10,6 +10,7 @@ from django.utils import timezone
 
 from tests.portal.test_actions import HTMX, live, tap
 from usability import selectors, services
+from usability.errors import Conflict
 from usability.models import Enrollment, Intervention, TeacherDashboardAlert
 
 pytestmark = pytest.mark.django_db
@@ -77,6 +78,19 @@ def test_a_visit_is_taken_back_whatever_a_co_teacher_did_since(
     assert QUESTION not in live(as_alice, classroom)
     undone = services.undo(alert.pk, who=bob, now=then)
     assert (undone.state, undone.helping_by, undone.snoozed_until) == (state, None, None)
+
+
+def test_an_undo_that_is_too_late_for_noted_help_does_not_take_back_its_visit(alice, alert):
+    set_out = timezone.now() - dt.timedelta(minutes=2)
+    services.on_my_way(alert.pk, who=alice, now=set_out)
+    ends(alert)
+    services.helped(alert.pk, who=alice, category="hinted", now=set_out + dt.timedelta(minutes=1))
+
+    with pytest.raises(Conflict):
+        services.undo(alert.pk, who=alice)
+
+    alert.refresh_from_db()
+    assert alert.helping_at == set_out
 
 
 def test_nobody_is_asked_when_help_would_no_longer_count_from_the_visit(as_alice, alice, classroom, alert):

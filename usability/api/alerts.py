@@ -205,7 +205,7 @@ class UndoAlert(AlertStep):
         "Undo your last step",
         "undo_alert",
         EmptySerializer,
-        about="Within ten seconds; else your `on-my-way`, until a person has closed the alert.",
+        about="Within ten seconds; else your `on-my-way`, until you note help or a person closes the alert.",
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """The alert as it was."""

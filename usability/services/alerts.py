@@ -218,7 +218,8 @@ def record_intervention(
 def undo(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherDashboardAlert:
     """Takes back this person's last step with the alert, within ten seconds of it.
 
-    Else their "On my way", until a person has closed the alert, also after the signal has ended: plans change.
+    Else their "On my way", also after the signal has ended: plans change. Not once a person has closed the alert, or
+    they have noted their help.
     Raises `Conflict` where there is no step, where it is too late, or where somebody else has acted since.
     """
     now = now or timezone.now()
@@ -233,7 +234,7 @@ def undo(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherD
         set_out = steps.filter(verb=AlertVerb.ON_MY_WAY, actor=me, at=alert.helping_at).last()
         if is_still_going or (is_mine and now - step.at <= UNDO_WITHIN + UNDO_GRACE):
             _put_back(alert, step, seq)
-        elif set_out is not None and alert.closed_by_id is None:
+        elif set_out is not None and alert.closed_by_id is None and not _is_noted(set_out):
             step = set_out
             _call_off(alert, seq)
         elif is_mine:
@@ -427,6 +428,11 @@ def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
         _snooze_pupil(alert, alert.snoozed_until)
     if "intervention" in step.before:
         Intervention.objects.filter(pk=uuid.UUID(step.before["intervention"]), alert=alert).delete()
+
+
+def _is_noted(set_out: AlertStep) -> bool:
+    """Whether the visit took place. Help that is noted after its signal has ended closes nothing."""
+    return set_out.alert.interventions.filter(teacher=set_out.actor_id, at__gte=set_out.at).exists()
 
 
 def _call_off(alert: TeacherDashboardAlert, seq: int) -> None:
