@@ -55,7 +55,8 @@ def observations(
     """
     parameters = _parameters(classroom_id, since, until, app_name)
     chunk: list[Observation] = []
-    with connection.cursor() as cursor, cursor.copy(_SELECT, parameters) as copy:
+    # psycopg's own cursor: with DEBUG, Django's takes no parameters for a COPY.
+    with connection.cursor() as cursor, cursor.cursor.copy(_SELECT, parameters) as copy:
         for block in copy:
             one = _observation(bytes(block))
             if len(chunk) >= CHUNK and one.received_ms != chunk[-1].received_ms:
