@@ -9,6 +9,8 @@ from io import StringIO
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 from usability_lessons import APP, Clock, Lesson, run_until, settle, worker_at
 
 from usability import selectors
@@ -64,6 +66,14 @@ def wish_for(room, lesson, *changes: str, **more) -> Wish:
 
 
 # ---------------------------------------------------------------- the same as the worker
+
+
+def test_the_server_is_told_to_wait_for_a_fold_however_long_it_reads_nothing(room, lesson):
+    # By the statements: on a Unix socket the setting does nothing, and reads 0 whatever it is.
+    with CaptureQueriesContext(connection) as asked:
+        list(rows.observations(room.pk, lesson.begin, lesson.begin + MINUTE))
+
+    assert "SET tcp_user_timeout = 0" in [one["sql"] for one in asked]
 
 
 def test_the_rows_are_those_the_worker_folds(room, lesson):

@@ -55,6 +55,9 @@ def observations(
     """
     parameters = _parameters(classroom_id, since, until, app_name)
     chunk: list[Observation] = []
+    with connection.cursor() as cursor:
+        # Nothing is read while a chunk is folded, at a low priority; the server would take that for a vanished host.
+        cursor.execute("SET tcp_user_timeout = 0")
     # psycopg's own cursor: with DEBUG, Django's takes no parameters for a COPY.
     with connection.cursor() as cursor, cursor.cursor.copy(_SELECT, parameters) as copy:
         for block in copy:
