@@ -87,6 +87,8 @@ SET_UP_ROOMS = 100
 IN_A_LESSON = dt.timedelta(seconds=15)
 # A room whose state could not be folded at all is built again from its rows, but not at once.
 BROKEN_FOR_S = 30.0
+# A worker that cannot read the tables asks for no partition for so long: each try takes rooms from the others, unsaved.
+STAYS_AWAY_S = 30.0
 # A room begins anew no more often: while one web process is ahead of another, it seems set back all the time.
 SET_BACK_EVERY_S = 600.0
 # A room whose row is locked rests for as long as it has been so: a tap has it for a moment, an import for a minute.
@@ -196,6 +198,7 @@ class Worker:
         except ProgrammingError:
             # Tables of another version, as before `migrate`. Each try renews the leases, as if the classes were tended.
             self.forget()
+            self._renewed_s = self._monotonic_s() + STAYS_AWAY_S
             ownership.release(self.name)
             raise
         except DatabaseError:

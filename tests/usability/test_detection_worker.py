@@ -79,6 +79,22 @@ def test_a_worker_that_was_started_before_migrate_keeps_no_class(room, monkeypat
     assert not DetectionWorker.objects.exists()
 
 
+def test_a_worker_that_cannot_read_the_tables_stays_away_for_a_while(room, monkeypatch):
+    """It asked for its share again at once: the others lost those classes every two seconds, before any was saved."""
+    clock = Clock(begin_of_lesson())
+    worker = worker_at(clock)
+    with monkeypatch.context() as before_migrate:
+        before_migrate.setattr("usability.worker.room_policies", Mock(side_effect=ProgrammingError))
+        with pytest.raises(ProgrammingError):
+            worker.step()
+
+    run_until(worker, clock, clock.now + dt.timedelta(seconds=25))
+    assert not DetectionWorker.objects.exists()
+
+    run_until(worker, clock, clock.now + dt.timedelta(seconds=10))
+    assert room.pk in worker.rooms
+
+
 def test_right_answers_raise_nothing(room):
     lesson = Lesson(room, begin_of_lesson())
     lesson.answers("p1", "+++++++++")
