@@ -583,6 +583,15 @@ def test_hint_rush_stops_with_an_answer_or_a_minute_later():
     assert signals_of(HINT_RUSH, without) == []
 
 
+@pytest.mark.parametrize(("at_s", "since_s"), [((10, 310, 610), []), ((10, 11, 610, 611, 612), [610])])
+def test_hint_rush_forgets_hints_of_minutes_ago_however_briefly_they_were_read(at_s, since_s):
+    pupil = Pupil()
+    for each in at_s:
+        pupil.does(each, "hint", duration_ms=1000)
+
+    assert [(signal.since_ms - START_MS) / 1000 for signal in signals_of(HINT_RUSH, pupil)] == since_s
+
+
 def test_hint_rush_is_strong_at_five():
     pupil = Pupil()
     for at_s in range(10, 15):

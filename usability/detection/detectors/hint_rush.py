@@ -2,7 +2,7 @@
 
 Rule: `hints` (3) hints in a row, each less than `fast_s` (3 s) after the one before (or, where the app says so,
 read for less than that: `duration_ms`). Five make it strong. An answer or a completion clears it, and so do
-`forget_s` (60 s) without another hint.
+`forget_s` (60 s) without another hint; after these the count begins anew.
 Source: 3 s a hint is Lumilo's limit for hunting the last hint (after Paquette, de Carvalho and Baker 2014).
 """
 
@@ -39,7 +39,7 @@ class HintRushState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class HintRush(Detector[HintRushState, HintRushParams]):
     name = "hint_rush"
-    version = 1
+    version = 2
     family = SignalFamily.GUESSING
     listens = frozenset({MetricType.HINT, MetricType.ANSWER, MetricType.COMPLETION})
     State = HintRushState
@@ -51,10 +51,9 @@ class HintRush(Detector[HintRushState, HintRushParams]):
         if observation.metric_type != MetricType.HINT:
             is_earlier = observation.at_ms < state.since_ms
             return (state, NOTHING) if is_earlier else self._ended(state, observation.at_ms)
-        took_ms = observation.duration_ms
-        if took_ms is None:
-            took_ms = observation.at_ms - state.last_ms
-        is_next = state.count > 0 and took_ms < params.fast_s * 1000
+        gap_ms = observation.at_ms - state.last_ms
+        took_ms = gap_ms if observation.duration_ms is None else observation.duration_ms
+        is_next = state.count > 0 and took_ms < params.fast_s * 1000 and gap_ms < params.forget_s * 1000
         after = HintRushState(
             count=state.count + 1 if is_next else 1,
             since_ms=state.since_ms if is_next else observation.at_ms,
