@@ -60,6 +60,12 @@ def test_hint_avoid_stops_with_another_item_and_is_forgotten():
     assert told(signals_of(HINT_AVOID, left, until_s=900))[-1] == (350.0, "cleared")
 
 
+def test_hint_avoid_is_not_dated_by_a_wrong_answer_from_before_a_break():
+    pupil = with_hints().answers("---", item="8").answers("--", from_s=700, item="8")
+
+    assert [signal.since_ms for signal in signals_of(HINT_AVOID, pupil)] == [START_MS + 700_000]
+
+
 def test_hint_avoid_knows_in_the_next_session_that_the_app_has_hints():
     state, _ = HINT_AVOID.advance(HINT_AVOID.start(), with_hints().observations[0], HINT_AVOID.Params())
 
@@ -87,6 +93,15 @@ def test_pace_drop_speaks_at_two_very_slow_answers_in_a_row():
     ]
     assert signals[0].since_ms == START_MS + 2_100_000 - 90_000
     assert signals[0].strength == Strength.WEAK
+
+
+@pytest.mark.parametrize(
+    ("took_s", "since_s"), [(100, 2700), (600, 2010)], ids=["a break", "at it all along"]
+)
+def test_pace_drop_is_not_dated_by_a_slow_answer_from_before_a_break(took_s, since_s):
+    pupil = paced([*USUAL, 90]).does(2800, "answer", duration_ms=took_s * 1000)
+
+    assert [signal.since_ms for signal in signals_of(PACE_DROP, pupil)] == [START_MS + since_s * 1000]
 
 
 @pytest.mark.parametrize(

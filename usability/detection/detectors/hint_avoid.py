@@ -4,6 +4,7 @@ Rule: at least `wrong` (3) wrong answers on the present item without a hint on i
 answers, taken as right before there were any, at most `low` (5) are right. It speaks only of a pupil who has
 opened a hint in this app before: an app without hints cannot be told from one whose hints are avoided. A hint, a
 right answer, a completion that has not failed or another item clears it, and so do `forget_s` (300 s) without an answer.
+A wrong answer from before such a break does not date the onset.
 Source: Lumilo's struggle detector says "not using hints" (Holstein, McLaren, Aleven 2018).
 """
 
@@ -43,7 +44,7 @@ class HintAvoidState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
     name = "hint_avoid"
-    version = 2
+    version = 3
     family = SignalFamily.GUESSING
     listens = frozenset({MetricType.ANSWER, MetricType.HINT, MetricType.COMPLETION})
     State = HintAvoidState
@@ -75,11 +76,12 @@ class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
             and state.wrong + 1 >= params.wrong
             and params.window - answers.count(False) <= params.low
         )
+        goes_on = state.wrong and at_ms - state.last_ms < params.forget_s * 1000
         after = msgspec.structs.replace(
             state,
             item=observation.item,
             wrong=state.wrong + 1,
-            since_ms=state.since_ms or at_ms,
+            since_ms=state.since_ms if goes_on else at_ms,
             last_ms=at_ms,
             ids=newest(state.ids, observation.id),
             is_raised=is_raised,

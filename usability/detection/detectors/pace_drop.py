@@ -6,7 +6,7 @@ at least `floor` (0.4, that is half as long again). Where the class is known to 
 its latest right answers with a `duration_ms`), that stands in place of the pupil's median: a hard item is slow for
 everybody. Raised at `times` (2) answers in a row with z >= `z` (2.5), once `warm_up` (8) answers are known; cleared by
 an answer with z < `z_clear` (1.5) and after `forget_s` (300 s) without an answer. Slow answers enter the baseline, so a
-pace that stays slow becomes the usual one.
+pace that stays slow becomes the usual one. A slow answer from before a break of `forget_s` does not date the onset.
 Source: median and MAD as robust baseline (Hampel 1974); "hesitates relative to usual" as in Domoscio's alerts.
 """
 
@@ -54,7 +54,7 @@ class PaceDropState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class PaceDrop(Detector[PaceDropState, PaceDropParams]):
     name = "pace_drop"
-    version = 3
+    version = 4
     family = SignalFamily.PACE
     listens = LISTENS
     State = PaceDropState
@@ -84,10 +84,12 @@ class PaceDrop(Detector[PaceDropState, PaceDropParams]):
             usual = max(usual, log(observation.item_usual_ms / 1000))
         z = (x - usual) / spread
         if z >= params.z:
+            began_ms = observation.at_ms - took_ms
+            goes_on = state.slow and began_ms - state.last_ms < params.forget_s * 1000
             after = msgspec.structs.replace(
                 after,
                 slow=state.slow + 1,
-                since_ms=state.since_ms if state.slow else observation.at_ms - took_ms,
+                since_ms=state.since_ms if goes_on else began_ms,
                 ids=newest(state.ids if state.slow else (), observation.id),
             )
             if not state.is_raised and after.slow < params.times:
