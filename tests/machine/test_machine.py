@@ -897,6 +897,17 @@ def test_a_deadline_that_moved_by_a_moment_is_not_due_before_it():
     assert deadlines.head(lambda kind, key: 11, 11) is None
 
 
+def test_deadlines_keep_their_order_when_what_is_over_is_dropped():
+    deadlines, held = Deadlines(), {"late": 900, "early": 5}
+    for key, due_ms in held.items():
+        deadlines.touch(DueKind.LOCK, key, due_ms)
+    for number in range(200):
+        deadlines.touch(DueKind.LOCK, f"k{number}", 1_000)
+        deadlines.touch(DueKind.LOCK, f"k{number}", None)
+
+    assert deadlines.head(lambda kind, key: held.get(key), 5) == (5, DueKind.LOCK, "early")
+
+
 def test_a_tick_looks_at_no_record_whose_time_has_not_come():
     """Else one tick puts right the deadlines of all that was ever renewed, and the member says nothing meanwhile."""
     deadlines = Deadlines()
@@ -933,3 +944,160 @@ def test_work_that_is_over_takes_no_memory_and_what_is_held_meanwhile_ends_in_ti
     assert list(wishes.machine.state.locks) == ["held"]
     wishes.wait(1_000)
     assert not wishes.machine.state.locks
+
+
+# Claims, sessions and locks where two rules meet
+
+
+def claim(wishes, name="ann"):
+    token = wishes.machine.state.session_named(name).lease_token
+    return wishes.ask(TaskClaim(session_name=name, lease_token=token)).value.grants[0]
+
+
+def queued(wishes, owner_id, wait_ms):
+    """The answer to a wait for lock k; asked again, how it ended."""
+    request_id = owner_id.encode().ljust(16)
+    wish = LockAcquire(request_id=request_id, lock_key="k", owner_id=owner_id, ttl_ms=9_000, wait_ms=wait_ms)
+    return wishes.ask(wish).value
+
+
+def test_progress_under_an_old_token_renews_no_later_claim():
+    wishes = Wishes()
+    token, _ = wishes.register("ann"), wishes.register("ben")
+    wishes.enqueue("t", claim_ttl_ms=1_000)
+    progress = (commands.TaskProgress(task_id="t", claim_token=claim(wishes).claim_token, percent=50),)
+    wishes.wait(2_000)
+    granted = claim(wishes, "ben")
+    wishes.wait(500)
+
+    wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token, progress=progress))
+
+    assert wishes.machine.state.tasks["t"].claim.expires_ms == granted.expires_ms
+
+
+@pytest.mark.parametrize(("ttl_ms", "timeout_ms"), [(5_000, 60_000), (60_000, 5_000)])
+def test_a_claim_lasts_the_shorter_of_its_time_and_the_attempts(ttl_ms, timeout_ms):
+    wishes = Wishes()
+    wishes.register("ann")
+    wishes.enqueue("t", claim_ttl_ms=ttl_ms, timeout_ms=timeout_ms)
+
+    granted = claim(wishes)
+    renewed = wishes.ask(commands.TaskRenew(task_id="t", claim_token=granted.claim_token)).value
+
+    assert granted.ttl_ms == renewed.ttl_ms == 5_000
+
+
+def busy_cluster():
+    wishes = Wishes()
+    wishes.register("ann")
+    wishes.enqueue("t", lesson_id="L")
+    claim(wishes)
+    wishes.ask(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=60_000))
+    queued(wishes, "ben", 1_000)
+    return wishes
+
+
+def test_a_new_term_prolongs_a_wait_and_neither_limits_an_attempt_nor_lets_a_renewal_shorten_it():
+    wishes = busy_cluster()
+
+    wishes.ask(Tick(elapsed_ms=2_000, term=1))
+
+    check_invariants(wishes.machine.state)
+    assert queued(wishes, "ben", 1_000).state == "queued"
+    token = wishes.machine.state.tasks["t"].claim.token
+    assert wishes.ask(commands.TaskRenew(task_id="t", claim_token=token)).value.ttl_ms == 628_000
+
+
+@pytest.mark.parametrize("wish", [Tick(elapsed_ms=0, term=1), commands.LessonDelete(lesson_id="L")])
+def test_what_changes_many_records_at_once_is_not_in_a_snapshot_begun_before(wish):
+    wishes = busy_cluster()
+    whole, capture = wishes.machine.snapshot(), wishes.machine.capture()
+
+    wishes.ask(wish)
+
+    assert b"".join(capture) == whole != wishes.machine.snapshot()
+
+
+@pytest.mark.parametrize(
+    "wish",
+    [
+        commands.PolicySet(policy=Policy(heartbeat_interval_ms=1_000)),
+        LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000),
+    ],
+)
+def test_a_deadline_that_comes_nearer_is_due_as_at_a_restored_member(wish):
+    wishes = Wishes()
+    wishes.register("ann")
+    wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=60_000))
+
+    wishes.ask(wish)
+
+    check_invariants(wishes.machine.state)
+
+
+def test_a_lock_goes_to_the_first_who_still_waits_though_no_tick_has_come_to_it():
+    wishes = Wishes(max_expiries_per_tick=1)
+    wishes.ask(LockAcquire(lock_key="before", owner_id="o", ttl_ms=1))
+    wishes.ask(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=500))
+    queued(wishes, "ben", 1_000)
+    queued(wishes, "cay", 60_000)
+    wishes.ask(Tick(elapsed_ms=2_000, term=0))
+
+    assert queued(wishes, "dan", 60_000).state == "queued"
+    wishes.ask(Tick(elapsed_ms=0, term=0))
+
+    assert [queued(wishes, name, 1).state for name in ("ben", "cay", "dan")] == ["expired", "held", "queued"]
+
+
+def test_a_session_that_leaves_ends_its_own_wait_and_not_the_one_before_it():
+    wishes = busy_cluster()
+    wishes.register("cay")
+    queued(wishes, "cay", 1_000)
+
+    wishes.ask(commands.SessionDeregister(session_name="cay"))
+
+    assert [queued(wishes, name, 1).state for name in ("ben", "cay")] == ["queued", "expired"]
+
+
+def test_a_failed_session_does_not_free_itself_and_who_resumes_it_clears_its_failures():
+    wishes = Wishes(failure_threshold=1)
+    token = wishes.register("ann")
+    wishes.enqueue("t")
+    wishes.ask(TaskFail(task_id="t", claim_token=claim(wishes).claim_token))
+    session = wishes.machine.state.sessions["id-ann"]
+
+    wishes.register("ann", lease_token=token)
+    wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token, status=SessionStatus.PAUSED))
+    assert (session.status, session.consecutive_failures) == (SessionStatus.FAILED, 1)
+
+    wishes.ask(commands.SessionTransition(session_name="ann", to=SessionStatus.IDLE))
+    assert (session.status, session.consecutive_failures) == (SessionStatus.IDLE, 0)
+
+
+def test_a_session_is_what_its_latest_owner_last_said():
+    wishes = Wishes()
+    wishes.register("ann", user="first")
+    wishes.ask(commands.SessionDeregister(session_name="ann"))
+
+    wishes.register("ann", user="second", tier="manager")
+    wishes.ask(commands.SessionUpdate(session_name="ann", capabilities=("gpu",), accepts_push=True))
+
+    ann = wishes.machine.state.sessions["id-ann"]
+    assert (ann.user, ann.tier, ann.capabilities, ann.accepts_push) == ("second", "manager", ("gpu",), True)
+
+
+def test_a_lesson_or_task_that_is_deleted_takes_nothing_of_another_along():
+    wishes = Wishes()
+    wishes.register("ann", lesson_id="M")
+    for task_id in ("L1", "M1", "M2", "M3"):
+        wishes.enqueue(task_id, lesson_id=task_id[0])
+        wishes.ask(TaskComplete(task_id=task_id, claim_token=claim(wishes).claim_token))
+    wishes.enqueue("M4", lesson_id="M")
+    state = wishes.machine.state
+
+    wishes.apply(commands.LessonDelete(lesson_id="L"), *[commands.TaskDelete(task_id="M1")] * 2)
+
+    assert [final.lesson_id for final in state.finals.values()] == ["", "M", "M"]
+    assert (state.lessons["M"].tasks_total, state.lessons["M"].tasks_completed) == (3, 2)
+    assert state.sessions["id-ann"].lesson_id == state.tasks["M4"].spec.lesson_id == "M"
+    assert list(state.affinities["id-ann"]) == ["M"]

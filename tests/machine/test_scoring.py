@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from coordination.machine import commands, scoring
 from coordination.machine.commands import AffinitySet, SessionTransition, TaskAssign, TaskClaim, TimeWindow
 from coordination.machine.kinds import RejectionCode, SessionStatus
 from coordination.machine.policy import Policy
-from coordination.machine.queue import Queue
+from coordination.machine.queue import LaneFilter, Queue
 from coordination.machine.state import Affinity
 from tests.machine.wishes import STAMP_MS, Wishes
 
@@ -318,3 +320,39 @@ def test_a_claim_of_many_is_given_the_last_task_of_its_kind_once():
     grants = wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=3)).value.grants
 
     assert [grant.task_id for grant in grants] == ["t1", "t2"]
+
+
+def test_a_claim_is_given_what_fits_as_it_was_last_changed():
+    wishes = Wishes()
+    token = wishes.register("ann")
+    wishes.enqueue("hers but beyond her", target_session="ann", required_capabilities=("gpu",))
+    wishes.enqueue("of another type", task_type="read")
+    for task_id in ("given away", "old", "urgent"):
+        wishes.enqueue(task_id)
+    wishes.ask(commands.TaskUpdate(task_id="given away", target_session="ben"))
+    wishes.ask(commands.TaskUpdate(task_id="urgent", priority=1))
+
+    answer = wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=5, task_types=("work",)))
+
+    assert [grant.task_id for grant in answer.value.grants] == ["urgent", "old"]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_queue_gives_what_sorting_would_whatever_its_history(seed):
+    """A restored member has another history, and must grant the same."""
+    chance, queue, expected, bonus_ms = random.Random(seed), Queue(), {}, {"L": 3, "M": 1}
+    queue.add("anchor", commands.TaskSpec(task_type="a"), -9, 0)
+    for number in range(1, 700):
+        task_id, order_ms = f"t{chance.randrange(60)}", chance.randrange(9)
+        lesson_id = chance.choice(["", "L", "M"])
+        queue.discard(task_id)
+        spec = commands.TaskSpec(task_type=chance.choice("ab"), lesson_id=lesson_id)
+        queue.add(task_id, spec, order_ms, number)
+        expected[task_id] = (order_ms - bonus_ms.get(lesson_id, 0), order_ms, number)
+
+    given = []
+    for task_id, _ in queue.in_order(LaneFilter("ann", "", (), ()), bonus_ms):
+        given.append(task_id)
+        queue.discard(task_id)
+
+    assert given == ["anchor", *sorted(expected, key=expected.get)]
