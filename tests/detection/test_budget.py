@@ -143,6 +143,7 @@ def test_quiet_hours_are_local():
 
     assert not is_quiet(MONDAY_NOON, hours, 0)
     assert is_quiet(MONDAY_NOON, hours, 120)
+    assert not is_quiet(MONDAY_NOON + 86_400_000, hours, 120), "Tuesday has none"
 
 
 def test_no_burst_means_that_only_help_and_critical_interrupt():

@@ -319,6 +319,14 @@ def test_items_of_two_apps_are_two_items_though_they_have_one_name(in_each, card
     assert len({card.id for card in state.cards.values()}) == len(cards)
 
 
+@pytest.mark.parametrize(("earlier_s", "cards"), [(250, 1), (400, 0)])
+def test_a_signal_of_more_than_five_minutes_ago_makes_no_card(earlier_s, cards):
+    lasting = from_dict({"detectors": {"error_streak": {"forget_s": 900}}})
+    early = Pupil().answers("---", from_s=100 - earlier_s, item="7").does(125 - earlier_s, "blur")
+
+    assert len(run(early, *stuck(3), until_s=150, profile=lasting)[0].cards) == cards
+
+
 def test_only_enrolled_pupils_count_as_active_where_there_is_a_roster():
     pupils = [*stuck(4), *working(20)]
 

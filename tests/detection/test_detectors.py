@@ -598,6 +598,7 @@ def test_hint_rush_is_strong_at_five():
         pupil.does(at_s, "hint")
 
     assert signals_of(HINT_RUSH, pupil)[-1].strength == Strength.STRONG
+    assert signals_of(HINT_RUSH, pupil)[-2].strength == Strength.WARN
 
 
 @pytest.mark.parametrize(

@@ -72,6 +72,18 @@ def test_the_clock_of_the_hold_starts_again_after_a_condition_has_cleared():
     assert told == [(55.0, "opened", "medium")]
 
 
+def test_the_hold_goes_on_when_one_condition_takes_over_from_another():
+    told = play(signal(10), signal(20, name="other"), signal(21, raised=False), until_s=40)
+
+    assert told == [(35.0, "opened", "medium")]
+
+
+def test_what_gets_worse_only_after_the_cooldown_does_not_wait_for_that():
+    told = play(signal(0), signal(50, raised=False), signal(300), until_s=400)
+
+    assert told[-1][:2] == (360.0, "opened")
+
+
 def test_severity_grows_at_the_persistence_steps_and_never_skips_a_notice():
     assert play(signal(0, strength=Strength.STRONG), until_s=3600) == [
         (25.0, "opened", "high"),
@@ -302,6 +314,47 @@ def test_leaving_ends_what_was_open_but_not_a_request_for_help():
     closed = {each.episode.family: each.episode for each in decisions if isinstance(each, EpisodeClosed)}
     assert closed[ACCURACY].closed_by == "left"
     assert SignalFamily.HELP not in closed
+
+
+def test_who_has_left_is_not_missed_again_and_a_request_for_help_still_ends_in_its_time():
+    soon = from_dict({"episodes": {"left_s": 300}})
+
+    _, decisions = run(Pupil().does(5, "help_request").does(10, "blur"), until_s=3000, profile=soon)
+
+    assert story(decisions, SignalFamily.AWAY)[-1][:2] == (310.0, "EpisodeClosed")
+    assert story(decisions, SignalFamily.HELP)[-1][:2] == (905.0, "EpisodeClosed")
+
+
+def test_who_comes_back_after_leaving_is_told_of_and_leaves_again():
+    pupil = Pupil().does(10, "blur").does(2000, "click").does(2010, "blur")
+
+    _, decisions = run(pupil, until_s=4000)
+
+    closed = [each.episode for each in decisions if isinstance(each, EpisodeClosed)]
+    assert [(each.closed_by, each.closed_ms - START_MS) for each in closed] == [
+        ("left", 910_000),
+        ("left", 2_910_000),
+    ]
+
+
+def test_a_struggle_outlasts_work_in_another_app():
+    pupil = Pupil().answers("-----")
+
+    _, decisions = run(pupil, Pupil(app_name="reading").does(60, "click"), until_s=100)
+
+    assert story(decisions, ACCURACY)[-1][1] != "EpisodeClosed"
+
+
+def test_tries_at_a_skill_reach_an_episode_and_are_forgotten_in_time():
+    _, decisions = run(Pupil().answers("+-" * 5, skill="fractions"), until_s=800)
+
+    (closed,) = [
+        each.episode
+        for each in decisions
+        if isinstance(each, EpisodeClosed)
+        and "wheel_spinning" in [one.detector for one in each.episode.findings]
+    ]
+    assert (closed.closed_by, closed.closed_ms) == ("evidence", START_MS + 400_000)
 
 
 def test_a_profile_changes_the_hold_and_the_cooldown():

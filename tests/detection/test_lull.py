@@ -82,6 +82,12 @@ def test_the_last_ones_at_a_quiz_are_told_until_they_leave_whatever_those_do_who
     assert {each.episode.closed_by for each in decisions if isinstance(each, EpisodeClosed)} == {"left"}
 
 
+def test_who_has_closed_the_app_is_not_excused_by_those_who_are_done():
+    pupils = [*looking_away(at_work(1)), *answering(20, STOP_S, name="done")]
+
+    assert told_of(run(*pupils, until_s=STOP_S + 300)[1]) == {"pupil-0"}
+
+
 def test_a_class_that_stops_at_a_wrong_answer_is_stuck_and_gets_its_card():
     stuck = [pupil.does(STOP_S + 15, "answer", 0, item="7") for pupil in at_work(16)]
 
@@ -181,6 +187,12 @@ def test_an_app_that_is_closed_outside_a_lesson_stays_information(others, graves
     _, decisions = run(*pupils, until_s=STOP_S + 800, roster=roster)
 
     assert story(decisions)[-1][2] == gravest
+
+
+def test_who_sits_idle_outside_a_lesson_is_a_warning_all_the_same():
+    roster = frozenset(f"pupil-{index}" for index in range(24))
+
+    assert warned_of(run(*at_work(1), until_s=STOP_S + 400, roster=roster)[1]) == {"pupil-0"}
 
 
 def test_a_profile_can_have_every_absence_told():
