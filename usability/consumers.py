@@ -139,10 +139,8 @@ class ClassroomConsumer(Socket):
         self._cursor = max(self._cursor, news.known.cursor)
         for seat in news.seats:
             await self.say({"type": "student", "cursor": self._cursor, "student": seat_json(seat)})
-        if news.snapshot is not None:
-            await self.say(
-                {"type": "snapshot", "cursor": self._cursor, "snapshot": snapshot_json(news.snapshot)}
-            )
+        for row in news.snapshots:
+            await self.say({"type": "snapshot", "cursor": self._cursor, "snapshot": snapshot_json(row)})
         if self._is_page and self._watch is not None:
             await self._beat(is_polling=self._watch.is_polling)
 

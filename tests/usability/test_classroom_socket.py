@@ -16,10 +16,11 @@ from channels.testing import WebsocketCommunicator
 from django.db import Error as DatabaseError
 from django.db import transaction
 from django.test import Client
+from django.utils import timezone
 
 from gaia_site.background import Folded
 from tests.cluster import test_database_url
-from usability import consumers, push, services, watching
+from usability import consumers, push, services, snapshots, watching
 from usability.models import Classroom, ClassroomTeacher, TeacherDashboardAlert
 from usability.selectors.signals import alerts_after
 from usability.selectors.watch import news_of_alerts
@@ -118,6 +119,21 @@ async def test_it_tells_of_a_new_alert_and_of_its_change(room, alice, raised, al
     assert (changed["type"], changed["alert"]["state"]) == ("alert.updated", "helping")
     assert changed["alert"]["helpers"] == ["Alice"]
     assert changed["cursor"] > new["cursor"]
+
+
+async def test_it_tells_the_snapshot_of_each_app(room, alices_key):
+    @transaction.atomic
+    def take() -> None:
+        for app_name in ("maths", "reading"):
+            snapshots.take_snapshot(room, app_name, *snapshots.window_before(timezone.now()))
+        push.hint_after_commit(room.pk, 0)
+
+    async with Socket(room.pk, alices_key) as socket:
+        await socket.next("hello")
+        await in_thread(take)
+        told = [await socket.next("snapshot"), await socket.next("snapshot")]
+
+    assert [one["snapshot"]["app_name"] for one in told] == ["maths", "reading"]
 
 
 async def test_a_reconnected_client_misses_nothing_and_sees_nothing_twice(room, raised, alices_key):

@@ -404,8 +404,8 @@ def test_a_snapshot_is_news_when_it_is_taken_and_not_looked_for_when_a_class_has
     (after,) = news_of_seats([before.known], now=now)
     (again,) = news_of_seats([after.known], now=now)
 
-    assert before.known.snapshot_id is None
-    assert (after.snapshot, again.snapshot) == (fresh, None)
+    assert before.known.snapshot_ids == frozenset()
+    assert (after.snapshots, again.snapshots) == ((fresh,), ())
 
 
 # ---------------------------------------------------------------- trends, apps

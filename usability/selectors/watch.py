@@ -28,12 +28,12 @@ SNAPSHOT_IS_NEWS = dt.timedelta(minutes=15)
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """What has been read of a classroom: its alerts up to `cursor`, its seats by pseudonym, its newest snapshot."""
+    """What has been read of a classroom: its alerts up to `cursor`, its seats by pseudonym, each app's last snapshot."""
 
     classroom_id: uuid.UUID
     cursor: int = 0
     seats: Mapping[str, Seat] = field(default_factory=dict)
-    snapshot_id: uuid.UUID | None = None
+    snapshot_ids: frozenset[uuid.UUID] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,12 +44,12 @@ class News:
     changes: tuple[AlertChange, ...] = ()
     has_more: bool = False
     seats: tuple[Seat, ...] = ()
-    snapshot: ClassroomMetricsSnapshot | None = None
+    snapshots: tuple[ClassroomMetricsSnapshot, ...] = ()
 
     @property
     def is_empty(self) -> bool:
         """Whether there is nothing to tell."""
-        return not (self.changes or self.seats or self.snapshot)
+        return not (self.changes or self.seats or self.snapshots)
 
 
 def news_of_alerts(classes: Sequence[Known]) -> list[News]:
@@ -66,17 +66,19 @@ def news_of_alerts(classes: Sequence[Known]) -> list[News]:
 
 
 def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -> list[News]:
-    """The seats that have changed in each, and its new snapshot, by four queries. A first reading reports none."""
+    """The seats that have changed in each, and its new snapshots, by four queries. A first reading reports none."""
     now = now or timezone.now()
     keys = {known.classroom_id for known in classes}
     seats = _seats(keys, now)
     recent = ClassroomMetricsSnapshot.objects.filter(
         classroom_id__in=keys, window_end__gt=now - SNAPSHOT_IS_NEWS
     )
+    snapshots: dict[uuid.UUID, list[ClassroomMetricsSnapshot]] = {key: [] for key in keys}
     # By the window first: a kept plan for the highest id goes down all ids where there is no recent one.
-    newest = recent.order_by("classroom_id", "-window_end", "-id").distinct("classroom_id")
-    snapshots = {row.classroom_id: row for row in newest}
-    return [_changed_seats(one, seats[one.classroom_id], snapshots.get(one.classroom_id)) for one in classes]
+    newest_first = recent.order_by("classroom_id", "app_name", "-window_end", "-id")
+    for row in newest_first.distinct("classroom_id", "app_name"):
+        snapshots[row.classroom_id].append(row)
+    return [_changed_seats(one, seats[one.classroom_id], snapshots[one.classroom_id]) for one in classes]
 
 
 def _changed_alerts(known: Known, newest: int) -> News:
@@ -88,12 +90,11 @@ def _changed_alerts(known: Known, newest: int) -> News:
     return News(replace(known, cursor=told if has_more else max(newest, told)), changes, has_more)
 
 
-def _changed_seats(known: Known, seats: dict[str, Seat], snapshot: ClassroomMetricsSnapshot | None) -> News:
-    snapshot_id = snapshot.pk if snapshot else None
+def _changed_seats(known: Known, seats: dict[str, Seat], snapshots: list[ClassroomMetricsSnapshot]) -> News:
     return News(
-        known=replace(known, seats=seats, snapshot_id=snapshot_id),
+        known=replace(known, seats=seats, snapshot_ids=frozenset(row.pk for row in snapshots)),
         seats=tuple(seat for key, seat in seats.items() if known.seats and known.seats.get(key) != seat),
-        snapshot=snapshot if snapshot_id != known.snapshot_id and known.seats else None,
+        snapshots=tuple(row for row in snapshots if known.seats and row.pk not in known.snapshot_ids),
     )
 
 
