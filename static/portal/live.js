@@ -319,6 +319,7 @@ const cardsOf = (some) => new Set(some.flatMap((call) => call.card ?? []));
 function connect() {
   clearTimeout(nextAttempt);
   socket?.close();
+  early.clear(); // the new socket tells them again, but for those that a failover has lost
   socketCursor = Number(cursor);
   heardAt = Date.now();
   const scheme = location.protocol === "https:" ? "wss" : "ws";

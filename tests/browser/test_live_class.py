@@ -170,6 +170,21 @@ def test_a_card_stays_in_an_older_picture_though_its_alert_has_changed_again(
     expect(card).to_be_visible()
 
 
+def test_a_card_goes_whose_alert_a_failover_has_lost(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    page.route("**/fragment/", lambda one: one.abort())
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+
+    with psycopg.connect(demo.database_url) as connection:
+        where = [demo.classroom_id]
+        connection.execute("DELETE FROM usability_helprequest WHERE classroom_id = %s", where)
+        connection.execute("DELETE FROM teacher_dashboard_alerts WHERE classroom_id = %s", where)
+        connection.execute("UPDATE usability_classroom SET alert_seq = 0 WHERE id = %s", where)
+    page.unroute("**/fragment/")
+
+    expect(card).to_be_hidden()
+
+
 def test_a_graver_card_does_not_hide_that_somebody_is_on_the_way(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
