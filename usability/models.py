@@ -7,7 +7,7 @@ portal, the admin or the API asks has an index.
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from django.conf import settings
 from django.core.validators import RegexValidator
@@ -44,6 +44,9 @@ valid_id = RegexValidator(ID_PATTERN, "Only letters, digits and . _ : / - are al
 valid_seat = RegexValidator(SEAT_PATTERN, "A seat is a column letter and a row number, such as C2.")
 
 USER = settings.AUTH_USER_MODEL
+
+# A request for help that has raised no alert by then, as one that came late, runs out as its alert would have.
+HELP_RUNS_OUT = timedelta(minutes=15)
 
 
 def _one_of(field: str, choices: type[models.TextChoices], name: str) -> models.CheckConstraint:
@@ -640,7 +643,8 @@ class HelpRequest(models.Model):
         if self.done_at is not None:
             return False
         if self.alert is None:
-            return self.classroom_id is None or not settings.GAIA.frustration_detection_enabled
+            is_over = timezone.now() - self.requested_at > HELP_RUNS_OUT
+            return is_over or self.classroom_id is None or not settings.GAIA.frustration_detection_enabled
         has_ended_alone = not self.alert.is_open and self.alert.closed_by_id is None
         return has_ended_alone and self.alert.helping_at is None and not self.alert.interventions.exists()
 

@@ -602,6 +602,18 @@ def test_a_request_that_reaches_no_teacher_is_unanswered(
     assert told == {"state": "sent", "unanswered": True}
 
 
+@pytest.mark.parametrize(("minutes", "more"), [(12, {}), (16, {"unanswered": True})])
+def test_a_request_that_came_too_late_for_an_alert_runs_out_too(
+    world: World, minutes: int, more: dict
+) -> None:
+    asked_at = timezone.now() - dt.timedelta(minutes=minutes)
+    recorded("ada", metric_type="help_request", metric_value=1, timestamp=asked_at.isoformat())
+
+    told = world.app("GET", f"help-requests/{HelpRequest.objects.get().pk}").json()
+
+    assert told == {"state": "sent", **more}
+
+
 def test_an_app_sees_its_health(world: World) -> None:
     hour = NOW.replace(minute=0, second=0, microsecond=0)
     for measure, label, count in (
