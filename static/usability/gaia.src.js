@@ -46,7 +46,7 @@
   const newId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
   const warn = (...words) => console.warn("GAIA:", ...words);
   const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
-  const closest = (node, selector) => (node && node.closest ? node.closest(selector) : null);
+  const closest = (node, selector) => node?.closest?.(selector);
 
   function isId(value) { return typeof value === "string" && /^[\w.:/-]{1,100}$/.test(value); }
   function isFlag(value) { return typeof value === "boolean"; }
@@ -396,6 +396,7 @@
       // What happens inside a shadow tree cannot be observed from here.
       if (event.composedPath()[0] === target) dead(target, where, latest);
     });
+    listen(document, "scroll", () => { recent = []; }); // who leafs through a list by its arrow is not angry
     listen(document, "scroll submit play", answered);
     listen(document, "focusin", () => { if (latest && performance.now() - latest.at < ERROR_MS) answered(); });
     listen(document, "selectionchange", () => { if (getSelection().type === "Range") answered(); });

@@ -171,9 +171,9 @@ def until(page: Page, expression: str, within_s: float = 15) -> None:
         page.wait_for_timeout(50)
 
 
-def click_in_time(page: Page, x: float, y: float, *, times: int, apart_ms: int) -> None:
+def click_in_time(page: Page, x: float, y: float, *, times: int, apart_ms: int, began_s: float = 0) -> None:
     """Clicks whose events say that they are so far apart, however long the machine takes for each."""
-    browser, began_s = page.context.new_cdp_session(page), time.time()
+    browser, began_s = page.context.new_cdp_session(page), began_s or time.time()
     for number in range(times):
         at = {"x": x, "y": y, "timestamp": began_s + number * apart_ms / 1000}
         for kind in ("mousePressed", "mouseReleased"):

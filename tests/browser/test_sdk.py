@@ -370,6 +370,14 @@ def apart(page: Page) -> None:
         page.mouse.click(*middle(page, selector))
 
 
+def leafing(page: Page) -> None:
+    """Three clicks in one place, each of which scrolls the page before the next comes."""
+    at, began_s = middle(page, "#nothing"), time.time()
+    for number in range(3):
+        click_in_time(page, *at, times=1, apart_ms=0, began_s=began_s + number / 10)
+        page.evaluate("new Promise((done) => { onscroll = () => done(); scrollBy(0, 1); })")
+
+
 def by_itself(page: Page) -> None:
     page.evaluate("setTimeout(() => { throw new Error('by itself') }, 0)")
 
@@ -387,6 +395,7 @@ RAGE: dict[str, tuple[Act, int]] = {
     "two": (clicks("#nothing", 2), 0),
     "slow ones": (clicks("#nothing", 3, 700), 0),
     "far from each other": (apart, 0),
+    "while the page scrolls": (leafing, 0),
     "next": (clicks("#next", 4), 0),
     "plus": (clicks("#plus", 4), 0),
     "a label that says previous": (clicks("#labelled", 4), 0),
