@@ -93,6 +93,14 @@ def test_an_undo_that_is_too_late_for_noted_help_does_not_take_back_its_visit(al
     assert alert.helping_at == set_out
 
 
+def test_a_visit_is_not_taken_back_once_its_intervention_is_recorded(alice, alert):
+    services.on_my_way(alert.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=2))
+    services.record_intervention(alert.pk, who=alice, kind="hinted")
+
+    with pytest.raises(Conflict):
+        services.undo(alert.pk, who=alice)
+
+
 def test_nobody_is_asked_when_help_would_no_longer_count_from_the_visit(as_alice, alice, classroom, alert):
     services.on_my_way(alert.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=11))
     ends(alert)

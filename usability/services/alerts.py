@@ -230,7 +230,8 @@ def undo(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherD
         steps = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id")
         step, me = steps.first(), getattr(person(who), "pk", None)
         is_mine = step is not None and step.actor_id == me
-        is_still_going = is_mine and step.verb == AlertVerb.ON_MY_WAY and alert.closed_by_id is None
+        is_visit = is_mine and step.verb == AlertVerb.ON_MY_WAY
+        is_still_going = is_visit and alert.closed_by_id is None and not _is_noted(step)
         set_out = steps.filter(verb=AlertVerb.ON_MY_WAY, actor=me, at=alert.helping_at).last()
         if is_still_going or (is_mine and now - step.at <= UNDO_WITHIN + UNDO_GRACE):
             _put_back(alert, step, seq)
