@@ -101,6 +101,15 @@ def test_a_visit_is_not_taken_back_once_its_intervention_is_recorded(alice, aler
         services.undo(alert.pk, who=alice)
 
 
+def test_a_co_teacher_who_came_second_can_go_when_the_first_does_not(alice, bob, alert):
+    services.on_my_way(alert.pk, who=alice)
+    services.acknowledge_alert(alert.pk, who=bob)
+    services.on_my_way(alert.pk, who=bob)
+    services.undo(alert.pk, who=alice)
+
+    assert services.on_my_way(alert.pk, who=bob).helping_by == bob
+
+
 def test_nobody_is_asked_when_help_would_no_longer_count_from_the_visit(as_alice, alice, classroom, alert):
     services.on_my_way(alert.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=11))
     ends(alert)

@@ -379,6 +379,8 @@ def _locked(alert_id: uuid.UUID) -> TeacherDashboardAlert:
 
 def _is_repeat(alert: TeacherDashboardAlert, verb: AlertVerb, who: Any, note: str) -> bool:
     """Whether the last step was this very one: what a tap sent twice looks like. An alert that is new came back."""
+    if verb == AlertVerb.ON_MY_WAY and alert.is_open:
+        return alert.state == AlertState.HELPING  # not by the last step: a visit may be called off beneath it
     last = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id").first()
     if last is None or last.verb != verb or verb == AlertVerb.SNOOZE or alert.state == AlertState.NEW:
         return False
