@@ -16,6 +16,7 @@ const DEAD_MS = 60000; // and only now takes another socket, which costs a busy 
 const LIVE_AGE_S = 5;
 const ASIDE_MS = 15000; // who has not moved for so long has put the tablet down: the list goes on
 const TAPPED_MS = 2000; // a finger that has left may come down again
+const DOUBLE_MS = 500; // two taps so close are one
 const SAID_MS = 10000;
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
 const LIT = { boxShadow: ["0 0 0 0 transparent", "0 0 0 6px var(--focus)", "0 0 0 0 transparent"] };
@@ -53,6 +54,7 @@ const unlit = new Set(); // cards that have called and wait behind a frozen list
 let touching = null; // the kind of pointer that is over the list, or touched it last
 let movedAt = 0; // when a finger, the pointer or a key was used last
 let tapped = null; // the card whose button was pressed last: it alone changes while the list is frozen
+let helpedAt = -Infinity; // when *I helped* was tapped last among the rest, by the clock of events
 const early = new Map(); // by alert: its last message, until a picture knows of it
 
 // ---- freshness: the age counts up by itself, so a frozen page shows
@@ -367,6 +369,13 @@ pill.addEventListener("click", (event) => {
 function letGo() {
   if (held && !frozen()) release(held);
 }
+
+// Who was helped goes to the end of the list at once: the second half of a double tap would be about the next pupil.
+document.getElementById("rest").addEventListener("click", (event) => {
+  if (!event.target.closest("button")) return;
+  if (event.timeStamp - helpedAt < DOUBLE_MS) { event.preventDefault(); event.stopPropagation(); }
+  else helpedAt = event.timeStamp;
+}, { capture: true });
 
 // ---- actions: htmx posts the form, the answer is a toast; then the picture is fetched at once
 

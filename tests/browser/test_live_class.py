@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from urllib.parse import urlsplit
@@ -12,6 +13,7 @@ import pytest
 from playwright.sync_api import Browser, Locator, Page, Route, WebSocketRoute, expect
 
 from tests.browser.conftest import Demo, signed_in
+from tests.browser.pages import click_in_time
 
 SECONDS = 1000
 IS_CUT = "(one) => one.scrollWidth > one.clientWidth || one.scrollHeight > one.clientHeight"
@@ -296,6 +298,23 @@ def test_help_without_a_signal_is_noted_by_one_tap_and_undone_by_another(teacher
 
     page.get_by_role("button", name="Undo").click()
     expect(names.first).to_have_text(name)
+
+
+def test_a_double_tap_notes_no_help_for_the_pupil_who_moves_up(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    names, button = page.locator("#rest .strong"), page.locator("#rest button").first
+    name, asked = names.first.inner_text(), []
+    page.on("request", lambda one: asked.append(one.url))
+    button.scroll_into_view_if_needed()
+    box, began_s = button.bounding_box(), time.time()
+
+    for after_s in (0, 0.2):
+        click_in_time(page, box["x"] + 20, box["y"] + 20, times=1, apart_ms=0, began_s=began_s + after_s)
+        expect(names.first).not_to_have_text(name)
+    page.get_by_role("button", name="Undo").first.click()
+
+    expect(names.first).to_have_text(name)
+    assert sum("/helped/" in url for url in asked) == 2  # the tap and its undo
 
 
 def test_the_focus_stays_with_the_pupil_whose_signal_ends_in_a_visit(teacher: Page, demo: Demo) -> None:
