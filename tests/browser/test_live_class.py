@@ -905,6 +905,12 @@ def test_a_phone_shows_every_count(teacher: Page, demo: Demo) -> None:
     assert all(one["x"] + one["width"] <= tally["x"] + tally["width"] for one in counts)
 
 
+def test_on_a_small_phone_the_rest_stays_within_its_card(teacher: Page, demo: Demo) -> None:
+    teacher.set_viewport_size({"width": 320, "height": 640})
+
+    assert not opened(teacher, demo).locator("#rest ul").evaluate(IS_CUT)
+
+
 def test_a_phone_cuts_neither_names_nor_minutes_on_the_seats(teacher: Page, demo: Demo) -> None:
     teacher.set_viewport_size({"width": 390, "height": 844})
     page = opened(teacher, demo)
