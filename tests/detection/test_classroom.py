@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.detection.lesson import START_MS, Pupil, observed, run, story
-from usability.detection import classroom, engine
+from usability.detection import class_stuck, classroom, engine
 from usability.detection.classroom import (
     AppHealth,
     ClassStuckClosed,
@@ -325,6 +325,18 @@ def test_a_signal_of_more_than_five_minutes_ago_makes_no_card(earlier_s, cards):
     early = Pupil().answers("---", from_s=100 - earlier_s, item="7").does(125 - earlier_s, "blur")
 
     assert len(run(early, *stuck(3), until_s=150, profile=lasting)[0].cards) == cards
+
+
+def test_only_families_that_speak_of_the_work_count_towards_a_card():
+    """Asked directly: so far no detector of another family names an item."""
+    (desk,) = run(*stuck(1), until_s=150)[0].desks.values()
+    signal = engine.raised_signals(desk.student)[0]
+
+    left_out = {
+        one for one in SignalFamily if not class_stuck.counts(msgspec.structs.replace(signal, family=one))
+    }
+
+    assert left_out == {"away", "rating", "app_health", "recovery", "reference"}
 
 
 def test_only_enrolled_pupils_count_as_active_where_there_is_a_roster():

@@ -288,6 +288,16 @@ def test_hesitation_grows_with_repetition_and_length():
     )
 
 
+def test_hesitation_is_strong_from_the_fourth_pause():
+    pupil = Pupil()
+    for at_s in (100, 150, 200, 250):
+        pupil.does(at_s, "hesitation", 40)
+
+    strengths = [signal.strength for signal in signals_of(HESITATION, pupil)]
+
+    assert strengths == [Strength.WEAK, Strength.WARN, Strength.WARN, Strength.STRONG]
+
+
 def test_hesitation_holds_since_the_pause_it_began_with_and_not_since_one_that_was_over():
     at_once = Pupil().does(100, "hesitation", 40).does(150, "hesitation", 40)
     after_work = Pupil().does(100, "hesitation", 40).does(250, "hesitation", 40)

@@ -1,0 +1,41 @@
+"""A waiting claim stays out of the log while `finds_nothing` says so: it must say what the claim would answer."""
+
+from __future__ import annotations
+
+import pytest
+
+from coordination.machine import codec
+from coordination.machine.commands import Batch, TaskClaim
+from coordination.machine.outcomes import Accepted
+from coordination.machine.rules.tasks import finds_nothing
+from tests.machine.story import Story
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_nothing"),
+    [
+        ([], True),
+        (["enqueue t1"], False),
+        (["enqueue t1 task_type=other"], True),
+        (["enqueue t1 required_capabilities=rare"], True),
+        (["enqueue t1", "enqueue t2", "claim ann"], True),
+        (["enqueue t1", "ask ann paused"], True),
+        (["enqueue t1", "assign t1 ann"], False),
+        (["goodbye ann token=1"], False),
+    ],
+    ids=["no task", "a task", "of another type", "unfit", "no room", "paused", "pushed", "refused"],
+)
+def test_it_foretells_an_empty_answer(lines: list[str], *, is_nothing: bool) -> None:
+    story = Story()
+    story.tell("register ann max=1 accepts_push=true")
+    token = story.machine.state.sessions["id-ann"].lease_token
+    for line in lines:
+        story.tell(line)
+    claim = TaskClaim(session_name="ann", lease_token=token, task_types=("work",))
+
+    foretold = finds_nothing(story.machine.state, claim)
+
+    (outcome,) = story.machine.apply(
+        codec.encode_batch(Batch(stamp_ms=story.stamp_ms, commands=[claim]))
+    ).outcomes
+    assert foretold == (isinstance(outcome, Accepted) and not outcome.value.grants) == is_nothing
