@@ -102,6 +102,8 @@ _POOL = {
 }
 # Planning a query of the hot calls takes longer than running it: from its fifth time on a connection has its plan.
 _PREPARED = {"server_side_binding": True, "prepare_threshold": 5 if GAIA.database_prepare else None}
+# PgBouncer leaves a client without a name that of the one before it, and ingest ends old transactions of its own name.
+_NAMED = {"fallback_application_name": "gaia"}
 
 
 def _database(url: str) -> dict[str, object]:
@@ -112,7 +114,7 @@ def _database(url: str) -> dict[str, object]:
         "ENGINE": "gaia_site.database",
         **{name: str(parts.pop(key, "") or "") for key, name in named.items()},
         "CONN_MAX_AGE": 0,
-        "OPTIONS": {**_NOTICES_SILENCE, **parts, "pool": _POOL, **_PREPARED},
+        "OPTIONS": {**_NOTICES_SILENCE, **_NAMED, **parts, "pool": _POOL, **_PREPARED},
     }
 
 

@@ -127,6 +127,12 @@ async def test_a_pooler_is_sent_no_options_and_left_no_time_limit_for_its_other_
             assert await (await made.execute("SHOW statement_timeout")).fetchone() == (limit,)
 
 
+def test_other_connections_have_a_name_for_a_pooler_would_leave_them_ours_and_we_would_end_them() -> None:
+    connection.ensure_connection()
+
+    assert connection.connection.info.parameter_status("application_name") not in ("", "gaia-ingest")
+
+
 async def test_nothing_is_acknowledged_before_it_is_committed(ingest: Ingest) -> None:
     await sent(ingest, metric())
     with locked_table():
