@@ -73,7 +73,23 @@ def test_the_server_is_told_to_wait_for_a_fold_however_long_it_reads_nothing(roo
     with CaptureQueriesContext(connection) as asked:
         list(rows.observations(room.pk, lesson.begin, lesson.begin + MINUTE))
 
-    assert "SET tcp_user_timeout = 0" in [one["sql"] for one in asked]
+    assert any("SET LOCAL tcp_user_timeout = 0" in one["sql"] for one in asked)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_it_is_told_so_within_the_copys_transaction_for_a_pooler_gives_the_next_another_connection(
+    room, lesson, monkeypatch
+):
+    limit = "current_setting('idle_in_transaction_session_timeout')"
+    monkeypatch.setattr(rows, "_SELECT", rows._SELECT.replace("coalesce(session_id, '')", limit))
+    with connection.cursor() as cursor:
+        cursor.execute("SET idle_in_transaction_session_timeout = '1h'")
+        try:
+            (chunk,) = rows.observations(room.pk, lesson.begin, lesson.begin + MINUTE)
+            cursor.execute(f"SELECT {limit}")
+            assert (chunk[0].session_id, *cursor.fetchone()) == ("0", "1h")
+        finally:
+            cursor.execute("RESET idle_in_transaction_session_timeout")
 
 
 def test_the_rows_are_those_the_worker_folds(room, lesson):

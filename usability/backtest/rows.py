@@ -55,17 +55,19 @@ def observations(
     """
     parameters = _parameters(classroom_id, since, until, app_name)
     chunk: list[Observation] = []
-    with connection.cursor() as cursor:
+    # One transaction, or a pooler gives the COPY another connection. psycopg's own: this may be left at any `yield`.
+    with connection.cursor() as cursor, connection.connection.transaction():
         # Nothing is read while a chunk is folded, at a low priority; the server would take that for a vanished host.
-        cursor.execute("SET tcp_user_timeout = 0")
-    # psycopg's own cursor: with DEBUG, Django's takes no parameters for a COPY.
-    with connection.cursor() as cursor, cursor.cursor.copy(_SELECT, parameters) as copy:
-        for block in copy:
-            one = _observation(bytes(block))
-            if len(chunk) >= CHUNK and one.received_ms != chunk[-1].received_ms:
-                yield chunk
-                chunk = []
-            chunk.append(one)
+        cursor.execute("SET LOCAL tcp_user_timeout = 0")
+        cursor.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
+        # psycopg's own cursor: with DEBUG, Django's takes no parameters for a COPY.
+        with cursor.cursor.copy(_SELECT, parameters) as copy:
+            for block in copy:
+                one = _observation(bytes(block))
+                if len(chunk) >= CHUNK and one.received_ms != chunk[-1].received_ms:
+                    yield chunk
+                    chunk = []
+                chunk.append(one)
     if chunk:
         yield chunk
 
