@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from .state import Snapshot
+from .state import Snapshot, State
 
 PERIOD_MS = 300_000
-"""The first entry of each such period is the one, by the stamps in the log: the same on every member."""
+"""The first entry of each such period is the one, by `moment_of`: the same on every member."""
 VALUE_BYTES = 6
 """What a float holds exactly, as Prometheus needs it."""
 LAYOUT = hashlib.sha256(msgspec.json.encode(msgspec.json.schema(Snapshot))).hexdigest()[:8]
@@ -21,25 +21,30 @@ LAYOUT = hashlib.sha256(msgspec.json.encode(msgspec.json.schema(Snapshot))).hexd
 
 
 class Fingerprint(NamedTuple):
-    """Two of one `layout` and `stamp_ms`, the stamp of their entry, have one `value` if the states were the same."""
+    """Two of one `layout` and `moment_ms`, that of their entry, have one `value` if the states were the same."""
 
     layout: str
-    stamp_ms: int
+    moment_ms: int
     value: int
 
 
-def fingerprint_of(stamp_ms: int, pieces: Iterable[bytes]) -> Fingerprint:
+def moment_of(state: State) -> int:
+    """Both of the machine's times. The stamp stands still after a node's clock was ahead, the other while nothing waits."""
+    return state.stamp_ms + state.clock_ms
+
+
+def fingerprint_of(moment_ms: int, pieces: Iterable[bytes]) -> Fingerprint:
     """Of a snapshot in pieces."""
     digest = hashlib.sha256()
     for piece in pieces:
         digest.update(piece)
-    return Fingerprint(LAYOUT, stamp_ms, int.from_bytes(digest.digest()[:VALUE_BYTES], "big"))
+    return Fingerprint(LAYOUT, moment_ms, int.from_bytes(digest.digest()[:VALUE_BYTES], "big"))
 
 
 def parted(fingerprints: Mapping[str, Fingerprint]) -> list[list[str]]:
     """The nodes of each state, the most common first, where some that can be compared differ; else nothing."""
     moments: dict[tuple[str, int], dict[int, list[str]]] = {}
-    for node_id, (layout, stamp_ms, value) in sorted(fingerprints.items()):
-        moments.setdefault((layout, stamp_ms), {}).setdefault(value, []).append(node_id)
+    for node_id, (layout, moment_ms, value) in sorted(fingerprints.items()):
+        moments.setdefault((layout, moment_ms), {}).setdefault(value, []).append(node_id)
     states = max(moments.values(), key=len, default={})
     return sorted(states.values(), key=len, reverse=True) if len(states) > 1 else []

@@ -299,7 +299,7 @@ def observe(member: Member, replica: Replica, projected_revision: int) -> None:
         counts = (len(state.sessions) - len(state.offline_index), len(state.tasks), len(state.locks))
     if (fingerprint := replica.fingerprint) is not None:
         meters.FINGERPRINT.labels(fingerprint.layout).set(fingerprint.value)
-        meters.FINGERPRINT_TIME.set(fingerprint.stamp_ms / 1000)
+        meters.FINGERPRINT_TIME.set(fingerprint.moment_ms / 1000)
     meters.REVISION.set(revision)
     meters.PROJECTION_LAG.set(max(0, revision - projected_revision))
     meters.SESSIONS_ONLINE.set(counts[0])

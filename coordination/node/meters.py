@@ -33,7 +33,7 @@ RAFT_MEMBER_LAG = Gauge(
 
 REVISION = Gauge("gaia_machine_revision", "The machine's revision here")
 FINGERPRINT = Gauge("gaia_machine_fingerprint", "Stands for the whole state after one entry", ["layout"])
-FINGERPRINT_TIME = Gauge("gaia_machine_fingerprint_time_seconds", "The stamp of that entry")
+FINGERPRINT_TIME = Gauge("gaia_machine_fingerprint_time_seconds", "That entry's stamp plus logical time")
 SESSIONS_ONLINE = Gauge("gaia_machine_sessions_online", "Sessions with a live lease")
 SESSIONS_FAILED = Gauge("gaia_machine_sessions_failed", "Those of them that take no task until resumed")
 TASKS_LIVE = Gauge("gaia_machine_tasks_live", "Tasks that are not final", ["state"])

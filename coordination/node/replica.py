@@ -11,7 +11,7 @@ from typing import Protocol, TypeVar
 
 from coordination.machine.capture import Capture
 from coordination.machine.events import Recorded
-from coordination.machine.fingerprint import PERIOD_MS, Fingerprint, fingerprint_of
+from coordination.machine.fingerprint import PERIOD_MS, Fingerprint, fingerprint_of, moment_of
 from coordination.machine.machine import Applied, Machine
 from coordination.machine.policy import Policy
 from coordination.machine.state import State
@@ -52,12 +52,12 @@ class Replica:
         """Apply one entry of the log; the result has one outcome a command."""
         with self._lock:
             state = self._machine.state
-            period = state.stamp_ms // PERIOD_MS
+            period = moment_of(state) // PERIOD_MS
             applied = self._machine.apply(payload)
-            if self._is_compared and state.stamp_ms // PERIOD_MS > period:
+            if self._is_compared and moment_of(state) // PERIOD_MS > period:
                 if self._held is not None:
                     self._held[1].close()  # a replay passes many periods in a moment
-                self._held = state.stamp_ms, self._machine.capture()
+                self._held = moment_of(state), self._machine.capture()
             # Under the lock: a revision whose events are not in the backlog would be taken for a gap.
             if applied.events:
                 for listener in self._listeners:

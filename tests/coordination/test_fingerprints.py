@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from coordination import services
 from coordination.machine import codec
-from coordination.machine.commands import Batch, LockAcquire, SessionRegister
+from coordination.machine.commands import Batch, LockAcquire, SessionRegister, Tick
 from coordination.machine.fingerprint import PERIOD_MS, Fingerprint, parted
 from coordination.machine.policy import Policy
 from coordination.node.replica import Replica
@@ -67,6 +67,25 @@ def test_a_state_of_its_own_shows_in_the_next_period():
 
     assert after(entry(1, 2 * PERIOD_MS - 1)) == []
     assert after(entry(2, 2 * PERIOD_MS)) == [["n2", "n3"], ["n1"]]
+
+
+def test_states_are_compared_while_the_stamps_stand_still_after_a_clock_was_ahead():
+    ahead, other = compared(), compared()
+    tick = codec.encode_batch(Batch(stamp_ms=PERIOD_MS, commands=[Tick(elapsed_ms=500, term=1)]))
+    for replica in (ahead, other):
+        replica.apply(entry(0, 1_000 * PERIOD_MS))
+        replica.take_fingerprint()
+    before = ahead.fingerprint
+    with other.reading() as state:
+        state.sessions["s0"].tasks_completed ^= 1
+
+    for replica in (ahead, other):
+        while replica.read(lambda state: state.clock_ms) < PERIOD_MS:
+            replica.apply(tick)
+        replica.take_fingerprint()
+
+    assert parted({"n1": ahead.fingerprint, "n2": other.fingerprint}) == [["n1"], ["n2"]]
+    assert parted({"n1": ahead.fingerprint, "late": before}) == []
 
 
 @pytest.mark.parametrize(
