@@ -295,13 +295,14 @@ def test_a_label_nobody_gave_counts_for_nothing():
 
 @pytest.mark.django_db(transaction=True)
 def test_several_processes_come_to_the_same_result(committed, room, lesson, monkeypatch):
-    monkeypatch.setattr("usability.backtest.run.SMALL", 0)
     wish = wish_for(room, lesson, "episodes.hold_s=120")
+    in_turn = run(wish, processes=1)
+    monkeypatch.setattr("usability.backtest.run.SMALL", 0)
     told: list[int] = []
 
     apart = run(wish, processes=2, tell=told.append)
 
-    assert apart | {"elapsed_s": 0} == run(wish, processes=1) | {"elapsed_s": 0}
+    assert apart | {"elapsed_s": 0} == in_turn | {"elapsed_s": 0}
     assert told[-1] == 88
 
 
@@ -452,6 +453,21 @@ def test_what_is_asked_for_is_run_and_its_result_kept(room, lesson, operator):
     assert row.result["metrics"] == 44
     assert row.metrics_done == row.metrics_total == 88
     assert not queue.run_next(processes=1)
+
+
+def test_the_connection_is_free_to_note_progress_and_failure_of_several_chunks(room, lesson, monkeypatch):
+    """The queue's process waited for it for ever. By its lock: a statement would hang here too."""
+    monkeypatch.setattr(rows, "CHUNK", 10)
+    is_held = connection.connection.lock.locked
+    told = []
+
+    run(wish_for(room, lesson), tell=lambda count: told.append((count, is_held())))
+    assert told == [(88, False)]
+
+    with pytest.raises(TooLongError) as _kept:
+        run(wish_for(room, lesson), limit_s=-1)
+    assert not is_held()
+    assert rows.count_of(room.pk, lesson.begin - MINUTE, lesson.begin + 30 * MINUTE) == 44
 
 
 def test_a_run_whose_process_has_gone_has_failed_and_the_next_begins(room, lesson, operator):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import datetime as dt
 import uuid
-from collections.abc import Iterator
+from collections.abc import Generator
 
 import msgspec
 from django.db import connection
@@ -48,10 +48,11 @@ def count_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, ap
 
 def observations(
     classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, app_name: str = ""
-) -> Iterator[list[Observation]]:
+) -> Generator[list[Observation], None, None]:
     """Metrics with event times in [`since`, `until`), in chunks of about twenty thousand.
 
-    A chunk ends between two receipts, so cutting does not change what the fold sees.
+    A chunk ends between two receipts, so cutting does not change what the fold sees. Until this has ended or is
+    closed, the thread's connection serves nothing else.
     """
     parameters = _parameters(classroom_id, since, until, app_name)
     chunk: list[Observation] = []

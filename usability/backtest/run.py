@@ -12,6 +12,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
+from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import chain, zip_longest
 from typing import Any
@@ -68,12 +69,9 @@ def run(
     began_s = time.monotonic()
     deadline_s = began_s + limit_s
     if _is_small(wish):
-        processes = 1
-    units = _units(wish, processes)
-    if processes > 1 and len(units) > 1:
-        folded = _in_processes(wish, units, processes, deadline_s, tell)
+        folded = _in_turn(wish, _units(wish, 1), deadline_s, tell)
     else:
-        folded = _in_turn(wish, units, deadline_s, tell)
+        folded = _in_processes(wish, _units(wish, processes), processes, deadline_s, tell)
     return _result(wish, folded, time.monotonic() - began_s)
 
 
@@ -98,14 +96,13 @@ def _units(wish: Wish, processes: int) -> list[Unit]:
 
 
 def _in_turn(wish: Wish, units: Sequence[Unit], deadline_s: float, tell: Tell) -> list[Folded]:
-    done = 0
-
-    def add(count: int) -> None:
-        nonlocal done
-        done += count
-        tell(done)
-
-    return [fold_class(wish, unit, deadline_s, add) for unit in units]
+    """Told between two classes only: while one is read, a statement would wait for the connection for ever."""
+    counts: list[int] = []
+    folded = []
+    for unit in units:
+        folded.append(fold_class(wish, unit, deadline_s, counts.append))
+        tell(sum(counts))
+    return folded
 
 
 def _in_processes(
@@ -150,20 +147,22 @@ def fold_class(wish: Wish, unit: Unit, deadline_s: float, add: Tell) -> Folded:
     policies = policies_of(wish, classroom_id)
     outcomes: list[Outcome] = []
     bins: set[int] = set()
+    chunks = rows.observations(classroom_id, wish.since, wish.until, wish.app_name)
     found = replay(
         str(classroom_id),
-        _noted(rows.observations(classroom_id, wish.since, wish.until, wish.app_name), bins),
+        _noted(chunks, bins),
         [policies[side] for side in sides],
         time_zone=Classroom.objects.get(pk=classroom_id).school.time_zone,
         until=wish.until,
     )
-    for step in found:
-        if time.monotonic() > deadline_s:
-            raise TooLongError
-        if isinstance(step, int):
-            add(step * len(sides))
-        else:
-            outcomes = step
+    with closing(chunks):  # whoever notes a failure needs the connection
+        for step in found:
+            if time.monotonic() > deadline_s:
+                raise TooLongError
+            if isinstance(step, int):
+                add(step * len(sides))
+            else:
+                outcomes = step
     hold_s = max(policy.profile.episodes.hold_s for policy in policies.values())
     return Folded(
         classroom_id, dict(zip(sides, outcomes, strict=True)), frozenset(bins), max(1, hold_s) * 1000
