@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import django
+import hypothesis
 import pytest
 from django.conf import settings
 from django.db import OperationalError, connection, transaction
@@ -62,6 +63,11 @@ _provided = _provide_servers()
 django.setup()
 # Hashing a password is slow on purpose, half a second of CPU each. The systems that tests start keep the real one.
 settings.PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
+# On a busy machine a first draw can take the second after which Hypothesis fails a test for slow strategies.
+hypothesis.settings.register_profile(
+    "gaia", hypothesis.settings(), suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.load_profile("gaia")
 
 
 KEPT = {
