@@ -32,12 +32,13 @@ from mcp.server.mcpserver.utilities.func_metadata import ArgModelBase
 from mcp.server.streamable_http import MCP_SESSION_ID_HEADER, REQUEST_CANCELLED
 from mcp.server.streamable_http_manager import StreamableHTTPSessionManager
 from mcp.server.transport_security import TransportSecuritySettings
-from mcp_types import ToolAnnotations
+from mcp_types import PARSE_ERROR, ToolAnnotations
 from pydantic import Field
 
 from coordination import push
-from gaia_site.bodies import LIMIT_BYTES
+from gaia_site.bodies import LIMIT_BYTES, decode_json
 from gaia_site.hot import HotRequest, HotResponse
+from gaia_site.problems import Problem
 
 LEASE_TTL_S = 900
 OF_THE_PROTOCOL = ("content-", "transfer-", "accept", "mcp-")
@@ -129,6 +130,8 @@ async def answer(request: HotRequest) -> HotResponse:
     if scope.cancelled_caught:
         error = {"code": REQUEST_CANCELLED, "message": "Given up by its client."}
         return HotResponse(200, {"jsonrpc": "2.0", "id": message.id, "error": error})
+    if status == 400 and headers.get("content-type") == "application/json":
+        body = _with_its_reason(body, request.body)
     named = {name.title(): value for name, value in headers.items() if name != "content-length"}
     if message.method == "initialize":
         named[MCP_SESSION_ID_HEADER.title()] = conversation
@@ -141,6 +144,17 @@ def _message_of(body: bytes) -> Message:
         return _message.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return Message()
+
+
+def _with_its_reason(refusal: bytes, asked: bytes) -> bytes:
+    """The SDK says "Parse error" and no more, also of a text that was cut in an emoji: a model would send it again."""
+    told = json.loads(refusal)
+    if told["error"]["code"] == PARSE_ERROR:
+        try:
+            decode_json(asked)
+        except Problem as problem:
+            told["error"]["message"] = problem.detail
+    return json.dumps(told).encode()
 
 
 def _call_name(request: HotRequest, conversation: str, request_id: int | str | None) -> str:

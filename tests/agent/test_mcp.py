@@ -72,7 +72,11 @@ def converse(site, conversation, *, over=over_http, mode="auto", key=None):
     return asyncio.run(whole())
 
 
-def send(site, tool, arguments, *, is_modern=True, timeout_s=TIMEOUT_S, **headers):
+def send(site, tool, arguments, **how):
+    return message_for(site, tool, arguments, **how)["result"]
+
+
+def message_for(site, tool, arguments, *, is_modern=True, timeout_s=TIMEOUT_S, **headers):
     """One call as it goes over the wire, for what the protocol's own client does not do."""
     params = {"name": tool, "arguments": arguments}
     named = {
@@ -85,7 +89,7 @@ def send(site, tool, arguments, *, is_modern=True, timeout_s=TIMEOUT_S, **header
         named |= {"Mcp-Protocol-Version": "2026-07-28", "Mcp-Method": "tools/call", "Mcp-Name": tool}
     asked = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params})
     answer = httpx2.post(f"{site.url}/mcp", content=asked, headers=named | headers, timeout=timeout_s)
-    return answer.json()["result"]
+    return answer.json()
 
 
 @pytest.mark.parametrize("over", [over_http, over_stdio])
@@ -474,16 +478,23 @@ def test_arguments_do_not_lead_to_other_addresses_of_the_api(site):
     assert "session_name\n  String should have at most 255 characters" in endless
 
 
-@pytest.mark.parametrize(
-    ("value", "reason"), [("\ud83d", "half of a surrogate pair"), (float("nan"), "Not valid JSON")]
-)
-def test_what_cannot_be_stored_is_refused_with_the_reason(site, value, reason):
-    wish = {"idempotency_key": "x", "task_type": "x", "task_data": {"text": value}}
+def test_what_cannot_be_stored_is_refused_with_the_reason(site):
+    wish = {"idempotency_key": "x", "task_type": "x", "task_data": {"text": float("nan")}}
 
     answer = send(site, "add_task", wish)
 
     assert answer["isError"]
-    assert reason in answer["content"][0]["text"]
+    assert "Not valid JSON" in answer["content"][0]["text"]
+
+
+@pytest.mark.parametrize("is_modern", [True, False])
+def test_a_text_that_was_cut_in_an_emoji_is_refused_by_its_place(site, is_modern):
+    wish = {"idempotency_key": "x", "task_type": "x", "task_data": {"text": "\ud83d"}}
+
+    answer = message_for(site, "add_task", wish, is_modern=is_modern)
+
+    reason = "body.params.arguments.task_data.text: Must not contain half of a surrogate pair."
+    assert (answer["id"], answer["error"]) == (1, {"code": -32700, "message": reason})
 
 
 def test_an_assistant_of_another_owner_is_refused_a_session_whose_token_it_knows(site, name):
