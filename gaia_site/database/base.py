@@ -14,12 +14,29 @@ from gaia_site.database.session import SET_UP
 from gaia_site.database.watched import Silence
 from gaia_site.env import WrongSetting
 
+PARAMETERS_MOST = 65_535
+"""Of one statement: PostgreSQL's protocol counts them in 16 bits."""
+
+
+class Cursor(base.ServerBindingCursor):
+    """Takes any number of parameters, as Django's does by default: `__in` makes one of each value."""
+
+    def execute(self, query: Any, params: Any = None, **options: Any) -> Any:
+        """Too many are written into the statement. libpq would refuse it with the error of an outage."""
+        if params is not None and len(params) > PARAMETERS_MOST:
+            query, params = psycopg.ClientCursor(self.connection).mogrify(query, params), None
+        return super().execute(query, params, **options)
+
 
 class DatabaseWrapper(base.DatabaseWrapper):
     """Django's own, but nobody waits for the pool while PostgreSQL is known to be away.
 
     A request asks several times, and sockets and hot calls queue for a few threads: their waits would add up.
     """
+
+    def get_connection_params(self) -> dict[str, Any]:
+        """Django's, with our cursor."""
+        return super().get_connection_params() | {"cursor_factory": Cursor}
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         """One of the pool. Raises psycopg.OperationalError."""

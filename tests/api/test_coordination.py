@@ -358,6 +358,18 @@ def test_a_batch_of_tasks_keeps_the_good_ones(site, name):
     assert lines[3]["errors"][0]["loc"] == ["body", 3, "depends_on"]
 
 
+def test_a_batch_may_name_more_tasks_than_a_statement_takes_parameters(site, name):
+    """All of it was refused with 503, "the database is not available", however often it was sent."""
+    known = site.task(name("t"))["id"]
+    needs = [[known], *([str(uuid.uuid4()) for _ in range(100)] for _ in range(656))]
+    bodies = [{"idempotency_key": name("t"), "task_type": name("t"), "depends_on": ids} for ids in needs]
+
+    answer = site.agent("POST", "tasks", bodies)
+
+    assert answer.status == 200, answer.body
+    assert [line["status"] for line in answer.json()] == [201] + [400] * 656
+
+
 def test_a_stale_token_changes_nothing(site, name):
     session, kind = site.session(name("s")), name("t")
     made = site.task(kind)
