@@ -38,9 +38,9 @@ from coordination.machine.events import (
     TaskRequeued,
     TaskUpdated,
 )
-from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Accepted, Rejected, TickAnswer
 from coordination.machine.policy import Policy
+from coordination.machine.rules.tasks import QUEUE_IS_FULL
 from coordination.machine.scoring import plan_assignments
 from coordination.machine.state import State, has_outstanding, state_of
 from coordination.models import DistributedTask
@@ -341,7 +341,8 @@ class FeedDuty:
             if isinstance(outcome, Accepted) and not getattr(outcome.value, "known", False)
         }
         self._taken |= new
-        if len(rows) == FEED_ROWS_MAX and not told[RejectionCode.OVERLOADED]:
+        is_full = any(isinstance(one, Rejected) and one.detail.endswith(QUEUE_IS_FULL) for one in outcomes)
+        if len(rows) == FEED_ROWS_MAX and not is_full:
             self._last = rows[-1]  # else the first come first, as soon as there is room
         return len(new) == FEED_ROWS_MAX
 

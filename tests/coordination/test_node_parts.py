@@ -631,6 +631,44 @@ def test_rows_that_the_machine_refuses_keep_no_later_one_from_it(monkeypatch):
     assert log.replica.read(lambda state: len(state.tasks)) == 5
 
 
+def stored(key: str, *needs: DistributedTask) -> DistributedTask:
+    """A row that the machine was not given, less urgent than all before it."""
+    priority = -DistributedTask.objects.count()
+    row = DistributedTask.objects.create(idempotency_key=key, task_type="x", priority=priority)
+    row.depends_on.add(*needs)
+    return row
+
+
+@pytest.mark.django_db
+def test_too_many_that_depend_on_one_task_keep_no_later_row_from_the_machine(monkeypatch):
+    """Their refusal was taken for a full queue, and the feeder never went beyond their page."""
+    monkeypatch.setattr(duties, "FEED_ROWS_MAX", 2)
+    log = Log(Policy(max_dependents=1))
+    gate = stored("gate")
+    for number in range(4):
+        stored(f"{number}", gate)
+    later = stored("later")
+    duty = FeedDuty(status, log.submit)
+
+    for _ in range(3):
+        duty.step()
+
+    assert log.replica.read(lambda state: str(later.pk) in state.tasks)
+
+
+@pytest.mark.django_db
+def test_while_the_queue_is_full_the_first_rows_stay_the_first(monkeypatch):
+    monkeypatch.setattr(duties, "FEED_ROWS_MAX", 2)
+    log = Log(Policy(max_tasks=1))
+    waiting = [str(stored(f"{number}").pk) for number in range(4)]
+    duty = FeedDuty(status, log.submit)
+
+    for _ in range(2):
+        duty.step()
+
+    assert [command.task_id for command in log.commands] == waiting[:2] * 2
+
+
 def test_only_the_leader_ticks_and_only_while_something_waits_for_time():
     log, now, role = Log(), [100.0], ["follower"]
     duty = TickDuty(log.replica, lambda: status(role=role[0]), log.submit, lambda: now[0])

@@ -69,6 +69,9 @@ from .endings import (
 from .grants import claimed, grant_of, renewal
 from .sessions import leased, no_session
 
+QUEUE_IS_FULL = "live tasks are all there can be"
+"""How that refusal ends. Its code is also that of a task with too many dependents."""
+
 # Into the queue
 
 
@@ -123,7 +126,7 @@ def _why_not_enqueue(state: State, command: TaskEnqueue) -> Refusal | None:
     if _is_forgotten(state, command.seen_revision):
         return _read_again(state, command.task_id)
     if len(state.tasks) >= state.policy.max_tasks:
-        return Refusal(RejectionCode.OVERLOADED, f"{len(state.tasks)} live tasks are all there can be")
+        return Refusal(RejectionCode.OVERLOADED, f"{len(state.tasks)} {QUEUE_IS_FULL}")
     return _why_not_depend(state, command)
 
 
@@ -253,7 +256,7 @@ def _why_not_retry(state: State, command: TaskRetry) -> Refusal | None:
     if command.task_id not in state.finals and _is_forgotten(state, command.seen_revision):
         return _read_again(state, command.task_id)
     if len(state.tasks) >= state.policy.max_tasks:
-        return Refusal(RejectionCode.OVERLOADED, f"{len(state.tasks)} live tasks are all there can be")
+        return Refusal(RejectionCode.OVERLOADED, f"{len(state.tasks)} {QUEUE_IS_FULL}")
     return _why_not_depend(state, command)
 
 
