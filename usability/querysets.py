@@ -36,6 +36,22 @@ CLOCKS_APART = dt.timedelta(seconds=30)
 LESSON_LENGTH = dt.timedelta(minutes=90)
 
 
+@models.Field.register_lookup
+class AnyOf(models.Lookup):
+    """`in` for any number of plain values. They are one parameter: a statement takes 65,535."""
+
+    lookup_name = "any"
+
+    def get_prep_lookup(self) -> list[Any]:
+        """What psycopg sends as an array."""
+        return list(self.rhs)
+
+    def as_sql(self, compiler: Any, connection: Any) -> tuple[str, list[Any]]:
+        """The condition and its parameters."""
+        column, parameters = self.process_lhs(compiler, connection)
+        return f"{column} = ANY(%s)", [*parameters, self.rhs]
+
+
 def severity_rank(ranks: dict[str, int]) -> Case:
     """An expression that is higher for a worse severity."""
     return Case(

@@ -141,6 +141,34 @@ def test_a_pupil_gets_the_pseudonym_that_an_app_sends(run: Any, admin_user: Any,
     assert Student.objects.get(display_name="Amara Obi").student_id == "app-77"
 
 
+def test_no_statement_takes_more_parameters_for_a_larger_roster(run: Any) -> None:
+    """PostgreSQL takes 65,535: 33,000 new pupils were too many, and so was the end of a year of 11,000."""
+    counts = []
+
+    def counting(execute: Any, sql: str, parameters: Any, *more: Any) -> Any:
+        counts.append(len(parameters or ()))
+        return execute(sql, parameters, *more)
+
+    def roster(year: str, *, key: str = "e", name: str = "Obi") -> bytes:
+        lines = {
+            "classes": "{year}{n},,,{name},o1,,,\n",
+            "users": "u{n},,,true,x{n},Amara,{name},S-{n},o1\nt{n},,,true,t{n},Nina,Novak,,o1\n",
+            "enrollments": "{key}{n},,,{year}{n},o1,u{n},student,,,\nt{n},,,{year}{n},o1,t{n},teacher,,,\n",
+        }
+        files: dict[str, str | bytes] = {"orgs": BULK["orgs"]}
+        for file, line in lines.items():
+            rows = (line.format(n=n, year=year, key=key, name=name) for n in range(40))
+            files[file] = BULK[file].splitlines(keepends=True)[0] + "".join(rows)
+        return zipped(files)
+
+    with connection.execute_wrapper(counting):
+        assert len(run(roster("a"))["pupils"]["added"]) == 40
+        assert len(run(roster("a", key="f", name="Sato"))["places"]["changed"]) == 40
+        assert len(run(roster("b", key="f", name="Sato"))["places"]["ended"]) == 40
+
+    assert max(counts) < 40
+
+
 # ---------------------------------------------------------------- while lessons go on
 
 

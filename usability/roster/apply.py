@@ -68,7 +68,7 @@ def _rows(diff: Any) -> list[Any]:
 
 
 def _keys(model: Any, sourced_ids: Iterable[str]) -> dict[str, Any]:
-    found = model.objects.filter(sourced_id__in=set(sourced_ids))
+    found = model.objects.filter(sourced_id__any=set(sourced_ids))
     return dict(found.values_list("sourced_id", "pk"))
 
 
@@ -88,12 +88,12 @@ def _classes(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
     _create(Classroom, (room(row) for row in plan.classes.added))
     touched = [one.key for one in (*plan.classes.changed, *plan.classes.ended)]
     # In the order in which detection takes classes, or each could wait for what the other has.
-    list(Classroom.objects.select_for_update(no_key=True).filter(pk__in=touched).order_by("pk"))
+    list(Classroom.objects.select_for_update(no_key=True).filter(pk__any=touched).order_by("pk"))
     changed = [room(change.row, pk=change.key, updated_at=now) for change in plan.classes.changed]
     # A new Classroom object is not archived: one that comes back is used again.
     _update(Classroom, changed, ["name", "subject", "school", "is_archived"])
     ended = [ending.key for ending in plan.classes.ended]
-    Classroom.objects.filter(pk__in=ended).update(is_archived=True, updated_at=now)
+    Classroom.objects.filter(pk__any=ended).update(is_archived=True, updated_at=now)
 
 
 def _pupils(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
@@ -150,12 +150,14 @@ def _accounts(plan: Plan) -> None:
 def _places(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
     """Free, end, change, add: in this order no step meets a sourcedId or a place another still holds."""
     rekeyed = [change.key for change in plan.places.changed if "sourced_id" in change.fields]
-    Enrollment.objects.filter(pk__in=[*plan.freed, *rekeyed]).update(sourced_id=None, updated_at=now)
+    Enrollment.objects.filter(pk__any=[*plan.freed, *rekeyed]).update(sourced_id=None, updated_at=now)
     for on, endings in _by_day(plan.places.ended).items():
-        Enrollment.objects.filter(pk__in=endings).update(ended_on=on, updated_at=now)
+        Enrollment.objects.filter(pk__any=endings).update(ended_on=on, updated_at=now)
     reopened = [change for change in plan.places.changed if "ended_on" in change.fields]
     # The seat may be somebody else's by now.
-    Enrollment.objects.filter(pk__in=[c.key for c in reopened]).update(ended_on=None, seat="", updated_at=now)
+    Enrollment.objects.filter(pk__any=[c.key for c in reopened]).update(
+        ended_on=None, seat="", updated_at=now
+    )
     changed = [_rekeyed(change, now) for change in plan.places.changed if "sourced_id" in change.fields]
     _update(Enrollment, changed, ["sourced_id"])
     _create(
@@ -183,14 +185,14 @@ def _by_day(endings: Iterable[Ending]) -> dict[dt.date | None, list[Any]]:
 
 
 def _teachers(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
-    ClassroomTeacher.objects.filter(pk__in=[ending.key for ending in plan.teachers.ended]).delete()
+    ClassroomTeacher.objects.filter(pk__any=[ending.key for ending in plan.teachers.ended]).delete()
     changed = [
         ClassroomTeacher(pk=change.key, role=change.row.role, updated_at=now)
         for change in plan.teachers.changed
     ]
     _update(ClassroomTeacher, changed, ["role"])
     names = {row.username for row in plan.teachers.added}
-    users = dict(get_user_model().objects.filter(username__in=names).values_list("username", "pk"))
+    users = dict(get_user_model().objects.filter(username__any=names).values_list("username", "pk"))
     _create(
         ClassroomTeacher,
         (

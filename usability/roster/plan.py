@@ -349,7 +349,7 @@ class _Planner:
         known = {
             row.sourced_id: row
             for row in Student.objects.filter(
-                sourced_id__in=enrolled | {user.sourced_id for user in users.values()}
+                sourced_id__any=enrolled | {user.sourced_id for user in users.values()}
             ).select_related("school")
         }
         _check_sourced_ids(pupils, known)
@@ -357,7 +357,7 @@ class _Planner:
         student_ids |= self._pseudonyms([user for user in pupils if user.sourced_id not in known])
         by_pseudonym = {
             row.student_id: row
-            for row in Student.objects.filter(student_id__in=student_ids.values()).select_related("school")
+            for row in Student.objects.filter(student_id__any=student_ids.values()).select_related("school")
         }
         for user in pupils:
             school = user.school if user.school in self.school_ids else ""
@@ -409,7 +409,7 @@ class _Planner:
         """The pseudonyms of pupils who have none: identifier, else username, else the hash."""
         wished = {user.sourced_id: _ids_of(user) for user in users}
         holders = Counter(name for names in wished.values() for name in set(names))
-        rostered = Student.objects.filter(student_id__in=holders).exclude(sourced_id=None)
+        rostered = Student.objects.filter(student_id__any=holders).exclude(sourced_id=None)
         taken = {row.student_id: row for row in rostered.select_related("school")}
 
         def is_free(name: str, user: User) -> bool:
@@ -441,7 +441,7 @@ class _Planner:
         enrollments anew neither empties a class nor loses its seats.
         """
         there = list(
-            Enrollment.objects.select_related("classroom").filter(classroom__sourced_id__in=self.classes)
+            Enrollment.objects.select_related("classroom").filter(classroom__sourced_id__any=self.classes)
         )
         current = {(row.classroom.sourced_id, row.student_id): row for row in there if row.ended_on is None}
         by_id = {
@@ -507,7 +507,7 @@ class _Planner:
 
     def _students_of(self, users: Iterable[User]) -> set[str]:
         keys = [user.sourced_id for user in users]
-        return set(Student.objects.filter(sourced_id__in=keys).values_list("student_id", flat=True))
+        return set(Student.objects.filter(sourced_id__any=keys).values_list("student_id", flat=True))
 
     # ------------------------------------------------------------ teachers
 
@@ -538,7 +538,9 @@ class _Planner:
         self._compare_teachers(wanted)
 
     def _accounts(self, accounts: dict[str, User]) -> None:
-        known = set(get_user_model().objects.filter(username__in=accounts).values_list("username", flat=True))
+        known = set(
+            get_user_model().objects.filter(username__any=accounts).values_list("username", flat=True)
+        )
         self.made.accounts.unchanged = len(known)
         for username, user in accounts.items():
             if username not in known:
@@ -615,7 +617,9 @@ class _Planner:
         # A pupil may have the username of an account that a person was given by hand.
         roles = self._roles()
         pupils = set(
-            Student.objects.filter(sourced_id__in=self.roster.users.rows).values_list("sourced_id", flat=True)
+            Student.objects.filter(sourced_id__any=self.roster.users.rows).values_list(
+                "sourced_id", flat=True
+            )
         )
         staff = [
             user
