@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import os
 import pickle
+import signal
+import subprocess
+import sys
+from contextlib import suppress
 from io import StringIO
 
 import pytest
@@ -304,6 +309,32 @@ def test_several_processes_come_to_the_same_result(committed, room, lesson, monk
 
     assert apart | {"elapsed_s": 0} == in_turn | {"elapsed_s": 0}
     assert told[-1] == 88
+
+
+STOPPED_WITH_A_POOL = """
+import multiprocessing, os, signal
+from concurrent.futures import ProcessPoolExecutor
+from usability.backtest import child
+
+pool = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), child.begin, ("none", None))
+pool.submit(os.getpid).result()
+signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_the_processes_of_a_run_end_with_it(settings):
+    """A worker that was stopped during a large one left them behind for ever. Their output ends with the last."""
+    command = [sys.executable, "-c", STOPPED_WITH_A_POOL]
+    with subprocess.Popen(
+        command, cwd=settings.BASE_DIR, stderr=subprocess.PIPE, start_new_session=True
+    ) as one:
+        try:
+            _, said = one.communicate(timeout=60)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(one.pid, signal.SIGKILL)
+
+    assert one.returncode == -signal.SIGTERM, said
 
 
 # ---------------------------------------------------------------- what is refused
