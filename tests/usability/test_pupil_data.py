@@ -293,6 +293,13 @@ def test_an_operator_erases_pupils_after_being_asked(kept, as_operator):
     assert pupil_data.is_known("p2")
 
 
+def test_who_chooses_more_than_are_erased_at_once_is_told(kept, as_operator, monkeypatch):
+    monkeypatch.setattr("usability.admin.roster.PUPILS_AT_ONCE", 2)
+
+    assert b"the first" not in act(as_operator, "erase_data", "p0", "p1").content
+    assert b"the first 2 of the 3 chosen" in act(as_operator, "erase_data", "p0", "p1", "p2").content
+
+
 def test_the_row_alone_cannot_be_deleted_there(kept, as_operator):
     pk = Student.objects.get(student_id="p0").pk
 

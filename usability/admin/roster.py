@@ -247,6 +247,11 @@ class StudentAdmin(OfLearner, RosterAdmin):
         """Asks first. Erases for as long as a page may take; what is left then goes with the next time."""
         pupils = list(queryset[:PUPILS_AT_ONCE])
         if "confirmed" not in request.POST:
+            if (chosen := queryset.count()) > len(pupils):
+                messages.warning(
+                    request,
+                    f"These are the first {len(pupils)} of the {chosen} chosen: erase the others afterwards.",
+                )
             return TemplateResponse(
                 request,
                 "admin/usability/erase.html",
