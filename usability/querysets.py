@@ -38,7 +38,7 @@ LESSON_LENGTH = dt.timedelta(minutes=90)
 
 @models.Field.register_lookup
 class AnyOf(models.Lookup):
-    """`in` for any number of plain values. They are one parameter: a statement takes 65,535."""
+    """`in` for very many plain values, as one parameter: beyond 65,535 `in` has them written into the statement."""
 
     lookup_name = "any"
 
