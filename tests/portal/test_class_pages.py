@@ -7,6 +7,7 @@ import datetime as dt
 import html
 import io
 import re
+import sys
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -224,6 +225,22 @@ def test_signals_are_exported_and_the_look_at_each_pupil_is_recorded(as_alice, c
     assert {row["help"] for row in rows} == {"explained", ""}
     looks = StudentAccess.objects.filter(action="export_signals")
     assert set(looks.values_list("student_id", flat=True)) == {"s-0", "s-1", "s-2"}
+
+
+def test_of_too_many_signals_the_latest_are_exported_and_the_name_says_so(
+    as_alice, classroom, history, monkeypatch
+):
+    whole = page_of(as_alice, classroom, "signals-csv")
+    for module in ("usability.selectors.trends", "usability.portal.class_pages"):
+        monkeypatch.setattr(sys.modules[module], "EXPORTED_MOST", 4)
+
+    cut = page_of(as_alice, classroom, "signals-csv")
+
+    rows = whole.content.splitlines()[1:]
+    assert cut.content.splitlines()[1:] == rows[-4:]
+    assert rows[0] < rows[-1]
+    assert "latest" not in whole["Content-Disposition"]
+    assert "signals-7B-Maths-latest-4-" in cut["Content-Disposition"]
 
 
 def test_the_times_of_exported_signals_are_the_school_s(as_alice, classroom, history):

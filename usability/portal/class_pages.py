@@ -23,7 +23,7 @@ from usability.portal.doors import teacher_page
 from usability.portal.forms import CUSTOM, BudgetForm, RulesForm, initial_of
 from usability.selectors.live import ROOM_ROWS, places_of, room_of
 from usability.selectors.settings import ClassSettings
-from usability.selectors.trends import end_of
+from usability.selectors.trends import EXPORTED_MOST, end_of
 
 PAUSE_MINUTES_MAX = 120
 SEAT_FIELD = "seat:"
@@ -88,6 +88,8 @@ def signals_csv(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     services.record_looks(request.user, student_ids=pupils, action="export_signals")
     answer = HttpResponse(content_type="text/csv; charset=utf-8")
     name = re.sub(r"[^A-Za-z0-9]+", "-", request.classroom.name).strip("-") or "class"
+    if len(found) == EXPORTED_MOST:
+        name += f"-latest-{EXPORTED_MOST}"
     answer["Content-Disposition"] = f'attachment; filename="signals-{name}-{timezone.localdate(now)}.csv"'
     answer.write("\ufeff")  # spreadsheets take it for UTF-8
     rows = csv.writer(answer)

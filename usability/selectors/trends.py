@@ -402,7 +402,7 @@ def exported_signals(
 ) -> Iterator[tuple[TeacherDashboardAlert, str, str]]:
     """Alerts of the class in that stretch, oldest first, with the name and seat of their pupil. Raises `NotFound`.
 
-    At most `EXPORTED_MOST`; the caller records whose data it hands out.
+    At most the latest `EXPORTED_MOST`; the caller records whose data it hands out.
     """
     classroom = access.get_classroom(who, classroom_id)
     people = {
@@ -414,8 +414,8 @@ def exported_signals(
         .filter(classroom=classroom, detected_at__gte=since, detected_at__lt=until)
         .select_related("event")
         .prefetch_related("interventions")
-        .order_by("detected_at", "id")[:EXPORTED_MOST]
+        .order_by("-detected_at", "-id")[:EXPORTED_MOST]
     )
-    for alert in alerts:
+    for alert in reversed(list(alerts)):
         name, seat = people.get(alert.student_id, (alert.student_id or "", ""))
         yield alert, name, seat
