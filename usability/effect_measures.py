@@ -19,6 +19,7 @@ from usability.detection.detector import ACTIVITY
 from usability.detection.lull import LESSON_SHARE
 from usability.hours import IS_RIGHT
 from usability.proportions import Share
+from usability.querysets import NEXT_TO_NOTHING
 
 BIN_S = 30
 WINDOW = dt.timedelta(minutes=10)
@@ -111,7 +112,7 @@ SELECT s.k, {_BIN}, count(*) FILTER (WHERE {IS_RIGHT}), count(*)
     # Strokes that are no corrections: the mean share of the half minutes in which something was typed.
     UNCORRECTED: f"""
 SELECT s.k, {_BIN}, coalesce(sum(m.metric_value) FILTER (WHERE m.metric_type = 'keypress'), 0) / sum(m.metric_value), 1
-{_ROWS} AND m.metric_type IN ('keypress', 'backspace') AND m.metric_value > 0
+{_ROWS} AND m.metric_type IN ('keypress', 'backspace') AND m.metric_value > {NEXT_TO_NOTHING}
 GROUP BY 1, 2 HAVING sum(m.metric_value) >= {STROKES_AT_LEAST}
 """,
 }

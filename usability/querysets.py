@@ -32,6 +32,8 @@ TIMESTAMP_AFTER_RECEIPT = dt.timedelta(minutes=5)
 OLDEST_THAT_COUNTS = dt.timedelta(days=1)
 # A row that did not come through the door may have got its id a little apart from its receipt.
 CLOCKS_APART = dt.timedelta(seconds=30)
+# The door takes any number from 0, and PostgreSQL raises where a share is too small for a double: less is left out of one.
+NEXT_TO_NOTHING = 1e-100
 # Of a lesson that its teacher does not end: a double period.
 LESSON_LENGTH = dt.timedelta(minutes=90)
 

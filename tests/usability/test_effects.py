@@ -206,6 +206,17 @@ def test_an_episode_nobody_came_to_is_measured_at_each_landmark_it_reached(room,
     assert effects.measure_unhelped(now=noon + 30 * MINUTE) == 0
 
 
+def test_a_count_of_keys_next_to_nothing_holds_up_no_effect(room, alice, noon):
+    lesson = Lesson(room, noon)
+    lesson.does(5, "p1", "keypress", 5e-324)
+    lesson.does(6, "p1", "backspace", 10)
+    lesson.store()
+    typing = alert_of(episode(room, "p1", noon, event_type="typing"))
+    services.record_intervention(typing.pk, who=alice, kind="explained", now=noon + MINUTE)
+
+    assert effects.measure_due(now=noon + 30 * MINUTE) == 1
+
+
 def test_an_episode_is_not_measured_before_its_time_has_passed(room, noon):
     episode(room, "p1", noon, minutes=4)
 

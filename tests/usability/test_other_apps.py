@@ -21,6 +21,19 @@ def judge(lesson: Lesson, until_s: float) -> None:
     run_until(worker_at(clock), clock, lesson.at(until_s), before_step=arriving(lesson.rows))
 
 
+def test_a_count_of_backspaces_next_to_nothing_leaves_the_live_page_standing(
+    room, alice, raised, now, client
+):
+    lesson = Lesson(room, now - MINUTE)
+    lesson.does(5, "p1", "keypress", 10)
+    lesson.does(5, "p1", "backspace", 5e-324)
+    lesson.store()
+    raised("p1")
+    client.force_login(alice)
+
+    assert client.get(reverse("portal:live", args=[room.pk])).status_code == 200
+
+
 def test_no_number_of_older_signals_hides_a_raised_hand_or_the_card_of_the_class(room, alice, raised, now):
     for number in range(200):
         raised("p0", alert_type=f"kind-{number}", detected_at=now - MINUTE)

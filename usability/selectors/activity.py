@@ -17,6 +17,7 @@ from gaia_site.database.plans import planned_anew
 from usability import hours
 from usability.buckets import ORIGIN, bucket_start
 from usability.models import MetricHour, UsabilityMetric
+from usability.querysets import NEXT_TO_NOTHING
 from usability.selectors.shapes import Bucket, Mark, Strip
 
 if TYPE_CHECKING:
@@ -137,10 +138,10 @@ def _correction_bins(
         " / sum(metric_value)"
         " FROM usability_metrics WHERE student_id = ANY(%s) AND timestamp > %s AND timestamp <= %s"
         " AND coalesce(classroom_id = ANY(%s), true)"
-        " AND metric_type IN ('keypress', 'backspace') AND metric_value > 0"
+        " AND metric_type IN ('keypress', 'backspace') AND metric_value > %s"
         " GROUP BY 1, 2 HAVING sum(metric_value) >= %s"
         " AND bool_or(metric_type = 'backspace') AND bool_or(metric_type = 'keypress') ORDER BY 2",
-        [STRIP_BIN_S, ORIGIN, student_ids, begin, until, within, TYPED_AT_LEAST],
+        [STRIP_BIN_S, ORIGIN, student_ids, begin, until, within, NEXT_TO_NOTHING, TYPED_AT_LEAST],
     )
 
 
