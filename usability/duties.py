@@ -53,6 +53,9 @@ SNAPSHOTS_FOR_S = (3 * snapshots.WINDOW + snapshots.AGAIN_AFTER).total_seconds()
 # One step takes some 0.1 s; when a lesson of a city ends, 1,500 classes are due at once.
 CLASSES_A_STEP = 5
 EFFECTS_EVERY = dt.timedelta(seconds=30)
+# A city has 100,000 signals an hour. One search finds many, for it takes seconds there; other duties come between steps.
+EPISODES_A_ROUND = 10_000
+EPISODES_A_STEP = 100
 EXPIRY_EVERY = dt.timedelta(seconds=30)
 UPKEEP_EVERY = dt.timedelta(hours=1)
 HOURS_EVERY = dt.timedelta(seconds=2)
@@ -83,6 +86,7 @@ class Duties:
         self._done_at: defaultdict[str, dt.datetime] = defaultdict(lambda: long_ago)
         self._errand = Errand()
         self._classes_due: list[uuid.UUID] = []
+        self._episodes_due: list[uuid.UUID] = []
         self._has_old_rows = False
 
     def step(self, *, held: Collection[int], classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> bool:
@@ -92,7 +96,8 @@ class Duties:
             every = dt.timedelta() if self._classes_due else SNAPSHOTS_EVERY
             duties["snapshots"] = (every, lambda: self._take_snapshots(classroom_ids, now))
         if FIRST in held:
-            duties["effects"] = (EFFECTS_EVERY, lambda: effects.measure_due(now=now))
+            every = dt.timedelta() if self._episodes_due else EFFECTS_EVERY
+            duties["effects"] = (every, lambda: self._measure_effects(now))
             duties["expiry"] = (EXPIRY_EVERY, lambda: expire_alerts(now=now))
             duties["upkeep"] = (UPKEEP_EVERY, lambda: upkeep(now))
             every = OLD_ROWS_EVERY if self._has_old_rows else UPKEEP_EVERY
@@ -119,6 +124,12 @@ class Duties:
         due = self._classes_due or list(classroom_ids)
         self._classes_due = due[CLASSES_A_STEP:]
         return snapshots.take_due(due[:CLASSES_A_STEP], now=now)
+
+    def _measure_effects(self, now: dt.datetime) -> int:
+        """Of some episodes; the others follow before the next round begins, also where these fail."""
+        due = self._episodes_due or effects.unhelped_due(now=now, limit=EPISODES_A_ROUND)
+        self._episodes_due = due[EPISODES_A_STEP:]
+        return effects.measure_due(now=now, among=due[:EPISODES_A_STEP])
 
     def _forget_old_rows(self, now: dt.datetime) -> int:
         self._has_old_rows = forget_old_rows(now)

@@ -9,6 +9,7 @@ severity, an episode that had lasted as long. Nothing here is summed up by teach
 from __future__ import annotations
 
 import datetime as dt
+import uuid
 from collections.abc import Sequence
 from operator import attrgetter
 from statistics import fmean, stdev
@@ -16,6 +17,7 @@ from typing import Any, NamedTuple
 
 from django.db.models import Exists, OuterRef, Q
 
+from gaia_site.database.plans import planned_anew
 from usability.effect_measures import WINDOW, BeforeAfter, Stretch, measure_of, measured
 from usability.kinds import AlertState, AlertVerb
 from usability.models import FrustrationEvent, Intervention, TeacherDashboardAlert, UnhelpedMoment
@@ -104,9 +106,9 @@ def comparison_of(own: BeforeAfter, unhelped: BeforeAfter, episodes: int) -> str
     return MORE if between.low > 0 else LESS if between.high < 0 else LIKE
 
 
-def measure_due(*, now: dt.datetime, limit: int = 100) -> int:
+def measure_due(*, now: dt.datetime, limit: int = 100, among: Sequence[uuid.UUID] | None = None) -> int:
     """Measure what is due: moments without help first, for effects are held against them. How many of both."""
-    return measure_unhelped(now=now, limit=limit) + measure_helped(now=now, limit=limit)
+    return measure_unhelped(now=now, limit=limit, among=among) + measure_helped(now=now, limit=limit)
 
 
 # ---------------------------------------------------------------- where somebody helped
@@ -233,9 +235,19 @@ def matched(
 # ---------------------------------------------------------------- where nobody did
 
 
-def measure_unhelped(*, now: dt.datetime, limit: int = 100) -> int:
-    """Measure episodes that are over and that nobody came to; how many moments were written."""
-    events = list(_unhelped_events(now).select_related("classroom").order_by("resolved_at", "id")[:limit])
+def unhelped_due(*, now: dt.datetime, limit: int) -> list[uuid.UUID]:
+    """The episodes to measure, oldest first. The search passes all that were measured within `MEASURED_BACK`."""
+    return list(_unhelped_events(now).order_by("resolved_at", "id").values_list("pk", flat=True)[:limit])
+
+
+def measure_unhelped(*, now: dt.datetime, limit: int = 100, among: Sequence[uuid.UUID] | None = None) -> int:
+    """Measure episodes that are over and that nobody came to; how many moments were written.
+
+    `among`: some of `unhelped_due`, which spares the search.
+    """
+    due = unhelped_due(now=now, limit=limit) if among is None else among
+    with planned_anew():  # a kept plan makes the search all the same
+        events = list(_unhelped_events(now).filter(pk__in=due))
     stretches = [
         Stretch(
             (event.student_id,),

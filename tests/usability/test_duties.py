@@ -44,6 +44,7 @@ from usability.models import (
     StreamPartition,
     Student,
     StudentAccess,
+    UnhelpedMoment,
     UsabilityMetric,
 )
 from usability.partitions import existing_days, partition_name
@@ -83,6 +84,24 @@ def test_snapshots_are_taken_of_some_classes_at_a_time_for_other_duties_wait_mea
 
     assert [len(some) for some in taken] == [CLASSES_A_STEP, CLASSES_A_STEP, 1]
     assert list(itertools.chain(*taken)) == classes
+
+
+def test_all_episodes_that_are_due_are_measured_in_one_round_some_at_a_time(room):
+    now = timezone.now()
+    over = now - dt.timedelta(minutes=20)
+    alike = {"app_name": APP, "event_type": "accuracy", "severity": "high", "classroom": room}
+    FrustrationEvent.objects.bulk_create(
+        FrustrationEvent(student_id="p1", detected_at=over, ended_at=over, resolved_at=over, **alike)
+        for _ in range(250)
+    )
+    duties = Duties(now)
+
+    measured = set()
+    for _ in range(20):
+        duties.step(held=[0], classroom_ids=[], now=now)
+        measured.add(UnhelpedMoment.objects.count())
+
+    assert measured - {0} == {100, 200, 250}
 
 
 def test_who_does_not_hold_the_first_partition_leaves_the_rest_to_its_holder(room, alice, raised):
