@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import itertools
 import json
 import os
 import pickle
@@ -11,6 +12,7 @@ import subprocess
 import sys
 from contextlib import suppress
 from io import StringIO
+from types import SimpleNamespace
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -31,6 +33,7 @@ from usability.ingest.stream import observation_of
 from usability.kinds import ProfileState, RunState
 from usability.models import (
     BackTest,
+    Classroom,
     DetectorProfile,
     FrustrationEvent,
     ShadowCount,
@@ -672,6 +675,20 @@ def test_a_window_is_counted_once_and_silence_takes_one_row(room, alice, begin):
         shadow.count_due(begin + minutes * MINUTE)
 
     assert ShadowCount.objects.filter(profile=profile, classroom=room).count() == 1
+
+
+def test_where_time_is_short_the_class_that_has_waited_longest_is_counted_first(
+    room, alice, begin, monkeypatch
+):
+    Classroom.objects.create(school=room.school, name="7C")
+    profile = save_version(who=alice, classroom=None, state="shadow", changes={})
+    DetectorProfile.objects.filter(pk=profile.pk).update(state_at=begin)
+    monkeypatch.setattr(shadow, "time", SimpleNamespace(monotonic=itertools.count().__next__))
+
+    for minutes in (30, 45):
+        shadow.count_due(begin + minutes * MINUTE, limit_s=1)  # enough for one class
+
+    assert ShadowCount.objects.values("classroom").distinct().count() == 2
 
 
 def test_a_profile_for_every_class_is_no_shadow_of_a_class_with_its_own(room, alice, begin):

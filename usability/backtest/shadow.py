@@ -11,6 +11,7 @@ import datetime as dt
 import time
 import uuid
 from collections.abc import Iterator
+from operator import itemgetter
 
 from django.db.models import Max
 
@@ -36,10 +37,13 @@ def is_due(now: dt.datetime) -> bool:
 
 
 def count_due(now: dt.datetime, *, limit_s: float = LIMIT_S) -> int:
-    """Count the windows that are over; how many rows were written. Stops after `limit_s` and goes on next time."""
+    """Count the windows that are over; how many rows were written. Stops after `limit_s` and goes on next time.
+
+    Those furthest behind first: where a round takes longer than a window, the first classes are due again before the last.
+    """
     deadline_s = time.monotonic() + limit_s
     written = 0
-    for profile, classroom, since, until in _due(now):
+    for profile, classroom, since, until in sorted(_due(now), key=itemgetter(2)):
         if time.monotonic() > deadline_s:
             break
         written += _count(profile, classroom, since, until, now)
