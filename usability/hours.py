@@ -44,8 +44,9 @@ STEP = dt.timedelta(minutes=1)
 ROWS_A_STEP = 20_000
 SHORTEST_S = 1.0
 LONGEST_S = 1800.0
-# Detection waits for a step: less than a worker's lease.
+# Other duties wait for a step. The shortest has longer: it would be tried for ever, and nothing after it counted.
 STEP_TIMEOUT = "2s"
+SHORTEST_TIMEOUT = "60s"
 
 # What a row adds. They never raise, whatever a row's metadata is: one odd row must not hold up the others.
 IS_RIGHT = (
@@ -240,8 +241,9 @@ def _count_step(settled: dt.datetime) -> int:
         return 0
     wanted = mark.counted_until + dt.timedelta(seconds=mark.step_s)
     until = min(settled, wanted)
+    timeout = STEP_TIMEOUT if mark.step_s > SHORTEST_S else SHORTEST_TIMEOUT
     with connection.cursor() as cursor:
-        cursor.execute("SELECT set_config('statement_timeout', %s, true)", [STEP_TIMEOUT])
+        cursor.execute("SELECT set_config('statement_timeout', %s, true)", [timeout])
         cursor.execute(
             _ADD_RECEIVED,
             [

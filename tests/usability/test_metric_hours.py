@@ -286,6 +286,14 @@ def test_a_step_that_fails_leaves_everything_and_the_next_takes_less(table, monk
     assert not MetricHour.objects.exists()
 
 
+def test_a_stretch_that_cannot_be_shorter_is_given_its_time(table, monkeypatch):
+    MetricHoursMark.objects.create(counted_until=MORNING, step_s=hours.SHORTEST_S)
+    monkeypatch.setattr(hours, "STEP_TIMEOUT", "1ms")
+    monkeypatch.setattr(hours, "_ADD_RECEIVED", "SELECT 7, pg_sleep(0.05), %s, %s, %s, %s")
+
+    assert hours.count_step(now=MORNING + minutes(90)) == 7
+
+
 @pytest.mark.parametrize(
     ("length_s", "rows", "was_whole", "then_s"),
     [
