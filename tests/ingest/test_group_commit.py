@@ -464,3 +464,17 @@ async def test_closing_stores_what_waits_and_takes_nothing_more(stored: None) ->
     with pytest.raises(buffer.Overloaded):
         await commits.store(batch(9))
     assert await count() == 5
+
+
+async def test_more_counts_than_a_commit_has_time_for_are_stored_in_parts(
+    commits: buffer.GroupCommit,
+) -> None:
+    hour = dt.datetime(2026, 1, 12, 10, tzinfo=dt.UTC)
+    for number in range(buffer.ROWS_A_COMMIT + 1):
+        commits.count(("maths", hour, "dead_click", f"element-{number}"))
+
+    await commits.close()
+
+    with psycopg.connect(_conninfo()) as asking:
+        by_commit = "SELECT count(*) FROM usability_apphealthcount GROUP BY xmin::text ORDER BY 1"
+        assert asking.execute(by_commit).fetchall() == [(1,), (buffer.ROWS_A_COMMIT,)]

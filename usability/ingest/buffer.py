@@ -23,6 +23,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 
 import psycopg
 from django.conf import settings
@@ -507,14 +508,18 @@ class GroupCommit:
     # ------------------------------------------------------------ counts of an app's health
 
     def _take_counts(self) -> Counter[CountKey]:
+        """At most one commit's rows. More than it has time for would be given back for ever, and fail its metrics."""
         if not self._has_counts_due():
             return Counter()
-        counts, self._counts = self._counts, Counter()
-        self._counts_due_s = asyncio.get_running_loop().time() + COUNTS_EVERY_S
+        counts = Counter({key: self._counts.pop(key) for key in list(islice(self._counts, ROWS_A_COMMIT))})
+        if not self._counts:
+            self._counts_due_s = asyncio.get_running_loop().time() + COUNTS_EVERY_S
         return counts
 
     def _give_back(self, counts: Counter[CountKey]) -> None:
-        self._counts.update(counts)
+        if counts:  # they rest, also where more wait: the metrics are tried without them
+            self._counts.update(counts)
+            self._counts_due_s = asyncio.get_running_loop().time() + COUNTS_EVERY_S
 
     @staticmethod
     async def _add_counts(connection: psycopg.AsyncConnection, counts: Counter[CountKey]) -> None:
