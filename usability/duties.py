@@ -16,6 +16,7 @@ from django.contrib.admin.models import LogEntry
 from django.contrib.sessions.models import Session
 from django.db import Error as DatabaseError
 from django.db import connection
+from prometheus_client import Gauge
 
 from gaia_site.clock import is_believed
 from usability import effects, hours, partitions, snapshots
@@ -44,6 +45,10 @@ if TYPE_CHECKING:
     from django.db.models import QuerySet
 
 log = logging.getLogger("gaia.detection")
+
+FAILING = Gauge(
+    "gaia_detection_duty_failing", "Whether a duty of this worker failed in its last turn", ["duty"]
+)
 
 # The holder of this partition does what is to be done once in the system.
 FIRST = 0
@@ -107,13 +112,22 @@ class Duties:
             duties["pages"] = (PAGES_EVERY, partitions.summarise_new_pages)
             duties["back-tests"] = (BACK_TESTS_EVERY, lambda: self._send(is_due=queue.is_waiting, now=now))
             duties["shadows"] = (SHADOWS_EVERY, lambda: self._send(is_due=shadow.is_due, now=now))
+        for name in self._done_at.keys() - duties.keys():  # another worker's by now
+            FAILING.labels(name).set(0)
         # What was done in the future was done before the clock was set back: it does not wait for that moment.
         overdue = {name: abs(now - self._done_at[name]) - every for name, (every, _) in duties.items()}
-        name = max(overdue, key=overdue.__getitem__, default=None)
-        if name is None or overdue[name] < dt.timedelta():
+        due = max(overdue, key=overdue.__getitem__, default=None)
+        if due is None or overdue[due] < dt.timedelta():
             return False
-        self._done_at[name] = now
-        return duties[name][1]() > 0
+        self._done_at[due] = now
+        try:
+            changed = duties[due][1]()
+        except DatabaseError as error:
+            FAILING.labels(due).set(1)
+            log.warning("duty_failed", extra={"duty": due, "error": type(error.__cause__ or error).__name__})
+            raise
+        FAILING.labels(due).set(0)
+        return changed > 0
 
     def stop(self) -> None:
         """End what was started beside; a back-test in the middle is told as interrupted."""

@@ -146,6 +146,18 @@ tests:
           - {labels: '{alertname="GaiaDetectionBehind"}', value: 1}
           - {labels: '{alertname="GaiaAlertsLate"}', value: 1}
 
+  - name: an hourly duty fails once, and later for good
+    interval: 1m
+    input_series:
+      - {series: 'gaia_detection_duty_failing{job="gaia-worker", instance="d", duty="upkeep"}', values: 1x60 0x60 1x90}
+    alert_rule_test:
+      - {alertname: GaiaDutyFails, eval_time: 60m}
+      - alertname: GaiaDutyFails
+        eval_time: 200m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: gaia-worker, instance: d, duty: upkeep}
+            exp_annotations: {summary: The worker at d keeps failing at upkeep.}
+
   - name: one worker is gone; the other has lost Redis, left out an observation, and hangs
     interval: 1m
     input_series:

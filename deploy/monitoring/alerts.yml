@@ -128,3 +128,8 @@ groups:
           + sum(increase(gaia_detection_refused_total{job="gaia-worker"}[15m])) > 0
         labels: {severity: warning}
         annotations: {summary: "Detection left out an observation, a class or a decision."}
+      - alert: GaiaDutyFails
+        expr: gaia_detection_duty_failing{job="gaia-worker"} == 1
+        for: 75m # the rarest has its turn once an hour
+        labels: {severity: warning}
+        annotations: {summary: "The worker at {{ $labels.instance }} keeps failing at {{ $labels.duty }}."}

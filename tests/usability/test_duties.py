@@ -19,6 +19,7 @@ from django.contrib.sessions.models import Session
 from django.core.management import call_command
 from django.db import DatabaseError, connection, connections
 from django.utils import timezone
+from prometheus_client import REGISTRY
 from usability_lessons import APP, Lesson
 
 from tests.cluster import eventually
@@ -102,6 +103,28 @@ def test_all_episodes_that_are_due_are_measured_in_one_round_some_at_a_time(room
         measured.add(UnhelpedMoment.objects.count())
 
     assert measured - {0} == {100, 200, 250}
+
+
+@pytest.mark.parametrize("held", [[0], [3]], ids=["it succeeds", "it is another's"])
+def test_a_duty_that_fails_is_named_until(room, monkeypatch, caplog, held):
+    def refused(*, now):
+        raise DatabaseError
+
+    def failing():
+        return REGISTRY.get_sample_value("gaia_detection_duty_failing", {"duty": "expiry"})
+
+    now = timezone.now()
+    duties = Duties(now)
+    with monkeypatch.context() as patch:
+        patch.setattr("usability.duties.expire_alerts", refused)
+        with pytest.raises(DatabaseError):
+            all_turns(duties, room, now, held=[0])
+    assert failing() == 1
+    assert [one.duty for one in caplog.records if one.msg == "duty_failed"] == ["expiry"]
+
+    all_turns(duties, room, now + dt.timedelta(minutes=1), held=held)
+
+    assert failing() == 0
 
 
 def test_who_does_not_hold_the_first_partition_leaves_the_rest_to_its_holder(room, alice, raised):
