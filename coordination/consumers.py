@@ -64,6 +64,7 @@ class CoordinationConsumer(Socket):
             await self.say({"type": "hello", "cursor": cursor, "state": state})
             while True:
                 cursor, has_more = await self._send_after(cursor)
+                await self.wait_for_room()
                 if not has_more:
                     await hint()
                 if not await self._is_still_welcome():

@@ -69,6 +69,11 @@ class Socket(AsyncWebsocketConsumer):
         if not self._is_closed:
             await self.send(text_data=msgspec.json.encode(message).decode())
 
+    async def wait_for_room(self) -> None:
+        """Until the client has read most of what was said, or has gone. daphne by itself does not tell."""
+        if "has_room" in self.scope:
+            await self.scope["has_room"].wait()
+
     async def close(self, code: int | None = None, reason: str | None = None) -> None:
         """Once, whichever of those who tell it news comes first."""
         if not self._is_closed:

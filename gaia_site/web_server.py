@@ -251,6 +251,8 @@ class SocketTransport(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._protocol: Any = None
         self._is_lost = False
+        self.has_room = asyncio.Event()
+        self.has_room.set()
 
     # what asyncio calls
 
@@ -270,10 +272,21 @@ class SocketTransport(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Tell the protocol how it ended."""
         self._is_lost = True
+        self.has_room.set()
         if self._protocol is not None:
             self._protocol.connectionLost(
                 Failure(ConnectionDone() if exc is None else ConnectionLost(str(exc)))
             )
+
+    def pause_writing(self) -> None:
+        """More waits than the client reads at once. It is not heard meanwhile: who reads nothing misses a ping, and ends."""
+        self.has_room.clear()
+        self._transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        """Most of it was read."""
+        self.has_room.set()
+        self._transport.resume_reading()
 
     # what Twisted calls
 
@@ -331,6 +344,10 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
         self._listener = listener
         self._ending = ending
         self._state = ServerState()
+
+    def create_application(self, protocol: Any, scope: dict[str, Any]) -> Any:
+        """That of a socket. daphne's `send` never waits, so who has much to send is told when to."""
+        return super().create_application(protocol, scope | {"has_room": protocol.transport.has_room})
 
     def _arrange(self) -> None:
         # A client that breaks the protocol is told by a close code (RFC 6455, 7.1.7) before its connection ends.

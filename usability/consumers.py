@@ -115,6 +115,7 @@ class ClassroomConsumer(Socket):
             if len(changes) < CHANGES_LIMIT:
                 self._cursor = max(self._cursor, until)
                 return
+            await self.wait_for_room()
 
     # ------------------------------------------------------------ what comes
 

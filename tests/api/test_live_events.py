@@ -21,6 +21,7 @@ from gaia_site.keys import revoke_key
 from tests.api.live import DAPHNE, OURS, Web
 from tests.cluster import clear
 from tests.relay import Relay
+from tests.slow_reader import SlowReader
 
 NOWHERE = "redis://127.0.0.1:1/0"
 
@@ -84,6 +85,30 @@ async def test_a_socket_needs_no_broker(site, settings):
     assert (await socket.connect(timeout=10))[0]
     assert (await socket.receive_json_from(timeout=10))["type"] == "hello"
     await socket.disconnect()
+
+
+async def test_no_page_of_events_is_read_before_the_client_has_taken_the_last(site, monkeypatch):
+    """The whole history sat in web's memory, once for each socket that was not read."""
+    from gaia_site.asgi import application
+
+    asked = []
+
+    async def endless(cursor):
+        asked.append(cursor)
+        await asyncio.sleep(0)
+        return [], True
+
+    monkeypatch.setattr("coordination.consumers.news_after", endless)
+    headers = [(b"host", b"localhost"), (b"authorization", f"Bearer {site.secrets['agent']}".encode())]
+    socket = WebsocketCommunicator(application, "/ws/coordination/?after=0", headers=headers)
+    socket.scope["has_room"] = reader = SlowReader()
+
+    assert (await socket.connect(timeout=10))[0]
+    for pages in (1, 2):
+        await reader.is_waited_for()
+        assert len(asked) == pages
+        reader.read()
+    await socket.disconnect(timeout=10)
 
 
 @pytest.mark.parametrize("parameter", ["after", "after_index"])

@@ -98,6 +98,12 @@ SERVER = """
             return
         await send({"type": "websocket.accept"})
         await send({"type": "websocket.send", "text": scope["query_string"].decode() + " " + scope["client"][0]})
+        if scope["query_string"] == b"flood":
+            while scope["has_room"].is_set():
+                await send({"type": "websocket.send", "text": "x" * 100_000})
+            left += 1
+            await scope["has_room"].wait()
+            left += 1
         while (message := await receive())["type"] == "websocket.receive":
             if message.get("text") == "end":
                 await send({"type": "websocket.close", "code": 4403})
@@ -376,6 +382,39 @@ async def test_a_socket_whose_client_vanishes_is_over_for_the_application(port: 
         link = await http.ws_connect(f"http://127.0.0.1:{port}/")
         await link.receive_str(timeout=5)
         link._response.connection.transport.abort()
+
+    wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
+
+
+@pytest.mark.parametrize("does_read", [True, False])
+def test_a_socket_has_no_room_until_its_client_reads_or_leaves(port: int, does_read: bool) -> None:
+    before = left(port)
+    with socket.create_connection(("127.0.0.1", port), 10) as client:
+        client.sendall(UPGRADE.replace(b"GET /", b"GET /?flood"))
+        wait_for(lambda: left(port) > before, "the socket to be full", 10)
+        client.settimeout(0.05)
+        wait_for(lambda: not does_read or (has_read(client) and left(port) == before + 2), "room", 10)
+
+    wait_for(lambda: left(port) == before + 3, "the application to go on and end", 10)
+
+
+def has_read(client: socket.socket) -> bool:
+    """All that has come."""
+    with suppress(TimeoutError):
+        while client.recv(1_000_000):
+            pass
+    return True
+
+
+def test_a_socket_whose_client_does_not_read_is_not_read_either(port: int) -> None:
+    """Else its pings would pile up as pongs, and each word of it would put off the end of who answers no ping."""
+    before, message = left(port), b"\x81\xfe\xff\xff\0\0\0\0" + b"x" * 0xFFFF
+    with socket.create_connection(("127.0.0.1", port), 10) as client:
+        client.sendall(UPGRADE)
+        assert client.recv(1024).startswith(b"HTTP/1.1 101")
+        client.settimeout(1)
+        with pytest.raises(TimeoutError):
+            any(client.sendall(message) for _ in range(2_000))
 
     wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
 

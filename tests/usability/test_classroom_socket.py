@@ -20,6 +20,7 @@ from django.utils import timezone
 
 from gaia_site.background import Folded
 from tests.cluster import test_database_url
+from tests.slow_reader import SlowReader
 from usability import consumers, push, services, snapshots, watching
 from usability.models import Classroom, ClassroomTeacher, TeacherDashboardAlert
 from usability.selectors.signals import alerts_after
@@ -272,6 +273,31 @@ async def test_more_than_one_page_missed_is_told_in_full(room, raised, alices_ke
     async with Socket(room.pk, alices_key, "?after=0") as socket:
         await socket.next("hello")
         messages = [await socket.next("alert") for _ in alerts]
+
+    assert [message["alert"]["id"] for message in messages] == [str(alert.pk) for alert in alerts]
+
+
+async def test_who_catches_up_slowly_is_waited_for_and_holds_up_nobody(room, raised, alices_key, monkeypatch):
+    asked = []
+
+    def page(classroom_id, cursor):
+        asked.append(cursor)
+        return alerts_after(classroom_id, cursor, limit=2)
+
+    monkeypatch.setattr("usability.consumers.CHANGES_LIMIT", 2)
+    monkeypatch.setattr("usability.selectors.alerts_after", page)
+    alerts = [await in_thread(raised, f"p{number}") for number in range(3)]
+    slow = Socket(room.pk, alices_key, "?after=0")
+    slow._link.scope["has_room"] = reader = SlowReader()
+    async with slow, Socket(room.pk, alices_key) as other:
+        await reader.is_waited_for()
+        await other.next("hello")
+        alerts.append(await in_thread(raised, "p3"))
+        await other.next("alert")
+        assert asked == [0]
+        reader.read()
+        reader.read()
+        messages = [await slow.next("alert") for _ in alerts]
 
     assert [message["alert"]["id"] for message in messages] == [str(alert.pk) for alert in alerts]
 
