@@ -149,8 +149,6 @@ class _Poll:
             await self._tell_all(lambda looker: looker.give_up())
         # Also when nothing is new: each socket looks whether it may still be there.
         await self._tell_all(lambda looker: _deliver(looker, news))
-        if news.has_more:
-            self.nudged.set()
 
     async def _tell_all(self, tell: Callable[[Looker], Awaitable[None]]) -> None:
         answers = await asyncio.gather(

@@ -23,7 +23,7 @@ from tests.cluster import test_database_url
 from tests.slow_reader import SlowReader
 from usability import consumers, push, services, snapshots, watching
 from usability.models import Classroom, ClassroomTeacher, TeacherDashboardAlert
-from usability.selectors.signals import alerts_after
+from usability.selectors.signals import CHANGES_LIMIT, alerts_after
 from usability.selectors.watch import news_of_alerts
 
 pytestmark = pytest.mark.usefixtures("committed")
@@ -196,6 +196,28 @@ async def test_many_alerts_at_once_all_arrive_in_order(room, raised, alices_key)
     assert {message["alert"]["id"] for message in messages} == {str(alert.pk) for alert in alerts}
     cursors = [message["cursor"] for message in messages]
     assert cursors == sorted(set(cursors))
+
+
+async def test_an_alert_is_new_however_many_changed_between_its_raising_and_its_change(
+    room, alice, raised, alices_key
+):
+    """On the second page of a poll it came as `alert.updated`, to a socket that had never heard of it."""
+
+    @transaction.atomic
+    def much_at_once():
+        first = raised()
+        others = [raised(f"p{number % 6}") for number in range(CHANGES_LIMIT)]
+        services.on_my_way(first.pk, who=alice)
+        return [*others, first]
+
+    async with Socket(room.pk, alices_key) as socket:
+        await socket.next("hello")
+        alerts = await in_thread(much_at_once)
+        messages = [await socket.next("alert", "alert.updated") for _ in alerts]
+
+    assert [(one["type"], one["alert"]["id"]) for one in messages] == [
+        ("alert", str(one.pk)) for one in alerts
+    ]
 
 
 async def test_without_any_hint_the_poll_finds_what_is_new(room, raised, alices_key, monkeypatch):

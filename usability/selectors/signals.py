@@ -181,7 +181,9 @@ def cursor_of(classroom_id: uuid.UUID) -> int:
     return found
 
 
-def alerts_after(classroom_id: uuid.UUID, seq: int, *, limit: int = CHANGES_LIMIT) -> list[AlertChange]:
+def alerts_after(
+    classroom_id: uuid.UUID, seq: int, *, limit: int | None = CHANGES_LIMIT
+) -> list[AlertChange]:
     """What changed in the classroom after the cursor, in the order of change; at most `limit`.
 
     An alert that changed several times is there once, as it is now: its earlier numbers are gone.

@@ -12,7 +12,7 @@ from usability.errors import NotFound
 from usability.models import Classroom, ClassroomMetricsSnapshot, TeacherDashboardAlert
 from usability.selectors.activity import presence_of, present_in
 from usability.selectors.live import LOOK_BACK, seats_of
-from usability.selectors.signals import CHANGES_LIMIT, alerts_after, rosters_of, signal_of, with_people
+from usability.selectors.signals import alerts_after, rosters_of, signal_of, with_people
 
 if TYPE_CHECKING:
     import uuid
@@ -42,7 +42,6 @@ class News:
 
     known: Known
     changes: tuple[AlertChange, ...] = ()
-    has_more: bool = False
     seats: tuple[Seat, ...] = ()
     snapshots: tuple[ClassroomMetricsSnapshot, ...] = ()
 
@@ -84,10 +83,10 @@ def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -
 def _changed_alerts(known: Known, newest: int) -> News:
     if newest <= known.cursor:
         return News(replace(known, cursor=newest))  # a lower one where a failover has lost the last changes
-    changes = tuple(alerts_after(known.classroom_id, known.cursor))
-    has_more = len(changes) >= CHANGES_LIMIT
+    # All at once: a page could end between an alert's first number and its last, and it would never be told as new.
+    changes = tuple(alerts_after(known.classroom_id, known.cursor, limit=None))
     told = changes[-1].cursor if changes else known.cursor
-    return News(replace(known, cursor=told if has_more else max(newest, told)), changes, has_more)
+    return News(replace(known, cursor=max(newest, told)), changes)
 
 
 def _changed_seats(known: Known, seats: dict[str, Seat], snapshots: list[ClassroomMetricsSnapshot]) -> News:
