@@ -18,8 +18,9 @@ and claim tokens) is kept in GAIA_STATE_DIR, by default ~/.local/state/gaia-agen
 `run` gives CMD the task as JSON on its standard input, and in its environment GAIA_TASK_ID, GAIA_TASK_TYPE,
 GAIA_TASK_ATTEMPT, GAIA_CLAIM_TOKEN, GAIA_LESSON_ID, GAIA_SESSION and GAIA_PROGRESS_FILE, to which it may write
 lines such as "40 half of it is done". Exit status 0 completes the task: what CMD wrote to standard output is
-the result, as JSON if it parses, else as {"output": the end of it}. Exit status 100 fails it for good. 75 says "not
-now", as in a rate limit or an outage: the claim is kept and CMD runs again after a pause, for --outage-s seconds.
+the result, as JSON if it parses, else as {"output": its last 64,000 characters}. JSON is never cut: more than a
+result holds (1 MiB, written compactly) fails the task for good, as exit status 100 does. 75 says "not now", as in
+a rate limit or an outage: the claim is kept and CMD runs again after a pause, for --outage-s seconds.
 Any other fails it with a retry. On SIGTERM, SIGINT, or when its terminal closes (without nohup), `run` claims no
 more, lets running tasks finish for --drain-s seconds, stops what is left, hands it back, and says goodbye; a
 second signal does not wait.
@@ -77,7 +78,7 @@ BACKOFF_FIRST_S = 0.2
 BACKOFF_MOST_S = 15.0
 SERVER_ERRORS_MOST = 3  # a 500 may be a bug: repeating it for a minute helps nobody
 LATER = (429, 502, 503, 504, *range(520, 531))  # the last are Cloudflare's for a server that is away
-OUTPUT_BYTES_MOST = 4 * 2**20  # of a command's standard output, the end of it
+OUTPUT_BYTES_MOST = 4 * 2**20  # of a command's standard output, the beginning and the end
 TEXT_RESULT_MOST = 64_000  # characters
 ERROR_TEXT_MOST = 4_000
 LONG_POLL_S = 20.0
@@ -630,6 +631,12 @@ class Child:
         """The end of its standard output."""
         return self._out.content
 
+    def result(self) -> Any:
+        """What its output says. Raises AgentError where that is JSON of which only a part was kept."""
+        if len(self._out.beginning) > OUTPUT_BYTES_MOST and breaks_off(text_of(self._out.beginning)):
+            raise AgentError(INVALID, f"it is JSON of more than {OUTPUT_BYTES_MOST // 2**20} MiB")
+        return result_of(self.output)
+
     @property
     def last_words(self) -> str:
         """The end of its standard error, else of its output, where `claude -p` says why it failed."""
@@ -732,15 +739,18 @@ def note_signals(noted: list[int]) -> None:
 
 
 class Tail:
-    """The last bytes of a stream."""
+    """The last bytes of a stream, and its first chunks until they are more than as many."""
 
     def __init__(self, most: int) -> None:
         self._most = most
         self._chunks: deque[bytes] = deque()
         self._size = 0
+        self.beginning = bytearray()
 
     def add(self, chunk: bytes) -> None:
         """Take a chunk, and let go of what is too much."""
+        if len(self.beginning) <= self._most:
+            self.beginning += chunk
         self._chunks.append(chunk)
         self._size += len(chunk)
         while self._size - len(self._chunks[0]) >= self._most:
@@ -752,9 +762,20 @@ class Tail:
         return b"".join(self._chunks)[-self._most :]
 
 
-def text_of(written: bytes) -> str:
+def text_of(written: bytes | bytearray) -> str:
     """What a command wrote, with a sign for whatever is no text. The server refuses NUL, and the report with it."""
     return written.decode("utf-8", "replace").replace("\0", "\ufffd")
+
+
+def breaks_off(text: str) -> bool:
+    """Whether it is JSON but for its last word, which may be cut."""
+    try:
+        json.loads(text)
+    except json.JSONDecodeError as error:
+        return error.msg.startswith("Unterminated string") or len(text) - error.pos <= len(r"\ud83d\ude00")
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 def result_of(output: bytes) -> Any:
@@ -1101,9 +1122,8 @@ class Worker:
     def _report(self, work: Work, status: int) -> None:
         assert work.child is not None
         if status == 0:
-            result = result_of(work.child.output)
             try:
-                self._session.complete(work.id, work.token, result, **work.patience)
+                self._session.complete(work.id, work.token, work.child.result(), **work.patience)
             except AgentError as error:
                 if error.code != INVALID:
                     raise

@@ -219,6 +219,30 @@ def test_a_result_the_server_refuses_fails_the_task(server, agent):
     assert failed.body["retryable"] is False
 
 
+@pytest.mark.parametrize(
+    ("written", "is_json"),
+    [
+        ("json.dumps({'text': 'x' * 5_000_000})", True),
+        ("json.dumps([{'is': False, 'n': -1.5e-9}] * 200_000, indent=1)", True),
+        ("'{\"line\": 1}\\n' * 500_000", False),
+        ("'[info] done\\n' * 500_000", False),
+    ],
+)
+def test_json_too_long_to_be_kept_fails_the_task_and_is_not_taken_for_text(server, agent, written, is_json):
+    """One of 2 MiB was refused by the server, and one of 5 MiB completed its task with a scrap of itself."""
+    server.works(task(1))
+    command = [sys.executable, "-c", f"import json; print({written})"]
+
+    agent.begin("run", "--json", "--max-tasks", "1", "--", *command).events()
+
+    failures = [
+        (one.body["error_message"], one.body["retryable"]) for one in server.heard("POST tasks/t1/fail")
+    ]
+    lengths = [len(one.body["result"]["output"]) for one in server.heard("POST tasks/t1/complete")]
+    refused = ("the result was refused: it is JSON of more than 4 MiB", False)
+    assert (failures, lengths) == (([refused], []) if is_json else ([], [64_000]))
+
+
 def test_a_claim_that_became_void_is_not_worked_on(server, agent):
     server.works(task(1)).on("POST tasks/t1/start", problem(412, "stale-token"))
 
