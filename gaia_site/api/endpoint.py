@@ -40,7 +40,9 @@ class StrictSerializer(serializers.Serializer):
     def to_internal_value(self, data: Any) -> Any:
         """Tells everything that is wrong at once, unknown names first: they explain what is missing."""
         names = [name for name in data if name not in self.fields] if isinstance(data, Mapping) else []
-        unknown = {str(name): f"Unknown field. Known here: {', '.join(self.fields)}." for name in names}
+        unknown = {str(name): "Unknown field." for name in names}
+        if names:  # once: a body may have half a million
+            unknown[str(names[0])] += f" Known here: {', '.join(self.fields)}."
         try:
             value = super().to_internal_value(data)
         except serializers.ValidationError as error:

@@ -340,6 +340,15 @@ def test_the_same_key_is_the_same_task_and_another_body_a_conflict(site, name):
     is_problem(other, 409, "conflict")
 
 
+def test_the_known_fields_are_named_once_however_many_are_unknown(site):
+    """A list of 4 MB was refused with 129 MB."""
+    (line,) = site.agent("POST", "tasks", [{"idempotency_key": "k", "task_type": "t", "a": 1, "b": 2}]).json()
+
+    first, second = line["errors"]
+    assert first["msg"].startswith("Unknown field. Known here: idempotency_key, ")
+    assert second == {"loc": ["body", 0, "b"], "msg": "Unknown field."}
+
+
 def test_a_batch_of_tasks_keeps_the_good_ones(site, name):
     key = name("t")
     bodies = [
