@@ -58,9 +58,6 @@ POLL_MOST_S = 0.5
 UNWRITTEN_MOST = 1_000
 SHARED_BYTES_MOST = 300_000
 """A longer answer, which may have a hundred payloads, shares no commit: the others would wait for it."""
-KEPT_BYTES_MOST = 200_000_000
-"""In base64 a longer answer is more than a jsonb holds: it would be written again for ever, in place of every pulse. Only
-a batch of known tasks with their results is so long, and that comes to the same without a record."""
 TIDY_EVERY_S = 600.0
 TIDY_MOST = 10_000
 KEPT_HEADERS = (
@@ -271,12 +268,7 @@ def _rendered(response: HttpResponse) -> Rendered:
 
 
 def _ended(started: Started, answer: Rendered | None) -> _Outcome:
-    if (
-        answer is None
-        or answer.status >= 500
-        or answer.status in UNKEPT_STATUSES
-        or len(answer.body) > KEPT_BYTES_MOST
-    ):
+    if answer is None or answer.status >= 500 or answer.status in UNKEPT_STATUSES:
         return _Outcome(started, None, {}, b"")
     return _answered(started, answer)
 

@@ -41,6 +41,7 @@ from coordination.models import (
     TaskStatus,
     Tier,
 )
+from coordination.services.enqueueing import LARGE
 from coordination.services.tasks import ERROR_MESSAGE_MAX, RESULT_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField, StrictIntegerField, WholeNumberFilter, choices_filter
@@ -117,6 +118,13 @@ class TaskSerializer(serializers.ModelSerializer):
             "updated_at",
         )
         read_only_fields = fields
+
+
+class _BriefTaskSerializer(TaskSerializer):
+    task_data = result = None
+
+    class Meta(TaskSerializer.Meta):
+        fields = read_only_fields = tuple(name for name in TaskSerializer.Meta.fields if name not in LARGE)
 
 
 class AttemptSerializer(serializers.ModelSerializer):
@@ -399,7 +407,8 @@ class Tasks(CoordinationEndpoint):
         tag=TAG,
         summary="Enqueue a task, or a list of them",
         about="A known idempotency_key with the same body answers 200 and the task there is, also a failed one; with another body 409. "
-        "A list answers 200 with one `{status, …}` each, in order; there `state` is the task's status.",
+        "A list answers 200 with one `{status, …}` each, in order; there `state` is the task's status. Where its known "
+        "tasks have more than 32 MiB of `task_data`, `result` and `error_message` together, their lines lack these three.",
         request=one_or_many(NewTaskSerializer),
         answers={201: TaskSerializer, 200: one_or_lines(TaskSerializer)},
         errors=(409,),
@@ -424,8 +433,10 @@ class Tasks(CoordinationEndpoint):
         answers = (
             services.enqueue_many([new_task(wish) for wish in good.values()], by=self.by) if good else []
         )
-        shown = TaskSerializer()
-        done = {place: _line(place, answer, shown) for place, answer in zip(good, answers, strict=True)}
+        whole, brief = TaskSerializer(), _BriefTaskSerializer()
+        done = {
+            place: _line(place, answer, whole, brief) for place, answer in zip(good, answers, strict=True)
+        }
         return self.answer(in_order(done, bad), revision=_last(answers))
 
 
@@ -786,11 +797,14 @@ def missing(error: NotFound, loc: tuple[str | int, ...]) -> Exception:
     return invalid((*loc, _REFERENCES[error.kind]), f"There is no {error.kind} {error.name}.")
 
 
-def _line(place: int, answer: services.Enqueued | CoordinationError, shown: TaskSerializer) -> dict[str, Any]:
+def _line(
+    place: int, answer: services.Enqueued | CoordinationError, whole: TaskSerializer, brief: TaskSerializer
+) -> dict[str, Any]:
     if isinstance(answer, NotFound):
         return item(missing(answer, ("body", place)))
     if isinstance(answer, CoordinationError):
         return item(answer)
+    shown = brief if answer.task.get_deferred_fields() else whole
     return item(shown.to_representation(answer.task), 201 if answer.is_new else 200)
 
 

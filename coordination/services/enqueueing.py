@@ -2,13 +2,17 @@
 
 import hashlib
 import uuid
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import accumulate
 from typing import Any
 
 from django.conf import settings
 from django.db import IntegrityError, transaction
+from django.db.models import Func, IntegerField
 from django.utils import timezone
 from psycopg.errors import ForeignKeyViolation
 
@@ -43,6 +47,13 @@ from gaia_site.statements import Statement
 
 LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED})
 """Refusals after which the row waits in PostgreSQL and the feeder offers it again."""
+
+LARGE = ("task_data", "result", "error_message")
+KNOWN_BYTES_MOST = 32 * 2**20
+"""Where the known tasks of a batch have more in these columns together, their rows are read without them."""
+_LARGE_BYTES = Func(
+    *LARGE, template="octet_length(jsonb_build_array(%(expressions)s)::text)", output_field=IntegerField()
+)
 
 _COLUMNS = (
     "id, created_at, updated_at, created_by, idempotency_key, task_type, task_data, priority, lesson_id, target_session_id,"
@@ -167,10 +178,9 @@ def _store(tasks: Sequence[NewTask], actor: str) -> list[tuple[DistributedTask, 
             inserted = set(_INSERT.run(_given(good)))
             new = {row.idempotency_key: row for row in good if (str(row.pk),) in inserted}
             _store_dependencies((row, good[row]) for row in new.values())
-            known = DistributedTask.objects.select_related("target_session", "claimed_by").in_bulk(
-                {row.idempotency_key for row in good} - new.keys(), field_name="idempotency_key"
+            rows = (
+                _known(Counter(row.idempotency_key for row in good if row.idempotency_key not in new)) | new
             )
-            rows = known | new
             return [
                 wish if isinstance(wish, CoordinationError) else _compared(wish, rows[wish.idempotency_key])
                 for wish in wishes
@@ -180,6 +190,19 @@ def _store(tasks: Sequence[NewTask], actor: str) -> list[tuple[DistributedTask, 
             raise
         # A lesson or a dependency was deleted since it was looked up: a second look tells whose.
         return _store(tasks, actor)
+
+
+def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
+    """The rows by their keys, each of which is answered so many times."""
+    rows = DistributedTask.objects.filter(idempotency_key__in=times)
+    # By a cursor: to measure all of 5 GB would take PostgreSQL longer than a statement may.
+    with closing(rows.values_list("idempotency_key", _LARGE_BYTES).iterator(100)) as sizes:
+        if any(total > KNOWN_BYTES_MOST for total in accumulate(size * times[key] for key, size in sizes)):
+            rows = rows.defer(*LARGE)
+    rows = rows.select_related("target_session", "claimed_by")
+    return {
+        row.idempotency_key: row for row in rows.defer("target_session__metadata", "claimed_by__metadata")
+    }
 
 
 def _checked(tasks: Sequence[NewTask], actor: str) -> list[DistributedTask | CoordinationError]:

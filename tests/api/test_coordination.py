@@ -367,6 +367,28 @@ def test_a_batch_of_tasks_keeps_the_good_ones(site, name):
     assert lines[3]["errors"][0]["loc"] == ["body", 3, "depends_on"]
 
 
+def test_a_batch_does_not_tell_more_of_known_tasks_than_memory_holds(site, name):
+    """5,000 lines with a megabyte of result each, be it of one task, were more than web has."""
+    session, key, result = site.session(name("s")), name("t"), "x" * 1_000_000
+    known = {"idempotency_key": key, "task_type": key, "task_data": {"a": 1}}
+    made = site.task(key, task_data={"a": 1})
+    token = site.claimed(session, key)["claim_token"]
+    done = site.agent("POST", f"tasks/{made['id']}/complete", {"claim_token": token, "result": result})
+    assert site.agent("GET", f"tasks/{made['id']}?min_index={done.index}").status == 200
+
+    few = site.agent("POST", "tasks", [known] * 2).json()
+    *many, new = site.agent("POST", "tasks", [*[known] * 34, known | {"idempotency_key": name("t")}]).json()
+
+    assert [(line["status"], line["task_data"], line["result"]) for line in few] == [
+        (200, {"a": 1}, result)
+    ] * 2
+    assert all(line.keys() == few[0].keys() - {"task_data", "result", "error_message"} for line in many)
+    assert [(line["status"], line["id"], line["state"]) for line in many] == [
+        (200, made["id"], "completed")
+    ] * 34
+    assert (new["status"], new["task_data"]) == (201, {"a": 1})
+
+
 def test_a_batch_may_name_more_tasks_than_a_statement_takes_parameters(site, name):
     """All of it was refused with 503, "the database is not available", however often it was sent."""
     known = site.task(name("t"))["id"]

@@ -323,19 +323,6 @@ def test_a_failure_of_ours_is_not_kept():
 
 
 @pytest.mark.django_db
-def test_an_answer_too_long_for_postgresql_is_not_kept(monkeypatch):
-    """It was sent again and again, and no request of that process had a pulse any more."""
-    assert idempotency.KEPT_BYTES_MOST * 4 / 3 < 2**28  # in base64, and what a jsonb holds
-    monkeypatch.setattr(idempotency, "KEPT_BYTES_MOST", 4)
-
-    finish(begin(attempt(key="fits")), HttpResponse(b"1234"))
-    finish(begin(attempt(key="too-long")), HttpResponse(b"12345"))
-
-    assert begin(attempt(key="fits")).content == b"1234"
-    assert isinstance(begin(attempt(key="too-long")), Started)
-
-
-@pytest.mark.django_db
 def test_a_process_that_died_at_work_is_succeeded(silence):
     leave_at_work(attempt())
 
