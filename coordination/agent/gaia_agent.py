@@ -662,8 +662,10 @@ class Child:
         until_s, own = time.monotonic() + grace_s, self._process.pid
         left = self._groups_below()
         signal_groups({own}, signal.SIGTERM)
-        with contextlib.suppress(subprocess.TimeoutExpired):
+        try:
             self._process.wait(grace_s)
+        except subprocess.TimeoutExpired:
+            signal_groups({own}, signal.SIGSTOP)  # or it answers the end of one command with the next
         left = signal_groups(left | self._groups_below(), signal.SIGTERM)
         while left and time.monotonic() < until_s:
             time.sleep(0.05)

@@ -354,7 +354,12 @@ def test_what_a_command_leaves_in_another_group_has_the_grace_too(tmp_path):
     assert not written.exists()
 
 
-def test_what_a_command_begins_during_the_grace_ends_with_it(tmp_path):
+def test_what_a_command_begins_during_the_grace_ends_with_it(tmp_path, monkeypatch):
+    def as_on_a_busy_machine(groups, number, tell=gaia_agent.signal_groups):
+        time.sleep(0.2)  # enough to answer the signal before with another tool
+        return tell(groups, number)
+
+    monkeypatch.setattr(gaia_agent, "signal_groups", as_on_a_busy_machine)
     written = tmp_path / "pid"
     end_tool = f"lambda *_: os.kill(int(open({str(written)!r}).read()), signal.SIGKILL)"
     child = assistant_with_tool("echo $$ > $0; exec sleep 60", written, at_sigterm=end_tool)
