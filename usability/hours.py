@@ -188,6 +188,7 @@ def count_step(*, now: dt.datetime) -> int:
     """Count the next stretch of receipt, if one is due; how many rows. Another process at it: nothing.
 
     One transaction. A stretch that takes too long is left for the next step, which tries a shorter one.
+    Where there is none, the error is raised.
     """
     if _is_kept_by_timescale():
         return 0
@@ -199,9 +200,10 @@ def count_step(*, now: dt.datetime) -> int:
         log.warning("metric_hours_not_counted", extra={"error": type(error).__name__})
         with transaction.atomic():
             mark = MetricHoursMark.objects.select_for_update().first()
-            if mark is not None:
-                mark.step_s = max(SHORTEST_S, mark.step_s / 8)
-                mark.save(update_fields=["step_s"])
+            if mark is None or mark.step_s <= SHORTEST_S:
+                raise
+            mark.step_s = max(SHORTEST_S, mark.step_s / 8)
+            mark.save(update_fields=["step_s"])
         return 0
 
 

@@ -127,6 +127,23 @@ def test_a_duty_that_fails_is_named_until(room, monkeypatch, caplog, held):
     assert failing() == 0
 
 
+def test_counting_by_the_hour_fails_as_a_duty_once_no_shorter_stretch_is_left(room, monkeypatch):
+    """Its errors were only logged, so `GaiaDutyFails` could not fire for it."""
+    if hours.is_aggregate():
+        pytest.skip("TimescaleDB keeps the hours here, by itself")
+    now = timezone.now()
+    MetricHoursMark.objects.create(counted_until=now - dt.timedelta(hours=1), step_s=2 * hours.SHORTEST_S)
+    monkeypatch.setattr("usability.duties.is_believed", lambda _: True)
+    monkeypatch.setattr(hours, "_ADD_RECEIVED", "SELECT 1 / 0, %s, %s, %s, %s")
+    duties = Duties(now)
+
+    all_turns(duties, room, now, held=[0])
+    with pytest.raises(DatabaseError):
+        all_turns(duties, room, now + dt.timedelta(minutes=1), held=[0])
+
+    assert REGISTRY.get_sample_value("gaia_detection_duty_failing", {"duty": "hours"}) == 1
+
+
 def test_who_does_not_hold_the_first_partition_leaves_the_rest_to_its_holder(room, alice, raised):
     now = timezone.now()
     services.record_intervention(raised().pk, who=alice, kind="explained", now=now - dt.timedelta(minutes=20))
