@@ -14,7 +14,7 @@ from rest_framework import serializers
 from coordination.machine.commands import TimeWindow
 from coordination.models import SESSION_NAME_PATTERN
 from gaia_site.api.endpoint import StrictSerializer
-from gaia_site.api.fields import StrictCharField, StrictIntegerField
+from gaia_site.api.fields import BoundedListField, StrictCharField, StrictIntegerField
 from gaia_site.bodies import stored_bytes
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
@@ -146,13 +146,13 @@ class AnyJSONField(serializers.Field):
         return value
 
 
-def capabilities(**options: Any) -> serializers.ListField:
+def capabilities(**options: Any) -> BoundedListField:
     """A list of distinct short words."""
     word = StrictCharField(
         max_length=100,
         validators=[RegexValidator(KEY_PATTERN, "Only letters, digits and . _ : / @ + - are allowed.")],
     )
-    return serializers.ListField(child=word, max_length=100, **options)
+    return BoundedListField(child=word, max_length=100, **options)
 
 
 def priority(**options: Any) -> StrictIntegerField:
@@ -165,7 +165,7 @@ class TimeWindowSerializer(StrictSerializer):
 
     start = MomentField(required=False, allow_null=True, help_text="Not before this moment.")
     end = MomentField(required=False, allow_null=True, help_text="Not from this moment on.")
-    days = serializers.ListField(
+    days = BoundedListField(
         child=OneOfField(choices=DAYS),
         required=False,
         max_length=7,

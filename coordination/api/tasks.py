@@ -44,7 +44,13 @@ from coordination.models import (
 from coordination.services.enqueueing import LARGE
 from coordination.services.tasks import ERROR_MESSAGE_MAX, RESULT_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
-from gaia_site.api.fields import StrictCharField, StrictIntegerField, WholeNumberFilter, choices_filter
+from gaia_site.api.fields import (
+    BoundedListField,
+    StrictCharField,
+    StrictIntegerField,
+    WholeNumberFilter,
+    choices_filter,
+)
 from gaia_site.bodies import check_batch
 from gaia_site.problems import invalid
 from gaia_site.schema import (
@@ -180,7 +186,7 @@ class NewTaskSerializer(StrictSerializer):
         default=None,
         help_text="This very tier, no higher one.",
     )
-    depends_on = serializers.ListField(
+    depends_on = BoundedListField(
         child=StrictUUIDField(), max_length=DEPENDENCIES_MOST, required=False, default=list
     )
     on_dependency_failure = OneOfField(
@@ -230,7 +236,7 @@ class ClaimSerializer(StrictSerializer):
     lease_token = StrictIntegerField(min_value=1, max_value=INTEGER_MOST)
     max = StrictIntegerField(min_value=1, max_value=CLAIM_MOST, default=1)
     wait_s = StrictFloatField(min_value=0, max_value=CLAIM_WAIT_MOST_S, default=0)
-    task_types = serializers.ListField(child=StrictCharField(max_length=100), max_length=100, default=list)
+    task_types = BoundedListField(child=StrictCharField(max_length=100), max_length=100, default=list)
 
 
 class ClaimedTaskSerializer(serializers.Serializer):

@@ -33,6 +33,16 @@ class StrictIntegerField(serializers.IntegerField):
         return super().to_internal_value(int(data))
 
 
+class BoundedListField(serializers.ListField):
+    """A list that is refused for its length before its items are judged: a body may have half a million."""
+
+    def run_child_validation(self, data: list[Any]) -> list[Any]:
+        """The items as their field has them."""
+        if len(data) > self.max_length:
+            self.fail("max_length", max_length=self.max_length)
+        return super().run_child_validation(data)
+
+
 def choices_filter(choices: type[TextChoices], **options: Any) -> ChoiceFilter:
     """Equality with one of the values; another value is a validation error that names them."""
     known = ", ".join(choices.values)

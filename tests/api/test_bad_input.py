@@ -368,6 +368,16 @@ def test_a_word_that_is_none_of_a_few_is_answered_with_those(site, path, body, p
     assert answer.json()["errors"] == [{"loc": place, "msg": f"Must be one of {known}."}]
 
 
+@pytest.mark.parametrize("name", ["required_capabilities", "depends_on"])
+def test_a_list_that_is_too_long_is_refused_without_a_look_at_its_items(site, name):
+    wish = {"idempotency_key": "k", "task_type": "t", name: [0] * 5_000}
+
+    (error,) = site.agent("POST", "tasks", wish).json()["errors"]
+
+    assert error["loc"] == ["body", name]
+    assert "no more than" in error["msg"]
+
+
 @pytest.mark.parametrize(
     ("body", "msg"),
     [
