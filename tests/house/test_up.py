@@ -146,9 +146,11 @@ def running() -> Iterator[Up]:
     """One system for the tests that leave it as they found it."""
     parent = Path(tempfile.mkdtemp(prefix="gaia-up-", dir="/tmp"))
     parent.chmod(0o711)
-    system = Up(parent / ".gaia", DEMO="quiet").wait_until_ready()
-    yield system
-    system.send(signal.SIGTERM)
+    system = Up(parent / ".gaia", DEMO="quiet")
+    try:
+        yield system.wait_until_ready()
+    finally:  # also one that was not ready in time
+        system.send(signal.SIGTERM)
     assert system.wait_for_end() == 0
     shutil.rmtree(parent, ignore_errors=True)
 
