@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -221,12 +222,16 @@ def test_a_command_beside_it_reaches_the_same_servers(running: Up) -> None:
 @pytest.mark.usefixtures("demonstration")
 def test_its_demonstration_lives(running: Up) -> None:
     demo = json.loads((running.data / "demo.json").read_text())
+    began = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 1))
 
     def get(path: str, key: str) -> Any:
         headers = {"Authorization": f"Bearer {demo['keys'][key]}"}
         answer = urllib3.request("GET", f"{running.url}/api/v1/{path}", headers=headers, timeout=20.0)
         assert answer.status == 200, answer.data
         return answer.json()
+
+    def this_one_is_at_work() -> bool:
+        return bool(get(f"tasks?status=completed&created_after={began}", "agent")["results"])
 
     def an_agent_has_completed_a_survey() -> bool:
         return bool(get("tasks?status=completed&task_type=survey", "agent")["results"])
@@ -235,6 +240,7 @@ def test_its_demonstration_lives(running: Up) -> None:
         metrics = get(f"usability/students/{demo['student_ids'][0]}/metrics?app_name={APP_NAME}", "metrics")
         return bool(metrics["results"])
 
+    wait_for(this_one_is_at_work, "an errand that no earlier demonstration did", 90, running.lines)
     wait_for(an_agent_has_completed_a_survey, "a survey", 90, running.lines)
     wait_for(the_class_is_at_work, "metrics of the class", 30, running.lines)
 

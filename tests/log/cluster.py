@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from tests.log.net import free_ports, wait_until
@@ -65,7 +66,8 @@ class NodeProcess:
         self._process.kill()
         self._process.wait(10)
         self._reader.join(10)
-        self._process.stdin.close()
+        with suppress(BrokenPipeError):  # a request that was sent as it died is still in the buffer
+            self._process.stdin.close()
         self._process.stdout.close()
 
 
