@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("gaia.detection")
 
 FAILING = Gauge(
-    "gaia_detection_duty_failing", "Whether a duty of this worker failed in its last turn", ["duty"]
+    "gaia_detection_duty_failing", "Whether a duty of this worker failed in its last round", ["duty"]
 )
 
 # The holder of this partition does what is to be done once in the system.
@@ -90,18 +90,19 @@ class Duties:
         long_ago = started_at - dt.timedelta(days=1)
         self._done_at: defaultdict[str, dt.datetime] = defaultdict(lambda: long_ago)
         self._errand = Errand()
-        self._classes_due: list[uuid.UUID] = []
-        self._episodes_due: list[uuid.UUID] = []
+        # Of the duties whose round is many steps: what is left of it, and those of which a step has failed.
+        self._left: dict[str, list[uuid.UUID]] = {}
+        self._failed: set[str] = set()
         self._has_old_rows = False
 
     def step(self, *, held: Collection[int], classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> bool:
-        """Do the duty that is most overdue, if any; whether it changed something."""
+        """Do the duty that is most overdue, if any; whether it changed something. Raises django.db.Error alone."""
         duties: dict[str, tuple[dt.timedelta, Callable[[], int]]] = {}
         if classroom_ids:
-            every = dt.timedelta() if self._classes_due else SNAPSHOTS_EVERY
+            every = dt.timedelta() if self._left.get("snapshots") else SNAPSHOTS_EVERY
             duties["snapshots"] = (every, lambda: self._take_snapshots(classroom_ids, now))
         if FIRST in held:
-            every = dt.timedelta() if self._episodes_due else EFFECTS_EVERY
+            every = dt.timedelta() if self._left.get("effects") else EFFECTS_EVERY
             duties["effects"] = (every, lambda: self._measure_effects(now))
             duties["expiry"] = (EXPIRY_EVERY, lambda: expire_alerts(now=now))
             duties["upkeep"] = (UPKEEP_EVERY, lambda: upkeep(now))
@@ -120,29 +121,39 @@ class Duties:
         if due is None or overdue[due] < dt.timedelta():
             return False
         self._done_at[due] = now
-        try:
-            changed = duties[due][1]()
-        except DatabaseError as error:
-            FAILING.labels(due).set(1)
-            log.warning("duty_failed", extra={"duty": due, "error": type(error.__cause__ or error).__name__})
-            raise
-        FAILING.labels(due).set(0)
-        return changed > 0
+        return self._do(due, duties[due][1]) > 0
 
     def stop(self) -> None:
         """End what was started beside; a back-test in the middle is told as interrupted."""
         self._errand.stop()
 
+    def _do(self, name: str, duty: Callable[[], int]) -> int:
+        try:
+            return duty()
+        except DatabaseError as error:
+            self._failed.add(name)
+            log.warning("duty_failed", extra={"duty": name, "error": type(error.__cause__ or error).__name__})
+            raise
+        except Exception as error:
+            # Ending would stop detection, and the next worker would meet the same rows in its first second.
+            self._failed.add(name)
+            log.exception("duty_failed", extra={"duty": name, "error": type(error).__name__})
+            return 0
+        finally:
+            if not self._left.get(name):
+                FAILING.labels(name).set(name in self._failed)
+                self._failed.discard(name)
+
     def _take_snapshots(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
         """Of some classes; the others follow before the next round begins."""
-        due = self._classes_due or list(classroom_ids)
-        self._classes_due = due[CLASSES_A_STEP:]
+        due = self._left.get("snapshots") or list(classroom_ids)
+        self._left["snapshots"] = due[CLASSES_A_STEP:]
         return snapshots.take_due(due[:CLASSES_A_STEP], now=now)
 
     def _measure_effects(self, now: dt.datetime) -> int:
         """Of some episodes; the others follow before the next round begins, also where these fail."""
-        due = self._episodes_due or effects.unhelped_due(now=now, limit=EPISODES_A_ROUND)
-        self._episodes_due = due[EPISODES_A_STEP:]
+        due = self._left.get("effects") or effects.unhelped_due(now=now, limit=EPISODES_A_ROUND)
+        self._left["effects"] = due[EPISODES_A_STEP:]
         return effects.measure_due(now=now, among=due[:EPISODES_A_STEP])
 
     def _forget_old_rows(self, now: dt.datetime) -> int:

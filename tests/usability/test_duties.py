@@ -127,6 +127,35 @@ def test_a_duty_that_fails_is_named_until(room, monkeypatch, caplog, held):
     assert failing() == 0
 
 
+def test_a_defect_that_one_class_meets_ends_no_worker_and_is_named_though_later_classes_succeed(
+    monkeypatch, caplog
+):
+    classes = [uuid.uuid4() for _ in range(3 * CLASSES_A_STEP)]
+    poisoned, taken = {classes[CLASSES_A_STEP]}, []
+
+    def take_due(some, now):
+        if poisoned & set(some):
+            raise OverflowError
+        taken.extend(some)
+        return len(some)
+
+    def failing_after_each_step(now):
+        for _ in range(3):
+            duties.step(held=[3], classroom_ids=classes, now=now)
+            yield REGISTRY.get_sample_value("gaia_detection_duty_failing", {"duty": "snapshots"})
+
+    monkeypatch.setattr("usability.snapshots.take_due", take_due)
+    now = timezone.now()
+    duties = Duties(now)
+
+    assert list(failing_after_each_step(now))[-1] == 1
+    assert taken == classes[:CLASSES_A_STEP] + classes[-CLASSES_A_STEP:]
+    assert [one.exc_info[0] for one in caplog.records if one.msg == "duty_failed"] == [OverflowError]
+    assert list(failing_after_each_step(now + dt.timedelta(minutes=1))) == [1, 1, 1]
+    poisoned.clear()
+    assert list(failing_after_each_step(now + dt.timedelta(minutes=2))) == [1, 1, 0]
+
+
 def test_counting_by_the_hour_fails_as_a_duty_once_no_shorter_stretch_is_left(room, monkeypatch):
     """Its errors were only logged, so `GaiaDutyFails` could not fire for it."""
     if hours.is_aggregate():
