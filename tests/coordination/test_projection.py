@@ -163,7 +163,11 @@ steps = st.lists(st.tuples(st.integers(0, 16), st.integers(0, 7), st.integers(0,
 BUSY = [(0, 0, 2), (0, 1, 2), (2, 0, 0), (2, 1, 0), (3, 0, 2), (5, 0, 1), (4, 0, 1), (6, 0, 4), (9, 1, 1)]
 
 
-@settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=40,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 @given(steps=steps, parts=st.integers(1, 9))
 @example(steps=BUSY, parts=1)
 @example(steps=BUSY, parts=9)
@@ -478,7 +482,11 @@ wishes = st.lists(
 )
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=60,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 @given(offers=offers, wishes=wishes)
 def test_the_rows_that_suit_no_session_are_the_tasks_that_the_machine_would_give_to_none(offers, wishes):
     """`suiting_no_session` says the rules of fit a second time. Who is paused or draining still counts."""

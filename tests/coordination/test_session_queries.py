@@ -135,7 +135,11 @@ sessions = st.fixed_dictionaries(
 
 
 @pytest.mark.operation(13, 15)
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=60,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 @given(values=sessions)
 def test_the_queries_agree_with_the_methods_for_every_session(values):
     with transaction.atomic():

@@ -139,7 +139,11 @@ def count_and_crash(now):
     batches=st.lists(st.tuples(some_rows, st.sampled_from(["count", "crash", "count late", ""])), max_size=6),
     behind=some_rows,
 )
-@settings(max_examples=30, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=30,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 def test_any_interleaving_of_late_rows_crashes_and_imports_gives_the_numbers_of_the_rows(
     table, monkeypatch, batches, behind
 ):
