@@ -53,7 +53,8 @@ async def hints(look_anyway_s: float = LOOK_ANYWAY_S) -> AsyncIterator[Callable[
 
     async def hint() -> None:
         try:
-            await asyncio.wait_for(changed.wait(), look_anyway_s)
+            async with asyncio.timeout(look_anyway_s):
+                await changed.wait()
         except TimeoutError:
             return
         changed.clear()

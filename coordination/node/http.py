@@ -220,7 +220,8 @@ class NodeInterface:
             loop.call_soon_threadsafe(lambda: done.done() or done.set_result(outcome))
 
         ask(answered)
-        return await asyncio.wait_for(done, OUTCOME_TIMEOUT_S)
+        async with asyncio.timeout(OUTCOME_TIMEOUT_S):
+            return await done
 
     async def _healthz(self, rest: str, body: bytes) -> Response:
         return _json({"status": "ok"})

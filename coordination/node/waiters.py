@@ -103,7 +103,8 @@ class WaitingClaims:
         # Something may have become claimable between the empty answer and this line.
         self.note_freed(0, [command.session_name])
         try:
-            return await asyncio.wait_for(asyncio.shield(waiting.answer), wait_ms / 1000)
+            async with asyncio.timeout(wait_ms / 1000):
+                return await asyncio.shield(waiting.answer)
         except TimeoutError:
             self._waiting.pop(waiting, None)
             if waiting.asking is not None:
@@ -262,7 +263,8 @@ class WaitingLocks:
                 return self._refused(command, outcome.revision)
             if state != "queued":
                 return outcome
-            recorded = await asyncio.wait_for(turn, command.wait_ms / 1000 + GRACE_S)
+            async with asyncio.timeout(command.wait_ms / 1000 + GRACE_S):
+                recorded = await turn
             return _held(recorded) or self._refused(command, recorded.revision)
         except TimeoutError:
             await self._leave(command, turn)

@@ -246,7 +246,8 @@ class ThrowAway:
             stderr=asyncio.subprocess.PIPE,
         )
         try:
-            out, err = await asyncio.wait_for(command.communicate(), COMMAND_TIMEOUT_S)
+            async with asyncio.timeout(COMMAND_TIMEOUT_S):
+                out, err = await command.communicate()
         except TimeoutError:
             command.kill()
             await command.wait()

@@ -292,7 +292,8 @@ class Traffic:
     async def pause(self, seconds: float) -> None:
         """Wait so long, or until the end."""
         try:
-            await asyncio.wait_for(self.stopping.wait(), seconds)
+            async with asyncio.timeout(seconds):
+                await self.stopping.wait()
         except TimeoutError:
             return
 

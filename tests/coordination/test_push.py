@@ -1,4 +1,8 @@
-"""What goes through the broker."""
+"""Hints for listeners, and what goes through the broker."""
+
+import asyncio
+
+import pytest
 
 from coordination import push
 from tests.broker import queues_left_by
@@ -8,3 +12,28 @@ async def test_a_broker_that_is_away_costs_no_memory_however_often_it_is_tried(m
     monkeypatch.setattr(push, "BROKER_REST_S", 0)
 
     assert await queues_left_by(anext(push.given_up()), push, monkeypatch) == 0
+
+
+@pytest.mark.parametrize("turns", range(4))
+async def test_a_listener_whose_client_leaves_as_a_hint_comes_ends(monkeypatch, turns):
+    """Python 3.11's `wait_for` dropped that cancellation: an event stream then read on for nobody, for an hour."""
+    watches = asyncio.Queue()
+    monkeypatch.setattr(push, "_watch", watches.put)
+    monkeypatch.setattr(push, "_watches", {})
+    is_left = False
+
+    async def listen():
+        async with push.hints(look_anyway_s=3600) as hint:
+            while not is_left:
+                await hint()
+
+    listener = asyncio.create_task(listen())
+    (changed,) = (await watches.get()).listeners
+    await asyncio.sleep(0)
+    changed.set()
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    is_left = listener.cancel()
+
+    with pytest.raises(asyncio.CancelledError):
+        await listener
