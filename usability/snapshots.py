@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime as dt
 from typing import TYPE_CHECKING
 
-from django.db import connection
+from django.db import connection, transaction
 from django.db.models import Avg, Q
 
 from usability.models import (
@@ -111,9 +111,11 @@ def take_due(classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime) -> int:
                 window_start=begin, window_end=end, updated_at__gte=end + after
             ).exists():
                 continue
-            for app_name in _apps_used(classroom, begin, end):
-                take_snapshot(classroom, app_name, begin, end)
-                taken += 1
+            if app_names := sorted(_apps_used(classroom, begin, end)):
+                with transaction.atomic():  # one app's snapshot says that the window is taken
+                    for app_name in app_names:
+                        take_snapshot(classroom, app_name, begin, end)
+                taken += len(app_names)
     return taken
 
 

@@ -6,9 +6,11 @@ import csv
 import datetime as dt
 
 import pytest
+from django.db import OperationalError
 from django.urls import reverse
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
+from tests.losing import lost_at
 from usability import selectors, services, snapshots
 from usability.portal import charts, timeline
 
@@ -170,3 +172,14 @@ def test_the_wrong_answers_of_a_day_are_a_share_of_its_answers_whenever_they_cam
     (day,) = selectors.trends(room.pk, who=alice, since=lesson.begin, until=lesson.at(900), step="day").spans
 
     assert day.error_rate == pytest.approx(1 / 20)
+
+
+def test_a_window_that_failed_between_two_apps_is_taken_of_both_in_the_next_round(committed, room, now):
+    lesson = Lesson(room, snapshots.window_before(now)[0])
+    lesson.answers("p0", "+").answers("p1", "+", app_name="piano").store()
+    with lost_at('INSERT INTO "classroom_metrics_snapshots"', after=1), pytest.raises(OperationalError):
+        snapshots.take_due([room.pk], now=now)
+
+    snapshots.take_due([room.pk], now=now)
+
+    assert {one.app_name for one in room.snapshots.all()} == {APP, "piano"}
