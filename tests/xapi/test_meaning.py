@@ -15,6 +15,7 @@ from django.contrib.auth import get_user_model
 from django.db import connection, transaction
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
+from psycopg.errors import AdminShutdown
 
 from tests.locks import beside, until_waited_for
 from tests.xapi.conftest import VERB, Store, statement
@@ -598,3 +599,19 @@ def test_what_is_no_envelope_is_refused_by_its_place(
 
     assert answer.status_code == 400
     assert answer.json()["errors"][0]["loc"] == loc
+
+
+# ---------------------------------------------------------------- when PostgreSQL goes
+
+
+def test_a_connection_that_ends_while_the_metrics_are_copied_is_a_503(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def ended(_encoded: object) -> bytes:
+        raise AdminShutdown
+
+    monkeypatch.setattr("usability.ingest.direct.copy_data", ended)
+
+    answer = store("POST", "statements", statement())
+
+    assert (answer.status_code, answer.get("Retry-After"), store.ids()) == (503, "1", [])

@@ -9,7 +9,7 @@ import datetime as dt
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from django.db import connection, transaction
+from django.db import IntegrityError, connection, transaction
 from psycopg.errors import CheckViolation
 
 from usability import partitions
@@ -47,8 +47,8 @@ def store(
     encoded = encoder.encode(decoded, ids, received_us)
     try:
         return _store(encoded, batch_key, committed)
-    except CheckViolation as refusal:
-        if not partitions.is_day_missing(refusal):
+    except IntegrityError as error:
+        if not (isinstance(error.__cause__, CheckViolation) and partitions.is_day_missing(error.__cause__)):
             raise
         partitions.ensure_partitions(received_at.astimezone(dt.UTC).date())
         return _store(encoded, batch_key, committed)
@@ -60,7 +60,12 @@ def _store(
     with transaction.atomic():
         if batch_key is not None and not _claim(batch_key):
             return True
-        with connection.cursor() as cursor, cursor.copy(COPY_STATEMENT) as copy:
+        # Django leaves the errors of a COPY psycopg's own, which nobody would take for an outage.
+        with (
+            connection.wrap_database_errors,
+            connection.cursor() as cursor,
+            cursor.copy(COPY_STATEMENT) as copy,
+        ):
             copy.write(copy_data([encoded]))
         _keep_help_calls(encoded.help_calls)
         if committed is not None:
