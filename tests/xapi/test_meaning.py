@@ -18,6 +18,7 @@ from django.test.utils import CaptureQueriesContext
 from psycopg.errors import AdminShutdown
 
 from tests.locks import beside, until_waited_for
+from tests.losing import lost_at
 from tests.xapi.conftest import VERB, Store, statement
 from usability.ingest.adapters import caliper, xapi
 from usability.ingest.adapters.ids import item_id
@@ -615,3 +616,12 @@ def test_a_connection_that_ends_while_the_metrics_are_copied_is_a_503(
     answer = store("POST", "statements", statement())
 
     assert (answer.status_code, answer.get("Retry-After"), store.ids()) == (503, "1", [])
+
+
+@pytest.mark.django_db(transaction=True)
+def test_statements_that_are_stored_are_acknowledged_though_they_could_not_be_counted(store: Store) -> None:
+    """Without ids they would be stored again by whoever repeats them."""
+    with lost_at("INSERT INTO usability_apphealthcount"):
+        ids = store.put(statement())
+
+    assert (store.ids(), UsabilityMetric.objects.count()) == (ids, 1)

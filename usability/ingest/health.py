@@ -6,16 +6,19 @@ The buffer stores it with its commits; `count` does on Django's connection, for 
 from __future__ import annotations
 
 import datetime as dt
+import logging
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from django.db import connection
+from django.db import OperationalError, connection
 from msgspec import UNSET
 
 from usability.hours import hour_of
 from usability.ingest.decode import CLICK_TYPES, Decoded
 from usability.kinds import HealthMeasure
+
+log = logging.getLogger("gaia.ingest")
 
 # What is older than this on receipt counts towards the app's late share.
 LATE_AFTER = dt.timedelta(seconds=60)
@@ -72,11 +75,20 @@ def counts_of(decoded: Decoded, caller_app: str, received_at: dt.datetime) -> Co
 def count(
     decoded: Decoded | None, left_out: Mapping[str, int], *, app_name: str, received_at: dt.datetime
 ) -> None:
-    """Add what a request of this app brought, and what of it meant no metric, by reason."""
+    """Add what a request of this app brought, and what of it meant no metric, by reason.
+
+    What it brought may be committed: then the counts are given up rather than its answer, for it would be sent again.
+    """
     counts = Counter() if decoded is None else counts_of(decoded, app_name, received_at)
     if app_name:
         hour = hour_of(received_at)
         counts.update({(app_name, hour, HealthMeasure.REJECTED, reason): n for reason, n in left_out.items()})
-    if counts:
+    if not counts:
+        return
+    try:
         with connection.cursor() as cursor:
             cursor.execute(ADD_COUNTS, columns_of(counts))
+    except OperationalError as error:
+        if connection.in_atomic_block:
+            raise
+        log.warning("app_health_not_counted", extra={"error": type(error.__cause__ or error).__name__})
