@@ -9,6 +9,7 @@ from django.apps import apps
 from django.contrib import admin
 from django.contrib.admin.widgets import AdminSplitDateTime
 from django.contrib.auth.models import User
+from django.db import transaction
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
@@ -144,6 +145,7 @@ class ApiKeyAdmin(admin.ModelAdmin):
         """Revoke each."""
         alive = [key for key in keys if key.revoked_at is None]
         for key in alive:
-            revoke_key(key)
-            self.log_change(request, key, "Revoked.")
+            with transaction.atomic():
+                revoke_key(key)
+                self.log_change(request, key, "Revoked.")
         self.message_user(request, f"{len(alive)} key{'s' if len(alive) != 1 else ''} revoked.")

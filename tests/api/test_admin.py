@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from django.contrib.auth import get_user_model
 from django.contrib.messages import get_messages
-from django.db import connection
+from django.db import OperationalError, connection
 from django.template.loader import render_to_string
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
@@ -34,6 +34,7 @@ from gaia_site.models import ApiKey
 from gaia_site.needs_now import picture
 from gaia_site.problems import Problem
 from tests.cluster import empty_tables
+from tests.losing import lost_at
 
 pytestmark = pytest.mark.django_db
 
@@ -552,6 +553,22 @@ def test_who_revoked_a_key_stands_in_its_history(client, operator, secret_of):
     client.post(
         reverse("admin:gaia_site_apikey_changelist"), {"action": "revoke", "_selected_action": [str(key.pk)]}
     )
+
+    assert "Revoked." in client.get(reverse("admin:gaia_site_apikey_history", args=[key.pk])).text
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_revocation_that_failed_and_was_repeated_stands_in_the_history(client, operator, secret_of):
+    secret_of("agent")
+    key = ApiKey.objects.get()
+    page, wish = (
+        reverse("admin:gaia_site_apikey_changelist"),
+        {"action": "revoke", "_selected_action": [key.pk]},
+    )
+    with lost_at('INSERT INTO "django_admin_log"'), pytest.raises(OperationalError):
+        client.post(page, wish)
+
+    client.post(page, wish)
 
     assert "Revoked." in client.get(reverse("admin:gaia_site_apikey_history", args=[key.pk])).text
 

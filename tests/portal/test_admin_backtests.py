@@ -8,10 +8,12 @@ import json
 import re
 
 import pytest
+from django.db import OperationalError
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
+from tests.losing import lost_at
 from usability import services
 from usability.backtest import queue
 from usability.models import App, BackTest, DetectorProfile, ShadowCount, UsabilityMetric
@@ -329,3 +331,27 @@ def test_a_profile_of_every_app_has_a_word_in_the_filter(admin_client: Client) -
     page = admin_client.get("/admin/usability/detectorprofile/").content.decode()
 
     assert re.search(r'href="\?app_name="[^>]*>\s*every app', page)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_no_profile_changes_its_state_without_a_line_in_its_history(operator, classroom):
+    row = save_version(who=None, classroom=classroom, state="draft", changes={})
+
+    with lost_at('INSERT INTO "django_admin_log"'), pytest.raises(OperationalError):
+        operator.post(
+            reverse("admin:usability_detectorprofile_changelist"),
+            {"action": "make_active", "_selected_action": [row.pk]},
+        )
+
+    assert DetectorProfile.objects.get().state == "draft"
+
+
+@pytest.mark.django_db(transaction=True)
+def test_no_candidate_is_kept_without_a_line_in_the_history(operator, classroom, wrong_answers):
+    operator.post(reverse(ADD), asked(classroom, wrong_answers))
+    address = reverse("admin:usability_backtest_save", args=[BackTest.objects.get().pk])
+
+    with lost_at('INSERT INTO "django_admin_log"'), pytest.raises(OperationalError):
+        operator.post(address, {"classroom": classroom.pk})
+
+    assert not DetectorProfile.objects.exists()

@@ -10,6 +10,7 @@ from uuid import UUID
 
 from django import forms
 from django.contrib import admin, messages
+from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.shortcuts import get_object_or_404, render
 from django.urls import path, reverse
@@ -225,17 +226,18 @@ class BackTestAdmin(Window):
             messages.error(request, "You may not make profiles.")
             return back
         try:
-            made = save_candidate(
-                from_json(row.wish),
-                who=principal_in_admin(request.user),
-                classroom_id=request.POST.get("classroom") or None,
-                state=request.POST.get("state", ProfileState.DRAFT),
-                note=request.POST.get("note", ""),
-            )
+            with transaction.atomic():
+                made = save_candidate(
+                    from_json(row.wish),
+                    who=principal_in_admin(request.user),
+                    classroom_id=request.POST.get("classroom") or None,
+                    state=request.POST.get("state", ProfileState.DRAFT),
+                    note=request.POST.get("note", ""),
+                )
+                self.log_change(request, row, f"Saved as {made} ({made.get_state_display()}).")
         except UsabilityError as refusal:
             messages.error(request, refusal.detail)
             return back
-        self.log_change(request, row, f"Saved as {made} ({made.get_state_display()}).")
         messages.success(request, f"Saved: {made}, {made.get_state_display()}.")
         return HttpResponseRedirect(reverse("admin:usability_detectorprofile_change", args=[made.pk]))
 

@@ -9,6 +9,7 @@ from urllib.parse import urlencode
 from django import forms
 from django.contrib import admin, messages
 from django.core.exceptions import ValidationError
+from django.db import transaction
 from django.db.models import QuerySet, Sum
 from django.db.models.functions import TruncDate
 from django.http import HttpRequest, HttpResponse
@@ -208,11 +209,12 @@ class DetectorProfileAdmin(Window):
     def _move(self, request: HttpRequest, queryset: QuerySet, state: ProfileState) -> None:
         for row in queryset:
             try:
-                moved = set_state(row.pk, state, who=principal_in_admin(request.user))
+                with transaction.atomic():
+                    moved = set_state(row.pk, state, who=principal_in_admin(request.user))
+                    self.log_change(request, moved, f"State: {moved.get_state_display()}.")
             except UsabilityError as refusal:
                 messages.error(request, refusal.detail)
                 continue
-            self.log_change(request, moved, f"State: {moved.get_state_display()}.")
             messages.success(request, f"{moved}: {moved.get_state_display()}.")
 
     # ------------------------------------------------------------ words
