@@ -4,6 +4,7 @@ import pytest
 from axes.models import AccessAttempt
 
 from tests.account.phone import PASSWORD, halfway, is_signed_in, signed_in_with
+from tests.losing import lost_at
 
 pytestmark = pytest.mark.django_db
 
@@ -59,3 +60,13 @@ def test_the_second_factor_stays(phone):
 
     assert is_signed_in(client)
     assert not is_signed_in(halfway(NEW))
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_change_that_is_made_is_not_told_as_refused_where_the_login_cannot_be_saved(ada, as_ada):
+    as_ada.raise_request_exception = False
+
+    with lost_at('UPDATE "django_session"'):
+        answer = as_ada.post(PAGE, CHANGE)
+
+    assert (answer.status_code, is_signed_in(halfway(NEW))) == (503, True)
