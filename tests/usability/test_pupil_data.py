@@ -11,11 +11,13 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.core.management import CommandError, call_command
+from django.db import OperationalError
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 from usability_lessons import Clock, Lesson, run_until, worker_at
 
+from tests.losing import lost_at
 from usability import services
 from usability.detection.classroom import decode
 from usability.duties import forget_old_rows
@@ -145,6 +147,15 @@ def test_the_export_goes_into_a_new_file_that_only_its_owner_reads(kept, tmp_pat
     assert len(path.read_text().splitlines()) == sum(ABOUT_P0.values())
     with pytest.raises(CommandError, match="cannot be made"):
         call_command("pupil", "export", "p0", "--output", str(path))
+
+
+def test_an_export_that_failed_leaves_no_file_that_could_pass_for_it(committed, kept, tmp_path):
+    path = tmp_path / "p0.jsonl"
+
+    with lost_at('SELECT "satisfaction_ratings"'), pytest.raises(OperationalError):
+        call_command("pupil", "export", "p0", "--output", str(path))
+
+    assert not path.exists()
 
 
 def test_erased_is_all_of_that_pupil_and_nothing_of_another(kept, room):

@@ -48,8 +48,12 @@ class Command(BaseCommand):
             output.touch(mode=0o600, exist_ok=False)
         except OSError as error:
             raise CommandError(f"{output}: cannot be made ({error.strerror}).") from error
-        with output.open("wb") as file:
-            file.writelines(lines)
+        try:
+            with output.open("wb") as file:
+                file.writelines(lines)
+        except BaseException:
+            output.unlink()  # a part looks like the whole, and would be in the way of the next try
+            raise
 
     def _erase(self, student_id: str, *, is_sure: bool) -> None:
         if not is_sure:
