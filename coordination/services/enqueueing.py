@@ -350,7 +350,10 @@ def _offered(rows: Sequence[DistributedTask], by: Caller) -> list[int | Rejected
     dependencies, request = dependencies_of({row.pk for row in waiting}), id_or_fresh(by.request_id)
     offers = [
         offer_of(row, dependencies[row.pk], request_id=sub_id(request, part), actor=by.actor)
-        for part, row in enumerate(waiting)
+        for part, row in enumerate(
+            rows
+        )  # of all: in a repetition fewer wait, and each must have its own id again
+        if _waits_for_offer(row)
     ]
     try:
         outcomes = submit(offers, by)

@@ -12,6 +12,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from coordination import selectors, services
+from coordination.access import Caller
 from coordination.api.refusals import problem_of
 from coordination.errors import InvalidError, NotFound, OutcomeUnknown, RejectedError, Stored
 from coordination.log.client import NodeClient, node_client
@@ -713,3 +714,22 @@ def test_a_task_is_explained():
     reasons = {seen["session_name"]: seen["reasons"] for seen in explained["candidates"]}
     assert any("lacks" in reason for reason in reasons[session.session_name])
     assert services.explain_task(uuid.uuid4()) is None
+
+
+def test_a_batch_that_is_repeated_gives_no_task_the_outcome_of_another():
+    """Only those that still wait are offered again."""
+    cancelled, unknown = (
+        enqueued(),
+        DistributedTask.objects.create(
+            idempotency_key=fresh("key"), task_type="review", body_digest=b"", enqueued_revision=1
+        ),
+    )
+    services.cancel(cancelled.pk, by=CALLER)
+    batch = [NewTask(fresh("key"), "review", depends_on=(one.pk,)) for one in (cancelled, unknown)]
+    by = Caller(actor="key:test", owner="", request_id=uuid.uuid4().bytes)
+    first = services.enqueue_many(batch, by=by)
+    selectors.wait_until_projected(first[0].revision)
+
+    again = services.enqueue_many(batch, by=by)
+
+    assert [one.task.status for one in (*first, *again)] == ["failed", "pending"] * 2
