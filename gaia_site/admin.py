@@ -16,6 +16,7 @@ from django.template.response import TemplateResponse
 from django.utils import timezone
 
 from gaia_site.account.admin import PersonAdmin
+from gaia_site.account.factors import still_signed_in
 from gaia_site.keys import issue_key, origins_of, revoke_key
 from gaia_site.models import ApiKey, Scope
 
@@ -116,14 +117,15 @@ class ApiKeyAdmin(admin.ModelAdmin):
 
     def save_model(self, request: HttpRequest, obj: ApiKey, form: Any, change: Any) -> None:
         """Issues the key; the secret stays in memory until the answer is written."""
-        made, secret = issue_key(
-            name=obj.name,
-            owner=obj.owner,
-            scopes=obj.scopes,
-            app_name=obj.app_name,
-            allowed_origins=obj.allowed_origins,
-            expires_at=obj.expires_at,
-        )
+        with still_signed_in(request):
+            made, secret = issue_key(
+                name=obj.name,
+                owner=obj.owner,
+                scopes=obj.scopes,
+                app_name=obj.app_name,
+                allowed_origins=obj.allowed_origins,
+                expires_at=obj.expires_at,
+            )
         obj.pk, obj.prefix = made.pk, made.prefix
         request.issued_secret = secret
 

@@ -6,11 +6,12 @@ from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.auth.admin import UserAdmin
 from django.contrib.auth.models import User
+from django.db import transaction
 from django.db.models import Exists, OuterRef, QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 
-from gaia_site.account.factors import lock_out, remove_factor
+from gaia_site.account.factors import held, lock_out, remove_factor, still_signed_in
 from gaia_site.models import SecondFactor
 
 
@@ -24,6 +25,19 @@ class PersonAdmin(UserAdmin):
         """Each with whether they have one."""
         theirs = SecondFactor.objects.filter(user=OuterRef("pk"))
         return super().get_queryset(request).annotate(has_factor=Exists(theirs))
+
+    def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> User | None:
+        """Held until it is saved: Django writes the whole row, and would bring back a password or *Active*."""
+        user = super().get_object(request, object_id, from_field)
+        if user is not None and request.method == "POST":
+            with still_signed_in(request) if user == request.user else held(user):
+                user.refresh_from_db()
+        return user
+
+    @transaction.atomic
+    def user_change_password(self, request: HttpRequest, id: str, form_url: str = "") -> HttpResponse:  # noqa: A002
+        """In one transaction, as the other forms are."""
+        return super().user_change_password(request, id, form_url)
 
     @admin.display(description="second factor", ordering="has_factor")
     def second_factor_state(self, user: User) -> str:

@@ -13,8 +13,10 @@ from datetime import timedelta
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.auth import SESSION_KEY
 from django.contrib.auth.models import User
+from django.contrib.sessions.exceptions import SessionInterrupted
 from django.contrib.sessions.models import Session
 from django.db import transaction
+from django.http import HttpRequest
 from django.utils import timezone
 
 from gaia_site.account import codes
@@ -45,6 +47,19 @@ def held(user: User) -> Iterator[SecondFactor | None]:
     with transaction.atomic():
         User.objects.select_for_update(no_key=True).filter(pk=user.pk).exists()
         yield factor_of(user)
+
+
+@contextmanager
+def still_signed_in(request: HttpRequest) -> Iterator[None]:
+    """:func:`held`, round what would outlast a login that was ended since its request began: a password, a factor, a key.
+
+    Another password, as after a lock-out, ends a login and leaves its row.
+    """
+    with held(request.user):
+        as_it_began = User.objects.filter(pk=request.user.pk, password=request.user.password)
+        if not (as_it_began.exists() and request.session.exists(request.session.session_key)):
+            raise SessionInterrupted("This login was ended meanwhile.")
+        yield
 
 
 def enrol(user: User, *, sealed: str, step: int, keeping: str | None = None) -> list[str]:

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 from django.conf import settings
 from django.contrib.auth import update_session_auth_hash
 from django.contrib.auth.decorators import login_required
 from django.contrib.auth.views import redirect_to_login
-from django.contrib.sessions.exceptions import SessionInterrupted
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.http.request import split_domain_port
 from django.shortcuts import redirect, render
@@ -69,7 +67,7 @@ def set_up(request: HttpRequest) -> HttpResponse:
     form = BothAgainForm(request)
     if not form.is_valid():
         return _page(request, "set_up", form=form)
-    with _still_signed_in(request):
+    with factors.still_signed_in(request):
         request.session.cycle_key()  # whoever has a copy of the cookie does not get to see the secret
     request.session[OFFER] = [codes.new_sealed_secret(), time.time()]
     return redirect_to_login(_onward(request), "account:scan")
@@ -86,7 +84,7 @@ def scan(request: HttpRequest) -> HttpResponse:
     if form.is_valid():
         step = codes.step_of(form.cleaned_data["code"], sealed=sealed, now_s=time.time())
         if step is not None:
-            with _still_signed_in(request):
+            with factors.still_signed_in(request):
                 recovery = factors.enrol(
                     request.user, sealed=sealed, step=step, keeping=request.session.session_key
                 )
@@ -118,7 +116,7 @@ def turn_off(request: HttpRequest) -> HttpResponse:
         return redirect("account:second-factor")
     if not form.is_valid():
         return _page(request, "turn_off", form=form)
-    with _still_signed_in(request):
+    with factors.still_signed_in(request):
         factors.remove_factor(request.user, by=request.user, keeping=request.session.session_key)
         request.session.pop(CODE_SHOWN, None)
         request.session.cycle_key()
@@ -131,19 +129,10 @@ def password(request: HttpRequest) -> HttpResponse:
     form = NewPasswordForm(request)
     if not form.is_valid():
         return _page(request, "password", form=form)
-    with _still_signed_in(request):
+    with factors.still_signed_in(request):
         factors.change_password(request.user, form.cleaned_data["new_password1"])
         update_session_auth_hash(request, request.user)
     return _page(request, "password")
-
-
-@contextmanager
-def _still_signed_in(request: HttpRequest) -> Iterator[None]:
-    """Round what gives a login a new key, which would bring back one that was ended while its password was hashed."""
-    with factors.held(request.user):
-        if not request.session.exists(request.session.session_key):
-            raise SessionInterrupted("This login was ended meanwhile.")
-        yield
 
 
 def _page(request: HttpRequest, template: str, **context: Any) -> HttpResponse:

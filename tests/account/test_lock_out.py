@@ -3,10 +3,13 @@
 import pytest
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission
+from django.db import connection, transaction
 
+from gaia_site.account import factors
 from gaia_site.keys import issue_key, principal_of, principal_of_login
 from gaia_site.problems import Problem
-from tests.account.phone import halfway, is_signed_in, signed_in_with
+from tests.account.phone import FACTOR, PASSWORD, halfway, is_signed_in, scan, signed_in_with
+from tests.locks import beside, until_waited_for
 
 pytestmark = pytest.mark.django_db
 
@@ -65,3 +68,66 @@ def test_who_may_only_look_locks_nobody_out(ada, as_ada, client, django_user_mod
     lock_out(client, ada, confirmed=1)
 
     assert is_signed_in(as_ada)
+
+
+def a_password(_client, _user):
+    return "/account/password/", {"password": PASSWORD, "new_password1": NEW, "new_password2": NEW}
+
+
+def a_password_in_the_admin(_client, user):
+    return f"{USERS}{user.pk}/password/", {"password1": NEW, "password2": NEW}
+
+
+def a_factor(client, _user):
+    return f"{FACTOR}scan/", {"code": scan(client).code()}
+
+
+def a_key(_client, user):
+    return "/admin/gaia_site/apikey/add/", {"name": "mine", "owner": user.pk, "scopes": "admin"}
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("wanted", [a_password, a_password_in_the_admin, a_factor, a_key])
+def test_what_the_thief_asks_for_in_that_moment_is_refused(ada, as_ada, admin_user, wanted):
+    url, given = wanted(as_ada, ada)
+
+    with transaction.atomic():
+        factors.lock_out(ada, by=admin_user)
+        asking = beside(as_ada.post, url, given)
+        until_waited_for()
+
+    assert asking.result(20).status_code == 400
+    ada.refresh_from_db()
+    assert (ada.has_usable_password(), factors.factor_of(ada), ada.api_keys.count()) == (False, None, 0)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_form_that_is_saved_in_that_moment_brings_no_password_back(ada, admin_client, admin_user):
+    given = {"username": "lovelace", "date_joined_0": "2026-01-01", "date_joined_1": "08:00"}
+
+    with transaction.atomic():
+        factors.lock_out(ada, by=admin_user)
+        saving = beside(admin_client.post, f"{USERS}{ada.pk}/change/", given)
+        until_waited_for()
+
+    saving.result(20)
+    ada.refresh_from_db()
+    assert (ada.username, ada.has_usable_password()) == ("lovelace", False)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_password_that_is_set_in_the_admin_makes_nobody_active_again(ada, admin_client):
+    ending = []
+
+    def meeting(execute, sql, *rest):
+        if sql.startswith('UPDATE "auth_user"'):
+            ending.append(beside(type(ada).objects.filter(pk=ada.pk).update, is_active=False))
+            until_waited_for()
+        return execute(sql, *rest)
+
+    with connection.execute_wrapper(meeting):
+        admin_client.post(*a_password_in_the_admin(admin_client, ada))
+
+    ending[0].result(20)
+    ada.refresh_from_db()
+    assert (ada.is_active, ada.check_password(NEW)) == (False, True)
