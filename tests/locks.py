@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
 from django.db import connection, connections
@@ -38,3 +39,19 @@ def until_waited_for() -> None:
             return cursor.fetchone()[0]
 
     eventually(is_waited_for, what="somebody who waits for this transaction")
+
+
+@contextmanager
+def overtaken(other: Callable[[], Any], *, after: str) -> Iterator[None]:
+    """`other` runs to its end after this connection's first statement with that text."""
+    ended = []
+
+    def meeting(execute: Any, sql: str, *rest: Any) -> Any:
+        result = execute(sql, *rest)
+        if not ended and after in sql:
+            ended.append(beside(other).result(20))
+        return result
+
+    with connection.execute_wrapper(meeting):
+        yield
+    assert ended, f"no statement had {after!r}"

@@ -181,15 +181,17 @@ def _store(tasks: Sequence[NewTask], actor: str) -> list[tuple[DistributedTask, 
             rows = (
                 _known(Counter(row.idempotency_key for row in good if row.idempotency_key not in new)) | new
             )
-            return [
-                wish if isinstance(wish, CoordinationError) else _compared(wish, rows[wish.idempotency_key])
-                for wish in wishes
-            ]
+            if all(row.idempotency_key in rows for row in good):
+                return [
+                    one if isinstance(one, CoordinationError) else _compared(one, rows[one.idempotency_key])
+                    for one in wishes
+                ]
+            transaction.set_rollback(True)
     except IntegrityError as error:
         if not isinstance(error.__cause__, ForeignKeyViolation):
             raise
-        # A lesson or a dependency was deleted since it was looked up: a second look tells whose.
-        return _store(tasks, actor)
+    # A lesson, a dependency or the task that had a key was deleted since it was found: a second look tells whose.
+    return _store(tasks, actor)
 
 
 def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:

@@ -35,7 +35,7 @@ from tests.coordination.fleet import (
     session_row,
     task_row,
 )
-from tests.locks import beside, until_waited_for
+from tests.locks import beside, overtaken, until_waited_for
 from tests.log.net import free_ports
 
 pytestmark = pytest.mark.usefixtures("live_node")
@@ -501,6 +501,20 @@ def test_an_old_task_that_is_tried_again_is_not_deleted_meanwhile(monkeypatch):
     retried = services.retry(task.id, by=CALLER)
 
     assert task_row(task.id, retried.revision).status == "pending"
+
+
+def test_a_key_whose_task_is_deleted_while_it_is_sent_again_makes_a_new_one():
+    wish = NewTask(idempotency_key=fresh("key"), task_type=fresh("type"))
+    old = services.enqueue(wish, by=CALLER)
+    task_row(old.task.pk, old.revision)
+
+    def delete():
+        selectors.wait_until_projected(services.delete_task(old.task.pk, by=CALLER))
+
+    with overtaken(delete, after="ON CONFLICT (idempotency_key)"):
+        new = services.enqueue(wish, by=CALLER)
+
+    assert new.is_new
 
 
 def test_a_failure_that_is_not_retryable_ends_at_once():
