@@ -11,7 +11,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from coordination.models import ClaudeSession, DistributedTask, Lesson, Project, SessionAffinity, TaskAttempt
-from tests.locks import beside, until_waited_for
+from tests.locks import beside, overtaken, until_waited_for
 from tests.portal.test_admin_lists import queries_of
 from usability import services
 from usability.models import ClassroomTeacher, Enrollment, Intervention, Student, TeacherDashboardAlert
@@ -185,6 +185,61 @@ def test_a_class_that_is_renamed_while_an_alert_is_raised_goes_on_numbering(oper
 
     assert renaming.result().status_code == 302
     assert raised().seq == first.seq + 1
+
+
+def as_opened(client, row) -> dict[str, str]:
+    """What a browser sends of that form where nothing is changed."""
+    page = re.sub(r"<[^>]*__prefix__[^>]*>", "", client.get(form_of(row)).text)
+    inputs = [dict(re.findall(r'(\w+)(?:="([^"]*)")?', tag)) for tag in re.findall(r"<input[^>]*>", page)]
+    sent = [one for one in inputs if one["type"] in ("text", "hidden")]
+    chosen = re.findall(
+        r'<select name="([^"]+)"(?:(?!</select>).)*?value="([^"]*)" selected', page, re.DOTALL
+    )
+    return {one["name"]: one.get("value", "") for one in sent} | dict(chosen)
+
+
+def row_of(sent: dict[str, str], chosen: object) -> str:
+    """What the names of that pupil's or teacher's fields begin with."""
+    return next(name.removesuffix("id") for name, value in sent.items() if value == str(chosen.pk))
+
+
+def test_a_form_takes_nothing_back_that_was_changed_since_it_was_opened(operator, classroom, alice):
+    sent = as_opened(operator, classroom)
+    left = classroom.enrollments.get(student_id="s-0")
+    classroom.enrollments.filter(pk=left.pk).update(ended_on=dt.date(2026, 1, 1))
+    services.set_seats(classroom.pk, who=alice, seats={"s-1": "F6"})
+    type(classroom).objects.update(subject="Logic")
+
+    operator.post(form_of(classroom), sent | {"name": "7C", f"{row_of(sent, left)}seat": "E5"})
+
+    classroom.refresh_from_db()
+    left.refresh_from_db()
+    assert (classroom.name, classroom.subject) == ("7C", "Logic")
+    assert (left.seat, left.ended_on) == ("E5", dt.date(2026, 1, 1))
+    assert classroom.enrollments.get(student_id="s-1").seat == "F6"
+
+
+def test_a_seat_that_was_given_away_since_the_form_was_opened_is_refused(operator, classroom, alice):
+    sent = as_opened(operator, classroom)
+    services.set_seats(classroom.pk, who=alice, seats={"s-1": "F6"})
+    seat = row_of(sent, classroom.enrollments.get(student_id="s-0")) + "seat"
+
+    answer = operator.post(form_of(classroom), sent | {seat: "F6"}, follow=True)
+
+    assert "Nothing was saved" in answer.text
+    assert classroom.enrollments.get(seat="F6").student_id == "s-1"
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_teacher_who_is_removed_while_the_role_is_saved_does_not_come_back(operator, classroom, alice):
+    sent, teaching = as_opened(operator, classroom), classroom.teachers.get(user=alice)
+    sent[f"{row_of(sent, teaching)}role"] = "co_teacher"
+
+    with overtaken(teaching.delete, after='UPDATE "usability_classroom"'):
+        answer = operator.post(form_of(classroom), sent, follow=True)
+
+    assert "Nothing was saved" in answer.text
+    assert not classroom.teachers.filter(user=alice).exists()
 
 
 def test_a_new_school_is_not_put_into_the_first_zone_of_the_alphabet(admin_client) -> None:

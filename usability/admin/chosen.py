@@ -11,6 +11,11 @@ from django.db.models import ForeignKey, Model, QuerySet
 from django.http import HttpRequest
 
 
+def save_model(obj: Model, form: forms.ModelForm, *, change: bool) -> None:
+    """What was changed in the form and no other column. Raises DatabaseError where the row has gone: it is not made again."""
+    obj.save(update_fields=[*form.changed_data, "updated_at"] if change else None)
+
+
 class ChosenSelect(AutocompleteSelect):
     """A field to search in. Django's reads who is chosen in each row anew; this one may be told."""
 
@@ -36,6 +41,8 @@ class ChosenForm(forms.ModelForm):
             select = getattr(field.widget, "widget", None)  # within Django's links to add and to change
             if isinstance(select, ChosenSelect):
                 select.chosen = getattr(self.instance, name)
+            else:
+                field.show_hidden_initial = True  # changed is what differs from the page, not from the row
 
 
 class NamedFormSet(forms.BaseInlineFormSet):
@@ -46,6 +53,11 @@ class NamedFormSet(forms.BaseInlineFormSet):
         super().add_fields(form, index)
         for bound in form:
             bound.field.widget.attrs["aria-label"] = bound.label
+
+    def save_existing(self, form: forms.ModelForm, obj: Model, commit: bool = True) -> Model:  # noqa: FBT001, FBT002
+        """As the row that they are in."""
+        save_model(obj, form, change=True)
+        return obj
 
 
 class ChosenInline(admin.TabularInline):

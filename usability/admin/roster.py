@@ -13,16 +13,17 @@ from asgiref.sync import sync_to_async
 from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.db.models import Count, OuterRef, QuerySet, Subquery
+from django.db import DatabaseError, IntegrityError
+from django.db.models import Count, Field, OuterRef, QuerySet, Subquery
 from django.db.models.functions import Coalesce
-from django.http import HttpRequest, StreamingHttpResponse
+from django.http import HttpRequest, HttpResponseRedirect, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 from django.template.response import TemplateResponse
 from django.utils import timezone
 
 from gaia_site.keys import principal_in_admin
 from usability import services
-from usability.admin.chosen import ChosenForm, ChosenInline
+from usability.admin.chosen import ChosenForm, ChosenInline, save_model
 from usability.admin.learner import OfLearner
 from usability.models import (
     Classroom,
@@ -88,8 +89,26 @@ def number_of(rows: QuerySet, *, by: str) -> Coalesce:
 class RosterAdmin(admin.ModelAdmin):
     """Writes what was changed in the form and no other column: alerts are numbered and rosters imported meanwhile."""
 
+    def formfield_for_dbfield(
+        self, db_field: Field, request: HttpRequest, **kwargs: Any
+    ) -> forms.Field | None:
+        """Changed is what differs from the page as it was opened, not from the row as it is now."""
+        return super().formfield_for_dbfield(db_field, request, show_hidden_initial=True, **kwargs)
+
+    def changeform_view(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
+        """What no form can know, such as a seat that a teacher has given away meanwhile, the constraints refuse."""
+        try:
+            return super().changeform_view(request, *args, **kwargs)
+        except DatabaseError as error:
+            if type(error) not in (IntegrityError, DatabaseError):  # the plain one: `save` found no row
+                raise
+            messages.error(
+                request, "Nothing was saved: a seat is taken, or somebody is there already or has gone."
+            )
+            return HttpResponseRedirect(request.get_full_path())
+
     def save_model(self, request: HttpRequest, obj: Any, form: forms.ModelForm, change: bool) -> None:  # noqa: FBT001
-        obj.save(update_fields=[*form.changed_data, "updated_at"] if change else None)
+        save_model(obj, form, change=change)
 
 
 @admin.register(School)
