@@ -12,7 +12,7 @@ from django.db import connection, transaction
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
-from tests.locks import beside, until_waited_for
+from tests.locks import beside, overtaken, until_waited_for
 from usability import decisions, services
 from usability.detection.classroom import EpisodeClosed, rebuild
 from usability.detection.observations import Observation
@@ -85,6 +85,27 @@ def test_an_alert_that_is_committed_during_the_last_step_is_erased_too(raised):
 
     erasing.result(20)
     assert not pupil_data.is_known("p1")
+
+
+def recorded():
+    about = {"student_id": "p1", "app_name": APP, "event_type": "accuracy", "severity": "high"}
+    return services.record_event(**about, details={}, detected_at=timezone.now())
+
+
+def test_an_event_that_is_erased_while_it_is_resolved_is_not_found(room, alice):
+    event = recorded()
+
+    with overtaken(erase, after='UPDATE "frustration_events"'), pytest.raises(NotFound):
+        services.resolve_event(event.pk, who=alice)
+
+
+def test_an_event_is_recorded_while_the_open_one_of_its_kind_is_resolved(room, alice):
+    first = recorded()
+
+    with overtaken(partial(services.resolve_event, first.pk, who=alice), after='INTO "frustration_events"'):
+        second = recorded()
+
+    assert FrustrationEvent.objects.open().get() == second != first
 
 
 @pytest.mark.parametrize(

@@ -53,12 +53,15 @@ def record_event(
             params_version=params_version,
         )
         # The partial unique index decides between two at once; the loser finds the winner's row.
-        FrustrationEvent.objects.bulk_create([event], ignore_conflicts=True)
-        kept = (
-            FrustrationEvent.objects.open()
-            .select_for_update(no_key=True)
-            .get(student_id=student_id, app_name=app_name, event_type=event_type)
-        )
+        kept = None
+        while kept is None:  # the winner's may end in between
+            FrustrationEvent.objects.bulk_create([event], ignore_conflicts=True)
+            kept = (
+                FrustrationEvent.objects.open()
+                .select_for_update(no_key=True)
+                .filter(student_id=student_id, app_name=app_name, event_type=event_type)
+                .first()
+            )
         if kept.pk != event.pk and EVENT_SEVERITY_RANK[severity] > EVENT_SEVERITY_RANK[kept.severity]:
             kept.severity, kept.details = severity, details
             kept.save(update_fields=["severity", "details", "updated_at"])
@@ -82,5 +85,4 @@ def _settle(event_id: Any, what: str, who: Any, now: dt.datetime) -> Frustration
     FrustrationEvent.objects.filter(pk=event.pk, **{f"{what}_at__isnull": True}).update(
         **{f"{what}_at": now, f"{what}_by": person(who), "updated_at": now}
     )
-    event.refresh_from_db()
-    return event
+    return get_event(who, event_id)
