@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 
 import pytest
+from django.contrib.admin.models import CHANGE, LogEntry
 from django.db import connection, transaction
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, run_until, worker_at
@@ -17,7 +18,7 @@ from usability import decisions, services
 from usability.detection.classroom import EpisodeClosed, rebuild
 from usability.detection.observations import Observation
 from usability.errors import NotFound
-from usability.models import Enrollment, FrustrationEvent, HelpRequest
+from usability.models import Enrollment, FrustrationEvent, HelpRequest, Student
 from usability.policies import to_ms
 from usability.services import pupil_data
 
@@ -90,6 +91,29 @@ def test_an_alert_that_is_committed_during_the_last_step_is_erased_too(raised):
 def recorded():
     about = {"student_id": "p1", "app_name": APP, "event_type": "accuracy", "severity": "high"}
     return services.record_event(**about, details={}, detected_at=timezone.now())
+
+
+def test_a_moment_that_is_measured_while_its_event_is_erased_goes_with_it(room):
+    event, counts = recorded(), {"before_good": 0, "before_n": 1, "after_good": 1, "after_n": 1}
+
+    with transaction.atomic():
+        event.unhelped_moments.create(classroom=room, after_s=0, at=event.detected_at, **counts)
+        connection.check_constraints()  # as the commit begins
+        erasing = beside(erase)
+        until_waited_for()
+
+    erasing.result(20)
+    assert not pupil_data.is_known("p1")
+
+
+def test_the_name_in_the_record_of_an_admin_who_saves_during_an_erasure_goes_too(room, operator):
+    steps = services.erase_pupil("p1", who=None)
+    next(kind for kind, _ in steps if kind == "enrollment")
+
+    LogEntry.objects.log_actions(operator.pk, [Student.objects.get(student_id="p1")], CHANGE)
+    list(steps)
+
+    assert LogEntry.objects.get().object_repr == "p1"
 
 
 def test_an_event_that_is_erased_while_it_is_resolved_is_not_found(room, alice):

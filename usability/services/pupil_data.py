@@ -147,7 +147,7 @@ def _erasing(student_id: str) -> Iterator[tuple[str, int]]:
     yield "log_name", _erase_log_names(student_id)
     # Alerts before events, each with all that hangs on it; last the pupil, by whom all of it is found again.
     for kind in ("alert", "event", "help_request", "rating", "enrollment", "student"):
-        yield from _erase_rows(kind, dict(_kept(student_id))[kind], classrooms)
+        yield from _erase_rows(kind, student_id, classrooms)
 
 
 def _classrooms_of(student_id: str) -> list[uuid.UUID]:
@@ -215,12 +215,18 @@ def _erase_log_names(student_id: str) -> int:
     return entries.update(object_repr=student_id)
 
 
-def _erase_rows(kind: str, rows: QuerySet[Any], classrooms: list[uuid.UUID]) -> Iterator[tuple[str, int]]:
+def _erase_rows(kind: str, student_id: str, classrooms: list[uuid.UUID]) -> Iterator[tuple[str, int]]:
     """Workers and teachers lock the classroom first: while a step has it, they neither hold these rows nor add to them."""
+    rows = dict(_kept(student_id))[kind]
     while keys := list(rows.values_list("pk", flat=True)[:ROWS_A_STEP]):
         with transaction.atomic():
             list(Classroom.objects.select_for_update(no_key=True).filter(pk__in=classrooms).order_by("pk"))
-            deleted = rows.model.objects.filter(pk__in=keys).delete()[1]
+            step = rows.model.objects.filter(pk__in=keys)
+            # Others hang rows on these too, and one that came after Django has looked would fail the commit.
+            list(step.select_for_update().order_by("pk").values("pk"))
+            if rows.model is Student:  # an admin may have saved the row since
+                _erase_log_names(student_id)
+            deleted = step.delete()[1]
         yield kind, deleted.get(rows.model._meta.label, 0)  # noqa: SLF001
 
 
