@@ -116,6 +116,17 @@ def test_the_name_in_the_record_of_an_admin_who_saves_during_an_erasure_goes_too
     assert LogEntry.objects.get().object_repr == "p1"
 
 
+def test_who_is_put_into_a_class_while_the_long_gone_are_erased_stays(room):
+    Student.objects.create(student_id="back")
+
+    with transaction.atomic():
+        Enrollment.objects.create(classroom=room, student_id="back")
+        connection.check_constraints()  # as the commit begins
+        erased = beside(pupil_data.erase_gone, since=timezone.now()).result(20)
+
+    assert erased == 0
+
+
 def test_an_event_that_is_erased_while_it_is_resolved_is_not_found(room, alice):
     event = recorded()
 

@@ -82,10 +82,14 @@ def erase_gone(*, since: dt.datetime) -> int:
     rows = Student.objects.filter(
         ~Exists(there.filter(student=OuterRef("student_id"))), created_at__lt=since, **said
     )
-    gone = list(rows.values_list("student_id", flat=True)[:GONE_A_CALL])
-    for student_id in gone:
-        _erase_log_names(student_id)
-    Student.objects.filter(student_id__in=gone).delete()
+    with transaction.atomic():
+        free = rows.select_for_update(of=["self"], skip_locked=True)
+        locked = list(free.values_list("pk", flat=True)[:GONE_A_CALL])
+        # Asked again: one may have been put into a class before the row was locked.
+        gone = list(rows.filter(pk__in=locked).values_list("student_id", flat=True))
+        for student_id in gone:
+            _erase_log_names(student_id)
+        Student.objects.filter(student_id__in=gone).delete()
     return len(gone)
 
 
