@@ -15,6 +15,8 @@ from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
 from tests.locks import beside, overtaken, until_waited_for
 from usability import decisions, services
+from usability.backtest import queue
+from usability.backtest.wish import make_wish
 from usability.detection.classroom import EpisodeClosed, rebuild
 from usability.detection.observations import Observation
 from usability.errors import NotFound
@@ -114,6 +116,20 @@ def test_the_name_in_the_record_of_an_admin_who_saves_during_an_erasure_goes_too
     list(steps)
 
     assert LogEntry.objects.get().object_repr == "p1"
+
+
+def test_a_back_test_shows_nobody_who_was_erased_while_it_ran(room, lesson):
+    lesson.answers("p1", "+---------+", every_s=20).answers("p2", "+---------+", every_s=20).store()
+    stretch = {"since": lesson.at(-60), "until": lesson.at(500)}
+    test = queue.ask(
+        make_wish(classrooms=[str(room.pk)], changes=["error_streak.enabled=false"], **stretch), who=None
+    )
+
+    with overtaken(erase, after='AS "was_helped"'):
+        queue.run_next(processes=1)
+
+    test.refresh_from_db()
+    assert {one["student_id"] for shown in test.result["examples"].values() for one in shown} == {"p2"}
 
 
 def test_who_is_put_into_a_class_while_the_long_gone_are_erased_stays(room):

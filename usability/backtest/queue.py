@@ -17,6 +17,7 @@ from usability.backtest.wish import Wish, WishError, from_json
 from usability.errors import Conflict
 from usability.kinds import RunState
 from usability.models import BackTest
+from usability.services.pupil_data import erase_late_examples
 
 log = logging.getLogger("gaia.backtest")
 
@@ -62,6 +63,7 @@ def run_next(*, processes: int) -> bool:
         _end(row, RunState.FAILED, error=f"It ended with {type(error).__name__}; the log has more.")
     else:
         _end(row, RunState.DONE, result=result, metrics_total=total, metrics_done=total)
+        erase_late_examples(result)
     return True
 
 

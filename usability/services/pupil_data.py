@@ -93,6 +93,16 @@ def erase_gone(*, since: dt.datetime) -> int:
     return len(gone)
 
 
+def erase_late_examples(result: dict[str, Any]) -> None:
+    """Take out of a back-test that has just been stored whoever was erased while it ran.
+
+    An erasure takes the metrics before the examples: of a pupil who has some still, it will find these itself.
+    """
+    for student_id in {one["student_id"] for shown in result["examples"].values() for one in shown}:
+        if student_id and not UsabilityMetric.objects.filter(student_id=student_id).exists():
+            list(_erase_examples(student_id))
+
+
 def is_known(student_id: str) -> bool:
     """Whether anything is kept about such a pupil, be it the name in a card about a class."""
     return any(rows.exists() for _, rows in _kept(student_id)) or _cards_naming(student_id).exists()
