@@ -350,11 +350,10 @@ def _offered(rows: Sequence[DistributedTask], by: Caller) -> list[int | Rejected
     if not waiting:
         return [row.enqueued_revision or 0 for row in rows]
     dependencies, request = dependencies_of({row.pk for row in waiting}), id_or_fresh(by.request_id)
+    # Numbered among all: in a repetition fewer wait, and each must have its own id again.
     offers = [
         offer_of(row, dependencies[row.pk], request_id=sub_id(request, part), actor=by.actor)
-        for part, row in enumerate(
-            rows
-        )  # of all: in a repetition fewer wait, and each must have its own id again
+        for part, row in enumerate(rows)
         if _waits_for_offer(row)
     ]
     try:
