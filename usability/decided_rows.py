@@ -1,10 +1,12 @@
 """The rows that decisions are about: read together, changed in memory, stored together.
 
-So a step of the worker asks the database as often for a hundred signals as for one, and once more for each request for help.
+So a step of the worker asks the database as often for a hundred signals as for one, and twice more where pupils ask for help.
 """
 
 import uuid
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+
+from django.db import connection
 
 from usability.detection.episodes import Episode
 from usability.models import FrustrationEvent, TeacherDashboardAlert
@@ -17,6 +19,17 @@ _OF_ALERTS = (
     *("severity", "details", "seq", "is_interrupting", "updated_at"),
     *("state", "closed_at", "closed_by", "helping_at", "helping_by"),
 )
+_LINK_OWN = """
+UPDATE usability_helprequest r SET alert_id = n.alert FROM unnest(%s::uuid[], %s::uuid[]) AS n(alert, request)
+WHERE r.id = n.request AND r.alert_id IS NULL
+"""
+# By `begin_lesson`, from another class.
+_LINK_BROUGHT = """
+UPDATE usability_helprequest r SET alert_id = n.alert
+FROM unnest(%s::uuid[], %s::uuid[], %s::text[], %s::text[]) AS n(alert, room, student, app)
+WHERE r.student_id = n.student AND r.app_name = n.app AND r.classroom_id = n.room
+  AND n.room <> (SELECT classroom_id FROM teacher_dashboard_alerts WHERE id = r.alert_id)
+"""
 
 
 class DecidedRows:
@@ -37,6 +50,9 @@ class DecidedRows:
         self._open = {_kind_of(row): row for row in self.events.values() if row.is_open}
         self._changed_events: set[uuid.UUID] = set()
         self._changed_alerts: set[uuid.UUID] = set()
+        # The first alert that named a request, and the first of a class, pupil and app.
+        self._own: dict[tuple[uuid.UUID], uuid.UUID] = {}
+        self._brought: dict[tuple[uuid.UUID, str, str], uuid.UUID] = {}
 
     def open_event(self, event: FrustrationEvent) -> None:
         """Add it, and end another of its kind, such as one that was recorded by hand: one is open at a time."""
@@ -57,11 +73,26 @@ class DecidedRows:
         self.alerts[alert.pk] = alert
         self._changed_alerts.add(alert.pk)
 
+    def put_requests(self, alert: TeacherDashboardAlert, requests: Iterable[str]) -> None:
+        """The alert answers these requests for help, and those of its pupil that were brought from another class."""
+        for request in requests:
+            self._own.setdefault((uuid.UUID(request),), alert.pk)
+        self._brought.setdefault((alert.classroom_id, alert.student_id, alert.app_name), alert.pk)
+
+    def store_requests(self) -> None:
+        """Give those that were put their alerts, which may not be stored yet: foreign keys are checked by the commit."""
+        with connection.cursor() as cursor:
+            for statement, alerts in ((_LINK_OWN, self._own), (_LINK_BROUGHT, self._brought)):
+                if alerts:
+                    cursor.execute(statement, [list(alerts.values()), *map(list, zip(*alerts, strict=True))])
+                    alerts.clear()
+
     def store(self) -> None:
         """Write what was put. Events that have ended go first, and so make room for the next of their kind.
 
         Kinds have one order: who opens an event waits for another worker that has just opened one of its kind.
         """
+        self.store_requests()
         events = sorted(
             (self.events[key] for key in self._changed_events), key=lambda row: (row.is_open, _kind_of(row))
         )

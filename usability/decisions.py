@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from django.db import DataError, IntegrityError, connection, transaction
-from django.db.models import Q
 from prometheus_client import Counter, Histogram
 
 from usability.decided_rows import DecidedRows
@@ -255,6 +254,7 @@ def _write_alert(
     else:
         if _comes_back(alert, told):
             # What was asked before has been answered; only the new request is open.
+            rows.store_requests()
             HelpRequest.objects.filter(alert=alert, done_at=None).update(done_at=now)
             alert.state, alert.closed_at, alert.closed_by = AlertState.NEW, None, None
             alert.helping_at, alert.helping_by = None, None
@@ -265,12 +265,7 @@ def _write_alert(
         alert.is_interrupting = alert.is_interrupting or told.interrupts
     rows.put_alert(alert)
     if episode.family == SignalFamily.HELP:
-        own = Q(pk__in=details["observations"], alert=None)
-        # By `begin_lesson`, from another class.
-        brought = Q(classroom=classroom_id, alert__isnull=False) & ~Q(alert__classroom=classroom_id)
-        of_pupil = HelpRequest.objects.filter(student=episode.student_id, app_name=episode.app_name)
-        # Its alert may not be stored yet: foreign keys are checked by the commit.
-        of_pupil.filter(own | brought).update(alert=alert)
+        rows.put_requests(alert, details["observations"])
 
 
 def _comes_back(alert: TeacherDashboardAlert, told: Told) -> bool:

@@ -552,3 +552,25 @@ def test_a_burst_that_takes_a_class_off_the_stream_is_folded_once(room, monkeypa
 
     assert len(folded) == len(set(folded)) == 600
     assert worker.rooms[room.pk].unread_after is None
+
+
+@pytest.mark.parametrize("values", [(1,), (1, 0)], ids=["asked again", "asked and taken back"])
+def test_a_help_button_in_a_loop_takes_no_more_statements_than_one_tap(room, lesson, values):
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(5))
+    rows = [lesson.does(6 + n / 100, "p1", "help_request", values[n % len(values)]) for n in range(100)]
+    lesson.store()
+    HelpRequest.objects.bulk_create(
+        HelpRequest(id=row.id, student_id="p1", classroom=room, app_name=row.app_name)
+        for row in rows
+        if row.metric_value
+    )
+
+    with CaptureQueriesContext(connection) as queries:
+        run_until(worker, clock, lesson.at(15))
+
+    assert sum("usability_helprequest" in query["sql"] for query in queries) <= 2
+    named = {(str(key), alert) for key, alert in HelpRequest.objects.values_list("pk", "alert")}
+    assert None not in {alert for _, alert in named}
+    assert {(key, one.pk) for one in room.alerts.all() for key in one.details["observations"]} <= named
