@@ -30,6 +30,7 @@ from usability.models import (
 )
 from usability.portal.forms import OFFERED
 from usability.selectors.settings import BudgetPreview
+from usability.services.profiles import save_version
 
 pytestmark = pytest.mark.django_db
 HTMX = {"HX-Request": "true"}
@@ -446,6 +447,16 @@ def test_quiet_hours_are_told_with_their_days(as_alice, operator, classroom):
     assert newer == ["Quiet hours: 15:30–07:45"]
     assert "Quiet hours: 15:30–07:45 (Mon, Fri)" in older
     assert "15:30–07:45 (Mon, Fri)" in in_admin.content.decode()
+
+
+@pytest.mark.parametrize("days", [{}, {"days": []}, {"days": None}])
+def test_quiet_hours_that_an_admin_has_set_for_every_day_stay(as_alice, alice, classroom, days):
+    stretches = [{"from": "12:00", "until": "13:00"}, {"from": "16:00", "until": "07:00", **days}]
+    save_version(who=alice, classroom=None, changes={"quiet_hours": stretches})
+
+    assert save(as_alice, classroom).status_code == 302
+    kept = DetectorProfile.objects.get(classroom=classroom).quiet_hours[1]
+    assert kept == {"days": [1, 2, 3, 4, 5, 6, 7], "from": "16:00", "until": "07:00"}
 
 
 def test_who_shares_a_short_name_is_told_apart_on_the_seat_map(as_alice, classroom):

@@ -92,8 +92,10 @@ class RulesForm(BudgetForm):
         """What a valid form asks for."""
         found = self.cleaned_data
         quiet = {"days": found["days"], "from": found["quiet_from"], "until": found["quiet_until"]}
-        # The page has one stretch of quiet hours; more that an admin has set stay.
-        others = self.settings.quiet_hours[1:]
+        # The page has one stretch of quiet hours; more that an admin has set stay. Without days they hold on all.
+        others = tuple(
+            {**one, "days": one.get("days") or range(1, 8)} for one in self.settings.quiet_hours[1:]
+        )
         return Wanted(
             alerts=found["alerts"],
             per_minutes=found["per_minutes"],
