@@ -62,8 +62,8 @@ class RoomPolicy:
 def profile_of(row: DetectorProfile) -> Profile:
     """The detection profile of a stored row. Raises InvalidProfile, which the forms refuse before storing."""
     if row.alerts_per_10_min > 0:
-        interval_s = min(
-            LONGEST_INTERVAL_S, max(SHORTEST_INTERVAL_S, round(WINDOW_S / row.alerts_per_10_min))
+        interval_s = round(
+            min(LONGEST_INTERVAL_S, max(SHORTEST_INTERVAL_S, WINDOW_S / row.alerts_per_10_min))
         )
         budget = {"interval_s": interval_s, "burst": min(50, row.alert_burst)}
     else:

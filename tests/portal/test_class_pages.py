@@ -28,6 +28,7 @@ from usability.models import (
     StudentAccess,
     UnhelpedMoment,
 )
+from usability.policies import LONGEST_INTERVAL_S, profile_of
 from usability.portal.forms import OFFERED
 from usability.selectors.settings import BudgetPreview
 from usability.services.profiles import save_version
@@ -457,6 +458,11 @@ def test_quiet_hours_that_an_admin_has_set_for_every_day_stay(as_alice, alice, c
     assert save(as_alice, classroom).status_code == 302
     kept = DetectorProfile.objects.get(classroom=classroom).quiet_hours[1]
     assert kept == {"days": [1, 2, 3, 4, 5, 6, 7], "from": "16:00", "until": "07:00"}
+
+
+def test_a_budget_of_next_to_nothing_is_the_least_there_is(as_alice, classroom):
+    assert save(as_alice, classroom, alerts="1e-310").status_code == 302
+    assert profile_of(DetectorProfile.objects.get()).budget.interval_s == LONGEST_INTERVAL_S
 
 
 def test_who_shares_a_short_name_is_told_apart_on_the_seat_map(as_alice, classroom):
