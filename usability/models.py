@@ -7,6 +7,7 @@ portal, the admin or the API asks has an index.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import datetime, timedelta
 
 from django.conf import settings
@@ -822,6 +823,10 @@ class DetectorProfile(Stamped):
     def is_active(self) -> bool:
         """Whether detection goes by it."""
         return self.state == ProfileState.ACTIVE
+
+    def validate_constraints(self, exclude: Collection[str] | None = None) -> None:
+        """Another version in this state is no error in a form: saving retires that one."""
+        super().validate_constraints({*(exclude or ()), "state"})
 
 
 class ShadowCount(models.Model):

@@ -158,6 +158,14 @@ def test_a_profile_is_a_version_with_its_author(operator, classroom):
     ]
 
 
+@pytest.mark.parametrize("state", ["active", "shadow"])
+def test_a_new_version_takes_the_place_of_the_one_in_its_state(operator, state):
+    for _ in range(2):
+        operator.post(reverse("admin:usability_detectorprofile_add"), a_profile(state=state))
+
+    assert [row.state for row in DetectorProfile.objects.order_by("version")] == ["retired", state]
+
+
 @pytest.mark.parametrize(
     ("field", "value", "said"),
     [
