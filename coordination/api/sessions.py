@@ -86,7 +86,7 @@ class SessionSerializer(serializers.ModelSerializer):
 class NewSessionSerializer(StrictSerializer):
     """What a session says of itself."""
 
-    session_name = SessionNameField()
+    session_name = SessionNameField(help_text="Without a slash at its end, and neither `.` nor `..`.")
     tier = OneOfField(choices=Tier.choices, help_text="For a task's required_tier; it gives no rights.")
     provider = OneOfField(choices=Provider.choices, help_text="A label: no task can ask for it.")
     max_concurrent_tasks = StrictIntegerField(min_value=1, max_value=TASKS_MOST, default=5)
@@ -114,6 +114,12 @@ class NewSessionSerializer(StrictSerializer):
         help_text="How long the lease lasts without a heartbeat, for a session that is seldom heard; a third of it "
         "is then its heartbeat_interval_s. Left out: as the site is set, 30 unless it says otherwise.",
     )
+
+    def validate_session_name(self, name: str) -> str:
+        """Refuses a name without an address: `sessions/web/` is the session `web`, and clients resolve dots."""
+        if name.endswith("/") or name in (".", ".."):
+            raise serializers.ValidationError("Must not end with a slash, nor be . or ..")
+        return name
 
 
 class GrantedSessionSerializer(serializers.Serializer):
