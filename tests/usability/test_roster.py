@@ -292,6 +292,13 @@ def test_an_id_that_tells_the_name_is_no_pseudonym(run: Any) -> None:
     assert Student.objects.get(sourced_id="u2").student_id.startswith("p-")
 
 
+@pytest.mark.parametrize("identifier", [".", "..", "7b/../x12"])
+def test_an_id_that_a_browser_would_resolve_is_no_pseudonym(run: Any, identifier: str) -> None:
+    run(zipped(edited("users", "S-001", identifier)))
+
+    assert Student.objects.get(sourced_id="u1").student_id == "x11"
+
+
 def test_an_id_two_pupils_have_is_nobodys_pseudonym(run: Any) -> None:
     run(zipped(edited("users", "Wolski,,", "Wolski,S-001,")))
 

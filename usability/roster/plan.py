@@ -684,6 +684,7 @@ def _ids_of(user: User) -> tuple[str, ...]:
         for value in dict.fromkeys((user.identifier, user.username))
         if len(value) <= PSEUDONYM_LIMIT
         and re.match(ID_PATTERN, value)
+        and {".", ".."}.isdisjoint(value.split("/"))  # a browser resolves these in the link to the pupil
         and not any(name in value.casefold() for name in names)
     )
 
