@@ -5,6 +5,8 @@ from __future__ import annotations
 import datetime as dt
 
 import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
@@ -275,6 +277,20 @@ def test_other_requests_for_help_stay_where_they_are(room, science, alice, charl
     hand_up()
 
     assert alerts_of(science) == []
+
+
+def test_the_requests_of_a_button_in_a_loop_are_fetched_as_one(room, science, charlie, hand_up):
+    alert = room.alerts.get()
+    HelpRequest.objects.bulk_create(
+        HelpRequest(student_id="p1", classroom=room, app_name=APP, alert=alert) for _ in range(200)
+    )
+
+    with CaptureQueriesContext(connection) as queries:
+        services.begin_lesson(science.pk, who=charlie)
+
+    (update,) = [one["sql"] for one in queries if one["sql"].startswith('UPDATE "usability_helprequest"')]
+    assert update.count(science.pk.hex) == 1
+    assert set(HelpRequest.objects.filter(alert=alert).values_list("classroom", flat=True)) == {science.pk}
 
 
 def test_a_hand_that_is_fetched_back_went_up_once(room, science, alice, charlie, hand_up):

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
+from django.db.models import F
 from django.utils import timezone
 
 from usability.access import get_classroom
@@ -58,17 +59,21 @@ def _ask_again(classroom: Classroom, pupils: list[str], now: dt.datetime) -> Non
         .filter(student__in=pupils, requested_at__gte=now - HAND_STILL_UP, done_at=None)
         .filter(alert__state=AlertState.NEW)
         .exclude(classroom=classroom)
+        .values_list("pk", "student_id", "app_name")
     )
     cards = {(one.student_id, one.app_name): one for one in classroom.alerts.open().filter(alert_type="help")}
-    for request in waiting:
-        request.classroom = classroom
-        if card := cards.get((request.student_id, request.app_name)):
-            request.alert = card
-    HelpRequest.objects.bulk_update(waiting, ["classroom", "alert"])
+    # By hand and not by request: a button in a loop makes thousands.
+    hands: dict[tuple[str, str], list[Any]] = {}
+    for key, student_id, app_name in waiting:
+        hands.setdefault((student_id, app_name), []).append(key)
+    for hand, keys in hands.items():
+        HelpRequest.objects.filter(pk__any=keys).update(
+            classroom=classroom, alert=cards.get(hand, F("alert"))
+        )
     record_metrics(
         [
             {"student_id": student_id, "app_name": app_name, "metric_type": "help_request", "metric_value": 1}
-            for student_id, app_name in {(one.student_id, one.app_name) for one in waiting} - cards.keys()
+            for student_id, app_name in hands.keys() - cards.keys()
         ]
     )
 
