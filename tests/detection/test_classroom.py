@@ -741,3 +741,35 @@ def test_a_random_class_hour_keeps_its_bounds():
     assert len(opened) == len(set(opened))
     assert closed <= set(opened)
     assert state.told.keys() <= set(opened) - closed
+
+
+# A sender that takes each activity for an app
+
+
+def _in_many_apps(metric_type: str) -> Pupil:
+    pupil = Pupil()
+    for number in range(3 * classroom.APPS_A_PUPIL):
+        pupil.app_name = f"activity-{number}"
+        pupil.does(1 + number / 10, metric_type)
+    return pupil
+
+
+def test_a_pupil_is_followed_in_some_apps_at_a_time_and_an_open_episode_keeps_its_own():
+    """One batch with 2,000 names of apps held up every class of the worker for ten seconds and more."""
+    pupil = _in_many_apps("click")
+    pupil.app_name = "maths"
+    pupil.does(0, "help_request")
+    pupil.app_name = "reading"
+    pupil.does(30, "help_request")
+
+    state, _ = run(pupil, until_s=40)
+
+    assert len(state.desks) == classroom.APPS_A_PUPIL
+    assert [episode.app_name for episode in classroom.open_episodes(state)] == ["maths", "reading"]
+
+
+def test_no_more_apps_are_taken_on_while_each_has_an_open_episode():
+    state, decisions = run(_in_many_apps("help_request"), until_s=40)
+
+    opened = [one for one in decisions if isinstance(one, EpisodeOpened)]
+    assert len(state.desks) == len(opened) == classroom.APPS_A_PUPIL

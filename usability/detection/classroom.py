@@ -51,6 +51,7 @@ BACKLOG_MS = 30_000  # who sends what is so old catches up after a time without 
 BACKLOG_GAP_MS = 5_000  # and is given so long for the next batch before the silence since counts
 PENDING_LIMIT = 5000  # observations of one pupil waiting for their turn
 AT_ONCE_IDS = 16
+APPS_A_PUPIL = 32  # each thing a pupil does is told to all their desks
 ACTIVE_MS = 300_000  # a pupil counts as active for so long after the last activity
 RECOVERY_MS = 900_000  # a positive card only so long after an episode
 
@@ -374,6 +375,8 @@ class _Room:
             self.state.late += 1
             return
         key = (observation.student_id, observation.app_name)
+        if key not in self.state.desks and not self._make_room(observation.student_id):
+            return
         desk = self._desk(key)
         desk.seen_ms = max(desk.seen_ms, observation.received_ms)
         if plan.audience(observation.metric_type).at_once:
@@ -383,6 +386,18 @@ class _Room:
         due = _due(desk)
         if due != desk.due_ms:
             self._schedule(key, desk, due)
+
+    def _make_room(self, student_id: str) -> bool:
+        """For one more app of the pupil, in place of the one heard longest ago; False where all have an open episode."""
+        own = [(desk.seen_ms, key) for key, desk in self.state.desks.items() if key[0] == student_id]
+        if len(own) < APPS_A_PUPIL:
+            return True
+        for _, key in sorted(own):
+            if not any(family.episode for family in self.state.desks[key].student.families.values()):
+                del self.state.desks[key]
+                self.copied.discard(key)
+                return True
+        return False
 
     def _put(self, desk: Desk, observation: Observation) -> bool:
         """Let it wait for its turn; False where it is behind what was folded, or waits already."""
