@@ -31,7 +31,7 @@ class PersonAdmin(UserAdmin):
         user = super().get_object(request, object_id, from_field)
         if user is not None and request.method == "POST":
             with still_signed_in(request) if user == request.user else held(user):
-                user.refresh_from_db()
+                return super().get_object(request, object_id, from_field)  # None: deleted meanwhile
         return user
 
     @transaction.atomic

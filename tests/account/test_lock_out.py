@@ -131,3 +131,15 @@ def test_a_password_that_is_set_in_the_admin_makes_nobody_active_again(ada, admi
     ending[0].result(20)
     ada.refresh_from_db()
     assert (ada.is_active, ada.check_password(NEW)) == (False, True)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_person_who_is_deleted_twice_in_one_moment_is_told_as_gone(ada, admin_client):
+    url = f"{USERS}{ada.pk}/delete/"
+
+    with transaction.atomic():
+        ada.delete()
+        deleting = beside(admin_client.post, url, {"post": "yes"}, follow=True)
+        until_waited_for()
+
+    assert "Perhaps it was deleted" in deleting.result(20).text
