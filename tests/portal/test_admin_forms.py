@@ -219,6 +219,20 @@ def test_a_form_takes_nothing_back_that_was_changed_since_it_was_opened(operator
     assert classroom.enrollments.get(student_id="s-1").seat == "F6"
 
 
+def test_a_form_takes_back_neither_apps_nor_a_time_zone(operator, classroom):
+    school = classroom.school
+    opened = {row: as_opened(operator, row) for row in (classroom, school)}
+    type(classroom).objects.update(app_names=["fractions-lab"])
+    type(school).objects.update(time_zone="Asia/Tokyo")
+
+    for row, sent in opened.items():
+        operator.post(form_of(row), sent | {"name": "New"})
+        row.refresh_from_db()
+
+    assert (classroom.name, classroom.app_names) == ("New", ["fractions-lab"])
+    assert (school.name, school.time_zone) == ("New", "Asia/Tokyo")
+
+
 def test_a_seat_that_was_given_away_since_the_form_was_opened_is_refused(operator, classroom, alice):
     sent = as_opened(operator, classroom)
     services.set_seats(classroom.pk, who=alice, seats={"s-1": "F6"})

@@ -66,6 +66,7 @@ class SchoolForm(forms.ModelForm):
 
     time_zone = forms.ChoiceField(
         initial="UTC",
+        show_hidden_initial=True,
         help_text="Its days, quiet hours and the times on its teachers' pages are counted in it.",
     )
 
@@ -166,6 +167,7 @@ class ClassroomForm(forms.ModelForm):
 
     app_names = forms.CharField(
         label="Apps",
+        show_hidden_initial=True,
         required=False,
         widget=forms.Textarea(attrs={"rows": 3}),
         help_text="One a line, such as fractions-lab: a pupil of several classes counts in the one that uses the app.",
