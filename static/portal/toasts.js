@@ -16,7 +16,8 @@ document.body.addEventListener("htmx:timeout", () => say(toasts.dataset.unanswer
 
 function refused({ detail }) {
   if (detail.requestConfig.verb === "get") return; // only a picture is missing: the tap before it was taken
-  say(detail.xhr.getResponseHeader("X-Toast") || toasts.dataset.failed);
+  // Without the server's own word nobody knows: the step may be taken and only its answer lost.
+  say(detail.xhr.getResponseHeader("X-Toast") || toasts.dataset.unanswered);
 }
 
 function say(text) {

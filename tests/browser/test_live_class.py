@@ -749,6 +749,16 @@ def test_a_tap_that_nobody_answers_is_told(page_of_pupil: Page) -> None:
     expect(page.locator("#toasts")).to_contain_text("has not answered")
 
 
+@pytest.mark.parametrize("status", [None, 504], ids=["lost", "proxy"])
+def test_a_tap_whose_answer_is_lost_may_have_been_taken(page_of_pupil: Page, status: int | None) -> None:
+    page = page_of_pupil
+    page.route("**/on-my-way/", lambda tap: tap.fulfill(status=status) if status else tap.abort())
+
+    page.get_by_role("button", name="On my way").click()
+
+    expect(page.locator("#toasts")).to_contain_text("has not answered")
+
+
 def test_without_scripts_it_says_how_old_it_is_and_loads_anew(chromium: Browser, demo: Demo) -> None:
     context = chromium.new_context(base_url=demo.url, java_script_enabled=False)
     page = signed_in(context, demo, "teacher")
