@@ -1,13 +1,16 @@
 """What a teacher taps on a card, as a browser without script and as htmx."""
 
+import re
+from datetime import timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
+from django.db.models import F
 from django.test import Client
 from django.urls import reverse
 
 from usability import services
-from usability.models import Classroom, ClassroomTeacher, Intervention
+from usability.models import Classroom, ClassroomTeacher, Intervention, TeacherDashboardAlert
 
 pytestmark = pytest.mark.django_db
 HTMX = {"HX-Request": "true"}
@@ -360,3 +363,43 @@ def test_a_tap_on_a_class_that_is_no_longer_mine_loads_the_page_anew(as_charlie,
     assert answer.status_code == 404
     assert answer["HX-Refresh"] == "true"
     assert state_of(alert) == "new"
+
+
+def form_with(page, words):
+    """Address and fields of the form whose button says so, for `client.post`."""
+    form = next(one for one in page.split("<form")[1:] if f"{words}</button></form>" in one)
+    fields = {}
+    for name, value in re.findall(r'name="(\w+)" value="([^"]*)"', form.partition("</form>")[0]):
+        fields.setdefault(name, []).append(value)
+    return re.search(r'action="([^"]+)"', form)[1], fields
+
+
+@pytest.mark.parametrize("verb", ["helped", "dismiss", "snooze"])
+def test_an_undo_that_is_sent_again_leaves_the_step_before(as_alice, classroom, alert, other, verb):
+    tap(as_alice, classroom, alert, "on-my-way", also=[other.pk])
+    undo = form_with(tap(as_alice, classroom, alert, verb, also=[other.pk]).content.decode(), "Undo")
+
+    answers = [as_alice.post(*undo, headers=HTMX) for _ in range(2)]
+
+    assert all("Undone" in one.content.decode() for one in answers)
+    assert (state_of(alert), state_of(other), alert.snoozed_until) == ("helping", "helping", None)
+
+
+def test_an_undo_that_is_too_late_for_a_snooze_leaves_the_visit(as_alice, classroom, alert):
+    tap(as_alice, classroom, alert, "on-my-way")
+    undo = form_with(tap(as_alice, classroom, alert, "snooze").content.decode(), "Undo")
+    alert.steps.update(at=F("at") - timedelta(minutes=1))
+    TeacherDashboardAlert.objects.update(helping_at=F("helping_at") - timedelta(minutes=1))
+
+    answer = as_alice.post(*undo, headers=HTMX)
+
+    assert (answer.status_code, state_of(alert)) == (409, "helping")
+
+
+def test_not_now_that_is_sent_again_is_done(as_alice, classroom, alert):
+    tap(as_alice, classroom, alert, "on-my-way")
+    not_now = form_with(live(as_alice, classroom), "Not now")
+
+    answers = [as_alice.post(*not_now, headers=HTMX).status_code for _ in range(2)]
+
+    assert (answers, state_of(alert)) == ([200, 200], "new")

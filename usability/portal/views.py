@@ -32,7 +32,7 @@ from django.views.decorators.http import require_GET, require_POST
 from gaia_site.sign_in import PasswordStep, SignInForm
 from usability import access, selectors, services
 from usability.errors import UsabilityError
-from usability.kinds import AlertState
+from usability.kinds import AlertState, AlertVerb
 from usability.models import InterventionKind, TeacherDashboardAlert
 from usability.portal import timeline, why
 from usability.portal.cards import Card, cards_of
@@ -201,6 +201,13 @@ STEPS = {
     "snooze": services.snooze_alert,
     "undo": services.undo,
 }
+# The steps that a verb leaves. An undo names in `of` the verb it is for, so that it takes back no other.
+LEFT_BY = {
+    "on-my-way": (AlertVerb.ON_MY_WAY,),
+    "helped": (AlertVerb.HELPED, AlertVerb.RESOLVE),
+    "dismiss": (AlertVerb.DISMISS,),
+    "snooze": (AlertVerb.SNOOZE,),
+}
 SENTENCES = {
     "on-my-way": gettext_lazy("You are on your way to %(name)s"),
     "helped": gettext_lazy("Noted: you helped %(name)s"),
@@ -232,6 +239,8 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
         if verb == "helped" and one == alert_id:  # one visit is one intervention, whatever else it was about
             kind = request.POST.get("kind", InterventionKind.OTHER)
             return services.helped(one, who=request.user, category=kind)
+        if verb == "undo":
+            return services.undo(one, who=request.user, of=LEFT_BY.get(request.POST.get("of", ""), ()))
         return STEPS[verb](one, who=request.user)
 
     changed, *also = services.step_with_each([alert, *others], step)
@@ -244,6 +253,7 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
         "sentence": sentence % {"name": _name_on_toast(signal), "helper": name_of(changed.helping_by)},
         "about": Card(signal).key,
         "undo": reverse("portal:act", args=[classroom_id, changed.pk, "undo"]) if can_undo else "",
+        "of": verb,
         "also": [one.pk for one in also],
     }
     return render(request, "portal/_toast.html", context)

@@ -33,7 +33,7 @@ from usability.services.numbering import take_seq
 from usability.services.routing import classroom_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection, Iterable
 
 UNDO_WITHIN = dt.timedelta(seconds=10)
 # A tap travels and a clock ticks: the button shows ten seconds, the server grants this much more.
@@ -215,11 +215,14 @@ def record_intervention(
     return kept
 
 
-def undo(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherDashboardAlert:
+def undo(
+    alert_id: Any, *, who: Any, of: Collection[AlertVerb] = (), now: dt.datetime | None = None
+) -> TeacherDashboardAlert:
     """Takes back this person's last step with the alert, within ten seconds of it.
 
     Else their "On my way", also after the signal has ended: plans change. Not once a person has closed the alert, or
-    they have noted their help.
+    they have noted their help. With `of` only a step of these verbs, and nothing where their last such is undone
+    already: that is safe to repeat.
     Raises `Conflict` where there is no step, where it is too late, or where somebody else has acted since.
     """
     now = now or timezone.now()
@@ -229,13 +232,17 @@ def undo(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherD
         alert = _locked(found.pk)
         steps = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id")
         step, me = steps.first(), getattr(person(who), "pk", None)
-        is_mine = step is not None and step.actor_id == me
+        meant = alert.steps.filter(actor=me, verb__in=of).order_by("-at", "-id").first()
+        if meant is not None and meant.undone_at is not None:
+            return alert
+        is_mine = step is not None and step.actor_id == me and (not of or step == meant)
         is_visit = is_mine and step.verb == AlertVerb.ON_MY_WAY
         is_still_going = is_visit and alert.closed_by_id is None and not _is_noted(step)
         set_out = steps.filter(verb=AlertVerb.ON_MY_WAY, actor=me, at=alert.helping_at).last()
+        may_call_off = set_out is not None and (not of or AlertVerb.ON_MY_WAY in of)
         if is_still_going or (is_mine and now - step.at <= UNDO_WITHIN + UNDO_GRACE):
             _put_back(alert, step, seq)
-        elif set_out is not None and alert.closed_by_id is None and not _is_noted(set_out):
+        elif may_call_off and alert.closed_by_id is None and not _is_noted(set_out):
             step = set_out
             _call_off(alert, seq)
         elif is_mine:
