@@ -331,6 +331,19 @@ def test_saving_what_holds_already_makes_no_version(as_alice, classroom):
     assert DetectorProfile.objects.count() == 1
 
 
+def test_a_corrected_form_does_not_overwrite_a_co_teacher_either(as_alice, classroom, bob):
+    def version_on(answer):
+        return re.search(r'name="version" value="(\d+)"', answer.content.decode())[1]
+
+    save_version(who=bob, classroom=classroom, changes={"alerts_per_10_min": 3})
+    mistyped = save(as_alice, classroom, alerts="many")
+
+    corrected = save(as_alice, classroom, version=version_on(mistyped))
+
+    assert (mistyped.status_code, corrected.status_code) == (422, 409)
+    assert save(as_alice, classroom, version=version_on(corrected)).status_code == 302
+
+
 def test_what_a_co_teacher_changed_meanwhile_is_not_overwritten(as_alice, classroom, bob):
     services.profiles.save_version(who=bob, classroom=classroom, changes={"alerts_per_10_min": 3})
 
