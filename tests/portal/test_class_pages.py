@@ -324,6 +324,12 @@ def test_all_rules_are_one_version_and_the_page_says_who_made_it(as_alice, alice
     assert "Saved at" in page
 
 
+def test_a_save_that_is_sent_again_is_no_conflict(as_alice, classroom):
+    answers = [save(as_alice, classroom).status_code for _ in range(2)]
+
+    assert (answers, DetectorProfile.objects.count()) == ([302, 302], 1)
+
+
 def test_saving_what_holds_already_makes_no_version(as_alice, classroom):
     save(as_alice, classroom)
     save(as_alice, classroom, version="1")

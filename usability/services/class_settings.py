@@ -169,14 +169,14 @@ def save_settings(
     classroom = get_classroom(who, classroom_id)
     with transaction.atomic():
         Classroom.objects.select_for_update(no_key=True).get(pk=classroom.pk)
+        base = holding(classroom, "")
+        changes["parameters"] = _parameters(base.parameters, wanted, offered)
+        if base.pk and all(getattr(base, name) == value for name, value in changes.items()):
+            return None  # whatever the version: a save that is sent again has made the newest itself
         own = DetectorProfile.objects.filter(classroom=classroom, app_name="").order_by("-version").first()
         if (own.version if own else 0) != known_version:
             name = name_of(own.created_by if own else None) or "Somebody"
             raise Conflict(f"{name} has changed these settings meanwhile. Look at them and save again.")
-        base = holding(classroom, "")
-        changes["parameters"] = _parameters(base.parameters, wanted, offered)
-        if base.pk and all(getattr(base, name) == value for name, value in changes.items()):
-            return None
         return save_version(who=who, classroom=classroom, changes=changes)
 
 
