@@ -396,6 +396,16 @@ def test_an_undo_that_is_too_late_for_a_snooze_leaves_the_visit(as_alice, classr
     assert (answer.status_code, state_of(alert)) == (409, "helping")
 
 
+def test_a_snooze_that_was_sent_twice_is_undone_at_once(as_alice, classroom, alert):
+    tap(as_alice, classroom, alert, "snooze")
+    undo = form_with(tap(as_alice, classroom, alert, "snooze").content.decode(), "Undo")
+
+    as_alice.post(*undo, headers=HTMX)
+
+    assert "Snoozed: Bartek W." not in live(as_alice, classroom)
+    assert not classroom.enrollments.exclude(snoozed_until=None).exists()
+
+
 def test_not_now_that_is_sent_again_is_done(as_alice, classroom, alert):
     tap(as_alice, classroom, alert, "on-my-way")
     not_now = form_with(live(as_alice, classroom), "Not now")

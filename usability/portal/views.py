@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable
 from dataclasses import astuple
 from datetime import datetime, timedelta
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, ClassVar
 from uuid import UUID
@@ -198,7 +198,7 @@ STEPS = {
     "on-my-way": services.on_my_way,
     "helped": services.resolve_alert,
     "dismiss": services.dismiss_alert,
-    "snooze": services.snooze_alert,
+    "snooze": partial(services.snooze_alert, anew=False),
     "undo": services.undo,
 }
 # The steps that a verb leaves. An undo names in `of` the verb it is for, so that it takes back no other.

@@ -182,9 +182,12 @@ def resolve_alert(
 
 
 def snooze_alert(
-    alert_id: Any, *, who: Any, minutes: float = 10, now: dt.datetime | None = None
+    alert_id: Any, *, who: Any, minutes: float = 10, anew: bool = True, now: dt.datetime | None = None
 ) -> TeacherDashboardAlert:
-    """Nothing about this pupil interrupts for so many minutes; help requests do. The alert stays open."""
+    """Nothing about this pupil interrupts for so many minutes; help requests do. The alert stays open.
+
+    Without `anew` a snooze of this person's that still runs stays as it is: the tap was sent twice.
+    """
     if not 0 < minutes <= SNOOZE_LIMIT_MINUTES:
         raise Invalid("minutes", f"more than 0 and at most {SNOOZE_LIMIT_MINUTES}, not {minutes}")
 
@@ -193,7 +196,10 @@ def snooze_alert(
         alert.snoozed_until, alert.snoozed_by = until, person(who)
         _snooze_pupil(alert, until)
 
-    return _step(alert_id, AlertVerb.SNOOZE, change, who=who, now=now)
+    def still_runs(alert: TeacherDashboardAlert, at: dt.datetime) -> bool:
+        return alert.is_open and alert.snoozed_by == person(who) and (alert.snoozed_until or at) > at
+
+    return _step(alert_id, AlertVerb.SNOOZE, change, who=who, now=now, is_done=None if anew else still_runs)
 
 
 def record_intervention(
@@ -345,6 +351,7 @@ def _step(
     note: str = "",
     now: dt.datetime | None = None,
     closed: bool = False,
+    is_done: Callable[[TeacherDashboardAlert, dt.datetime], bool] | None = None,
     intervention: dict[str, str] | None = None,
 ) -> TeacherDashboardAlert:
     """Apply `change` to the alert, remember it, number it, push it.
@@ -358,7 +365,7 @@ def _step(
     with transaction.atomic():
         seq = take_seq(found.classroom_id)
         alert = _locked(found.pk)
-        if _is_repeat(alert, verb, who, note):
+        if _is_repeat(alert, verb, who, note) or (is_done and is_done(alert, now)):
             return alert
         if not alert.is_open and not closed:
             raise Conflict(
