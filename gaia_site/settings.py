@@ -211,7 +211,7 @@ if GAIA.https_only:
 DATA_UPLOAD_MAX_MEMORY_SIZE = 5 * 1024 * 1024
 # As much: nothing that is taken in touches the disk on its way.
 FILE_UPLOAD_MAX_MEMORY_SIZE = DATA_UPLOAD_MAX_MEMORY_SIZE
-DATA_UPLOAD_MAX_NUMBER_FIELDS = 5_000
+DATA_UPLOAD_MAX_NUMBER_FIELDS = 7_500  # the admin's form of a class posts seven for each of a thousand places
 
 # Static files
 STATIC_URL = "/static/"

@@ -755,7 +755,7 @@ def _in_many_apps(metric_type: str) -> Pupil:
 
 
 def test_a_pupil_is_followed_in_some_apps_at_a_time_and_an_open_episode_keeps_its_own():
-    """One batch with 2,000 names of apps held up every class of the worker for ten seconds and more."""
+    """One batch with 2,000 names of apps held up every class of the worker for seconds."""
     pupil = _in_many_apps("click")
     pupil.app_name = "maths"
     pupil.does(0, "help_request")
