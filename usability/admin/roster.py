@@ -14,7 +14,7 @@ from django import forms
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.db import DatabaseError, IntegrityError
-from django.db.models import Count, Field, OuterRef, QuerySet, Subquery
+from django.db.models import Count, OuterRef, QuerySet, Subquery
 from django.db.models.functions import Coalesce
 from django.http import HttpRequest, HttpResponseRedirect, StreamingHttpResponse
 from django.http.response import HttpResponseBase
@@ -66,7 +66,6 @@ class SchoolForm(forms.ModelForm):
 
     time_zone = forms.ChoiceField(
         initial="UTC",
-        show_hidden_initial=True,
         help_text="Its days, quiet hours and the times on its teachers' pages are counted in it.",
     )
 
@@ -90,11 +89,12 @@ def number_of(rows: QuerySet, *, by: str) -> Coalesce:
 class RosterAdmin(admin.ModelAdmin):
     """Writes what was changed in the form and no other column: alerts are numbered and rosters imported meanwhile."""
 
-    def formfield_for_dbfield(
-        self, db_field: Field, request: HttpRequest, **kwargs: Any
-    ) -> forms.Field | None:
+    def get_form(self, request: HttpRequest, *args: Any, **kwargs: Any) -> type[forms.ModelForm]:
         """Changed is what differs from the page as it was opened, not from the row as it is now."""
-        return super().formfield_for_dbfield(db_field, request, show_hidden_initial=True, **kwargs)
+        form = super().get_form(request, *args, **kwargs)
+        for field in form.base_fields.values():
+            field.show_hidden_initial = True
+        return form
 
     def changeform_view(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
         """What no form can know, such as a seat that a teacher has given away meanwhile, the constraints refuse."""
@@ -167,7 +167,6 @@ class ClassroomForm(forms.ModelForm):
 
     app_names = forms.CharField(
         label="Apps",
-        show_hidden_initial=True,
         required=False,
         widget=forms.Textarea(attrs={"rows": 3}),
         help_text="One a line, such as fractions-lab: a pupil of several classes counts in the one that uses the app.",
