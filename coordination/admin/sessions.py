@@ -226,9 +226,9 @@ class SessionAdmin(Window):
         return session.consecutive_failures
 
     @admin.display(description="average task")
-    def average(self, session: ClaudeSession) -> str | None:
+    def average(self, session: ClaudeSession) -> str:
         """How long one takes."""
-        return None if session.avg_task_s is None else f"{session.avg_task_s:.1f} s"
+        return "–" if session.avg_task_s is None else f"{session.avg_task_s:.1f} s"
 
     @admin.display(description="done / failed", ordering="tasks_completed")
     def done(self, session: ClaudeSession) -> str:

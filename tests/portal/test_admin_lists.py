@@ -7,6 +7,7 @@ import re
 import pytest
 from django.apps import apps
 from django.contrib import admin
+from django.contrib.admin.templatetags.admin_urls import admin_urlname
 from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
@@ -22,7 +23,7 @@ from coordination.models import (
     SessionAffinity,
     TaskAttempt,
 )
-from usability import services
+from usability import services, snapshots
 from usability.models import Student, StudentAccess
 
 pytestmark = pytest.mark.django_db
@@ -155,6 +156,20 @@ def test_classes_are_listed_without_pairing_each_pupil_with_each_alert_of_the_ye
 
     assert re.findall(r'field-(pupils|open_alerts)">(\d+)', page) == [("pupils", "3"), ("open_alerts", "2")]
     assert not [one for one in asked if 'JOIN "teacher_dashboard_alerts"' in one["sql"]]
+
+
+def test_no_page_of_a_row_shows_what_is_missing_as_none(operator, classroom, alice):
+    add_rows(classroom, alice, 0)
+    snapshots.take_snapshot(classroom, "fractions-lab", *snapshots.window_before(timezone.now()))
+    rows = [row for model in admin.site._registry if (row := model.objects.first())]
+
+    pages = {
+        row._meta.label: operator.get(reverse(admin_urlname(row._meta, "change"), args=[row.pk]))
+        for row in rows
+    }
+
+    assert {page.status_code for page in pages.values()} == {200}
+    assert [label for label, page in pages.items() if b">None<" in page.content] == []
 
 
 @pytest.mark.parametrize("label", LISTS)

@@ -314,9 +314,9 @@ class InterventionAdmin(OfLearner, Growing):
         return as_text(intervention.effect)
 
 
-def rounded(mean: float | None) -> str | None:
+def rounded(mean: float | None) -> str:
     """As far as it means something."""
-    return None if mean is None else f"{mean:.2f}"
+    return "–" if mean is None else f"{mean:.2f}"
 
 
 def effect_in_words(intervention: Intervention) -> str:
@@ -365,11 +365,11 @@ class ClassroomMetricsSnapshotAdmin(Growing):
     ]
 
     @admin.display(description="mean severity, 0 to 4")
-    def frustration(self, snapshot: ClassroomMetricsSnapshot) -> str | None:
+    def frustration(self, snapshot: ClassroomMetricsSnapshot) -> str:
         return rounded(snapshot.average_frustration_level)
 
     @admin.display(description="mean rating, 1 to 5")
-    def satisfaction(self, snapshot: ClassroomMetricsSnapshot) -> str | None:
+    def satisfaction(self, snapshot: ClassroomMetricsSnapshot) -> str:
         return rounded(snapshot.average_satisfaction_rating)
 
     @admin.display(description="counts")
