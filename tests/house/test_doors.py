@@ -53,8 +53,8 @@ WRITES_ROWS = frozenset(
     }
 )
 """Each has a twin for event loops, with an `a` before its name."""
-SAVES_A_FORM = "save_model"
-"""Django's hook of an admin page, which writes what somebody changed in the form of a roster."""
+SAVES_A_FORM = "save_changed"
+"""The one function that writes what somebody changed in the form of a roster, or in a row within it."""
 
 # Who may not import whom. Each rule: the importing modules, what they may not import, the sentence it enforces.
 FORBIDDEN = [

@@ -11,7 +11,7 @@ from django.db.models import ForeignKey, Model, QuerySet
 from django.http import HttpRequest
 
 
-def save_model(obj: Model, form: forms.ModelForm, *, change: bool) -> None:
+def save_changed(obj: Model, form: forms.ModelForm, *, change: bool) -> None:
     """What was changed in the form and no other column. Raises DatabaseError where the row has gone: it is not made again."""
     obj.save(update_fields=[*form.changed_data, "updated_at"] if change else None)
 
@@ -56,7 +56,7 @@ class NamedFormSet(forms.BaseInlineFormSet):
 
     def save_existing(self, form: forms.ModelForm, obj: Model, commit: bool = True) -> Model:  # noqa: FBT001, FBT002
         """As the row that they are in."""
-        save_model(obj, form, change=True)
+        save_changed(obj, form, change=True)
         return obj
 
 

@@ -23,7 +23,7 @@ from django.utils import timezone
 
 from gaia_site.keys import principal_in_admin
 from usability import services
-from usability.admin.chosen import ChosenForm, ChosenInline, save_model
+from usability.admin.chosen import ChosenForm, ChosenInline, save_changed
 from usability.admin.learner import OfLearner
 from usability.models import (
     Classroom,
@@ -109,7 +109,7 @@ class RosterAdmin(admin.ModelAdmin):
             return HttpResponseRedirect(request.get_full_path())
 
     def save_model(self, request: HttpRequest, obj: Any, form: forms.ModelForm, change: bool) -> None:  # noqa: FBT001
-        save_model(obj, form, change=change)
+        save_changed(obj, form, change=change)
 
 
 @admin.register(School)
