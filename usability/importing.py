@@ -1,73 +1,119 @@
-"""Storing recorded metrics at their original times, whatever their age, for timelines and back-tests.
+"""Storing recorded metrics at their original times, whatever their age, for timelines, trends and back-tests.
 
 They are judged by the rules of the door, but nothing is handed over to detection and nobody is alerted: each
-row's receipt is its own time (to the second), which lies behind every worker's cursor.
+row's receipt is its own time (to the second), which lies behind every worker's cursor. What is stored already is
+left out, so an import that broke off is finished by the same import again.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
-from itertools import groupby, islice
+from datetime import datetime
+from itertools import compress, groupby
 
 import msgspec
 from django.db import connection, transaction
 
-from usability import hours
-from usability.ingest.copy import COPY_STATEMENT, Encoded, Encoder, copy_data, ids_from
+from usability import hours, snapshots
+from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Rejection, Rules, decode
+from usability.ingest.direct import copy_rows
 from usability.ingest.roster import Roster, look_up, types_by_app
 from usability.partitions import create_days
-from usability.replay import Metric, Timed, rfc3339
+from usability.policies import from_ms
+from usability.replay import Timed, rfc3339
 
 ROWS_A_COMMIT = 20_000
+REFUSALS_KEPT = 5
+
+_STORED = """
+SELECT student_id, app_name, metric_type, metric_value, (extract(epoch FROM timestamp) * 1000000)::bigint
+FROM usability_metrics WHERE student_id = ANY(%s) AND timestamp >= %s AND timestamp < %s
+"""
+
+_Batch = tuple[int, Decoded]
+"""The unix millisecond of a receipt, and metrics of the second before it."""
 
 
 @dataclass(slots=True)
 class Imported:
-    """What was stored, and the first refusals of what was not."""
+    """What was stored, what was there already, and the first refusals of the rest.
+
+    `windows` are those of snapshots in which any of it lies that was not refused.
+    """
 
     stored: int = 0
+    known: int = 0
     rejected: int = 0
     refusals: list[Rejection] = field(default_factory=list)
+    windows: set[snapshots.Window] = field(default_factory=set)
 
 
 def import_metrics(timed: Iterable[Timed]) -> Iterator[Imported]:
-    """Store metrics, in order of time; gives the tally after each commit."""
+    """Store metrics, in order of time; gives the tally after each commit.
+
+    A metric is there already where a row has its pupil, app, type, value and time; each row stands for one.
+    """
     imported, roster, own_types = Imported(), Roster(), types_by_app()
     encoder = Encoder(roster.classroom_of)
     rules = Rules(own_types=lambda app_name: own_types.get(app_name, ()))
-    remaining = iter(timed)
-    while chunk := list(islice(remaining, ROWS_A_COMMIT)):
-        encoded: list[Encoded] = []
-        for second, group in groupby(chunk, key=lambda pair: pair[0] // 1000):
-            encoded += _encoded(
-                [metric | {"timestamp": rfc3339(at_ms)} for at_ms, metric in group],
-                second + 1,
-                encoder,
-                roster,
-                rules,
-                imported,
-            )
-        create_days(sorted({datetime.fromtimestamp(at_ms / 1000, UTC).date() for at_ms, _ in chunk}))
-        _copy(encoded, chunk[0][0], chunk[-1][0])
-        imported.stored += sum(len(one.rows) for one in encoded)
+    for batches in _commits(timed, rules):
+        since, until = from_ms(batches[0][0] - 1000), from_ms(batches[-1][0])
+        stored = _stored_of(batches, since, until)
+        encoded = []
+        for received_ms, decoded in batches:
+            _learn(decoded, roster)
+            new = _without(decoded, stored)
+            received_us = received_ms * 1000
+            encoded.append(encoder.encode(new, ids_from(received_us, len(new.metrics)), received_us))
+            imported.stored += len(new.metrics)
+            imported.known += len(decoded.metrics) - len(new.metrics)
+            imported.rejected += len(decoded.rejected)
+            imported.refusals += decoded.rejected[: REFUSALS_KEPT - len(imported.refusals)]
+            imported.windows |= _windows_of(decoded, from_ms(received_ms - 1), roster)
+        create_days(sorted({from_ms(received_ms - 1).date() for received_ms, _ in batches}))
+        _store(encoded, since, until)
         yield imported
 
 
-def _encoded(
-    metrics: list[Metric], received_s: int, encoder: Encoder, roster: Roster, rules: Rules, imported: Imported
-) -> list[Encoded]:
-    encoded: list[Encoded] = []
-    for start in range(0, len(metrics), BATCH_LIMIT):
-        body = b"\n".join(map(msgspec.json.encode, metrics[start : start + BATCH_LIMIT]))
-        received_at = datetime.fromtimestamp(received_s, UTC)
-        decoded = decode(body, is_lines=True, received_at=received_at, rules=rules)
-        imported.rejected += len(decoded.rejected)
-        imported.refusals += decoded.rejected[: max(0, 5 - len(imported.refusals))]
-        _learn(decoded, roster)
-        ids = ids_from(received_s * 1_000_000, len(decoded.metrics))
-        encoded.append(encoder.encode(decoded, ids, received_s * 1_000_000))
-    return encoded
+def _commits(timed: Iterable[Timed], rules: Rules) -> Iterator[list[_Batch]]:
+    """No second is split between two: the rows of the first would pass for their twins in the other."""
+    batches: list[_Batch] = []
+    count = 0
+    for received_ms, group in groupby(timed, key=lambda pair: pair[0] // 1000 * 1000 + 1000):
+        lines = [msgspec.json.encode(metric | {"timestamp": rfc3339(at_ms)}) for at_ms, metric in group]
+        for start in range(0, len(lines), BATCH_LIMIT):
+            body = b"\n".join(lines[start : start + BATCH_LIMIT])
+            decoded = decode(body, is_lines=True, received_at=from_ms(received_ms), rules=rules)
+            batches.append((received_ms, decoded))
+        count += len(lines)
+        if count >= ROWS_A_COMMIT:
+            yield batches
+            batches, count = [], 0
+    if batches:
+        yield batches
+
+
+def _stored_of(batches: list[_Batch], since: datetime, until: datetime) -> Counter[tuple]:
+    student_ids = {metric.student_id for _, decoded in batches for metric in decoded.metrics}
+    with connection.cursor() as cursor:
+        cursor.execute(_STORED, [sorted(student_ids), since, until])
+        return Counter(cursor.fetchall())
+
+
+def _without(decoded: Decoded, stored: Counter[tuple]) -> Decoded:
+    """The metrics that no row stands for; takes the rows that do out of `stored`."""
+    is_new = []
+    for metric, at_us in zip(decoded.metrics, decoded.at_us, strict=True):
+        row = (metric.student_id, metric.app_name, metric.metric_type, metric.metric_value, at_us)
+        is_new.append(not stored[row])
+        if stored[row]:
+            stored[row] -= 1
+    return Decoded(
+        metrics=list(compress(decoded.metrics, is_new)),
+        sittings=list(compress(decoded.sittings, is_new)),
+        at_us=list(compress(decoded.at_us, is_new)),
+    )
 
 
 def _learn(decoded: Decoded, roster: Roster) -> None:
@@ -75,11 +121,16 @@ def _learn(decoded: Decoded, roster: Roster) -> None:
         roster.learn(look_up(unknown, is_of_now=False))
 
 
-def _copy(encoded: list[Encoded], first_ms: int, last_ms: int) -> None:
+def _windows_of(decoded: Decoded, at: datetime, roster: Roster) -> set[snapshots.Window]:
+    return {
+        snapshots.Window(classroom_id, app_name, snapshots.start_of(at))
+        for student_id, app_name, _ in set(decoded.sittings)
+        if (classroom_id := roster.classroom_of(student_id, app_name))
+    }
+
+
+def _store(encoded: list[Encoded], since: datetime, until: datetime) -> None:
     """Store the rows, whose times lie between, and have them counted by the hour with those stored before."""
-    first, last = (datetime.fromtimestamp(at_ms / 1000, UTC) for at_ms in (first_ms, last_ms + 1))
-    ids = [metric_id for one in encoded for metric_id in one.uuids]
     with transaction.atomic():
-        with connection.cursor() as cursor, cursor.copy(COPY_STATEMENT) as copy:
-            copy.write(copy_data(encoded))
-        hours.count_imported(ids, first=first, last=last)
+        copy_rows(encoded)
+        hours.count_imported([one for batch in encoded for one in batch.uuids], first=since, last=until)

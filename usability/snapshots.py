@@ -7,7 +7,7 @@ came late: there is one a classroom, app and window.
 from __future__ import annotations
 
 import datetime as dt
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import connection, transaction
 from django.db.models import Avg, Q
@@ -25,7 +25,7 @@ from usability.selectors.classrooms import pupils_of
 
 if TYPE_CHECKING:
     import uuid
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
 
 WINDOW = dt.timedelta(minutes=5)
 # A window is taken when rows that were on their way at its end have come.
@@ -48,13 +48,27 @@ _MEASURED = (
 )
 
 
+class Window(NamedTuple):
+    """What one snapshot is of."""
+
+    classroom_id: uuid.UUID
+    app_name: str
+    start: dt.datetime
+
+
 def take_snapshot(
-    classroom: Classroom, app_name: str, window_start: dt.datetime, window_end: dt.datetime
+    classroom: Classroom,
+    app_name: str,
+    window_start: dt.datetime,
+    window_end: dt.datetime,
+    *,
+    is_imported: bool = False,
 ) -> ClassroomMetricsSnapshot:
     """The snapshot of that class, app and window, written or written anew. Rates of nothing are None.
 
     `average_frustration_level` is the mean, over the pupils active or with a signal in the window, of their gravest
-    signal's severity: 0 none, 1 low, to 4 critical. Raises ValueError for a window that ends before it begins.
+    signal's severity: 0 none, 1 low, to 4 critical. `is_imported` is noted in `snapshot_data`: no detector has seen
+    the window, so that it has no signals says nothing. Raises ValueError for a window that ends before it begins.
     """
     if window_end <= window_start:
         raise ValueError(f"the window ends at {window_end}, before or when it begins ({window_start})")
@@ -83,7 +97,8 @@ def take_snapshot(
             "right": totals.right,
             "average_hesitation_s": totals.average_hesitation_s,
             "interventions": _interventions(classroom, app_name, window_start, window_end),
-        },
+        }
+        | ({"is_imported": True} if is_imported else {}),
     )
     ClassroomMetricsSnapshot.objects.bulk_create(
         [row], update_conflicts=True, unique_fields=_KEY, update_fields=_MEASURED
@@ -93,11 +108,15 @@ def take_snapshot(
     )
 
 
-def window_before(now: dt.datetime) -> tuple[dt.datetime, dt.datetime]:
-    """The last whole window whose rows have come by `now`; windows begin at multiples of five minutes."""
-    settled = now - GRACE
+def start_of(moment: dt.datetime) -> dt.datetime:
+    """When the window of this moment began: at a multiple of five minutes."""
     length_s = int(WINDOW.total_seconds())
-    end = dt.datetime.fromtimestamp(int(settled.timestamp()) // length_s * length_s, tz=dt.UTC)
+    return dt.datetime.fromtimestamp(int(moment.timestamp()) // length_s * length_s, tz=dt.UTC)
+
+
+def window_before(now: dt.datetime) -> tuple[dt.datetime, dt.datetime]:
+    """The last whole window whose rows have come by `now`."""
+    end = start_of(now - GRACE)
     return end - WINDOW, end
 
 
@@ -117,6 +136,16 @@ def take_due(classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime) -> int:
                         take_snapshot(classroom, app_name, begin, end)
                 taken += len(app_names)
     return taken
+
+
+def take_imported(windows: Collection[Window]) -> None:
+    """Take these. One that a worker has taken stays as it is: it tells of the class as it was then."""
+    classrooms = Classroom.objects.in_bulk({window.classroom_id for window in windows})
+    for classroom_id, app_name, start in sorted(windows):
+        classroom = classrooms[classroom_id]
+        there = classroom.snapshots.filter(app_name=app_name, window_start=start)
+        if not there.exclude(snapshot_data__has_key="is_imported").exists():
+            take_snapshot(classroom, app_name, start, start + WINDOW, is_imported=True)
 
 
 def _apps_used(classroom: Classroom, begin: dt.datetime, end: dt.datetime) -> set[str]:

@@ -27,7 +27,6 @@ from usability.models import (
     Intervention,
     SatisfactionRating,
     TeacherDashboardAlert,
-    UsabilityMetric,
 )
 from usability.policies import from_ms, to_ms
 from usability.selectors.classrooms import pupils_of
@@ -83,8 +82,7 @@ def play(classroom_id: UUID, begin: datetime, *, seed: int, struggles: int) -> S
     timed = [
         (to_ms(datetime.fromisoformat(one.pop("timestamp"))), one) for one in simulator.until(to_ms(end))
     ]
-    stored = UsabilityMetric.objects.filter(app_name=APP_NAME, timestamp__range=(begin, end)).count()
-    for _ in import_metrics(timed[stored:]):
+    for _ in import_metrics(timed):
         pass
     observations = [
         from_metric(id=str(UUID(int=at_ms << 80 | place)), at_ms=at_ms, received_ms=at_ms, **one)

@@ -11,24 +11,27 @@ import time
 from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from io import StringIO
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
 from asgiref.sync import sync_to_async
 from django.core.management import CommandError, call_command
+from django.utils import timezone
 
 from tests.detection.test_evaluation import SHARED, plain_groups
 from tests.ingest.senders import app_key, sent, stored_of
+from usability import snapshots
 from usability.detection import classroom
 from usability.detection.classroom import EpisodeOpened
 from usability.detection.kinds import SignalFamily
 from usability.importing import import_metrics
 from usability.ingest.endpoint import Ingest
 from usability.ingest.stream import observation_of
-from usability.models import Classroom, Enrollment, School, Student, UsabilityMetric
+from usability.models import Classroom, ClassroomTeacher, Enrollment, School, Student, UsabilityMetric
 from usability.partitions import drop_expired
+from usability.policies import to_ms
 from usability.recordings import RecordingError
 from usability.replay import (
     ATTEMPTS_MOST,
@@ -40,6 +43,7 @@ from usability.replay import (
     rfc3339,
     with_students,
 )
+from usability.selectors.trends import class_hours, trends
 
 OURS = Path(__file__).parent.parent / "data" / "sequences.txt"
 T0 = 1_760_000_000_000
@@ -311,6 +315,40 @@ def test_what_the_door_would_refuse_is_not_imported_and_is_named():
     assert len(imported.refusals) == 1
 
 
+@pytest.mark.usefixtures("stored")
+@pytest.mark.parametrize("commits", [0, 1, 2, None])
+def test_an_import_that_broke_off_is_finished_by_the_same_again(monkeypatch, commits):
+    monkeypatch.setattr("usability.importing.ROWS_A_COMMIT", 4)
+    click = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 0.1}
+    timed = [(T0 + 700 * (number // 3), click) for number in range(15)]  # three alike in each moment
+    list(islice(import_metrics(timed), commits))
+    there = UsabilityMetric.objects.count()
+
+    *_, imported = import_metrics(timed)
+
+    assert (imported.stored, imported.known) == (15 - there, there)
+    assert sorted(map(to_ms, UsabilityMetric.objects.values_list("timestamp", flat=True))) == [
+        at_ms for at_ms, _ in timed
+    ]
+
+
+@pytest.mark.usefixtures("stored")
+@pytest.mark.parametrize(
+    "other", [{}, {"student_id": "b"}, {"app_name": "piano"}, {"metric_type": "hint"}, {"metric_value": 2}]
+)
+def test_a_stored_row_stands_for_one_metric_that_is_like_it(other):
+    click = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 1}
+    list(import_metrics([(T0, click)]))
+
+    list(import_metrics([(T0, click | other), (T0, click)]))
+
+    columns = ("student_id", "app_name", "metric_type", "metric_value")
+    assert list(UsabilityMetric.objects.order_by("id").values(*columns)) in (
+        [click, click | other],
+        [click | other, click],
+    )
+
+
 # The command
 
 
@@ -400,6 +438,57 @@ def test_the_command_imports_into_a_class():
 
     assert "38 metrics stored at their original times, 0 rejected" in out.getvalue()
     assert set(UsabilityMetric.objects.values_list("student_id", flat=True)) == {"pupil-a", "pupil-b"}
+
+
+@pytest.fixture
+def six(stored: None) -> Classroom:
+    room = Classroom.objects.create(school=School.objects.create(name="A school"), name="7b")
+    for number in range(6):
+        Enrollment.objects.create(student=Student.objects.create(student_id=f"p-{number}"), classroom=room)
+    room.enrollments.update(created_at=timezone.now() - dt.timedelta(days=30))
+    return room
+
+
+def test_trends_have_the_work_of_an_import_and_do_not_call_it_calm(six, admin_user, client):
+    ClassroomTeacher.objects.create(classroom=six, user=admin_user)
+    for _ in range(2):
+        call_command("replay_metrics", OURS, "--import", "--class", str(six.id), stdout=StringIO())
+    answers = [metric["metric_value"] for _, metric in recording()]
+    now = timezone.now()
+    since = now - dt.timedelta(days=3)
+
+    found = trends(six.id, who=admin_user, since=since, until=now, step="day")
+
+    assert found.class_hours == pytest.approx(10 / 60)
+    assert [day.error_rate for day in found.spans if day.error_rate] == [
+        pytest.approx(answers.count(0) / len(answers))
+    ]
+    assert {day.share for day in found.spans} == {None}
+    assert class_hours(six, since, now, with_imported=False) == 0
+    client.force_login(admin_user)
+    assert "was imported" in client.get(f"/classes/{six.id}/trends/").content.decode()
+
+
+def test_an_import_leaves_the_snapshot_that_a_worker_took(six):
+    start = snapshots.start_of(timezone.now() - dt.timedelta(days=1))
+    taken = snapshots.take_snapshot(six, "maths", start, start + snapshots.WINDOW)
+
+    snapshots.take_imported({snapshots.Window(six.id, "maths", start)})
+
+    assert six.snapshots.get().updated_at == taken.updated_at
+
+
+@pytest.mark.usefixtures("stored")
+@pytest.mark.parametrize("wrong", ["0001-01-01T00:00:00Z", "9999-12-31T23:59:59Z"])
+def test_nothing_is_imported_of_a_file_with_a_time_that_has_not_been(tmp_path: Path, wrong: str) -> None:
+    one = {"student_id": "s-1", "app_name": "maths", "metric_type": "click", "metric_value": 1}
+    path = tmp_path / "clocks.ndjson"
+    path.write_text("\n".join(json.dumps(one | {"timestamp": at}) for at in (rfc3339(T0), wrong)))
+
+    with pytest.raises(CommandError, match=f"between 1970 and now, found {wrong}"):
+        call_command("replay_metrics", path, "--import")
+
+    assert not UsabilityMetric.objects.exists()
 
 
 @pytest.mark.usefixtures("stored")

@@ -60,17 +60,17 @@ def _store(
     with transaction.atomic():
         if batch_key is not None and not _claim(batch_key):
             return True
-        # Django leaves the errors of a COPY psycopg's own, which nobody would take for an outage.
-        with (
-            connection.wrap_database_errors,
-            connection.cursor() as cursor,
-            cursor.copy(COPY_STATEMENT) as copy,
-        ):
-            copy.write(copy_data([encoded]))
+        copy_rows([encoded])
         _keep_help_calls(encoded.help_calls)
         if committed is not None:
             transaction.on_commit(lambda: committed(encoded))
     return False
+
+
+def copy_rows(encoded: Sequence[Encoded]) -> None:
+    """The rows alone. Raises Django's errors: it leaves those of a COPY psycopg's, which nobody would take for an outage."""
+    with connection.wrap_database_errors, connection.cursor() as cursor, cursor.copy(COPY_STATEMENT) as copy:
+        copy.write(copy_data(encoded))
 
 
 def _classrooms(metrics: Sequence[Metric]) -> roster.Roster:

@@ -221,4 +221,4 @@ def budget_preview(
         )
         interrupting += verdict.interrupts
         waiting += not verdict.interrupts
-    return BudgetPreview(interrupting, waiting, class_hours(classroom, since, now))
+    return BudgetPreview(interrupting, waiting, class_hours(classroom, since, now, with_imported=False))

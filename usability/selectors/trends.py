@@ -140,7 +140,7 @@ def trends(
         until=until,
         step=step,
         pupils=pupils,
-        class_hours=class_hours(classroom, since, until),
+        class_hours=class_hours(classroom, since, until, with_imported=True),
         spans=tuple(_spans(classroom, since, until, step)),
         help_kinds=help_kinds,
         help_times=len(helped),
@@ -152,6 +152,8 @@ def trends(
 
 # Nearly everybody stops to think once in a lesson: with slight signals a calm class would look like any other.
 _IS_NOT_SLIGHT = "event_type <> 'reference' AND severity <> 'low'"
+# No detector has seen what was imported: it would pass for lessons without a signal.
+_IS_WATCHED = "NOT snapshot_data ? 'is_imported'"
 _SPANS = f"""
 WITH spans AS (
   SELECT * FROM unnest(%(days)s::date[]) WITH ORDINALITY AS one (starts_on, span)
@@ -164,6 +166,7 @@ WITH spans AS (
   SELECT width_bucket(window_start, %(mornings)s::timestamptz[]) AS day, sum(active_count) AS work
   FROM classroom_metrics_snapshots
   WHERE classroom_id = %(room)s AND window_start >= %(since)s AND window_start < %(until)s AND active_count > 0
+    AND {_IS_WATCHED}
   GROUP BY 1
 ), signals AS (
   SELECT (day - 1) / %(length)s + 1 AS span,
@@ -257,14 +260,17 @@ def end_of(classroom: Classroom, now: dt.datetime) -> dt.datetime:
     return min(now, dt.datetime.combine(last.astimezone(zone), dt.time.max, zone))
 
 
-def class_hours(classroom: Classroom, since: dt.datetime, until: dt.datetime) -> float:
+def class_hours(
+    classroom: Classroom, since: dt.datetime, until: dt.datetime, *, with_imported: bool
+) -> float:
     """Hours in which anybody worked, by the snapshots' windows."""
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT coalesce(sum(extract(epoch FROM window_end - window_start)), 0)::float / 3600 FROM ("
+            "SELECT coalesce(sum(extract(epoch FROM window_end - window_start)), 0)::float / 3600 FROM ("  # noqa: S608
             " SELECT DISTINCT window_start, window_end FROM classroom_metrics_snapshots"
-            " WHERE classroom_id = %s AND window_start >= %s AND window_start < %s AND active_count > 0) AS w",
-            [classroom.pk, since, until],
+            " WHERE classroom_id = %s AND window_start >= %s AND window_start < %s AND active_count > 0"
+            f" AND (%s OR {_IS_WATCHED})) AS w",
+            [classroom.pk, since, until, with_imported],
         )
         return cursor.fetchone()[0]
 

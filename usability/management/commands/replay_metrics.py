@@ -15,9 +15,21 @@ from django.utils import timezone
 from usability.importing import Imported, import_metrics
 from usability.models import Enrollment
 from usability.partitions import RETENTION_DAYS, oldest_kept
-from usability.policies import from_ms
-from usability.recordings import RecordingError
-from usability.replay import Answer, Post, ReplayRefusedError, Tally, Timed, load, play, with_students
+from usability.policies import from_ms, to_ms
+from usability.querysets import TIMESTAMP_AFTER_RECEIPT
+from usability.recordings import RecordingError, is_sequence_file
+from usability.replay import (
+    Answer,
+    Post,
+    ReplayRefusedError,
+    Tally,
+    Timed,
+    load,
+    play,
+    rfc3339,
+    with_students,
+)
+from usability.snapshots import take_imported
 
 TIMEOUT_S = 15.0
 
@@ -56,21 +68,29 @@ class Command(BaseCommand):
             if options["classroom"]:
                 timed = with_students(timed, _pupils(options["classroom"]))
             if options["is_import"]:
-                self._import(timed)
+                self._import(_until_midnight(timed) if is_sequence_file(options["file"]) else timed)
             else:
                 self._play(timed, options)
         except (OSError, RecordingError, ReplayRefusedError) as error:
             raise CommandError(f"{options['file']}: {error}") from error
 
     def _import(self, timed: list[Timed]) -> None:
-        imported = Imported()
-        for imported in import_metrics(timed):
-            if imported.stored % 100_000 == 0:
-                self.stdout.write(f"{imported.stored} of {len(timed)} metrics stored")
+        now, imported = timezone.now(), Imported()
+        latest_ms = to_ms(now + TIMESTAMP_AFTER_RECEIPT)
+        if wrong := next((metric for at_ms, metric in timed if not 0 <= at_ms <= latest_ms), None):
+            raise RecordingError(f"expected a timestamp between 1970 and now, found {wrong['timestamp']}")
+        for commits, imported in enumerate(import_metrics(timed), start=1):
+            if commits % 5 == 0:
+                self.stdout.write(f"{imported.stored + imported.known} of {len(timed)} metrics are there")
         self.stdout.write(
-            f"{imported.stored} metrics stored at their original times, {imported.rejected} rejected"
+            f"{imported.stored} metrics stored at their original times, {imported.rejected} rejected,"
+            f" {imported.known} there already"
         )
-        kept_from = oldest_kept(timezone.now().date())
+        take_imported(imported.windows)
+        if timed:
+            classes = len({window.classroom_id for window in imported.windows})
+            self.stdout.write(f"from {rfc3339(timed[0][0])} to {rfc3339(timed[-1][0])}; classes: {classes}")
+        kept_from = oldest_kept(now.date())
         if old := sum(from_ms(at_ms).date() < kept_from for at_ms, _ in timed):
             self.stderr.write(
                 f"{old} of the file's metrics are over {RETENTION_DAYS} days old: the next clean-up deletes them"
@@ -95,6 +115,12 @@ class Command(BaseCommand):
             f"{tally.accepted} metrics accepted, {tally.rejected} rejected, "
             f"{tally.batches} batches, {tally.retries} sent again"
         )
+
+
+def _until_midnight(timed: list[Timed]) -> list[Timed]:
+    """Sequences have no times of their own. Moved to end with yesterday, they are the same for a second import today."""
+    midnight = timezone.now().replace(hour=0, minute=0, second=0, microsecond=0)
+    return [(to_ms(midnight) - 1000 - timed[-1][0] + at_ms, metric) for at_ms, metric in timed]
 
 
 def _pupils(classroom: str) -> list[str]:
