@@ -137,6 +137,10 @@ editor.addEventListener("drop", (event) => {
   event.preventDefault();
   put(button.dataset.place);
 });
+// Let go beside the places: else the next tap on one would move this pupil there.
+editor.addEventListener("dragend", () => {
+  if (picked) drop();
+});
 for (const input of inputs) input.addEventListener("input", show);
 
 places.forEach((button, index) => { button.tabIndex = index ? -1 : 0; });

@@ -182,6 +182,23 @@ def test_a_pupil_is_seated_by_keyboard_alone_and_it_is_said(teacher: Page, demo:
     assert (teacher.locator(f"[data-place=A{row}]").get_attribute("aria-label") or "").startswith(name)
 
 
+def test_pupils_are_swapped_by_dragging_and_one_let_go_elsewhere_stays(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}settings/")
+    one, other = teacher.locator("[data-place=B1]"), teacher.locator("[data-place=C1]")
+    name = (one.get_attribute("aria-label") or "").split(",")[0]
+
+    one.drag_to(other)
+    expect(other).to_have_attribute("aria-label", f"{name}, C1")
+    other.hover()
+    teacher.mouse.down()
+    teacher.mouse.move(5, 5, steps=5)
+    teacher.mouse.up()
+    one.click()
+
+    expect(one).to_have_attribute("aria-pressed", "true")
+    expect(other).to_have_attribute("aria-label", f"{name}, C1")
+
+
 def test_escape_puts_a_pupil_back_and_delete_takes_one_off_the_map(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
     seat = teacher.locator("[data-place=B1]")
