@@ -72,7 +72,7 @@ def test_a_minute_is_explained_with_its_rules_and_numbers(as_alice, classroom, l
 
     page = answer.content.decode()
     assert "5 wrong answers in a row" in page
-    assert "It interrupted." in page
+    assert "By the rules it would have interrupted." in page
     assert "No alert about it is stored" in page
     assert "Nothing typed or tapped for a while" in page
     assert "counts from" in page
@@ -200,7 +200,7 @@ def explained(status: str, **changed) -> why.Answers:
 @pytest.mark.parametrize(
     ("status", "held_back", "said"),
     [
-        ("interrupted", "", "It interrupted. It had been there since 10:42:00."),
+        ("interrupted", "", "would have interrupted. It had been there since 10:42:00."),
         ("listed", "budget", "alert budget was spent"),
         ("listed", "quiet_hours", "Quiet hours held"),
         ("listed", "snoozed", "snoozed"),
@@ -237,6 +237,15 @@ def test_what_a_teacher_did_about_it_is_told():
 
     assert "Stored as an alert at 10:42:00." in said
     assert "not a problem" in said
+
+
+def test_only_a_stored_alert_is_said_to_have_interrupted():
+    recorded = Recorded(uuid.uuid4(), MOMENT, interrupted=True, held_back="", closed_as="")
+
+    assert "It interrupted. It had been there since 10:42:00." in words_of(
+        explained("interrupted", recorded=recorded)
+    )
+    assert "It interrupted" not in words_of(explained("interrupted"))
 
 
 def test_comparison_signals_are_not_for_teachers():

@@ -218,6 +218,8 @@ def _tone(one: Why) -> str:
 def _status(one: Why) -> tuple[str, ...]:
     times = {"since": _clock(one.since), "until": _clock(one.until)}
     match one.status:
+        case "interrupted" if one.recorded is None:
+            return (_("By the rules it would have interrupted. It had been there since %(since)s.") % times,)
         case "interrupted":
             return (_("It interrupted. It had been there since %(since)s.") % times,)
         case "listed":
