@@ -181,6 +181,16 @@ def test_a_malformed_sequence_is_named_with_its_line(text, words, tmp_path):
         call_command("evaluate_detectors", path, scores=tmp_path / "s.csv")
 
 
+def test_paths_that_were_swapped_leave_the_sequences_as_they_are(tmp_path):
+    path = tmp_path / "sequences.txt"
+    path.write_bytes(OURS.read_bytes())
+
+    with pytest.raises(CommandError, match=r"No such file.*scores\.csv"):
+        call_command("evaluate_detectors", tmp_path / "scores.csv", scores=path)
+
+    assert path.read_bytes() == OURS.read_bytes()
+
+
 def test_sequences_may_begin_as_windows_saves_them_lack_problem_ids_and_end_with_blank_lines(tmp_path):
     path = tmp_path / "few.txt"
     path.write_text("7\n\n3,3,\n1,0,\n\n\n\n\n  \n", encoding="utf-8-sig")

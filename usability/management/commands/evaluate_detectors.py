@@ -5,6 +5,7 @@ import json
 from argparse import ArgumentParser
 from math import isnan
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -27,13 +28,19 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         collector = Collector()
         try:
-            with options["scores"].open("w", newline="", encoding="utf-8") as out:
-                rows = csv.writer(out)
+            # Aside at first: a path that is mistyped, or swapped with the other, must not empty a file.
+            with TemporaryFile("w+", newline="", encoding="utf-8") as aside:
+                rows = csv.writer(aside)
                 rows.writerow(["student", "skill", "k", "score"])
                 for score in scores(read_sequences(options["path"])):
                     rows.writerow([score.student, score.skill, score.k, f"{score.score:.6f}"])
                     collector.add(score)
-        except (OSError, RecordingError) as error:
+                aside.seek(0)
+                with options["scores"].open("w", newline="", encoding="utf-8") as out:
+                    out.writelines(aside)
+        except OSError as error:
+            raise CommandError(str(error)) from error
+        except RecordingError as error:
             raise CommandError(f"{options['path']}: {error}") from error
         for k in JUDGED_AFTER:
             found = quality(collector.judged(k), k=k, resamples=options["resamples"], seed=options["seed"])
