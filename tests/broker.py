@@ -1,16 +1,51 @@
-"""A broker that is away, and what waiting for it leaves behind."""
+"""A broker of a test's own; one that is away, and what waiting for it leaves behind."""
 
 from __future__ import annotations
 
 import asyncio
+import subprocess
 from collections.abc import Awaitable
+from pathlib import Path
 from types import ModuleType
 
 import pytest
 import redis
 from channels_redis.pubsub import RedisPubSubChannelLayer
 
+from gaia_site.embedded.binaries import find_binaries
+from tests.running import wait_for
+
 TRIES = 10
+
+
+class OwnRedis:
+    """A Redis that can be stopped and comes back empty."""
+
+    def __init__(self, folder: Path) -> None:
+        self._socket = folder / "r.sock"
+        self.url = f"unix://{self._socket}"
+        self._process: subprocess.Popen[bytes] | None = None
+        self.client = redis.Redis.from_url(self.url, socket_timeout=2)
+
+    def start(self) -> None:
+        self._process = subprocess.Popen(
+            [str(find_binaries(18).redis), "--port", "0", "--unixsocket", str(self._socket), "--save", ""],
+            cwd=self._socket.parent,
+            stdout=subprocess.DEVNULL,
+        )
+        wait_for(self._answers, "Redis", 20)
+
+    def stop(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait(timeout=10)
+            self._socket.unlink(missing_ok=True)
+
+    def _answers(self) -> bool:
+        try:
+            return bool(self.client.ping())
+        except redis.RedisError:
+            return False
 
 
 async def queues_left_by(

@@ -24,6 +24,7 @@ from django.test import TransactionTestCase
 from psycopg.errors import DeadlockDetected
 
 from gaia_site.embedded.servers import Servers, servers_in
+from tests.broker import OwnRedis
 
 _FOR_TESTS = {
     "wal_level": "minimal",
@@ -112,6 +113,17 @@ def no_time_believed(db: None) -> None:
     """The test's first clock is believed. The shared node notes the real one each minute, and waits for the test's end."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("LOCK gaia_site_believedtime IN EXCLUSIVE MODE; DELETE FROM gaia_site_believedtime")
+
+
+@pytest.fixture
+def own_redis() -> Iterator[OwnRedis]:
+    """For who would disturb the others' Redis."""
+    folder = Path(tempfile.mkdtemp(prefix="gr-", dir="/tmp"))
+    server = OwnRedis(folder)
+    server.start()
+    yield server
+    server.stop()
+    shutil.rmtree(folder, ignore_errors=True)
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)

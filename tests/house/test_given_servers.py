@@ -8,6 +8,7 @@ import socket
 import traceback
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from prometheus_client import REGISTRY
 from gaia_site import env, health, throttling
 from gaia_site.env import WrongSetting
 from gaia_site.statements import Statement
+from tests.broker import OwnRedis
 from tests.cluster import eventually
 from tests.relay import RedisRelay
 from usability.stored_stream import StreamReader
@@ -219,15 +221,12 @@ async def test_who_listens_for_hints_subscribes_anew_when_the_kernel_gives_up_on
             assert await listener.get_message(timeout=20) == subscribed
 
 
-def test_with_a_redis_that_takes_no_writes_it_is_not_ready(settings: Any) -> None:
-    with redis.Redis.from_url(settings.GAIA.redis_url) as owner:
-        was = owner.config_get("maxmemory*")
-        owner.config_set("maxmemory-policy", "noeviction", "maxmemory", 1)
-        try:
-            assert not health._broker_answers()
-        finally:
-            owner.config_set("maxmemory", was["maxmemory"], "maxmemory-policy", was["maxmemory-policy"])
+def test_with_a_redis_that_takes_no_writes_it_is_not_ready(settings: Any, own_redis: OwnRedis) -> None:
+    settings.GAIA = replace(settings.GAIA, redis_url=own_redis.url)
+    own_redis.client.config_set("maxmemory", 1)
+    assert not health._broker_answers()
 
+    own_redis.client.config_set("maxmemory", 0)
     assert health._broker_answers()
 
 

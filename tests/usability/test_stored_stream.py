@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import datetime as dt
 import itertools
-import shutil
-import subprocess
-import tempfile
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 import pytest
-import redis
 from django.utils import timezone
 from usability_lessons import Clock, Lesson
 
-from gaia_site.embedded.binaries import find_binaries
-from tests.running import wait_for
 from usability import floods
 from usability.ingest.stream import FIELD, VERSION, key_of
 from usability.models import UsabilityMetric
@@ -29,47 +22,11 @@ from usability.stored_stream import SWEEP_EVERY_S, StoredStream, StreamReader
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    import redis
+
+    from tests.broker import OwnRedis
+
 pytestmark = pytest.mark.usefixtures("days")
-
-
-class OwnRedis:
-    """A Redis that can be stopped and comes back empty."""
-
-    def __init__(self, folder: Path) -> None:
-        self._socket = folder / "r.sock"
-        self.url = f"unix://{self._socket}"
-        self._process: subprocess.Popen[bytes] | None = None
-        self.client = redis.Redis.from_url(self.url, socket_timeout=2)
-
-    def start(self) -> None:
-        self._process = subprocess.Popen(
-            [str(find_binaries(18).redis), "--port", "0", "--unixsocket", str(self._socket), "--save", ""],
-            cwd=self._socket.parent,
-            stdout=subprocess.DEVNULL,
-        )
-        wait_for(self._answers, "Redis", 20)
-
-    def stop(self) -> None:
-        if self._process is not None:
-            self._process.kill()
-            self._process.wait(timeout=10)
-            self._socket.unlink(missing_ok=True)
-
-    def _answers(self) -> bool:
-        try:
-            return bool(self.client.ping())
-        except redis.RedisError:
-            return False
-
-
-@pytest.fixture
-def own_redis() -> Iterator[OwnRedis]:
-    folder = Path(tempfile.mkdtemp(prefix="gr-", dir="/tmp"))
-    server = OwnRedis(folder)
-    server.start()
-    yield server
-    server.stop()
-    shutil.rmtree(folder, ignore_errors=True)
 
 
 @pytest.fixture
