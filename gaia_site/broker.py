@@ -3,7 +3,7 @@
 from typing import Any
 
 from redis import ConnectionError as Ended
-from redis import Redis
+from redis import Redis, ResponseError
 from redis.asyncio.connection import DefaultParser
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
@@ -20,14 +20,19 @@ class ListeningParser(DefaultParser):  # type: ignore[misc, valid-type]
 
     redis-py takes that TimeoutError for its own, and says at once that no message came. The channel layer then asks again
     for ever, and nothing else in the loop runs any more.
+
+    So has one on which Redis refused a subscription, being full or busy: only a new connection asks for it again.
     """
 
     async def read_response(self, *args: Any, **kwargs: Any) -> Any:
         """A time limit of the caller's comes here as a cancellation."""
         try:
-            return await super().read_response(*args, **kwargs)
+            response = await super().read_response(*args, **kwargs)
         except TimeoutError as error:
             raise Ended("Redis's host does not answer") from error
+        if kwargs.get("push_request") and isinstance(response, ResponseError):
+            self.on_disconnect()
+        return response
 
 
 def must_take_writes(client: Redis) -> None:

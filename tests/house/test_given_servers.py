@@ -221,6 +221,24 @@ async def test_who_listens_for_hints_subscribes_anew_when_the_kernel_gives_up_on
             assert await listener.get_message(timeout=20) == subscribed
 
 
+async def test_who_listens_for_hints_subscribes_anew_after_redis_has_refused_it(
+    settings: Any, own_redis: OwnRedis
+) -> None:
+    """As one does that is full or busy. The channel layer logs the error and reads on."""
+    (host,) = settings.CHANNEL_LAYERS["default"]["CONFIG"]["hosts"]
+    pool = create_pool(host | {"address": own_redis.url})
+    own_redis.client.execute_command("ACL SETUSER default resetchannels")
+    async with redis.asyncio.Redis.from_pool(pool) as client, client.pubsub() as listener:
+        await listener.subscribe("hints")
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            await listener.get_message(timeout=20)
+
+        own_redis.client.execute_command("ACL SETUSER default allchannels")
+
+        assert await listener.get_message(timeout=20) is not None
+        assert own_redis.client.publish("hints", "") == 1
+
+
 def test_with_a_redis_that_takes_no_writes_it_is_not_ready(settings: Any, own_redis: OwnRedis) -> None:
     settings.GAIA = replace(settings.GAIA, redis_url=own_redis.url)
     own_redis.client.config_set("maxmemory", 1)
