@@ -69,6 +69,7 @@ def _broker_answers() -> bool:
     client = _client_of(settings.GAIA.redis_url)
     try:
         broker.must_take_writes(client)
+        client.publish("gaia:ready", "")  # from Redis 7 on a new user has no channels
     except RedisError:
         client.connection_pool.disconnect(inuse_connections=False)  # the address may lead elsewhere by now
         return False

@@ -248,6 +248,15 @@ def test_with_a_redis_that_takes_no_writes_it_is_not_ready(settings: Any, own_re
     assert health._broker_answers()
 
 
+def test_with_a_user_of_redis_who_has_no_channels_it_is_not_ready(settings: Any, own_redis: OwnRedis) -> None:
+    settings.GAIA = replace(settings.GAIA, redis_url=own_redis.url)
+    own_redis.client.execute_command("ACL SETUSER default resetchannels")
+    assert not health._broker_answers()
+
+    own_redis.client.execute_command("ACL SETUSER default &gaia*")
+    assert health._broker_answers()
+
+
 def test_a_worker_that_never_reached_redis_says_why_once(caplog: pytest.LogCaptureFixture) -> None:
     reader = StreamReader("redis://gaia:a-secret@127.0.0.1:9", itertools.count(step=60).__next__)
 
