@@ -23,6 +23,7 @@ import redis
 from prometheus_client import Counter, Gauge
 from redis.exceptions import RedisError
 
+from gaia_site import broker
 from gaia_site.background import returning_connection
 from usability import floods
 from usability.ingest.rows import SETTLE, ids_received, rows_with_ids
@@ -41,6 +42,8 @@ ENTRIES_A_READ = 200
 PAGES_A_READ = 20
 REDIS_TIMEOUT_S = 2.0
 REDIS_RETRY_S = 2.0
+# A Redis that takes no writes is read without an error, and looks like one to which nobody sends.
+PROBE_EVERY_S = 1.0
 # Without the stream rows are polled; a poll looks this far behind the last, a sweep as far as commits may lag.
 POLL_EVERY_S = 0.25
 POLL_BACK = dt.timedelta(seconds=2)
@@ -55,7 +58,7 @@ STREAM_UP = Gauge("gaia_detection_stream_up", "Whether the stream is being read 
 
 
 class StreamReader:
-    """Reads partitions of the Redis stream by position. `is_up` is False while Redis does not answer."""
+    """Reads partitions of the Redis stream by position. `is_up` is False while Redis takes no writes, or is away."""
 
     def __init__(self, redis_url: str | None, monotonic_s: Callable[[], float] = time.monotonic) -> None:
         self._url = redis_url
@@ -63,7 +66,7 @@ class StreamReader:
         self._client: redis.Redis | None = None
         self._positions: dict[int, str] = {}
         self._numbers: dict[tuple[int, bytes], int] = {}
-        self._retry_at_s = float("-inf")
+        self._retry_at_s = self._probed_at_s = float("-inf")
         self.is_up = False
         self.has_gap = False
 
@@ -94,6 +97,8 @@ class StreamReader:
                 if not more:
                     break
                 rows += more
+            if not rows and self._monotonic_s() - self._probed_at_s >= PROBE_EVERY_S:
+                self._probe()
         except (RedisError, OSError) as error:
             self._lose(error)
         return rows
@@ -152,7 +157,7 @@ class StreamReader:
             self._client = redis.Redis.from_url(
                 self._url, socket_timeout=REDIS_TIMEOUT_S, socket_connect_timeout=REDIS_TIMEOUT_S
             )
-            self._client.ping()
+            self._probe()
             # What came while nobody read is found by a sweep of the rows; go on from the present end.
             self._positions = {partition: self._end_of(partition) for partition in self._positions}
         except (RedisError, OSError) as error:
@@ -161,6 +166,10 @@ class StreamReader:
         self.is_up, self.has_gap = True, True
         STREAM_UP.set(1)
         return True
+
+    def _probe(self) -> None:
+        self._probed_at_s = self._monotonic_s()
+        broker.must_take_writes(self._client)
 
     def _end_of(self, partition: int) -> str:
         newest = self._client.xrevrange(key_of(partition), count=1)

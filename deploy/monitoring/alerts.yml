@@ -120,7 +120,7 @@ groups:
         expr: gaia_detection_stream_up{job="gaia-worker"} == 0 and gaia_detection_partitions{job="gaia-worker"} > 0
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "The worker at {{ $labels.instance }} does not reach Redis."}
+        annotations: {summary: "The worker at {{ $labels.instance }} reaches no Redis that takes writes."}
       - alert: GaiaDetectionFails
         expr: >-
           sum(increase(gaia_detection_left_out_total{job="gaia-worker"}[15m]))

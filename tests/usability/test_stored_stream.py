@@ -212,6 +212,29 @@ def test_when_redis_goes_away_rows_are_polled_and_when_it_comes_back_it_is_read(
     assert stream._reader.is_up
 
 
+@pytest.mark.parametrize(
+    ("setting", "reason"), [("maxmemory", "maxmemory"), ("min-replicas-to-write", "NOREPLICAS")]
+)
+def test_rows_are_polled_while_redis_answers_but_takes_no_writes(own_redis, lesson, caplog, setting, reason):
+    clock = Clock(lesson.at(30))
+    stream = StoredStream(own_redis.url, clock.monotonic_s)
+    stream.follow([3])
+    stream.read([lesson.classroom.pk], clock(), block_ms=0)
+    own_redis.client.config_set(setting, 1)
+
+    for at_s in (31, 32, 33, 34):  # beyond the next try to connect, and before the next sweep
+        (row,) = kept([lesson.does(at_s - 0.5, "p1", "help_request")])
+        clock.now = lesson.at(at_s)
+        assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {row.id}
+        assert not stream._reader.is_up
+    assert sum(reason in record.reason for record in caplog.records if record.msg == "stream_lost") == 1
+
+    own_redis.client.config_set(setting, 0)
+    clock.now = lesson.at(37)
+    stream.read([lesson.classroom.pk], clock(), block_ms=0)
+    assert stream._reader.is_up
+
+
 def test_partitions_taken_while_redis_is_away_are_read_from_it_when_it_comes_back(own_redis, lesson):
     clock = Clock(timezone.now())
     own_redis.stop()
