@@ -1,6 +1,7 @@
 """The fold of a classroom: order, lateness, class cards, rebuilding, snapshots."""
 
 import random
+import sys
 
 import msgspec
 import pytest
@@ -773,3 +774,21 @@ def test_no_more_apps_are_taken_on_while_each_has_an_open_episode():
 
     opened = [one for one in decisions if isinstance(one, EpisodeOpened)]
     assert len(state.desks) == len(opened) == classroom.APPS_A_PUPIL
+
+
+def _calls_to_fold(apps: int) -> int:
+    pupil, events = Pupil(), []
+    for number in range(apps):
+        pupil.app_name = f"activity-{number}"
+        pupil.does(number / 10, "click")
+    before = sys.getprofile()
+    sys.setprofile(lambda _frame, event, _argument: events.append(event))
+    try:
+        run(pupil, until_s=apps / 10)
+    finally:
+        sys.setprofile(before)
+    return len(events)
+
+
+def test_an_app_that_has_given_up_its_place_costs_nothing_for_the_rest_of_the_step():
+    assert _calls_to_fold(800) < 2.2 * _calls_to_fold(400)

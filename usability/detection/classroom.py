@@ -346,7 +346,9 @@ class _Room:
         # Made when first asked for, and then anew of those alone whose desks were touched since.
         self.classmates: dict[str, lull.Classmate] = {}
         self.touched: set[str] = set()
-        self.app_names = sorted({app_name for _, app_name in self.state.desks})
+        self.apps_of: dict[str, list[str]] = {}  # by pupil, in order: where they have a desk
+        for student_id, app_name in self.state.desks:
+            insort(self.apps_of.setdefault(student_id, []), app_name)
         # (clock ms, key); an entry that is no longer a desk's next moment is skipped when it comes up.
         self.agenda: list[tuple[int, Key]] = [(desk.due_ms, key) for key, desk in self.state.desks.items()]
         heapify(self.agenda)
@@ -389,13 +391,12 @@ class _Room:
 
     def _make_room(self, student_id: str) -> bool:
         """For one more app of the pupil, in place of the one heard longest ago; False where all have an open episode."""
-        own = [(desk.seen_ms, key) for key, desk in self.state.desks.items() if key[0] == student_id]
+        own = [(student_id, app_name) for app_name in self.apps_of.get(student_id, ())]
         if len(own) < APPS_A_PUPIL:
             return True
-        for _, key in sorted(own):
+        for key in sorted(own, key=lambda key: self.state.desks[key].seen_ms):
             if not any(family.episode for family in self.state.desks[key].student.families.values()):
-                del self.state.desks[key]
-                self.copied.discard(key)
+                self._clear_away(key)
                 return True
         return False
 
@@ -435,12 +436,16 @@ class _Room:
 
     def _forget(self, key: Key, desk: Desk) -> None:
         """A pupil's day is over: what it says about skills stays, without saying whose it was."""
-        del self.state.desks[key]
-        self.copied.discard(key)  # the pupil may come back within this very step
+        self._clear_away(key)
         app_name = key[1]
         if desk.student.practice.skills:
             known = self.state.norms.get(app_name, NO_NORMS)
             self.state.norms[app_name] = learned(known, desk.student.practice)
+
+    def _clear_away(self, key: Key) -> None:
+        del self.state.desks[key]
+        self.apps_of[key[0]].remove(key[1])
+        self.copied.discard(key)  # the pupil may come back within this very step
 
     def _fold_next(self, desk: Desk, plan: Plan) -> None:
         observation, student = self._beside_others(desk, desk.pending.pop(0)), desk.student
@@ -462,7 +467,7 @@ class _Room:
             )
         if happenings:
             self._tell(desk, happenings)
-        if len(self.app_names) > 1 and is_activity(observation):
+        if len(self.apps_of[student.student_id]) > 1 and is_activity(observation):
             self._end_absence_elsewhere(observation)
 
     def _beside_others(self, desk: Desk, observation: Observation) -> Observation:
@@ -483,12 +488,11 @@ class _Room:
 
     def _end_absence_elsewhere(self, observation: Observation) -> None:
         """A pupil who works in one app is not missing in the others."""
-        for app_name in self.app_names:
+        for app_name in self.apps_of[observation.student_id]:
             key = (observation.student_id, app_name)
-            there = self.state.desks.get(key)
+            there = self.state.desks[key]
             if (
-                there is None
-                or app_name == observation.app_name
+                app_name == observation.app_name
                 or there.student.watermark_ms > observation.at_ms
                 or not engine.is_waited_for(there.student)
             ):
@@ -522,9 +526,8 @@ class _Room:
     def _look_at(self, student_id: str) -> None:
         """Each pupil of the class counts once, by the app in which they last did something."""
         in_apps = [
-            engine.as_classmate(desk.student, self._plan(app_name))
-            for app_name in self.app_names
-            if (desk := self.state.desks.get((student_id, app_name)))
+            engine.as_classmate(self.state.desks[student_id, app_name].student, self._plan(app_name))
+            for app_name in self.apps_of[student_id]
         ]
         if in_apps and (not self.roster or student_id in self.roster):
             self.classmates[student_id] = max(in_apps)
@@ -536,8 +539,8 @@ class _Room:
         if key in self.copied:
             return self.state.desks[key]
         desk = self.state.desks.get(key)
-        if desk is None and key[1] not in self.app_names:
-            insort(self.app_names, key[1])
+        if desk is None:
+            insort(self.apps_of.setdefault(key[0], []), key[1])
         desk = desk.copied() if desk else Desk(engine.new_student(*key))
         self.state.desks[key] = desk
         self.copied.add(key)
