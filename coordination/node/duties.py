@@ -177,9 +177,9 @@ class BeginDuty:
         status = self._status()
         if not leads(status) or status.term == self._done_in_term:
             return False
-        self._barrier()  # from here on the state covers all that was ever acknowledged
         watermark = read_watermark() if self._has_database else None
         rows = self.rows_before(status.term)
+        self._barrier()  # from here on the state covers what those showed, whoever leads by now
         with self._replica.reading() as state:
             revision, policy, has_begun = state.revision, state.policy, state.has_begun
             passed_ms = rows.clock_ms - state.clock_ms

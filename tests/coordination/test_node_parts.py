@@ -513,6 +513,23 @@ def test_days_without_a_leader_count_once_where_the_answer_was_lost(monkeypatch)
 
 
 @pytest.mark.django_db
+def test_a_leader_that_is_overtaken_does_not_take_its_successors_rows_for_lost_data():
+    """It raised the revision by ten billion, and the rows were written anew as after a gap."""
+    log = Log()
+    begun(log)
+    projected_days_ago(log)
+
+    def barrier_and_then_a_successor() -> None:
+        ProjectionState.objects.update(revision=1_000)
+
+    BeginDuty(
+        log.replica, status, log.submit, barrier_and_then_a_successor, Policy(), has_database=True
+    ).step()
+
+    assert log.replica.read(lambda state: state.revision) < 1_000
+
+
+@pytest.mark.django_db
 def test_events_on_their_way_to_the_backlog_are_no_gap():
     """Of an entry with more events than the ring holds, the history would lose the first."""
     log, backlog = Log(Policy(event_ring=2)), Backlog()
