@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from itertools import takewhile
 
 from django.db import Error as DatabaseError
 from django.db import connection
@@ -183,7 +182,8 @@ class BeginDuty:
         with self._replica.reading() as state:
             revision, policy, has_begun = state.revision, state.policy, state.has_begun
             passed_ms = rows.clock_ms - state.clock_ms
-            waits_ms = _waits_ms(state, rows.revision)
+            waits_ms = _waits_ms(state)
+        waits_ms = _set_before(waits_ms, self._replica.events_after(rows.revision))
         shown = watermark.revision if watermark is not None else 0
         is_restored = revision > 0 and not has_begun  # what was granted after the backup is known to nobody
         commands: list[AnyCommand] = []
@@ -213,19 +213,26 @@ class BeginDuty:
             self._submit(updates[start : start + FEED_ROWS_MAX])
 
 
-def _waits_ms(state: State, revision: int) -> dict[str, int]:
-    """What is left of the waits that were set up to this revision. A later one may be of a moment ago."""
-    later = takewhile(lambda recorded: recorded.revision > revision, reversed(state.ring))
+def _waits_ms(state: State) -> dict[str, int]:
+    """What is left of each task's wait for its time."""
+    return {
+        task.task_id: task.run_after_ms - state.clock_ms for task in state.tasks.values() if task.run_after_ms
+    }
+
+
+def _set_before(waits_ms: dict[str, int], later: list[Recorded] | None) -> dict[str, int]:
+    """Those that none of these events set: such a wait may be of a moment ago, or shortened already.
+
+    None at all where the events are not known any more: a task may run late, but not early.
+    """
+    if later is None:
+        return {}
     set_later = {
         recorded.event.task_id
         for recorded in later
         if isinstance(recorded.event, TaskEnqueued | TaskRequeued | TaskUpdated)
     }
-    return {
-        task.task_id: task.run_after_ms - state.clock_ms
-        for task in state.tasks.values()
-        if task.run_after_ms and task.task_id not in set_later
-    }
+    return {task_id: wait_ms for task_id, wait_ms in waits_ms.items() if task_id not in set_later}
 
 
 def _is_above(watermark: Watermark, cluster_id: str, revision: int) -> bool:

@@ -495,6 +495,19 @@ def test_days_without_a_leader_do_not_count_for_a_task_that_came_after_them():
 
 
 @pytest.mark.django_db
+def test_days_without_a_leader_do_not_count_for_a_task_of_which_nobody_knows_when_it_came():
+    """The rows are further behind than the state has events, as after a restore of PostgreSQL: it ran days early."""
+    log = AfterDays()
+    log.submit([PolicySet(policy=Policy(event_ring=2))])
+    log.delay("new", hours=5)
+    log.submit([register(name) for name in "abc"])
+
+    log.begin.step()
+
+    assert log.hours_left("new") == 5
+
+
+@pytest.mark.django_db
 def test_days_without_a_leader_count_once_where_the_answer_was_lost(monkeypatch):
     log = AfterDays()
     shorten = log.begin._shorten
