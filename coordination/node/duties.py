@@ -143,7 +143,7 @@ class BeginDuty:
         self._barrier = barrier
         self._policy = policy
         self._has_database = has_database
-        self._done_in_term = self._shortened_in_term = -1
+        self._done_in_term = -1
         self._rows_before = RowsBefore(term=-1, revision=0, clock_ms=0)
         self._rows_lock = threading.Lock()
         self._found_taken_s: float | None = None
@@ -197,8 +197,7 @@ class BeginDuty:
             commands.append(PolicySet(policy=self._policy, actor=ACTOR))
         commands.append(Tick(elapsed_ms=0, term=status.term, actor=ACTOR))
         self._submit(commands)
-        if passed_ms >= UNCOUNTED_MS_MIN and self._shortened_in_term != status.term:
-            self._shortened_in_term = status.term  # Never twice: a task may run late, but not early.
+        if passed_ms >= UNCOUNTED_MS_MIN:
             self._shorten(waits_ms, passed_ms)
         self._done_in_term = status.term
         log.info("term_begun", extra={"term": status.term, "node": status.node_id})

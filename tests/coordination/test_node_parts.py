@@ -526,6 +526,19 @@ def test_days_without_a_leader_count_once_where_the_answer_was_lost(monkeypatch)
 
 
 @pytest.mark.django_db
+def test_days_without_a_leader_count_where_the_command_was_lost(monkeypatch):
+    log = AfterDays()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(log.begin, "_shorten", Mock(side_effect=OutcomeUnknown("no answer in time")))
+        with pytest.raises(OutcomeUnknown):
+            log.begin.step()
+    log.begin.step()
+
+    assert log.hours_left("old") == 1
+
+
+@pytest.mark.django_db
 def test_a_leader_that_is_overtaken_does_not_take_its_successors_rows_for_lost_data():
     """It raised the revision by ten billion, and the rows were written anew as after a gap."""
     log = Log()
