@@ -49,6 +49,7 @@ from coordination.node.replica import Replica
 from coordination.node.waiters import freed_by
 from coordination.offers import dependencies_of, offer_of
 from coordination.projection import (
+    REVISION_MARGIN,
     Author,
     Behind,
     Gap,
@@ -81,9 +82,6 @@ TICK_COUNTED_MS_MAX = 500
 """The most time one tick adds: a process that stood still longer could hear no heartbeat meanwhile, and its
 silence must not end the leases of sessions that kept calling. What is granted just before a late tick loses all that
 the tick adds, so this is also the slack that every deadline has on top (`Policy.tick_slack_ms`)."""
-REVISION_MARGIN = 10_000_000_000
-"""How far above what rows and backup show a new cluster begins: more than was granted since. The heartbeats of 20,000
-sessions take 170 million revisions a day."""
 UNCOUNTED_MS_MIN = 5_000
 """What an election takes is not worth a command for each task that waits for its time."""
 SHOW_LIFE_S = 2.0

@@ -7,6 +7,7 @@ events were missed. Either is one transaction that holds the watermark's row, so
 
 from coordination.projection.retention import delete_old_events, delete_old_sessions, delete_old_tasks
 from coordination.projection.writer import (
+    REVISION_MARGIN,
     Author,
     Behind,
     Gap,
@@ -20,6 +21,7 @@ from coordination.projection.writer import (
 )
 
 __all__ = [
+    "REVISION_MARGIN",
     "Author",
     "Behind",
     "Gap",

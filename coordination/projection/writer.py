@@ -22,6 +22,9 @@ from coordination.projection.tables import Patch
 
 GAP_SEQUENCE = 2_000_000_000
 """Where the note of a gap stands in the history: after every event of its revision."""
+REVISION_MARGIN = 10_000_000_000
+"""How far above what rows and backup show a new cluster begins: more than was granted since. The heartbeats of 20,000
+sessions take 170 million revisions a day."""
 HANGS_AFTER = "30s"
 """Between two statements of a turn. Far more than it takes to prepare the rows of the largest state."""
 
@@ -415,17 +418,19 @@ def _settle_unknown_tasks(
 ) -> None:
     """Live rows the machine does not hold.
 
-    Those it was never given stay. Where a cluster was lost, or nothing it finished since the watermark was
-    forgotten, the others did not finish: back to pending, for the feeder. Else one may have finished
-    unseen, and must not run again by itself: failed, for a person to decide.
+    Those it was never given stay. Where a cluster was lost, or began again above the rows, the others did not finish:
+    back to pending, for the feeder. Where it has forgotten what it finished since the watermark, one may have finished
+    unseen, and must not run again by itself: failed, for a person to decide. Else somebody has deleted them, finished or
+    not: cancelled, as which no lesson counts them.
     """
     known = [*state.tasks, *state.finals]
-    may_run_again = is_lost or state.forgotten_revision <= watermark.revision
+    has_forgotten = state.forgotten_revision > watermark.revision
+    began_again = state.revision >= watermark.revision + REVISION_MARGIN
     condition = (
         " WHERE status IN ('pending', 'assigned', 'in_progress') AND enqueued_revision IS NOT NULL"
         " AND NOT id::text = ANY(%s::text[])"
     )
-    if may_run_again:
+    if is_lost or (began_again and not has_forgotten):
         cursor.execute(
             "UPDATE coordination_distributedtask SET status = 'pending', claimed_by_id = NULL, claimed_at = NULL,"  # noqa: S608
             " claim_expires_at = NULL, progress = 0, progress_note = '', enqueued_revision = NULL,"
@@ -433,12 +438,16 @@ def _settle_unknown_tasks(
             [known],
         )
         return
+    ending = (
+        ("failed", "ended while the projection was away longer than the cluster remembers")
+        if has_forgotten
+        else ("cancelled", "deleted while the projection was away")
+    )
     cursor.execute(
-        "UPDATE coordination_distributedtask SET status = 'failed', claimed_by_id = NULL, claimed_at = NULL,"  # noqa: S608
-        " claim_expires_at = NULL, run_after = NULL, completed_at = to_timestamp(%s / 1000.0), updated_at = now(),"
-        " error_message = 'ended while the projection was away longer than the cluster remembers'"
-        + condition,
-        [state.stamp_ms, known],
+        "UPDATE coordination_distributedtask SET status = %s, error_message = %s, claimed_by_id = NULL,"  # noqa: S608
+        " claimed_at = NULL, claim_expires_at = NULL, run_after = NULL,"
+        " completed_at = to_timestamp(%s / 1000.0), updated_at = now()" + condition,
+        [*ending, state.stamp_ms, known],
     )
 
 

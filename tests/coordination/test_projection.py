@@ -23,6 +23,7 @@ from coordination.machine.commands import (
     SessionUpdate,
     TaskClaim,
     TaskComplete,
+    TaskDelete,
     TaskEnqueue,
     TaskFail,
     TaskSpec,
@@ -287,6 +288,31 @@ def test_a_task_that_may_have_ended_unseen_is_left_to_a_person():
     row = DistributedTask.objects.get(pk=TASKS[0])
     assert row.status == "failed"
     assert "longer than the cluster remembers" in row.error_message
+
+
+def test_a_task_that_was_completed_and_deleted_in_a_gap_does_not_run_again():
+    base_rows()
+    history = busy_history()
+    claimed_at = next(one.revision for one in history.events if one.event.kind == "task_claimed")
+    project([one for one in history.events if one.revision <= claimed_at], US)
+    history.wish(TaskDelete(task_id=TASKS[0]))
+
+    reconcile(copy_of(history.state, history), US)
+
+    assert DistributedTask.objects.get(pk=TASKS[0]).status == "cancelled"
+
+
+def test_a_task_that_the_cluster_lost_under_its_own_id_runs_again():
+    """As where one backup is restored twice under one name."""
+    base_rows()
+    old, new = busy_history(), History()
+    project(old.events, US)
+    new.wish(RevisionRaise(revision=old.state.revision + writer.REVISION_MARGIN))
+
+    reconcile(copy_of(new.state, new), US)
+
+    row = DistributedTask.objects.get(pk=TASKS[1])
+    assert (row.status, row.enqueued_revision) == ("pending", None)
 
 
 def test_after_the_loss_of_all_data_a_new_cluster_begins_above_the_rows():
