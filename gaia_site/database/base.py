@@ -82,7 +82,12 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
         Behind a pooler the next transaction has another connection, which does not know it.
         """
-        return super().chunked_cursor() if self.in_atomic_block else self.cursor()
+        if not self.in_atomic_block:
+            return self.cursor()
+        cursor = super().chunked_cursor()
+        # Its end is a statement too, and the one whose errors Django leaves psycopg's: nobody would know them for an outage.
+        cursor.close = self.wrap_database_errors(cursor.close)
+        return cursor
 
     def _configure_connection(self, connection: Any) -> bool:
         """Once for each new connection; whether there is something to commit."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import socket
 import threading
 import uuid
 
@@ -136,6 +138,21 @@ def test_no_cursor_outlives_a_transaction_for_a_pooler_would_lose_it() -> None:
     assert cursors_while_reading() == 0
     with transaction.atomic():
         assert cursors_while_reading() == 1
+
+
+def test_a_connection_that_is_lost_at_the_end_of_a_cursor_is_an_outage_like_any() -> None:
+    """psycopg's own error ended the leading node, which reads so what is no longer kept."""
+
+    def read_and_lose() -> None:
+        with transaction.atomic():
+            cursor = connection.chunked_cursor()
+            cursor.execute("SELECT 1")
+            with socket.socket(fileno=os.dup(connection.connection.fileno())) as way:
+                way.shutdown(socket.SHUT_RDWR)
+            cursor.close()
+
+    with pytest.raises(OperationalError):
+        read_and_lose()
 
 
 def test_a_connection_of_the_pool_compiles_nothing_whatever_the_server_is_set_to():
