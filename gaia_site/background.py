@@ -196,6 +196,11 @@ def is_wanted(pool: ConnectionPool) -> bool:
     return bool(pool.get_stats()["requests_waiting"])
 
 
+def is_away(error: Exception) -> bool:
+    """Whether the database was waited for in vain, and would be again."""
+    return isinstance(error.__cause__, PoolTimeout | Silence | TimeoutError)
+
+
 def _settle_open(promise: asyncio.Future[Any], settle: Callable[[Any], None], value: object) -> None:
     if not promise.done():
         settle(value)
@@ -255,9 +260,8 @@ class Folded(Generic[Item, Result]):
                 results = await self._call([item for item, _ in part]) if part else []
             except Exception as error:  # noqa: BLE001  the edge: whoever waits gets the error
                 # Where the database is away each would wait for it, one after the other.
-                is_away = isinstance(error.__cause__, PoolTimeout | Silence | TimeoutError)
-                if is_away or len(part) == 1:
-                    for _, promise in group if is_away else part:
+                if is_away(error) or len(part) == 1:
+                    for _, promise in group if is_away(error) else part:
                         _settle_open(promise, promise.set_exception, error)
                 else:
                     parts.extend([one] for one in part)

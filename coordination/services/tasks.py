@@ -45,12 +45,14 @@ from coordination.services.submitting import (
     submit_one,
     verb,
 )
-from gaia_site.background import Folded, in_database_aside
+from gaia_site.background import Folded, in_database_aside, is_away
 from gaia_site.bodies import stored_bytes
 from gaia_site.statements import Statement
 
 RESULT_BYTES_MAX = 1024 * 1024
 ERROR_MESSAGE_MAX = 4_000
+PAYLOAD_TRIES = 2
+"""A connection that was lost is no outage: the next may do."""
 
 Payloads = dict[str, str] | None
 """As JSON, by task; None while PostgreSQL cannot be asked: claims go on without it."""
@@ -330,20 +332,26 @@ _READ_PAYLOADS = Statement(
 
 
 def _payloads(task_ids: Sequence[str]) -> Payloads:
-    try:
-        return dict(_READ_PAYLOADS.run(task_ids)) if task_ids else {}
-    except DatabaseError:
-        connection.close()
-        return None
+    for _ in range(PAYLOAD_TRIES):
+        try:
+            return dict(_READ_PAYLOADS.run(task_ids)) if task_ids else {}
+        except DatabaseError as error:
+            connection.close()
+            if is_away(error):
+                break
+    return None
 
 
 async def _payloads_of_many(claims: list[list[str]]) -> list[Payloads]:
     """The payloads of several claims by one query; each gets all of them."""
-    try:
-        found = dict(await _READ_PAYLOADS.run_async([task_id for claim in claims for task_id in claim]))
-    except DatabaseError:
-        found = None
-    return [found] * len(claims)
+    task_ids = [task_id for claim in claims for task_id in claim]
+    for _ in range(PAYLOAD_TRIES):
+        try:
+            return [dict(await _READ_PAYLOADS.run_async(task_ids))] * len(claims)
+        except DatabaseError as error:
+            if is_away(error):
+                break
+    return [None] * len(claims)
 
 
 _payloads_together = Folded(_payloads_of_many)

@@ -5,10 +5,11 @@ import time
 import uuid
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from django.conf import settings
-from django.db import transaction
+from django.db import OperationalError, transaction
 from django.utils import timezone
 
 from coordination import selectors, services
@@ -37,6 +38,7 @@ from tests.coordination.fleet import (
 )
 from tests.locks import beside, overtaken, until_waited_for
 from tests.log.net import free_ports
+from tests.losing import lost_at
 
 pytestmark = pytest.mark.usefixtures("live_node")
 
@@ -448,6 +450,34 @@ async def test_the_hot_paths_work_from_an_event_loop(async_client):
 
     row = await in_database(task_row, task.pk, done.revision)
     assert (found.tasks[0].task_data, row.result) == ({"n": 1}, [1, 2])
+
+
+def test_a_claim_has_its_data_though_a_connection_is_lost():
+    session, task_type = registered(), fresh("type")
+    enqueued(task_type=task_type, task_data={"n": 1})
+
+    with lost_at("WITH given"):
+        held = claim(session, task_types=(task_type,))
+
+    assert held.task_data == {"n": 1}
+
+
+@pytest.mark.parametrize(
+    ("cause", "data"), [(None, {"n": 1}), (TimeoutError(), None)], ids=["lost", "waited for in vain"]
+)
+async def test_data_is_read_again_unless_the_database_is_away(async_client, monkeypatch, cause, data):
+    session, task_type = await in_database(registered), fresh("type")
+    task = await in_database(enqueued, task_type=task_type)
+    error = OperationalError()
+    error.__cause__ = cause
+    read = AsyncMock(side_effect=[error, [(str(task.pk), '{"n": 1}')]])
+    monkeypatch.setattr("coordination.services.tasks._READ_PAYLOADS.run_async", read)
+
+    found = await services.claim_async(
+        session.session_name, session.lease_token, by=CALLER, task_types=(task_type,)
+    )
+
+    assert found.tasks[0].task_data == data
 
 
 async def test_a_lost_task_is_given_to_nobody_from_an_event_loop(async_client):
