@@ -553,6 +553,11 @@ class Session:
             self.memory.add_claims(answer["tasks"])
         return answer
 
+    def fetch_data(self, task: dict[str, Any], **more: Any) -> None:
+        """Give a task the data that its claim came without, as it does while the server's database is away."""
+        if task["task_data"] is None:
+            task["task_data"] = self.client("GET", f"tasks/{_in_path(task['id'])}", **more)["task_data"]
+
     def is_overtaken(self, directive: dict[str, Any]) -> bool:
         """Whether it is about an earlier claim on a task that was claimed here again."""
         token = self.memory.read().get("claims", {}).get(directive.get("task_id"), 0)
@@ -1074,6 +1079,7 @@ class Worker:
 
     def _run_command(self, work: Work) -> None:
         self._session.client("POST", f"tasks/{work.id}/start", {"claim_token": work.token}, **work.patience)
+        self._session.fetch_data(work.task, **work.patience)
         status = self._run_once(work)
         outage = Patience(self._arguments.outage_s)
         while status == NOT_NOW and (pause_s := outage.next_pause_s(0)) is not None:
@@ -1733,6 +1739,13 @@ def perform_claim(session: Session, arguments: argparse.Namespace, printer: Prin
             break
         if wait_s and answer.get("reason") not in (None, "", "nothing_pending"):
             time.sleep(min(1.0, wait_s))
+    try:
+        for task in answer["tasks"]:
+            session.fetch_data(task)
+    except AgentError:
+        for task in answer["tasks"]:  # nobody hears of them: no hook shall renew or complete them
+            session.memory.forget_claim(task["id"])
+        raise
     lines = [
         f"{task['id']} {task['task_type']} token={task['claim_token']} {json.dumps(task['task_data'])}"
         for task in answer["tasks"]

@@ -58,6 +58,7 @@ WAY_BACK = (
     "help. Tell your user. When they say to go on: leave, and register_session without a lease_token."
 )
 """Not at once and by itself: a failed session is what keeps a broken agent from emptying the queue."""
+NO_DATA = "Where task_data is null it could not be read just now. Do not begin that task before get_task has told you its data."
 
 SessionName = Annotated[
     str, Field(max_length=255, description="Your name, unique among all agents, such as alice/refactoring.")
@@ -209,6 +210,8 @@ async def claim_tasks(
     taken = {task["id"] for task in claimed["tasks"]}
     told = [one for one in heard["directives"] if one["kind"] != "cancel_task" or one["task_id"] not in taken]
     advice = {"advice": WAY_BACK} if claimed.get("reason") == "failed" else {}
+    if any(task["task_data"] is None for task in claimed["tasks"]):
+        advice = {"advice": NO_DATA}
     return claimed | {"directives": told} | advice
 
 

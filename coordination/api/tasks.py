@@ -244,7 +244,11 @@ class ClaimedTaskSerializer(serializers.Serializer):
 
     id = serializers.UUIDField()
     task_type = serializers.CharField()
-    task_data = ObjectField(bytes_most=TASK_DATA_BYTES_MAX, allow_null=True)
+    task_data = ObjectField(
+        bytes_most=TASK_DATA_BYTES_MAX,
+        allow_null=True,
+        help_text="Null where the database was away: read the task before working on it.",
+    )
     attempt = serializers.IntegerField()
     claim_token = serializers.IntegerField()
     claim_expires_at = serializers.DateTimeField()

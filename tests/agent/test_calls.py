@@ -343,6 +343,16 @@ def test_claimed_tasks_are_completed_and_failed_with_their_remembered_tokens(ser
     assert "no claim on task t1" in again.stderr
 
 
+def test_a_task_is_printed_with_its_data_or_not_at_all(server, agent):
+    server.works(task(1, task_data=None), task(2, task_data=None))
+    server.on("GET tasks/t1", task(1)).on("GET tasks/t2", problem(404, "not-found"))
+    agent.register()
+
+    assert agent("claim").stdout == 't1 work token=101 {"n": 1}\n'
+    assert agent("claim").stdout == ""
+    assert "no claim on task t2" in agent("complete", "t2").stderr
+
+
 def test_nothing_to_claim_has_its_own_exit_status(server, agent):
     server.works()
     agent.register()

@@ -10,6 +10,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import httpx2
 import pytest
@@ -17,6 +18,7 @@ from mcp import Client, StdioServerParameters
 from mcp.client.stdio import stdio_client
 from mcp.client.streamable_http import streamable_http_client
 
+from coordination.agent.mcp import claim_tasks
 from tests.agent.server import CLIENT
 from tests.api.live import Caller, Web, gauge, waiting
 from tests.cluster import clear, eventually, projected
@@ -180,6 +182,13 @@ def test_an_assistant_whose_session_failed_reads_the_way_back(site, name):
     assert "leave, and register_session" in stopped["advice"]
     assert [task["id"] for task in again["tasks"]] == [made["id"]]
     assert "advice" not in again
+
+
+async def test_an_assistant_is_told_not_to_begin_a_task_without_its_data(monkeypatch):
+    answers = [{"directives": []}, {"tasks": [{"id": "t1", "task_data": None}]}]
+    monkeypatch.setattr("coordination.agent.mcp._call", AsyncMock(side_effect=answers))
+
+    assert "get_task" in (await claim_tasks("ann", 7))["advice"]
 
 
 def test_who_finds_a_lock_taken_reads_who_has_it(site):

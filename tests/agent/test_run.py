@@ -59,6 +59,14 @@ def test_it_works_off_tasks_and_leaves(server, agent):
     assert server.heard("DELETE sessions/ann")[0].body == {"lease_token": 7}
 
 
+def test_a_task_that_came_without_its_data_waits_for_it(server, agent):
+    server.works(task(1, task_data=None)).on("GET tasks/t1", problem(503, "overloaded"), task(1))
+
+    agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
+
+    assert [request.body["result"] for request in server.heard("POST tasks/t1/complete")] == [{"n": 1}]
+
+
 def test_the_command_finds_its_task_in_the_environment(server, agent):
     server.works(task(1, lesson_id="L"))
     program = (
