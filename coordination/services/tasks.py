@@ -28,7 +28,7 @@ from coordination.machine.kinds import RejectionCode, TaskStatus
 from coordination.machine.outcomes import ClaimAnswer, CompletedAnswer, Grant, Rejected, TaskAnswer
 from coordination.models import DistributedTask, ProjectionState, TaskAttempt
 from coordination.offers import dependencies_of, depends_of, spec_of
-from coordination.selectors import projected_revision, wait_until_projected
+from coordination.selectors import applied_revision, projected_revision, wait_until_projected
 from coordination.services.cluster import OTHER_ROWS, has_other_rows
 from coordination.services.enqueueing import sessions_named
 from coordination.services.submitting import (
@@ -149,8 +149,12 @@ def update_task(
 
 
 def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
-    """Delete a pending or final task; the revision. Raises RejectedError `conflict` while it is claimed."""
+    """Delete a pending or final task; the revision.
+
+    Raises RejectedError `conflict` while it is claimed, or a task that would fail with it is not queued yet.
+    """
     task = _row_of(task_id)
+    _require_dependants_queued(task_id)
     command = commands.TaskDelete(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
@@ -169,6 +173,22 @@ def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
         # While its row is there a new task with its key would be taken for this one, and go with it.
         wait_until_projected(revision, timeout_s=2.0)
     return revision
+
+
+def _require_dependants_queued(task_id: uuid.UUID) -> None:
+    """The machine fails those it has. Another would lose the dependency with its row, and run as if that were done."""
+    unqueued = DistributedTask.objects.filter(
+        depends_on__in=DistributedTask.objects.filter(pk=task_id).exclude(status="completed"),
+        on_dependency_failure="fail",
+        status="pending",
+        enqueued_revision__isnull=True,
+    ).values_list("pk", flat=True)
+    if not unqueued.exists():
+        return
+    wait_until_projected(applied_revision(), timeout_s=2.0)  # it may have been queued a moment ago
+    if dependant := unqueued.first():
+        detail = f"task {dependant} depends on {task_id} and waits to be queued: delete that first, or wait"
+        raise RejectedError(RejectionCode.CONFLICT, detail, {"task_id": str(dependant)})
 
 
 def _delete_unknown(task_id: uuid.UUID) -> bool:

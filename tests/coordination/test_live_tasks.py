@@ -661,6 +661,20 @@ def test_a_row_the_machine_never_had_can_be_deleted():
     assert not DistributedTask.objects.filter(pk=waiting.pk).exists()
 
 
+def test_a_task_is_not_deleted_from_under_a_dependant_that_is_not_queued_yet():
+    """That lost its dependency, and ran. Here the machine refuses it, as it does while its queue is full."""
+    first = enqueued()
+    waiting = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type="x", max_retries=10_000)
+    waiting.depends_on.add(first.pk)
+
+    with pytest.raises(RejectedError, match="waits to be queued"):
+        services.delete_task(first.pk, by=CALLER)
+
+    services.delete_task(waiting.pk, by=CALLER)
+    queued = enqueued(depends_on=(first.pk,))
+    assert task_row(queued.pk, services.delete_task(first.pk, by=CALLER)).status == "failed"
+
+
 def test_a_task_waits_for_the_tasks_it_depends_on():
     session = registered()
     task_type = fresh("type")
