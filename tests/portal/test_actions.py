@@ -5,12 +5,12 @@ from datetime import timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
-from django.db.models import F
 from django.test import Client
 from django.urls import reverse
+from django.utils import timezone
 
 from usability import services
-from usability.models import Classroom, ClassroomTeacher, Intervention, TeacherDashboardAlert
+from usability.models import Classroom, ClassroomTeacher, Intervention
 
 pytestmark = pytest.mark.django_db
 HTMX = {"HX-Request": "true"}
@@ -385,11 +385,11 @@ def test_an_undo_that_is_sent_again_leaves_the_step_before(as_alice, classroom, 
     assert (state_of(alert), state_of(other), alert.snoozed_until) == ("helping", "helping", None)
 
 
-def test_an_undo_that_is_too_late_for_a_snooze_leaves_the_visit(as_alice, classroom, alert):
+def test_an_undo_that_is_too_late_for_a_snooze_leaves_the_visit(as_alice, classroom, alert, monkeypatch):
     tap(as_alice, classroom, alert, "on-my-way")
     undo = form_with(tap(as_alice, classroom, alert, "snooze").content.decode(), "Undo")
-    alert.steps.update(at=F("at") - timedelta(minutes=1))
-    TeacherDashboardAlert.objects.update(helping_at=F("helping_at") - timedelta(minutes=1))
+    later = timezone.now() + timedelta(minutes=1)
+    monkeypatch.setattr(timezone, "now", lambda: later)
 
     answer = as_alice.post(*undo, headers=HTMX)
 
@@ -397,8 +397,9 @@ def test_an_undo_that_is_too_late_for_a_snooze_leaves_the_visit(as_alice, classr
 
 
 def test_a_snooze_that_was_sent_twice_is_undone_at_once(as_alice, classroom, alert):
-    tap(as_alice, classroom, alert, "snooze")
-    undo = form_with(tap(as_alice, classroom, alert, "snooze").content.decode(), "Undo")
+    snooze = form_with(live(as_alice, classroom), "Snooze 10 min")
+    as_alice.post(*snooze, headers=HTMX)
+    undo = form_with(as_alice.post(*snooze, headers=HTMX).content.decode(), "Undo")
 
     as_alice.post(*undo, headers=HTMX)
 
@@ -413,3 +414,41 @@ def test_not_now_that_is_sent_again_is_done(as_alice, classroom, alert):
     answers = [as_alice.post(*not_now, headers=HTMX).status_code for _ in range(2)]
 
     assert (answers, state_of(alert)) == ([200, 200], "new")
+
+
+def test_help_that_is_sent_again_after_a_co_teachers_counts_once(as_alice, alice, bob, classroom, alert):
+    address, fields = form_with(live(as_alice, classroom), "Something else")
+    as_alice.post(address, fields, headers=HTMX)
+    services.helped(alert.pk, who=bob, category="hinted")
+
+    as_alice.post(address, fields, headers=HTMX)
+
+    assert [one.teacher for one in Intervention.objects.order_by("at")] == [alice, bob]
+
+
+def test_the_undo_of_a_tap_that_was_sent_again_leaves_an_earlier_visit(as_alice, classroom, alert, other):
+    tap(as_alice, classroom, other, "on-my-way")
+    other.refresh_from_db()
+    seen = f"{alert.seq}.{other.seq}"
+    toasts = [tap(as_alice, classroom, alert, "on-my-way", also=other.pk, seen=seen) for _ in range(2)]
+
+    as_alice.post(*form_with(toasts[1].content.decode(), "Undo"), headers=HTMX)
+
+    assert (state_of(alert), state_of(other)) == ("new", "helping")
+
+
+def test_not_now_that_comes_late_leaves_a_later_visit(as_alice, classroom, alert):
+    tap(as_alice, classroom, alert, "on-my-way")
+    not_now = form_with(live(as_alice, classroom), "Not now")
+    as_alice.post(*not_now, headers=HTMX)
+    tap(as_alice, classroom, alert, "on-my-way")
+
+    as_alice.post(*not_now, headers=HTMX)
+
+    assert state_of(alert) == "helping"
+
+
+def test_who_finds_it_done_by_a_co_teacher_is_offered_no_undo(as_alice, bob, classroom, alert):
+    services.dismiss_alert(alert.pk, who=bob)
+
+    assert "Undo" not in tap(as_alice, classroom, alert, "dismiss").content.decode()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from datetime import datetime
 
 from usability.kinds import AlertState
 from usability.selectors.shapes import Signal
@@ -32,6 +33,11 @@ class Card:
     def version(self) -> str:
         """What a page compares to know whether the card it shows is still this one."""
         return ".".join(str(one.seq) for one in (self.signal, *self.also))
+
+    @property
+    def set_out(self) -> list[datetime]:
+        """When somebody said *On my way*: that names the steps which *Not now* takes back."""
+        return [one.helping_since for one in (self.signal, *self.also) if one.helping_since]
 
     @property
     def rank(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Callable
 from dataclasses import astuple
 from datetime import datetime, timedelta
@@ -33,7 +34,7 @@ from gaia_site.sign_in import PasswordStep, SignInForm
 from usability import access, selectors, services
 from usability.errors import UsabilityError
 from usability.kinds import AlertState, AlertVerb
-from usability.models import InterventionKind, TeacherDashboardAlert
+from usability.models import AlertStep, InterventionKind
 from usability.portal import timeline, why
 from usability.portal.cards import Card, cards_of
 from usability.portal.context import THEME_COOKIE, THEMES
@@ -193,20 +194,11 @@ def _spoken(signal: Signal) -> str:
     return f"{who}: {signal.reason}."
 
 
-# What a verb does with an alert; the one that was helped about is told apart in `act`.
-STEPS = {
-    "on-my-way": services.on_my_way,
-    "helped": services.resolve_alert,
-    "dismiss": services.dismiss_alert,
-    "snooze": partial(services.snooze_alert, anew=False),
-    "undo": services.undo,
-}
-# The steps that a verb leaves. An undo names in `of` the verb it is for, so that it takes back no other.
-LEFT_BY = {
-    "on-my-way": (AlertVerb.ON_MY_WAY,),
-    "helped": (AlertVerb.HELPED, AlertVerb.RESOLVE),
-    "dismiss": (AlertVerb.DISMISS,),
-    "snooze": (AlertVerb.SNOOZE,),
+VERBS = {
+    "on-my-way": AlertVerb.ON_MY_WAY,
+    "helped": AlertVerb.HELPED,
+    "dismiss": AlertVerb.DISMISS,
+    "snooze": AlertVerb.SNOOZE,
 }
 SENTENCES = {
     "on-my-way": gettext_lazy("You are on your way to %(name)s"),
@@ -225,36 +217,39 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
 
     What came in since the card was drawn is not acted on: nobody has seen it. An alert may be of another of the
     teacher's classes: the pupil's page shows all there is. The answer is a toast with ten seconds to undo.
+    `seen` is the version of the card; an undo names in `of` the moments of the steps that it is for.
     """
-    if verb not in STEPS:
+    if verb not in SENTENCES:
         raise Http404(verb)
-    alert, *others = [
-        access.get_alert(request.user, one) for one in (alert_id, *request.POST.getlist("also"))
-    ]
-    if any(one.student_id != alert.student_id for one in others):
+    who, given = request.user, request.POST
+    alerts = [access.get_alert(who, one) for one in (alert_id, *given.getlist("also"))]
+    if any(one.student_id != alerts[0].student_id for one in alerts):
         raise Http404(str(alert_id))
-    signal = selectors.live_signal(alert_id, who=request.user)
-
-    def step(one: UUID) -> TeacherDashboardAlert:
-        if verb == "helped" and one == alert_id:  # one visit is one intervention, whatever else it was about
-            kind = request.POST.get("kind", InterventionKind.OTHER)
-            return services.helped(one, who=request.user, category=kind)
-        if verb == "undo":
-            return services.undo(one, who=request.user, of=LEFT_BY.get(request.POST.get("of", ""), ()))
-        return STEPS[verb](one, who=request.user)
-
-    changed, *also = services.step_with_each([alert, *others], step)
+    signal = selectors.live_signal(alert_id, who=who)
+    steps: list[AlertStep] = []
+    if verb == "undo":
+        of = [
+            _moment(one) or timezone.now() for one in given.getlist("of")
+        ]  # what is no moment names no step
+        services.step_with_each(alerts, partial(services.undo, who=who, of=of))
+    else:
+        shown = map(int, re.findall(r"[0-9]{1,18}", given.get("seen", "")))
+        seen = {one: next(shown, one.seq) for one in alerts}
+        kind = given.get("kind", InterventionKind.OTHER)
+        steps = services.take_tap(seen, VERBS[verb], who=who, category=kind)
     if not request.htmx:
         return redirect("portal:live", classroom_id)
-    is_second = verb == "on-my-way" and changed.helping_by != request.user
-    sentence = SECOND if is_second else SENTENCES[verb]
-    can_undo = verb != "undo" and not is_second
+    helper = None
+    if verb == "on-my-way" and not steps:
+        helpers = (access.get_alert(who, one.pk).helping_by for one in alerts)
+        helper = next((one for one in helpers if one not in (None, who)), None)
+    sentence = SECOND if helper else SENTENCES[verb]
     context = {
-        "sentence": sentence % {"name": _name_on_toast(signal), "helper": name_of(changed.helping_by)},
+        "sentence": sentence % {"name": _name_on_toast(signal), "helper": name_of(helper)},
         "about": Card(signal).key,
-        "undo": reverse("portal:act", args=[classroom_id, changed.pk, "undo"]) if can_undo else "",
-        "of": verb,
-        "also": [one.pk for one in also],
+        "undo": steps and reverse("portal:act", args=[classroom_id, steps[0].alert_id, "undo"]),
+        "of": [one.at for one in steps],
+        "also": [one.alert_id for one in steps[1:]],
     }
     return render(request, "portal/_toast.html", context)
 

@@ -17,6 +17,7 @@ from usability.services.alerts import (
     resolve_alert,
     snooze_alert,
     step_with_each,
+    take_tap,
     undo,
 )
 from usability.services.class_settings import (
@@ -68,5 +69,6 @@ __all__ = [
     "snooze_alert",
     "step_with_each",
     "take_snapshot",
+    "take_tap",
     "undo",
 ]

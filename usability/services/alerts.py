@@ -9,7 +9,8 @@ from __future__ import annotations
 import datetime as dt
 import re
 import uuid
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import transaction
 from django.db.models import F, Q
@@ -33,7 +34,9 @@ from usability.services.numbering import take_seq
 from usability.services.routing import classroom_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Mapping
+
+_T = TypeVar("_T")
 
 UNDO_WITHIN = dt.timedelta(seconds=10)
 # A tap travels and a clock ticks: the button shows ten seconds, the server grants this much more.
@@ -182,12 +185,9 @@ def resolve_alert(
 
 
 def snooze_alert(
-    alert_id: Any, *, who: Any, minutes: float = 10, anew: bool = True, now: dt.datetime | None = None
+    alert_id: Any, *, who: Any, minutes: float = 10, now: dt.datetime | None = None
 ) -> TeacherDashboardAlert:
-    """Nothing about this pupil interrupts for so many minutes; help requests do. The alert stays open.
-
-    Without `anew` a snooze of this person's that still runs stays as it is: the tap was sent twice.
-    """
+    """Nothing about this pupil interrupts for so many minutes; help requests do. The alert stays open."""
     if not 0 < minutes <= SNOOZE_LIMIT_MINUTES:
         raise Invalid("minutes", f"more than 0 and at most {SNOOZE_LIMIT_MINUTES}, not {minutes}")
 
@@ -196,10 +196,7 @@ def snooze_alert(
         alert.snoozed_until, alert.snoozed_by = until, person(who)
         _snooze_pupil(alert, until)
 
-    def still_runs(alert: TeacherDashboardAlert, at: dt.datetime) -> bool:
-        return alert.is_open and alert.snoozed_by == person(who) and (alert.snoozed_until or at) > at
-
-    return _step(alert_id, AlertVerb.SNOOZE, change, who=who, now=now, is_done=None if anew else still_runs)
+    return _step(alert_id, AlertVerb.SNOOZE, change, who=who, now=now)
 
 
 def record_intervention(
@@ -222,12 +219,12 @@ def record_intervention(
 
 
 def undo(
-    alert_id: Any, *, who: Any, of: Collection[AlertVerb] = (), now: dt.datetime | None = None
+    alert_id: Any, *, who: Any, of: Collection[dt.datetime] = (), now: dt.datetime | None = None
 ) -> TeacherDashboardAlert:
     """Takes back this person's last step with the alert, within ten seconds of it.
 
     Else their "On my way", also after the signal has ended: plans change. Not once a person has closed the alert, or
-    they have noted their help. With `of` only a step of these verbs, and nothing where their last such is undone
+    they have noted their help. With `of` only their step of one of these moments, and nothing where that is undone
     already: that is safe to repeat.
     Raises `Conflict` where there is no step, where it is too late, or where somebody else has acted since.
     """
@@ -238,14 +235,14 @@ def undo(
         alert = _locked(found.pk)
         steps = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id")
         step, me = steps.first(), getattr(person(who), "pk", None)
-        meant = alert.steps.filter(actor=me, verb__in=of).order_by("-at", "-id").first()
+        meant = alert.steps.filter(actor=me, at__in=of).order_by("-at", "-id").first()
         if meant is not None and meant.undone_at is not None:
             return alert
         is_mine = step is not None and step.actor_id == me and (not of or step == meant)
         is_visit = is_mine and step.verb == AlertVerb.ON_MY_WAY
         is_still_going = is_visit and alert.closed_by_id is None and not _is_noted(step)
         set_out = steps.filter(verb=AlertVerb.ON_MY_WAY, actor=me, at=alert.helping_at).last()
-        may_call_off = set_out is not None and (not of or AlertVerb.ON_MY_WAY in of)
+        may_call_off = set_out is not None and (not of or set_out == meant)
         if is_still_going or (is_mine and now - step.at <= UNDO_WITHIN + UNDO_GRACE):
             _put_back(alert, step, seq)
         elif may_call_off and alert.closed_by_id is None and not _is_noted(set_out):
@@ -263,28 +260,56 @@ def undo(
     return alert
 
 
-def step_with_each(
-    alerts: Iterable[TeacherDashboardAlert], step: Callable[[uuid.UUID], TeacherDashboardAlert]
-) -> list[TeacherDashboardAlert]:
-    """One tap about several alerts: the step with each, in one transaction; answers those that it changed.
+_STEPS = {
+    AlertVerb.ON_MY_WAY: on_my_way,
+    AlertVerb.DISMISS: dismiss_alert,
+    AlertVerb.SNOOZE: snooze_alert,
+    AlertVerb.RESOLVE: resolve_alert,
+}
+
+
+def take_tap(
+    seen: Mapping[TeacherDashboardAlert, int], verb: AlertVerb, *, who: Any, category: str
+) -> list[AlertStep]:
+    """A tap on a card, whose alerts come with the `seq` that it showed; answers the steps which the tap has left.
+
+    Where this person has taken that step since the card was drawn, the tap is one that was sent again: whatever has
+    happened in between, it takes none and answers the same.
+    """
+    first = next(iter(seen))
+
+    def step(alert_id: uuid.UUID) -> AlertStep | None:
+        # One visit is one intervention, whatever else it was about.
+        own = AlertVerb.RESOLVE if verb == AlertVerb.HELPED and alert_id != first.pk else verb
+        left = AlertStep.objects.filter(
+            alert=alert_id, actor=person(who), verb=own, undone_at=None, before__seq__gte=seqs[alert_id]
+        )
+        if not left.exists():
+            take = partial(helped, category=category) if own == AlertVerb.HELPED else _STEPS[own]
+            take(alert_id, who=who)
+        return left.first()
+
+    seqs = {alert.pk: seq for alert, seq in seen.items()}
+    return [one for one in step_with_each(seen, step) if one is not None]
+
+
+def step_with_each(alerts: Iterable[TeacherDashboardAlert], step: Callable[[uuid.UUID], _T]) -> list[_T]:
+    """The step with each, in one transaction and with no other step between; answers what it answered.
 
     One that refuses, because it closed meanwhile or has nothing to undo, does not hold up the others; raises its
-    `Conflict` where all refuse. A tap that was sent twice changes none, and answers all.
+    `Conflict` where all refuse.
     """
-    taken = []
-    refusals = []
-    alerts = sorted(alerts, key=lambda one: one.classroom_id)  # two taps lock in one order
+    taken, refusals, alerts = [], [], list(alerts)
     with transaction.atomic():
-        if len(alerts) > 1:
-            _lock_events_of(alerts)
+        _lock_events_of(alerts)
         for alert in alerts:
             try:
-                taken.append((alert.seq, step(alert.pk)))
+                taken.append(step(alert.pk))
             except Conflict as refusal:
                 refusals.append(refusal)
     if not taken:
         raise refusals[0]
-    return [after for seq, after in taken if after.seq != seq] or [after for _seq, after in taken]
+    return taken
 
 
 def _lock_events_of(alerts: list[TeacherDashboardAlert]) -> None:
@@ -351,7 +376,6 @@ def _step(
     note: str = "",
     now: dt.datetime | None = None,
     closed: bool = False,
-    is_done: Callable[[TeacherDashboardAlert, dt.datetime], bool] | None = None,
     intervention: dict[str, str] | None = None,
 ) -> TeacherDashboardAlert:
     """Apply `change` to the alert, remember it, number it, push it.
@@ -365,13 +389,13 @@ def _step(
     with transaction.atomic():
         seq = take_seq(found.classroom_id)
         alert = _locked(found.pk)
-        if _is_repeat(alert, verb, who, note) or (is_done and is_done(alert, now)):
+        if _is_repeat(alert, verb, who, note):
             return alert
         if not alert.is_open and not closed:
             raise Conflict(
                 f"The alert is {alert.state} since {timezone.localtime(alert.closed_at):%H:%M %Z}."
             )
-        before = {name: _plain(getattr(alert, name)) for name in _RESTORED}
+        before = {name: _plain(getattr(alert, name)) for name in (*_RESTORED, "seq")}
         change(alert, now)
         alert.seq = seq
         alert.save()
