@@ -409,3 +409,13 @@ def test_undo_opens_no_alert_whose_episode_ended_meanwhile(alice, raised, now):
     services.undo(alert.pk, who=alice, now=now + 2 * SECOND)
 
     assert (stored(alert).state, stored(alert).closed_at) == ("resolved", now + SECOND)
+
+
+def test_undoing_a_snooze_leaves_the_pupil_that_of_another_alert(alice, bob, raised, now):
+    first, second = raised(), raised()
+    services.snooze_alert(first.pk, who=bob, now=now)
+    services.snooze_alert(second.pk, who=alice, now=now + SECOND)
+
+    services.undo(second.pk, who=alice, now=now + 2 * SECOND)
+
+    assert Enrollment.objects.get(student_id="p1").snoozed_until == now + dt.timedelta(minutes=10)

@@ -466,7 +466,14 @@ def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
     alert.seq = seq
     alert.save()
     if step.verb == AlertVerb.SNOOZE:
-        _snooze_pupil(alert, alert.snoozed_until)
+        # The pupil may rest because of another alert, whose card was snoozed before.
+        others = AlertStep.objects.filter(
+            alert__classroom=alert.classroom_id,
+            alert__student=alert.student_id,
+            verb=step.verb,
+            undone_at=None,
+        ).exclude(pk=step.pk)
+        _snooze_pupil(alert, others.order_by("at").values_list("alert__snoozed_until", flat=True).last())
     if "intervention" in step.before:
         Intervention.objects.filter(pk=uuid.UUID(step.before["intervention"]), alert=alert).delete()
 
