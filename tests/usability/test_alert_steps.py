@@ -419,3 +419,14 @@ def test_undoing_a_snooze_leaves_the_pupil_that_of_another_alert(alice, bob, rai
     services.undo(second.pk, who=alice, now=now + 2 * SECOND)
 
     assert Enrollment.objects.get(student_id="p1").snoozed_until == now + dt.timedelta(minutes=10)
+
+
+def test_undo_does_not_close_an_alert_that_has_come_back(alice, bob, raised, now):
+    alert = raised()
+    services.helped(alert.pk, who=alice, category="hinted", now=now)
+    services.helped(alert.pk, who=bob, category="hinted", now=now + SECOND)
+    TeacherDashboardAlert.objects.update(state="new", closed_at=None, closed_by=None)  # the pupil asks again
+
+    services.undo(alert.pk, who=bob, now=now + 2 * SECOND)
+
+    assert (stored(alert).state, Intervention.objects.get().teacher) == ("new", alice)

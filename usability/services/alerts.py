@@ -454,10 +454,14 @@ def _snooze_pupil(alert: TeacherDashboardAlert, until: dt.datetime | None) -> No
 
 
 def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
-    """The alert as it was before the step; what evidence closed since stays closed."""
-    was_closed_since = not alert.is_open and step.verb not in CLOSING
+    """The alert as it was before the step; what evidence closed since stays closed, what came back waits."""
+    kept: Collection[str] = ()
+    if alert.state == AlertState.NEW:
+        kept = {*_HOW_IT_ENDED, "helping_at", "helping_by_id"}
+    elif not alert.is_open and step.verb not in CLOSING:
+        kept = _HOW_IT_ENDED
     for name in _RESTORED:
-        if not (was_closed_since and name in _HOW_IT_ENDED):
+        if name not in kept:
             setattr(alert, name, _parsed(name, step.before[name]))
     ended_at = alert.event.ended_at if alert.event is not None else None
     if alert.is_open and ended_at is not None and ended_at >= step.at:
