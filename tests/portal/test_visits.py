@@ -2,6 +2,7 @@
 
 import datetime as dt
 import re
+from html import unescape
 
 import pytest
 from django.test import Client
@@ -157,12 +158,12 @@ def test_help_without_a_signal_moves_the_pupil_down_the_list_until_it_is_undone(
     services.helped(raised(classroom, "s-1").pk, who=alice, category="hinted")
     assert listed() == ["s-2", "s-0", "s-1"]
 
-    toast = helps(as_alice, classroom, "s-0").content.decode()
+    toast = helps(as_alice, classroom, "s-0")
 
-    assert "Noted: you helped Bartek W." in toast
+    assert "Noted: you helped Bartek W." in toast.content.decode()
     assert listed() == ["s-2", "s-1", "s-0"]
     assert Intervention.objects.count() == TeacherDashboardAlert.objects.count() == 2
-    undone = as_alice.post(re.search(r'hx-post="([^"]+)"', toast)[1], headers=HTMX)
+    undone = as_alice.post(undo_of(toast), headers=HTMX)
     assert "Undone: Bartek W." in undone.content.decode()
     assert Enrollment.objects.get(student="s-0").helped_at == before
 
@@ -173,3 +174,22 @@ def test_help_is_noted_for_ones_own_pupils_alone(as_alice, as_charlie, classroom
     assert helps(as_charlie, classroom, "s-0").status_code == 404
     assert helps(as_alice, classroom, "s-1").status_code == 404
     assert not Enrollment.objects.exclude(helped_at=None).exists()
+
+
+def undo_of(toast):
+    return unescape(re.search(r'hx-post="([^"]+)"', toast.content.decode())[1])
+
+
+def test_an_undo_leaves_the_help_that_a_co_teacher_has_noted_since(as_alice, bob, classroom):
+    undo = undo_of(helps(as_alice, classroom, "s-0"))
+    services.note_help(classroom.pk, "s-0", who=bob, at=(then := timezone.now()))
+
+    assert as_alice.post(undo, headers=HTMX).status_code == 409
+    assert Enrollment.objects.get(student="s-0").helped_at == then
+
+
+def test_the_undo_of_help_without_a_signal_may_be_sent_again(as_alice, classroom):
+    undo = undo_of(helps(as_alice, classroom, "s-0"))
+
+    assert [as_alice.post(undo, headers=HTMX).status_code for _ in range(2)] == [200, 200]
+    assert Enrollment.objects.get(student="s-0").helped_at is None

@@ -257,17 +257,20 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
 @require_POST
 @teacher_page
 def helped(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpResponse:
-    """Help for a pupil who has no card. The toast's undo brings in `back_to` what was noted before."""
+    """Help for a pupil who has no card. The toast's undo brings in `back_to` what was noted before `of`."""
     now, back_to = timezone.now(), request.GET.get("back_to")
     at = now if back_to is None else _moment(back_to)
-    before = services.note_help(classroom_id, student_id, who=request.user, at=at and min(at, now))
+    of = _moment(request.GET.get("of", ""))
+    before = services.note_help(
+        classroom_id, student_id, who=request.user, at=at and min(at, now), instead_of=of
+    )
     if not request.htmx:
         return redirect("portal:live", classroom_id)
     name = roster_of(classroom_id)[student_id].short_name
     context = {"about": student_id, "sentence": SENTENCES["undo"] % {"name": name}}
     if back_to is None:
         context["sentence"] = SENTENCES["helped"] % {"name": name}
-        context["undo"] = f"{request.path}?{urlencode({'back_to': before or ''})}"
+        context["undo"] = f"{request.path}?{urlencode({'back_to': before or '', 'of': now})}"
     return render(request, "portal/_toast.html", context)
 
 

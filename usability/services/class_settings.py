@@ -84,16 +84,28 @@ def end_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
     return _set(classroom_id, who, lesson_ends_at=now) if classroom.lesson_until(now) else classroom
 
 
-def note_help(classroom_id: Any, student_id: str, *, who: Any, at: dt.datetime | None) -> dt.datetime | None:
+def note_help(
+    classroom_id: Any,
+    student_id: str,
+    *,
+    who: Any,
+    at: dt.datetime | None,
+    instead_of: dt.datetime | None = None,
+) -> dt.datetime | None:
     """When the pupil was last helped without a signal; answers what was noted before, which undoes it.
 
-    It is no intervention: without an episode there is nothing to measure or to compare with. Raises `NotFound`.
+    It is no intervention: without an episode there is nothing to measure or to compare with. Raises `NotFound`, and
+    `Conflict` where an undo finds another note than the one it is `instead_of`.
     """
     classroom = get_classroom(who, classroom_id)
     place = Enrollment.objects.current().filter(classroom=classroom, student_id=student_id)
-    before = list(place.values_list("helped_at", flat=True))
-    if not place.update(helped_at=at):
-        raise NotFound
+    with transaction.atomic():
+        before = list(place.select_for_update(of=["self"], no_key=True).values_list("helped_at", flat=True))
+        if not before:
+            raise NotFound
+        if instead_of is not None and before[0] not in (instead_of, at):
+            raise Conflict("Help was noted again since; that stays.")
+        place.update(helped_at=at)
     return before[0]
 
 
