@@ -350,6 +350,21 @@ def test_a_corrected_form_does_not_overwrite_a_co_teacher_either(as_alice, class
     assert save(as_alice, classroom, version=version_on(corrected)).status_code == 302
 
 
+@pytest.mark.parametrize(("is_activated", "status"), [(True, 409), (False, 302)])
+def test_a_draft_is_in_the_way_of_a_save_once_it_holds(as_alice, bob, classroom, is_activated, status):
+    draft = save_version(who=None, classroom=classroom, state="draft", changes={"alert_burst": 9})
+    version = page_of(as_alice, classroom, "settings").context["form"].initial["version"]
+    if is_activated:
+        services.profiles.set_state(draft.pk, "active", who=bob)
+    else:
+        save_version(who=bob, classroom=classroom, state="draft", changes={})
+
+    answer = save(as_alice, classroom, version=version)
+
+    assert answer.status_code == status
+    assert ("Bob has changed these settings" in answer.content.decode()) == is_activated
+
+
 def test_what_a_co_teacher_changed_meanwhile_is_not_overwritten(as_alice, classroom, bob):
     services.profiles.save_version(who=bob, classroom=classroom, changes={"alerts_per_10_min": 3})
 
@@ -410,7 +425,7 @@ def test_a_version_is_told_against_what_held_and_not_against_a_trial(as_alice, b
             who=bob, classroom=classroom, state=state, changes={"alert_burst": burst}
         )
 
-    save(as_alice, classroom, version="3", preset="earlier")
+    save(as_alice, classroom, version="1", preset="earlier")
 
     assert told(as_alice, classroom)[0] == ["Signals: Earlier"]
 

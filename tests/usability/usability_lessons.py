@@ -87,11 +87,12 @@ class Clock:
 def settle(classroom_id: Any, who: Any, **chosen: Any) -> None:
     """Save the settings page as it opens for a new class, with these changes."""
     page = {"alerts": 1, "per_minutes": 10, "burst": 3, "preset": None, "off": frozenset(), "quiet_hours": ()}
+    active = DetectorProfile.objects.filter(classroom=classroom_id, app_name="", state="active").first()
     services.save_settings(
         classroom_id,
         who=who,
         wanted=services.Wanted(**page | chosen),
-        known_version=DetectorProfile.objects.filter(classroom=classroom_id).count(),
+        known_version=active.version if active else 0,
         offered=chosen.get("off", ()),
     )
 

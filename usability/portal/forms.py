@@ -113,7 +113,7 @@ def initial_of(settings: ClassSettings) -> dict[str, Any]:
         "alerts": f"{settings.alerts_per_10_min:g}",
         "per_minutes": 10,
         "burst": settings.alert_burst,
-        "version": settings.version,
+        "version": settings.active_version,
         "preset": settings.preset,
         "detectors": [name for name in OFFERED if name not in settings.off],
         "quiet": first is not None,

@@ -43,12 +43,10 @@ class Version:
 class ClassSettings:
     """What holds in a class. `active_version` 0: nothing of its own; what holds for every class does.
 
-    `version` is its newest, which may be a draft.
     `preset` is "custom" where an admin has set episodes as no preset does. `off` are the detectors turned off.
     """
 
     classroom: Classroom
-    version: int
     active_version: int
     preset: str
     off: frozenset[str]
@@ -71,7 +69,6 @@ def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
     row = active_profiles([classroom]).get(classroom.pk) or DetectorProfile()
     return ClassSettings(
         classroom=classroom,
-        version=own[0].version if own else 0,
         active_version=row.version if row.classroom_id else 0,
         preset=preset_of(row.parameters),
         off=frozenset(

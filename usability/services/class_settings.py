@@ -170,7 +170,7 @@ def save_settings(
     """One new version with all of it; None where it is what holds already.
 
     `offered` are the detectors the page could turn off; the others stay as they are. Raises `Conflict` where the
-    newest version is not the one the page was made from: somebody else has changed it meanwhile.
+    class's active version (0: none) is not the one the page was made from: somebody has changed it meanwhile.
     """
     changes = {
         **_budget_changes(wanted.alerts, wanted.per_minutes, wanted.burst),
@@ -185,9 +185,9 @@ def save_settings(
         changes["parameters"] = _parameters(base.parameters, wanted, offered)
         if base.pk and all(getattr(base, name) == value for name, value in changes.items()):
             return None  # whatever the version: a save that is sent again has made the newest itself
-        own = DetectorProfile.objects.filter(classroom=classroom, app_name="").order_by("-version").first()
+        own = base if base.classroom_id else None
         if (own.version if own else 0) != known_version:
-            name = name_of(own.created_by if own else None) or "Somebody"
+            name = name_of(own.state_by if own else None) or "Somebody"
             raise Conflict(f"{name} has changed these settings meanwhile. Look at them and save again.")
         return save_version(who=who, classroom=classroom, changes=changes)
 
