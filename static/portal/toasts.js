@@ -1,5 +1,5 @@
 // What was done, and what was refused, at the foot of a page: for ten seconds, longer under a pointer
-// or with the focus in it.
+// or with the focus in it, and while its undo is on the way.
 "use strict";
 
 const TOAST_MS = 10000;
@@ -9,22 +9,22 @@ const HELD = matchMedia("(hover: hover)").matches ? ":hover, :focus-within" : ":
 
 const toasts = document.getElementById("toasts");
 
-// Where the answer would go, not where the tap was: that card may have been drawn anew since.
-document.body.addEventListener("htmx:beforeSwap", (event) => { if (event.detail.isError) refused(event); });
-document.body.addEventListener("htmx:sendError", refused);
-document.body.addEventListener("htmx:timeout", () => say(toasts.dataset.unanswered));
-
-function refused({ detail }) {
-  if (detail.requestConfig.verb === "get") return; // only a picture is missing: the tap before it was taken
-  // Without the server's own word nobody knows: the step may be taken and only its answer lost.
-  say(detail.xhr.getResponseHeader("X-Toast") || toasts.dataset.unanswered);
-}
+// The request itself is asked: its card may be gone by the time it ends, and then htmx's events reach nobody.
+document.body.addEventListener("htmx:beforeSend", ({ detail: { xhr, requestConfig: { verb, path } } }) => {
+  if (verb === "get") return; // only a picture would be missing: the tap before it was taken
+  for (const toast of [...toasts.children]) if (toast.dataset.failed === path) toast.remove(); // it is tried again
+  xhr.addEventListener("loadend", () => {
+    if (xhr.status === 200 || xhr.getResponseHeader("HX-Refresh")) return;
+    // Without the server's own word nobody knows: the step may be taken and only its answer lost.
+    say(xhr.getResponseHeader("X-Toast") || toasts.dataset.unanswered).dataset.failed = path;
+  });
+});
 
 function say(text) {
   const toast = document.createElement("div");
   toast.className = "toast";
   toast.append(Object.assign(document.createElement("span"), { textContent: text }));
-  toasts.append(toast);
+  return toasts.appendChild(toast);
 }
 
 new MutationObserver((records) => {
@@ -37,15 +37,16 @@ new MutationObserver((records) => {
 }).observe(toasts, { childList: true });
 
 // An undo takes the last step back: an older step with the same pupil has none to offer any more.
-function replaceOlder(toast) {
-  const { about } = toast.dataset;
-  for (const other of [...toasts.children]) if (about && other !== toast && other.dataset.about === about) other.remove();
+// Older by the server's clock, for answers overtake each other.
+function replaceOlder({ dataset: { about } }) {
+  const same = [...toasts.children].filter((one) => about && one.dataset.about === about);
+  for (const older of same.sort((one, other) => one.dataset.at - other.dataset.at).slice(0, -1)) older.remove();
 }
 
 function expire(toast) {
   let left = TOAST_MS;
   const clock = setInterval(() => {
-    if (toast.matches(HELD)) return;
+    if (toast.matches(HELD) || toast.querySelector(".htmx-request")) return;
     left -= STEP_MS;
     if (left > 0) return;
     clearInterval(clock);

@@ -14,6 +14,7 @@ from playwright.sync_api import Browser, Locator, Page, Route, WebSocketRoute, e
 
 from tests.browser.conftest import Demo, signed_in
 from tests.browser.pages import click_in_time
+from tests.cluster import eventually
 
 SECONDS = 1000
 IS_CUT = "(one) => one.scrollWidth > one.clientWidth || one.scrollHeight > one.clientHeight"
@@ -757,6 +758,69 @@ def test_a_tap_whose_answer_is_lost_may_have_been_taken(page_of_pupil: Page, sta
     page.get_by_role("button", name="On my way").click()
 
     expect(page.locator("#toasts")).to_contain_text("has not answered")
+
+
+def test_a_tap_is_no_longer_called_unanswered_once_it_is_tried_again(page_of_pupil: Page) -> None:
+    page, said = page_of_pupil, page_of_pupil.locator("#toasts .toast")
+    page.route("**/on-my-way/", lambda tap: tap.abort(), times=1)
+    page.route("**/fragment/**", held_back)
+    page.get_by_role("button", name="On my way").click()
+    expect(said).to_contain_text("has not answered")
+
+    page.get_by_role("button", name="On my way").click()
+
+    expect(said.last).to_contain_text("You are on your way")
+    assert said.count() == 1
+
+
+def on_its_way(button: Locator, address: str) -> Route:
+    """The request of a tap on the button, which the network keeps for as long as the test likes."""
+    page, kept = button.page, []
+    page.evaluate("htmx.config.timeout = 0")
+    page.route(address, lambda request: kept.append(request))  # noqa: PLW0108  Playwright marks its handlers
+    button.dispatch_event("click")  # without the focus, as after a tap in Safari on a tablet
+    eventually(lambda: page.evaluate("true") and kept, 15, what=address)
+    return kept[0]
+
+
+def test_a_lost_tap_is_told_though_its_card_has_gone(teacher: Page, demo: Demo) -> None:
+    page, pupil = opened(teacher, demo), demo.student_ids[0]
+    card = card_of(page, asking(page, demo, pupil))
+    tap = on_its_way(card.locator("[name=kind]").first, "**/helped/")
+    demo.answers(pupil, [1, 1, 1])
+    expect(page.locator("#signals")).not_to_contain_text("Asked for help")
+
+    tap.abort()
+
+    expect(page.locator("#toasts")).to_contain_text("has not answered")
+
+
+def test_a_toast_waits_for_the_answer_to_its_undo(page_of_pupil: Page) -> None:
+    page = page_of_pupil
+    page.clock.install()
+    page.get_by_role("button", name="On my way").click()
+    undo = on_its_way(page.locator("#toasts").get_by_role("button", name="Undo"), "**/undo/")
+
+    page.clock.run_for(11_000)
+    undo.continue_()
+
+    expect(page.locator("#toasts")).to_contain_text("Undone")
+
+
+def test_an_answer_that_was_overtaken_leaves_the_toast_of_the_later_step(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    tap = on_its_way(card.get_by_role("button", name="On my way"), "**/on-my-way/")
+    answer = tap.fetch()
+    expect(card).to_contain_text("On the way")
+    card.locator("[name=kind]").first.dispatch_event("click")
+    page.locator(".toast").hover()  # it stays
+    page.evaluate("toasts.addEventListener('told', () => { window.isTold = true; })")
+
+    tap.fulfill(response=answer)
+
+    page.wait_for_function("() => window.isTold")
+    expect(page.locator(".toast")).to_have_text([re.compile("you helped")])
 
 
 def test_without_scripts_it_says_how_old_it_is_and_loads_anew(chromium: Browser, demo: Demo) -> None:
