@@ -228,9 +228,8 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
     signal = selectors.live_signal(alert_id, who=who)
     steps: list[AlertStep] = []
     if verb == "undo":
-        of = [
-            _moment(one) or timezone.now() for one in given.getlist("of")
-        ]  # what is no moment names no step
+        # What is no moment names no step.
+        of = [_moment(one) or timezone.now() for one in given.getlist("of")]
         services.step_with_each(alerts, partial(services.undo, who=who, of=of))
     else:
         shown = map(int, re.findall(r"[0-9]{1,18}", given.get("seen", "")))
