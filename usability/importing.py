@@ -8,7 +8,7 @@ left out, so an import that broke off is finished by the same import again.
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from itertools import compress, groupby
 
 import msgspec
@@ -26,8 +26,9 @@ from usability.replay import Timed, rfc3339
 ROWS_A_COMMIT = 20_000
 REFUSALS_KEPT = 5
 
+# A recording is read to the nearest millisecond; a row that came by the API may have microseconds.
 _STORED = """
-SELECT student_id, app_name, metric_type, metric_value, (extract(epoch FROM timestamp) * 1000000)::bigint
+SELECT student_id, app_name, metric_type, metric_value, (extract(epoch FROM timestamp) * 1000)::bigint * 1000
 FROM usability_metrics WHERE student_id = ANY(%s) AND timestamp >= %s AND timestamp < %s
 """
 
@@ -97,7 +98,7 @@ def _commits(timed: Iterable[Timed], rules: Rules) -> Iterator[list[_Batch]]:
 def _stored_of(batches: list[_Batch], since: datetime, until: datetime) -> Counter[tuple]:
     student_ids = {metric.student_id for _, decoded in batches for metric in decoded.metrics}
     with connection.cursor() as cursor:
-        cursor.execute(_STORED, [sorted(student_ids), since, until])
+        cursor.execute(_STORED, [sorted(student_ids), since - timedelta(milliseconds=1), until])
         return Counter(cursor.fetchall())
 
 

@@ -146,7 +146,7 @@ def _recorded_ms(metric: Metric) -> int:
         raise RecordingError(f"expected a metric with a timestamp, found {metric}") from error
     if moment.tzinfo is None:
         raise RecordingError(f"expected a timestamp with its offset from UTC, found {metric['timestamp']}")
-    return round(moment.timestamp() * 1000)
+    return (round(moment.timestamp() * 1e6) + 500) // 1000  # halves go up, as those of rows do for an import
 
 
 def _from_sequences(

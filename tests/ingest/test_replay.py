@@ -27,6 +27,8 @@ from usability.detection import classroom
 from usability.detection.classroom import EpisodeOpened
 from usability.detection.kinds import SignalFamily
 from usability.importing import import_metrics
+from usability.ingest import direct
+from usability.ingest.decode import Rules, judge_values
 from usability.ingest.endpoint import Ingest
 from usability.ingest.stream import observation_of
 from usability.models import Classroom, ClassroomTeacher, Enrollment, School, Student, UsabilityMetric
@@ -347,6 +349,28 @@ def test_a_stored_row_stands_for_one_metric_that_is_like_it(other):
         [click, click | other],
         [click | other, click],
     )
+
+
+def store_as_sent(*metrics: dict[str, Any]) -> None:
+    now = timezone.now()
+    direct.store(judge_values(list(metrics), received_at=now, rules=Rules()), received_at=now)
+
+
+@pytest.mark.usefixtures("stored")
+@pytest.mark.parametrize("microsecond", [123_456, 500, 1_500, 999_700])
+def test_what_an_app_has_sent_to_the_microsecond_is_not_imported_again(
+    tmp_path: Path, microsecond: int
+) -> None:
+    at = timezone.now().replace(microsecond=microsecond) - dt.timedelta(hours=1)
+    click = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 1}
+    click["timestamp"] = at.isoformat()
+    store_as_sent(click)
+    path = tmp_path / "sent.ndjson"
+    path.write_text(json.dumps(click))
+
+    call_command("replay_metrics", path, "--import", stdout=StringIO())
+
+    assert UsabilityMetric.objects.count() == 1
 
 
 # The command
