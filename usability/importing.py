@@ -28,8 +28,9 @@ REFUSALS_KEPT = 5
 
 # A recording is read to the nearest millisecond; a row that came by the API may have microseconds.
 _STORED = """
-SELECT student_id, app_name, metric_type, metric_value, (extract(epoch FROM timestamp) * 1000)::bigint * 1000
-FROM usability_metrics WHERE student_id = ANY(%s) AND timestamp >= %s AND timestamp < %s
+SELECT student_id, app_name, metric_type, metric_value, at_us
+FROM usability_metrics, LATERAL (SELECT (extract(epoch FROM timestamp) * 1000)::bigint * 1000 AS at_us) AS rounded
+WHERE student_id = ANY(%s) AND timestamp >= %s AND timestamp < %s AND at_us = ANY(%s::bigint[])
 """
 
 _Batch = tuple[int, Decoded]
@@ -96,9 +97,13 @@ def _commits(timed: Iterable[Timed], rules: Rules) -> Iterator[list[_Batch]]:
 
 
 def _stored_of(batches: list[_Batch], since: datetime, until: datetime) -> Counter[tuple]:
+    """Rows of these moments alone: a thin file spans months in one commit, and all between may be millions."""
     student_ids = {metric.student_id for _, decoded in batches for metric in decoded.metrics}
+    moments = {at_us for _, decoded in batches for at_us in decoded.at_us}
     with connection.cursor() as cursor:
-        cursor.execute(_STORED, [sorted(student_ids), since - timedelta(milliseconds=1), until])
+        cursor.execute(
+            _STORED, [sorted(student_ids), since - timedelta(milliseconds=1), until, list(moments)]
+        )
         return Counter(cursor.fetchall())
 
 

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 from asgiref.sync import sync_to_async
 from django.core.management import CommandError, call_command
+from django.db import connection
 from django.utils import timezone
 
 from tests.detection.test_evaluation import SHARED, plain_groups
@@ -371,6 +372,26 @@ def test_what_an_app_has_sent_to_the_microsecond_is_not_imported_again(
     call_command("replay_metrics", path, "--import", stdout=StringIO())
 
     assert UsabilityMetric.objects.count() == 1
+
+
+@pytest.mark.usefixtures("stored")
+def test_an_import_does_not_fetch_all_that_its_pupils_did_between_its_metrics():
+    """A few answers over a term took the memory of every key that was pressed in it."""
+    click = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 1}
+    timed = [(T0 + 1000 * second, click) for second in range(50)]
+    list(import_metrics(timed))
+    fetched = []
+
+    def count(execute, sql, params, many, context):
+        execute(sql, params, many, context)
+        if "metric_value" in sql:
+            fetched.append(context["cursor"].rowcount)
+
+    with connection.execute_wrapper(count):
+        *_, imported = import_metrics([timed[0], timed[-1]])
+
+    assert imported.known == 2
+    assert fetched == [2]
 
 
 # The command
