@@ -285,3 +285,7 @@ class ClassroomMetricsSnapshotQuerySet(models.QuerySet):
         if since is not None:
             rows = rows.filter(window_start__gte=since)
         return rows.order_by("window_start", "app_name")
+
+    def watched(self) -> Self:
+        """Those that no import has taken."""
+        return self.exclude(snapshot_data__has_key="is_imported")

@@ -126,9 +126,10 @@ def take_due(classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime) -> int:
     for classroom in Classroom.objects.filter(pk__in=list(classroom_ids)).order_by("pk"):
         for after in (AGAIN_AFTER, dt.timedelta()):
             begin, end = window_before(now - after)
-            if classroom.snapshots.filter(
+            there = classroom.snapshots.filter(
                 window_start=begin, window_end=end, updated_at__gte=end + after
-            ).exists():
+            )
+            if there.watched().exists():
                 continue
             if app_names := sorted(_apps_used(classroom, begin, end)):
                 with transaction.atomic():  # one app's snapshot says that the window is taken
@@ -144,7 +145,7 @@ def take_imported(windows: Collection[Window]) -> None:
     for classroom_id, app_name, start in sorted(windows):
         classroom = classrooms[classroom_id]
         there = classroom.snapshots.filter(app_name=app_name, window_start=start)
-        if not there.exclude(snapshot_data__has_key="is_imported").exists():
+        if not there.watched().exists():
             take_snapshot(classroom, app_name, start, start + WINDOW, is_imported=True)
 
 

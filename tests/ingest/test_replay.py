@@ -47,6 +47,7 @@ from usability.replay import (
     with_students,
 )
 from usability.selectors.trends import class_hours, trends
+from usability.selectors.watch import Known, news_of_seats
 
 OURS = Path(__file__).parent.parent / "data" / "sequences.txt"
 T0 = 1_760_000_000_000
@@ -512,6 +513,31 @@ def test_trends_have_the_work_of_an_import_and_do_not_call_it_calm(six, admin_us
     assert class_hours(six, since, now, with_imported=False) == 0
     client.force_login(admin_user)
     assert "was imported" in client.get(f"/classes/{six.id}/trends/").content.decode()
+
+
+def test_an_import_of_one_app_keeps_no_worker_from_the_snapshot_of_another(six):
+    now = timezone.now()
+    start, _ = snapshots.window_before(now)
+    click = {"student_id": "p-0", "app_name": "piano", "metric_type": "click", "metric_value": 1}
+    store_as_sent(click | {"timestamp": start.isoformat()})
+    snapshots.take_imported({snapshots.Window(six.id, "maths", start)})
+
+    snapshots.take_due([six.id], now=now)
+
+    assert six.snapshots.filter(app_name="piano").exists()
+
+
+def test_sockets_are_told_the_workers_snapshot_and_not_an_imports_of_half_the_window(six):
+    now = timezone.now()
+    start = snapshots.start_of(now)
+    (before,) = news_of_seats([Known(six.id)], now=now)
+
+    snapshots.take_imported({snapshots.Window(six.id, "maths", start)})
+    (imported,) = news_of_seats([before.known], now=now)
+    whole = snapshots.take_snapshot(six, "maths", start, start + snapshots.WINDOW)
+    (taken,) = news_of_seats([imported.known], now=now)
+
+    assert (imported.snapshots, taken.snapshots) == ((), (whole,))
 
 
 def test_an_import_leaves_the_snapshot_that_a_worker_took(six):

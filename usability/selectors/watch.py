@@ -69,7 +69,7 @@ def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -
     now = now or timezone.now()
     keys = {known.classroom_id for known in classes}
     seats = _seats(keys, now)
-    recent = ClassroomMetricsSnapshot.objects.filter(
+    recent = ClassroomMetricsSnapshot.objects.watched().filter(
         classroom_id__in=keys, window_end__gt=now - SNAPSHOT_IS_NEWS
     )
     snapshots: dict[uuid.UUID, list[ClassroomMetricsSnapshot]] = {key: [] for key in keys}
