@@ -6,6 +6,9 @@ import datetime as dt
 import html
 import json
 import re
+import runpy
+from dataclasses import replace
+from types import ModuleType
 
 import pytest
 from django.db import OperationalError
@@ -13,10 +16,11 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
+from gaia_site import urls
 from tests.losing import lost_at
 from usability import services
 from usability.backtest import queue
-from usability.models import App, BackTest, DetectorProfile, ShadowCount, UsabilityMetric
+from usability.models import App, BackTest, DetectorProfile, FrustrationEvent, ShadowCount, UsabilityMetric
 from usability.partitions import ensure_partitions
 from usability.services.profiles import save_version
 
@@ -363,3 +367,29 @@ def test_no_candidate_is_kept_without_a_line_in_the_history(operator, classroom,
         operator.post(address, {"classroom": classroom.pk})
 
     assert not DetectorProfile.objects.exists()
+
+
+def test_results_and_events_are_shown_where_the_teachers_pages_are_off(
+    operator, classroom, wrong_answers, settings
+):
+    result = operator.post(reverse(ADD), asked(classroom, wrong_answers))["Location"]
+    queue.run_next(processes=1)
+    event = services.record_event(
+        student_id="s-0",
+        app_name="fractions-lab",
+        event_type="accuracy",
+        severity="high",
+        details={},
+        detected_at=wrong_answers,
+    )
+    FrustrationEvent.objects.filter(pk=event.pk).update(classroom=classroom)
+    settings.GAIA = replace(settings.GAIA, teacher_dashboard_enabled=False)
+    without = ModuleType("urls")
+    vars(without).update(runpy.run_path(urls.__file__))  # the addresses are made once, by the switch
+    settings.ROOT_URLCONF = without
+
+    for address in (result, reverse("admin:usability_frustrationevent_change", args=[event.pk])):
+        page = operator.get(address).content.decode()
+
+        assert "s-0" in page
+        assert "#why" not in page

@@ -9,6 +9,7 @@ from typing import Any
 from uuid import UUID
 
 from django import forms
+from django.conf import settings
 from django.contrib import admin, messages
 from django.db import transaction
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
@@ -315,7 +316,7 @@ def _shown(example: dict[str, Any]) -> dict[str, Any]:
     """An example with its moment, its words, and the page of the pupil at that moment."""
     at = parse_datetime(example["at"])
     link = ""
-    if example["student_id"] and at is not None:
+    if settings.GAIA.teacher_dashboard_enabled and example["student_id"] and at is not None:
         link = reverse("portal:student", args=[example["classroom"], example["student_id"]])
         minute = at.strftime("%Y-%m-%dT%H:%MZ")
         link += f"?until={(at + dt.timedelta(minutes=10)).strftime('%Y-%m-%dT%H:%M:%SZ')}&why={minute}#why"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from django.conf import settings
 from django.contrib import admin, messages
 from django.db.models import QuerySet
 from django.http import HttpRequest
@@ -109,7 +110,7 @@ class FrustrationEventAdmin(OfLearner, Growing):
 
     def get_fieldsets(self, request: HttpRequest, obj: FrustrationEvent | None = None) -> list[Any]:
         """The way to the pupil's page is for those to whom every pupil's opens."""
-        if principal_of_user(request.user).is_admin:
+        if settings.GAIA.teacher_dashboard_enabled and principal_of_user(request.user).is_admin:
             return self.fieldsets
         return [
             (title, {**part, "fields": [name for name in part["fields"] if name != "explained"]})
