@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import itertools
 import json
@@ -129,8 +130,6 @@ def test_a_shell_can_read_what_it_needs(made: dict[str, Any], tmp_path: Path) ->
 
 @pytest.mark.django_db
 def test_the_command_writes_files_that_nobody_else_may_read(settings: Any, tmp_path: Path) -> None:
-    import dataclasses
-
     settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path / "data")
 
     call_command("demo_setup", url=URL)
@@ -314,3 +313,13 @@ def test_an_activity_that_fails_is_tried_again_when_it_is_due() -> None:
 
     assert [activity.step(now) for now in (100.0, 101.0, 120.0)] == [True, False, True]
     assert len(tried) == 2
+
+
+@pytest.mark.django_db
+def test_the_command_names_the_system_that_runs(settings: Any, tmp_path: Path) -> None:
+    settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path)
+    (tmp_path / "run.json").write_text(json.dumps({"url": "http://127.0.0.1:8135"}))
+
+    call_command("demo_setup")
+
+    assert json.loads((tmp_path / "demo.json").read_text())["url"] == "http://127.0.0.1:8135"

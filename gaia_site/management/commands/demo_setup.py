@@ -20,15 +20,14 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument(
-            "--url", default=f"http://127.0.0.1:{settings.GAIA.port}", help="where the site is"
-        )
+        parser.add_argument("--url", help="where the site is (default: where it runs, else by PORT)")
 
     def handle(self, *args: Any, **options: Any) -> None:
         folder = DataFolder(settings.GAIA.data_dir)
         folder.make()
+        url = options["url"] or folder.read("run.json").get("url", f"http://127.0.0.1:{settings.GAIA.port}")
         try:
-            content = setting.prepare(folder.read("demo.json"), url=options["url"])
+            content = setting.prepare(folder.read("demo.json"), url=url)
         except setting.NotOurs as error:
             raise CommandError(str(error)) from error
         folder.write("demo.json", content)
