@@ -584,7 +584,8 @@ class Session:
         try:
             answer = self.client("POST", f"tasks/{_in_path(task_id)}/{verb}", body, **more)
         except AgentError as error:
-            if error.code in (STALE, MISSING):
+            is_remembered = self.memory.read().get("claims", {}).get(task_id) == body["claim_token"]
+            if error.code in (STALE, MISSING) and is_remembered:  # else the remembered one may hold
                 self.memory.forget_claim(task_id)
             raise
         self.memory.forget_claim(task_id)

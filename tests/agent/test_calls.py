@@ -373,6 +373,16 @@ def test_a_void_claim_is_forgotten(server, agent):
     assert (first.returncode, second.returncode) == (gaia_agent.STALE, gaia_agent.USAGE)
 
 
+def test_a_wrong_token_does_not_cost_the_remembered_one(server, agent):
+    server.works(task(1)).on("POST tasks/t1/fail", problem(412, "stale-token"))
+    agent.register()
+    agent("claim")
+
+    wrong, right = agent("fail", "t1", "--token", "987654"), agent("complete", "t1")
+
+    assert (wrong.returncode, right.returncode) == (gaia_agent.STALE, gaia_agent.DONE)
+
+
 def test_heartbeat_tells_progress_and_prints_directives(server, agent):
     server.works(task(1))
     server.on(
