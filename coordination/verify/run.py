@@ -180,7 +180,7 @@ def _watch(load: Traffic, after: int) -> list["asyncio.Task[None]"]:
     ]
 
 
-async def _under_load(load: Traffic, meanwhile: Awaitable[None], seconds: float) -> None:
+async def _under_load(load: Traffic, meanwhile: Awaitable[object], seconds: float) -> None:
     """The traffic, for so long, while something else happens."""
     async with asyncio.TaskGroup() as group:
         for role in load.roles():
@@ -312,11 +312,16 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
             )
             begin = probe.body["projected_index"]
             watching = _watch(load, begin)
-            began_s = time.monotonic()
+            lasting = asyncio.create_task(asyncio.sleep(options.seconds))
+            working = asyncio.create_task(_to_the_end(load, lasting, watching, after=begin))
             try:
-                await _under_load(load, asyncio.sleep(options.seconds), options.seconds)
-                seconds = time.monotonic() - began_s
-                record, troubles = await _final(load, watching, after=begin)
+                seconds, record, troubles = await asyncio.shield(working)
+            except asyncio.CancelledError:
+                # Its tasks suit no other session: left behind, they would wait for ever.
+                say("interrupted: working off the run's tasks; Ctrl-C again leaves them")
+                lasting.cancel()
+                await working
+                raise
             finally:
                 notes = await _clean_up(load)
     finally:
@@ -335,6 +340,15 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
         faults=(),
         notes=notes,
     )
+
+
+async def _to_the_end(
+    load: Traffic, lasting: "asyncio.Task[None]", watching: Sequence["asyncio.Task[None]"], *, after: int
+) -> tuple[float, Record, list[str]]:
+    """The traffic until `lasting` is over or cancelled; how long that was, and what `_final` finds."""
+    began_s = time.monotonic()
+    await _under_load(load, asyncio.wait([lasting]), 0.0)
+    return time.monotonic() - began_s, *await _final(load, watching, after=after)
 
 
 async def _heartbeat_interval(api: Api, names: Names) -> float:

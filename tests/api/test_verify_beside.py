@@ -1,6 +1,11 @@
 """`manage.py verify --against`, beside a system that has work of its own."""
 
+import asyncio
+
+import pytest
+
 from coordination.verify import run
+from coordination.verify.traffic import Load, Traffic
 
 
 async def test_it_leaves_the_tasks_of_others_alone(site, name, tmp_path):
@@ -11,3 +16,24 @@ async def test_it_leaves_the_tasks_of_others_alone(site, name, tmp_path):
 
     found = site.agent("GET", f"tasks/{task['id']}?consistency=linearizable").json()
     assert found["status"] == "pending"
+
+
+async def test_interrupted_it_works_off_its_own_tasks(site, tmp_path, monkeypatch):
+    enqueued: asyncio.Queue[str] = asyncio.Queue()
+    note = Traffic.note_enqueued
+
+    def noting(load, task):
+        note(load, task)
+        enqueued.put_nowait(load.names.task_type)
+
+    monkeypatch.setattr(Traffic, "note_enqueued", noting)
+    options = run.Options(base=tmp_path, seed=2, seconds=600.0, load=Load(workers=0))
+    running = asyncio.create_task(run.against(site.url, site.secrets["agent"], options, lambda line: None))
+    task_type = await asyncio.wait_for(enqueued.get(), 60)
+
+    running.cancel()  # what asyncio makes of Ctrl-C
+    with pytest.raises(asyncio.CancelledError):
+        await running
+
+    found = site.agent("GET", f"tasks?task_type={task_type}&consistency=linearizable").json()["results"]
+    assert {task["status"] for task in found} == {"completed"}
