@@ -429,6 +429,16 @@ def test_a_snapshot_is_one_a_class_app_and_window(lesson, alice, now):
     assert json.loads(json.dumps(first.snapshot_data))["attempts"] == 6
 
 
+def test_what_the_reference_thresholds_say_is_no_struggle_in_a_snapshot(lesson):
+    lesson.answers("p1", "++")
+    lesson.store()
+    event_of("p1", event_type="reference", detected_at=lesson.at(20))
+
+    taken = services.take_snapshot(lesson.classroom, APP, lesson.begin, lesson.at(300))
+
+    assert (taken.struggling_student_count, taken.average_frustration_level) == (0, 0)
+
+
 def test_a_snapshot_of_nothing_has_no_rates(room, now):
     row = services.take_snapshot(room, APP, now - HOUR, now)
 
