@@ -369,6 +369,15 @@ def test_no_candidate_is_kept_without_a_line_in_the_history(operator, classroom,
     assert not DetectorProfile.objects.exists()
 
 
+def test_a_back_test_that_no_worker_will_run_says_what_does(operator, classroom, settings):
+    settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=False)
+
+    page = operator.post(reverse(ADD), asked(classroom, timezone.now()), follow=True).content.decode()
+
+    assert "manage.py backtest --work" in page
+    assert "within seconds" not in page
+
+
 def test_results_and_events_are_shown_where_the_teachers_pages_are_off(
     operator, classroom, wrong_answers, settings
 ):

@@ -277,6 +277,7 @@ def _result_context(row: BackTest) -> dict[str, Any]:
     context: dict[str, Any] = {
         "row": row,
         "is_unfinished": row.state in (RunState.QUEUED, RunState.RUNNING),
+        "is_detecting": settings.GAIA.frustration_detection_enabled,
         "since": parse_datetime(wish["since"]),
         "until": parse_datetime(wish["until"]),
         "classrooms": sorted(names.items(), key=lambda pair: pair[1]),
