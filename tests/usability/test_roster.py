@@ -589,6 +589,29 @@ def test_a_delta_ends_a_teacher_whose_user_it_names(run: Any) -> None:
     assert teachers() == {("c1", "mr.aide", "assistant")}
 
 
+@pytest.mark.parametrize("was_kept", [True, False], ids=["kept", "from_before_it_was_kept"])
+@pytest.mark.parametrize(
+    ("user", "classroom", "username"),
+    [("t3", "c1", "mr.new"), ("t1", "c1", "ms.married"), ("t1", "c2", "ms.novak")],
+    ids=["another_teacher", "another_username", "another_class"],
+)
+def test_a_delta_that_gives_an_enrollment_away_takes_the_class_from_who_had_it(
+    run: Any, user: str, classroom: str, username: str, *, was_kept: bool
+) -> None:
+    run(zipped(BULK))
+    if not was_kept:
+        ClassroomTeacher.objects.update(sourced_id=None)
+        run(zipped(BULK))
+    users = f"sourcedId,status,dateLastModified,username,givenName,familyName\n{user},active,{NOW},{username},A,B\n"
+    enrollments = f"{DELTA_ENROLLMENTS}e4,active,{NOW},{classroom},{user},teacher\n"
+    delta = zipped({"users": users, "enrollments": enrollments}, "delta")
+
+    run(delta)
+
+    assert teachers() == {(classroom, username, "co_teacher"), ("c1", "mr.aide", "assistant")}
+    assert writes_nothing(run(delta))
+
+
 def test_a_delta_that_deletes_a_user_ends_every_place_of_it(run: Any) -> None:
     run(zipped(BULK))
     users = "sourcedId,status,dateLastModified,username,givenName,familyName\n"

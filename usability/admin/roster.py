@@ -139,6 +139,7 @@ class SchoolAdmin(RosterAdmin):
 
 class TeacherInline(ChosenInline):
     model = ClassroomTeacher
+    fields = ["user", "role"]
     autocomplete_fields = ["user"]
 
 

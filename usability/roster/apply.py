@@ -187,17 +187,22 @@ def _by_day(endings: Iterable[Ending]) -> dict[dt.date | None, list[Any]]:
 def _teachers(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
     ClassroomTeacher.objects.filter(pk__any=[ending.key for ending in plan.teachers.ended]).delete()
     changed = [
-        ClassroomTeacher(pk=change.key, role=change.row.role, updated_at=now)
+        ClassroomTeacher(
+            pk=change.key, role=change.row.role, sourced_id=change.row.sourced_id, updated_at=now
+        )
         for change in plan.teachers.changed
     ]
-    _update(ClassroomTeacher, changed, ["role"])
+    _update(ClassroomTeacher, changed, ["role", "sourced_id"])
     names = {row.username for row in plan.teachers.added}
     users = dict(get_user_model().objects.filter(username__any=names).values_list("username", "pk"))
     _create(
         ClassroomTeacher,
         (
             ClassroomTeacher(
-                classroom_id=class_keys[row.classroom], user_id=users[row.username], role=row.role
+                classroom_id=class_keys[row.classroom],
+                user_id=users[row.username],
+                role=row.role,
+                sourced_id=row.sourced_id,
             )
             for row in plan.teachers.added
         ),

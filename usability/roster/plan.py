@@ -93,6 +93,7 @@ class PlaceRow:
 class TeacherRow:
     """Who teaches a class: the class by sourcedId, the account by username."""
 
+    sourced_id: str
     classroom: str
     username: str
     role: str
@@ -531,7 +532,7 @@ class _Planner:
             pair = (row.classroom, user.username)
             # Several rows of one teacher: the highest of the roles.
             if pair not in wanted or _RANK[role] < _RANK[wanted[pair].role]:
-                wanted[pair] = TeacherRow(row.classroom, user.username, role)
+                wanted[pair] = TeacherRow(row.sourced_id, row.classroom, user.username, role)
         if issues:
             raise RosterError(list(dict.fromkeys(issues)))
         self._accounts(accounts)
@@ -557,11 +558,15 @@ class _Planner:
         }
         for pair, row in wanted.items():
             if pair in there:
-                _compare(diff, there[pair].pk, row, {"role": there[pair].role != row.role})
+                has = there[pair]
+                differs = {"sourced_id": has.sourced_id != row.sourced_id, "role": has.role != row.role}
+                _compare(diff, has.pk, row, differs)
             else:
                 diff.added.append(row)
         leaving = self._leaving()
         is_bulk = self.roster.enrollments.mode == "bulk"
+        # Whoever else has one of these was replaced. A bulk file says so itself, and may number all anew.
+        given = set() if is_bulk else {row.sourced_id for row in wanted.values()}
         # A class with a teacher nobody can find keeps those it has.
         unsure = {
             row.classroom
@@ -574,13 +579,13 @@ class _Planner:
             school = has.classroom.school
             if key in self.live_classes:
                 in_scope = is_bulk and key not in unsure and school.sourced_id in self.scope
-                is_over = in_scope or (key, username) in leaving
+                is_over = in_scope or (key, username) in leaving or has.sourced_id in given
             else:
                 stays = (school.sourced_id, username) in staying or (None, username) in staying
                 is_over = not stays and self._has_all_users_of(school)
             has_left = (None, username) in leaving and not self._is_of_other_schools_than(school)
             if (key, username) not in wanted and (is_over or has_left):
-                row = TeacherRow(str(key), username, has.role)
+                row = TeacherRow(has.sourced_id or "", str(key), username, has.role)
                 diff.ended.append(Ending(has.pk, row))
             elif key in self.live_classes and school.sourced_id in self.scope:
                 staying.add((school.sourced_id, username))
