@@ -439,6 +439,15 @@ def test_what_the_reference_thresholds_say_is_no_struggle_in_a_snapshot(lesson):
     assert (taken.struggling_student_count, taken.average_frustration_level) == (0, 0)
 
 
+def test_what_the_reference_thresholds_say_is_no_episode_on_the_pupils_page(lesson, alice, now):
+    for family in ("accuracy", "reference"):
+        event_of("p1", event_type=family, detected_at=lesson.at(20))
+
+    page = selectors.student_page("p1", who=alice, since=lesson.begin, until=now, now=now)
+
+    assert [one.event_type for one in page.episodes] == ["accuracy"]
+
+
 def test_a_snapshot_of_nothing_has_no_rates(room, now):
     row = services.take_snapshot(room, APP, now - HOUR, now)
 
