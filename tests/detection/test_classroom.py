@@ -188,6 +188,17 @@ def test_recovery_is_told_only_after_an_episode_and_never_as_one():
     ]
 
 
+def test_nobody_recovers_from_what_the_reference_thresholds_say():
+    slipped = Pupil().answers("-+" * 5 + "+" * 12).does(1, "backspace", 25)
+
+    _, decisions = run(
+        slipped, until_s=400, profile=from_dict({"detectors": {"reference": {"enabled": True}}})
+    )
+
+    assert {each.episode.family for each in decisions if isinstance(each, EpisodeOpened)} == {"reference"}
+    assert not [each for each in decisions if isinstance(each, Recovered)]
+
+
 def test_two_apps_of_one_pupil_are_two_states_and_a_profile_may_differ_by_app():
     maths, music = Pupil().answers("--"), Pupil(app_name="music").answers("--")
     strict = from_dict({"detectors": {"error_streak": {"warn": 2, "strong": 3}}})

@@ -403,8 +403,9 @@ def _changed(
     student: StudentState, family: SignalFamily, after: FamilyState, changes: episodes.Changes
 ) -> list[Happening]:
     student.families[family] = after
-    for change in changes:
-        student.last_episode_ms = max(student.last_episode_ms, change.episode.changed_ms)
+    if family != SignalFamily.REFERENCE:  # a comparison is nothing to recover from
+        for change in changes:
+            student.last_episode_ms = max(student.last_episode_ms, change.episode.changed_ms)
     return list(changes)
 
 
