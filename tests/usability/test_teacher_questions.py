@@ -598,3 +598,20 @@ def test_changes_after_a_cursor_come_in_the_order_of_change(room, alice, raised)
     assert [change.type_for(first.seq) for change in changes] == ["alert", "alert", "alert.updated"]
     assert selectors.alerts_after(room.pk, changes[-1].cursor) == []
     assert TeacherDashboardAlert.objects.values("seq").distinct().count() == 3
+
+
+def test_a_pause_that_runs_into_quiet_hours_does_not_promise_that_help_requests_call(room, alice, now):
+    School.objects.update(time_zone="Asia/Kolkata")
+    DetectorProfile.objects.create(
+        classroom=room, state="active", quiet_hours=[{"from": "23:55", "until": "00:15"}]
+    )
+    begins = now.astimezone(dt.UTC).replace(hour=18, minute=25, second=0)
+    services.pause_class(room.pk, who=alice, minutes=30, now=begins - MINUTE)
+
+    pauses = [selectors.live_class(room.pk, who=alice, now=begins + n * MINUTE).pause for n in (-1, 10, 20)]
+
+    assert [(one.why, (one.until - begins) / MINUTE) for one in pauses] == [
+        ("paused", 29),
+        ("quiet_hours", 20),
+        ("paused", 29),
+    ]

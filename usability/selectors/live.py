@@ -267,10 +267,11 @@ def _delay_s(classroom: Classroom, now: dt.datetime) -> float | None:
 
 
 def _pause(classroom: Classroom, profile: DetectorProfile | None, now: dt.datetime) -> Pause | None:
-    if classroom.paused_until is not None and classroom.paused_until > now:
-        return Pause(classroom.paused_until, "paused")
-    until = quiet_until(profile, classroom.school.time_zone, now)
-    return Pause(until, "quiet_hours") if until is not None else None
+    """Quiet hours first, as in detection: help requests pass a pause, and not these."""
+    if until := quiet_until(profile, classroom.school.time_zone, now):
+        return Pause(until, "quiet_hours")
+    until = classroom.paused_until
+    return Pause(until, "paused") if until is not None and until > now else None
 
 
 # ---------------------------------------------------------------- my classes
