@@ -458,6 +458,16 @@ def test_the_command_saves_what_it_tried(room, lesson):
     assert row.parameters["episodes"]["hold_s"] == 120
 
 
+def test_nothing_is_saved_for_an_app_of_which_nothing_was_tried(room, lesson):
+    asked = ("--classroom", "all", "--set", "episodes.hold_s=120", "--save", "active")
+
+    with pytest.raises(CommandError, match="--app: no metric of 'fraction-lab'"):
+        command(*asked, "--app", "fraction-lab")
+    command(*asked, "--app", APP)
+
+    assert DetectorProfile.objects.get().app_name == APP
+
+
 def test_what_was_tried_in_some_classes_is_saved_for_these_alone(room, other_room):
     command(
         *("--classroom", str(room.pk), "--classroom", str(other_room.pk)),

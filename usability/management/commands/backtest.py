@@ -73,6 +73,10 @@ class Command(BaseCommand):
         except WishError as wrong:
             raise CommandError(str(wrong)) from wrong
         if options["save"]:
+            if wish.app_name and not result["metrics"]:
+                raise CommandError(
+                    f"--app: no metric of {wish.app_name!r} in these classes and this time. Nothing was saved."
+                )
             result["saved"] = self._save(wish, options["save"], is_for_all="all" in options["classroom"])
         self.stdout.write(json.dumps(result) if options["json"] else in_words(result))
 
