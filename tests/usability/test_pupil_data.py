@@ -6,6 +6,7 @@ import datetime as dt
 import io
 import itertools
 import json
+import os
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -147,6 +148,14 @@ def test_the_export_goes_into_a_new_file_that_only_its_owner_reads(kept, tmp_pat
     assert len(path.read_text().splitlines()) == sum(ABOUT_P0.values())
     with pytest.raises(CommandError, match="cannot be made"):
         call_command("pupil", "export", "p0", "--output", str(path))
+
+
+def test_an_export_ends_without_a_traceback_when_its_reader_has_gone(kept):
+    reader, writer = os.pipe()
+    os.close(reader)
+
+    with os.fdopen(writer, "w") as pipe, pytest.raises(SystemExit, match="1"):
+        call_command("pupil", "export", "p0", stdout=pipe)
 
 
 def test_an_export_that_failed_leaves_no_file_that_could_pass_for_it(committed, kept, tmp_path):

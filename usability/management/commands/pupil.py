@@ -1,5 +1,6 @@
 """`manage.py pupil export|erase STUDENT_ID`: everything that is kept about one pupil, as JSON lines, or gone."""
 
+import os
 import sys
 from argparse import ArgumentParser
 from collections import Counter
@@ -41,8 +42,13 @@ class Command(BaseCommand):
     def _export(self, student_id: str, output: Path | None) -> None:
         lines = services.export_pupil(student_id, who=None)
         if output is None:
-            for line in lines:
-                self.stdout.write(line.decode(), ending="")
+            try:
+                for line in lines:
+                    self.stdout.write(line.decode(), ending="")
+                self.stdout.flush()
+            except BrokenPipeError:  # as with `| head`; what is left in the buffer would fail again at exit
+                os.dup2(os.open(os.devnull, os.O_WRONLY), self.stdout.fileno())
+                sys.exit(1)
             return
         try:
             output.touch(mode=0o600, exist_ok=False)
