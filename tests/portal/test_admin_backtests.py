@@ -180,6 +180,7 @@ def test_a_new_version_takes_the_place_of_the_one_in_its_state(operator, state):
         ("parameters", "[1]", "An object such as"),
         ("parameters", "{", "Enter a valid JSON"),
         ("quiet_hours", '[{"from": "12:00"}]', "A list of"),
+        ("quiet_hours", '[{"day": [1], "from": "12:00", "until": "13:00"}]', "A list of"),
         ("quiet_hours", '[{"from": "noon", "until": "13:00"}]', "quiet_hours"),
         ("alert_burst", "-1", "greater than or equal to 0"),
     ],

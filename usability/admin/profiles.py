@@ -90,7 +90,7 @@ class ProfileForm(forms.ModelForm):
         """A list, empty where there are none."""
         found = self.cleaned_data["quiet_hours"] or []
         if not isinstance(found, list) or not all(
-            isinstance(one, dict) and {"from", "until"} <= one.keys() for one in found
+            isinstance(one, dict) and one.keys() - {"days"} == {"from", "until"} for one in found
         ):
             raise ValidationError('A list of {"days": [1..7], "from": "12:00", "until": "13:00"}.')
         return found
