@@ -627,6 +627,8 @@ class Child:
         self._out = Tail(OUTPUT_BYTES_MOST)
         self._err = Tail(ERROR_TEXT_MOST)
         self._threads: list[threading.Thread] = []
+        self._stopping = threading.Lock()
+        self._is_stopped = False
         if capture:
             self._begin(self._write, given)
             self._begin(self._read, self._process.stdout, self._out, None)
@@ -664,7 +666,15 @@ class Child:
 
         Assistants give each of their commands a process group, and Gemini CLI may leave them running when it ends.
         Those are asked after it, and have the rest of the grace.
+
+        A second caller waits for the first: to many programs a second request means "do not clean up".
         """
+        with self._stopping:
+            if not self._is_stopped:
+                self._stop(grace_s)
+                self._is_stopped = True
+
+    def _stop(self, grace_s: float) -> None:
         until_s, own = time.monotonic() + grace_s, self._process.pid
         left = self._groups_below()
         signal_groups({own}, signal.SIGTERM)
@@ -866,6 +876,7 @@ class Worker:
         self._running: list[Work] = []  # of one task there may be two: the last attempt, and the next
         self._claiming_stops = threading.Event()
         self._everything_stops = threading.Event()
+        self._has_stopped = threading.Event()  # until then heartbeats go on: a grace may outlast a lease
         self._stood_down = ""  # "paused" or "failed": wait for the word to go on
         self._is_draining = False  # that word may still come, until the last task is done
         self._left = arguments.max_tasks or None
@@ -962,11 +973,13 @@ class Worker:
         with self._lock:
             left = list(self._running)
         for work in left:
-            work.cancelled.set()
+            work.cancelled.set()  # all first: their threads stop them side by side, within one grace
+        for work in left:
             if (child := work.child) is not None:
                 child.stop(self._arguments.grace_s)
             work.forget_progress()
             self._tell("handed_back", task=work.id)
+        self._has_stopped.set()
         try:
             self._session.goodbye(retry_s=min(GOODBYE_RETRY_S, self._arguments.retry_s))
             self._tell("goodbye", session=self._session.name)
@@ -1159,10 +1172,10 @@ class Worker:
             with self._lock:
                 pauses_s = [work.renewed_every_s for work in self._running if not work.cancelled.is_set()]
             rested_s = time.monotonic() - begun
-            return self._everything_stops.is_set() or rested_s > max(0.05, min(pauses_s, default=math.inf))
+            return self._has_stopped.is_set() or rested_s > max(0.05, min(pauses_s, default=math.inf))
 
         _sleep(self._interval_s, is_over)
-        return not self._everything_stops.is_set()
+        return not self._has_stopped.is_set()
 
     def _keep_alive(self) -> None:
         while self._rest():

@@ -469,6 +469,45 @@ def test_a_command_that_ignores_the_request_to_end_is_ended_after_the_grace(serv
     )
 
 
+def begin_slow_to_end(server, agent, folder, count):
+    """A worker that was told to end, whose commands note each request in a file of their own and wait for `go`."""
+    program = (
+        f"cd {folder}; trap 'echo >> asked-$GAIA_TASK_ID' TERM; : > runs-$GAIA_TASK_ID\n"
+        "until [ -e go ]; do sleep 0.02; done"
+    )
+    server.works(*(task(number) for number in range(count)))
+    options = ("--parallel", str(count), "--grace-s", "60", "--drain-s", "0")
+    running = agent.begin("run", *options, "--", "sh", "-c", program)
+    eventually(lambda: len(list(folder.glob("runs-*"))) == count, "commands that run")
+    running.signal()
+    return running
+
+
+def test_all_commands_have_the_same_grace_and_are_asked_once(server, agent, tmp_path):
+    running = begin_slow_to_end(server, agent, tmp_path, 3)
+    try:
+        eventually(lambda: len(list(tmp_path.glob("asked-*"))) == 3, "all asked while none has ended")
+    finally:
+        (tmp_path / "go").touch()
+        status = running.end()[0]
+
+    assert status == 0
+    assert [path.read_text() for path in tmp_path.glob("asked-*")] == ["\n"] * 3
+
+
+def test_the_lease_is_kept_during_the_grace(server, agent, tmp_path):
+    running = begin_slow_to_end(server, agent, tmp_path, 1)
+    try:
+        eventually((tmp_path / "asked-t0").exists, "the request to end")
+        before = len(server.heard("POST sessions/ann/heartbeat"))
+        eventually(lambda: len(server.heard("POST sessions/ann/heartbeat")) > before + 1, "more heartbeats")
+    finally:
+        (tmp_path / "go").touch()
+        status = running.end()[0]
+
+    assert status == 0
+
+
 def test_a_draining_session_finishes_its_task_and_leaves(server, agent):
     server.works(task(1), task(2)).on("POST sessions/ann/heartbeat", ALIVE | {"status": "draining"})
     program = [sys.executable, "-c", "import time; time.sleep(1)"]
