@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Any
@@ -14,6 +15,7 @@ from django.template.response import TemplateResponse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
+from coordination import selectors
 from coordination.access import Caller, caller_in_admin
 from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown, RejectedError
 from gaia_site import window
@@ -60,6 +62,12 @@ def badge(state: str) -> SafeString:
     """Shape, word and colour of a state."""
     kind, shape = BADGES.get(state, ("", "dot"))
     return format_html('<span class="badge {}">{}{}</span>', kind, icon(shape), state.replace("_", " "))
+
+
+def seen_in(request: HttpRequest) -> int:
+    """The revision that the rows showed when `Window.ask` put its question; 0 before that."""
+    seen = request.POST.get("seen", "")
+    return int(seen) if re.fullmatch(r"[0-9]{1,19}", seen) else 0
 
 
 class Window(window.Window):
@@ -132,5 +140,6 @@ class Window(window.Window):
             "checkbox_name": ACTION_CHECKBOX_NAME,
             "is_missing": bool(request.POST.get("confirmed")),
             "reason_most": REASON_MOST,
+            "seen": seen_in(request) or selectors.projected_revision(),
         }
         return TemplateResponse(request, "admin/coordination/ask.html", context)

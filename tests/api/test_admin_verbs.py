@@ -180,6 +180,24 @@ def test_a_lock_is_freed_by_force(site, operator, name):
     )
 
 
+def test_a_lock_that_changed_hands_since_the_question_stays(site, operator, name):
+    kept, passed = name("lock"), name("lock")
+    site.agent("POST", f"locks/{kept}/acquire", {"owner_id": "a", "ttl_s": 600})
+    held = site.agent("POST", f"locks/{passed}/acquire", {"owner_id": "a", "ttl_s": 600}).json()
+    projected(site)
+    asked = act(operator, "distributedlock", "force_release", kept, passed)
+    form = dict(re.findall(r'type="hidden" name="(confirmed|seen)" value="(\d+)"', asked))
+    site.agent("POST", f"locks/{passed}/release", {"owner_id": "a", "fencing_token": held["fencing_token"]})
+    site.agent("POST", f"locks/{passed}/acquire", {"owner_id": "b", "ttl_s": 600})
+    projected(site)
+
+    text = act(operator, "distributedlock", "force_release", kept, passed, reason="a hangs", **form)
+
+    assert "1 lock was freed" in text
+    assert ": it has gone to b since you were asked, and stays." in text
+    assert site.agent("GET", f"locks/{passed}?consistency=linearizable").json()["owner_id"] == "b"
+
+
 def test_lessons_are_archived_and_affinities_forgotten(site, operator, name):
     lesson = site.agent("POST", "lessons", {"title": name("lesson")}).json()
     session = site.session(name("s"))
