@@ -307,8 +307,10 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
             say(f"run {run}: seed {options.seed}, against {url}")
             names = Names(run)
             interval_s = await _heartbeat_interval(api, names)
+            # Or a short run ends before enough of them have succeeded, and a healthy system is called broken.
+            beat_s = min(interval_s, options.seconds / (2 * verdict.SUCCESSES_MIN))
             load = Traffic(
-                api, recorder, names, options.load, options.seed, lease_s=interval_s, heartbeat_s=interval_s
+                api, recorder, names, options.load, options.seed, lease_s=interval_s, heartbeat_s=beat_s
             )
             begin = probe.body["projected_index"]
             watching = _watch(load, begin)

@@ -3,8 +3,9 @@
 import asyncio
 
 import pytest
+from django.core.management import CommandError, call_command
 
-from coordination.verify import run
+from coordination.verify import run, verdict
 from coordination.verify.traffic import Load, Traffic
 
 
@@ -37,3 +38,25 @@ async def test_interrupted_it_works_off_its_own_tasks(site, tmp_path, monkeypatc
 
     found = site.agent("GET", f"tasks?task_type={task_type}&consistency=linearizable").json()["results"]
     assert {task["status"] for task in found} == {"completed"}
+
+
+async def test_its_heartbeats_are_paced_to_a_short_run(site, tmp_path, monkeypatch):
+    intervals_s = []
+    monkeypatch.setattr(Traffic, "roles", lambda load: intervals_s.append(load.heartbeat_s) or [])
+    options = run.Options(base=tmp_path, seed=3, seconds=0.2)
+
+    await run.against(site.url, site.secrets["agent"], options, lambda line: None)
+
+    assert intervals_s[0] * verdict.SUCCESSES_MIN <= options.seconds
+
+
+def test_ctrl_c_ends_the_command_without_a_traceback(monkeypatch):
+    def interrupted(folder):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(run, "recheck", interrupted)
+
+    with pytest.raises((CommandError, KeyboardInterrupt), match="no verdict") as ended:
+        call_command("verify", "--check", "anywhere")
+
+    assert ended.value.returncode == 130

@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import random
+import signal
 import sys
 from pathlib import Path
 from typing import Any
@@ -66,6 +67,8 @@ class Command(BaseCommand):
             found = self._found(options)
         except (NotStarted, NetworkFailed, EmbeddedServerError, Refused, HistoryDamaged, OSError) as error:
             raise CommandError(str(error)) from error
+        except KeyboardInterrupt:
+            raise CommandError("interrupted: no verdict", returncode=128 + signal.SIGINT) from None
         self.stdout.write(verdict.as_json(found) if options["json"] else verdict.as_text(found))
         sys.exit(0 if found.held else 1)
 
