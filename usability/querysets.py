@@ -16,6 +16,7 @@ from django.db import models
 from django.db.models import Avg, Case, Exists, IntegerField, OuterRef, Q, Value, When
 from django.utils import timezone
 
+from usability.detection.kinds import SignalFamily
 from usability.kinds import AlertState
 
 if TYPE_CHECKING:
@@ -160,6 +161,10 @@ class FrustrationEventQuerySet(models.QuerySet):
     def worst_first(self) -> Self:
         """The most severe first, among equals the oldest."""
         return self.order_by(severity_rank(EVENT_SEVERITY_RANK).desc(), "detected_at", "id")
+
+    def without_reference(self) -> Self:
+        """Not those of the `reference` detector: they are for comparison, and nobody's struggle."""
+        return self.exclude(event_type=SignalFamily.REFERENCE)
 
     def open(self) -> Self:
         """Events whose episode goes on and that nobody has resolved."""

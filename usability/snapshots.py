@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from django.db import connection, transaction
 from django.db.models import Avg, Q
 
-from usability.detection.kinds import SignalFamily
 from usability.models import (
     Classroom,
     ClassroomMetricsSnapshot,
@@ -174,7 +173,7 @@ def _worst_severities(here: Q, begin: dt.datetime, end: dt.datetime) -> dict[str
         here,
         detected_at__lt=end,
         detected_at__gte=begin - dt.timedelta(days=1),
-    ).exclude(event_type=SignalFamily.REFERENCE)  # for comparison only
+    ).without_reference()
     worst: dict[str, int] = {}
     for student_id, severity in events.values_list("student_id", "severity"):
         worst[student_id] = max(worst.get(student_id, 0), EVENT_SEVERITY_RANK[severity])

@@ -540,6 +540,16 @@ def test_sockets_are_told_the_workers_snapshot_and_not_an_imports_of_half_the_wi
     assert (imported.snapshots, taken.snapshots) == ((), (whole,))
 
 
+def test_a_window_with_work_in_two_apps_counts_once_among_the_hours(six):
+    start = snapshots.start_of(timezone.now() - dt.timedelta(days=1))
+    later = start + snapshots.WINDOW
+    windows = [("maths", start), ("piano", start), ("piano", later)]
+    snapshots.take_imported({snapshots.Window(six.id, *window) for window in windows})
+    six.snapshots.update(active_count=1)
+
+    assert class_hours(six, start, timezone.now(), with_imported=True) == pytest.approx(10 / 60)
+
+
 def test_an_import_leaves_the_snapshot_that_a_worker_took(six):
     start = snapshots.start_of(timezone.now() - dt.timedelta(days=1))
     taken = snapshots.take_snapshot(six, "maths", start, start + snapshots.WINDOW)

@@ -9,7 +9,6 @@ from django.db.models import F, Q
 from django.utils import timezone
 
 from usability import access
-from usability.detection.kinds import SignalFamily
 from usability.effect_measures import RIGHT_ANSWERS
 from usability.effects import INSUFFICIENT
 from usability.errors import Invalid
@@ -172,7 +171,7 @@ def episodes_of(
     events = access.visible_events(who).filter(
         student_id=student_id, detected_at__lt=until, detected_at__gte=since - dt.timedelta(days=1)
     )
-    events = events.exclude(event_type=SignalFamily.REFERENCE)  # for comparison only
+    events = events.without_reference()
     if app_name is not None:
         events = events.filter(app_name=app_name)
     found = [_episode(event) for event in events.order_by("detected_at", "id")[:ROWS_LIMIT]]

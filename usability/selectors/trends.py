@@ -10,7 +10,7 @@ from math import ceil
 from typing import Any
 
 from django.db import connection
-from django.db.models import Count, Max, Q
+from django.db.models import Count, F, Max, Q, Sum
 
 from usability import access
 from usability.detection.kinds import Severity
@@ -264,15 +264,10 @@ def class_hours(
     classroom: Classroom, since: dt.datetime, until: dt.datetime, *, with_imported: bool
 ) -> float:
     """Hours in which anybody worked, by the snapshots' windows."""
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT coalesce(sum(extract(epoch FROM window_end - window_start)), 0)::float / 3600 FROM ("  # noqa: S608
-            " SELECT DISTINCT window_start, window_end FROM classroom_metrics_snapshots"
-            " WHERE classroom_id = %s AND window_start >= %s AND window_start < %s AND active_count > 0"
-            f" AND (%s OR {_IS_WATCHED})) AS w",
-            [classroom.pk, since, until, with_imported],
-        )
-        return cursor.fetchone()[0]
+    snapshots = classroom.snapshots.all() if with_imported else classroom.snapshots.watched()
+    worked = snapshots.filter(window_start__gte=since, window_start__lt=until, active_count__gt=0)
+    windows = worked.values("window_start", length=F("window_end") - F("window_start")).distinct()
+    return windows.aggregate(total=Sum("length", default=dt.timedelta()))["total"] / dt.timedelta(hours=1)
 
 
 # ---------------------------------------------------------------- before and after help
