@@ -350,7 +350,9 @@ def _json_object(raw: bytes) -> dict[str, Any]:
 
 
 def _in_path(name: str) -> str:
-    return urllib.parse.quote(name, safe="/:._-")
+    return urllib.parse.quote(
+        name, safe="/:._-", errors="surrogateescape"
+    )  # the server says what is no UTF-8
 
 
 class Bridge:

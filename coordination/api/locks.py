@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import django_filters
-from django.core.validators import RegexValidator
 from drf_spectacular.utils import OpenApiParameter
 from rest_framework import serializers
 from rest_framework.request import Request
@@ -13,7 +13,7 @@ from rest_framework.response import Response
 
 from coordination import access, selectors, services
 from coordination.api.endpoint import AGENTS, CoordinationEndpoint, Step
-from coordination.api.fields import INTEGER_MOST, KEY_PATTERN, ObjectField, StrictFloatField
+from coordination.api.fields import INTEGER_MOST, ObjectField, StrictFloatField
 from coordination.models import DistributedLock
 from coordination.services.sessions import METADATA_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
@@ -26,13 +26,14 @@ ORDERINGS = ("lock_key", "expires_at", "acquired_at")
 TTL_MOST_S = 86_400
 WAIT_MOST_S = 30
 
-_is_key = RegexValidator(KEY_PATTERN)
+KEY_TEXT = re.compile(r"[^\x00-\x1f\x7f-\x9f\ufffd]+")
+"""Whatever a file may be called. The server reads bytes that are no UTF-8 as U+FFFD: two such keys would be one."""
 
 KEY = OpenApiParameter(
     "key",
-    {"type": "string", "maxLength": 255, "pattern": KEY_PATTERN.replace(r"\A", "^").replace(r"\Z", "$")},
+    {"type": "string", "maxLength": 255, "pattern": f"^{KEY_TEXT.pattern}$"},
     OpenApiParameter.PATH,
-    description="The lock's name.",
+    description="The lock's name, such as a file's path. Percent-encoded UTF-8; slashes may stay.",
 )
 
 
@@ -237,8 +238,8 @@ class Release(Step):
 
 def check_key(key: str) -> None:
     """Refuses a key with characters that no lock has."""
-    if len(key) > 255 or not _is_key.regex.match(key):
-        raise invalid(("path", "key"), "Up to 255 letters, digits and . _ : / @ + - are allowed.")
+    if len(key) > 255 or not KEY_TEXT.fullmatch(key):
+        raise invalid(("path", "key"), "Must be up to 255 characters in UTF-8, and no control characters.")
 
 
 def shown(held: services.HeldLock) -> dict[str, Any]:

@@ -176,7 +176,7 @@ def test_two_commands_under_one_lock_do_not_overlap(live, tmp_path):
 
 
 def test_a_lock_by_hand(live):
-    key = f"lock-{uuid.uuid4().hex}"
+    key = f"app/[id]/Übung #2 at 50%?{uuid.uuid4().hex}"
 
     held = json.loads(live("lock", "acquire", key, "--ttl", "30", "--json").stdout)
     other = live("lock", "acquire", key, "--owner", "somebody-else")

@@ -192,7 +192,7 @@ async def test_an_assistant_is_told_not_to_begin_a_task_without_its_data(monkeyp
 
 
 def test_who_finds_a_lock_taken_reads_who_has_it(site):
-    key = f"repo/{uuid.uuid4().hex[:8]}.py"
+    key = f"app/(shop)/[id]/100%25 Übung?#{uuid.uuid4().hex[:8]}.tsx"
 
     async def conversation(call, _):
         held = await call("acquire_lock", lock_key=key, owner_id="ann")
@@ -205,7 +205,7 @@ def test_who_finds_a_lock_taken_reads_who_has_it(site):
 
     assert refusal.startswith("Error executing tool acquire_lock: conflict: ")
     assert "ann" in refusal
-    assert after["owner_id"] == "ben"
+    assert (after["lock_key"], after["owner_id"]) == (key, "ben")
 
 
 def test_what_is_wrong_is_named_as_by_the_api(site):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import html
 import re
 from dataclasses import replace
 from unittest.mock import Mock
+from urllib.parse import quote
 
 import pytest
 from django.contrib.auth import get_user_model
@@ -196,6 +198,20 @@ def test_a_lock_that_changed_hands_since_the_question_stays(site, operator, name
     assert "1 lock was freed" in text
     assert ": it has gone to b since you were asked, and stays." in text
     assert site.agent("GET", f"locks/{passed}?consistency=linearizable").json()["owner_id"] == "b"
+
+
+def test_a_lock_with_the_name_of_any_file_is_shown_and_freed(site, operator, name):
+    key = f"{name('repo')}/[id]/50%25_3F <b>Übung?#.tsx"
+    site.agent("POST", f"locks/{quote(key)}/acquire", {"owner_id": "a", "ttl_s": 600})
+    projected(site)
+
+    listed = operator.get("/admin/coordination/distributedlock/", {"q": key.partition("/")[0]})
+    (link,) = re.findall(r'field-lock_key"><a href="([^"]+)"', listed.content.decode())
+
+    assert html.escape(key) in operator.get(html.unescape(link)).content.decode()
+    assert "1 lock was freed" in act(
+        operator, "distributedlock", "force_release", key, reason="a", confirmed="1"
+    )
 
 
 def test_lessons_are_archived_and_affinities_forgotten(site, operator, name):

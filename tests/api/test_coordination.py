@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from urllib.parse import quote
 
 import pytest
 
@@ -756,6 +757,30 @@ def test_a_lock_whose_key_ends_as_an_address_does_is_read_all_the_same(site, nam
 
     assert site.agent("GET", f"locks/{key}?min_index={held.index}").json()["lock_key"] == key
     assert site.nobody("GET", f"locks/{key}").status == 401
+
+
+@pytest.mark.parametrize(
+    "file", ["app/(shop)/[id]/page.tsx", "$id.tsx", "My notes #2?.md", "50%25 <b>.txt", "Übung/課題🙂.py"]
+)
+def test_a_lock_may_be_called_what_a_file_is(site, name, file):
+    key = f"{name('repo')}/{file}"
+    at = f"locks/{quote(key)}"
+
+    held = site.agent("POST", f"{at}/acquire", {"owner_id": "a", "ttl_s": 30}, Idempotency_Key=name("k"))
+    other = site.agent("POST", f"{at}/acquire", {"owner_id": "b", "ttl_s": 30})
+    shown = site.agent("GET", f"{at}?min_index={held.index}").json()
+    proof = {"owner_id": "a", "fencing_token": shown["fencing_token"]}
+
+    assert held.json()["lock_key"] == shown["lock_key"] == key
+    is_problem(other, 409, "conflict")
+    assert site.agent("POST", f"{at}/release", proof).json() == {"lock_key": key, "released": True}
+
+
+@pytest.mark.parametrize("key", ["a%09b", "a%1B%5B2J", "a%C2%85b", "%DCbung", "x" * 256])
+def test_a_key_that_is_no_line_of_text_is_refused(site, key):
+    answer = site.agent("POST", f"locks/{key}/acquire", {"owner_id": "a", "ttl_s": 30})
+
+    assert (answer.status, answer.json()["errors"][0]["loc"]) == (400, ["path", "key"])
 
 
 def test_waiting_in_vain_is_a_conflict(site, name):

@@ -69,7 +69,7 @@ def lock_life(site, post, own):
     at = f"locks/{own}/renew"  # a key may end as an address does
     held = site.agent("POST", f"{at}/acquire", {"owner_id": own, "ttl_s": 60}).json()
     holder = {"owner_id": own, "fencing_token": held["fencing_token"]}
-    post("locks/a%20b/renew", **holder)
+    post("locks/a%09b/renew", **holder)
     post(f"{at}/renew", **holder, ttl_s=None)
     post(f"{at}/release?force=1", **holder)
     post(f"{at}/release", **holder)

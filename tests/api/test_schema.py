@@ -150,7 +150,7 @@ def test_parameters_say_which_values_are_refused():
     assert parameter("list_tasks", "task_type")["minLength"] == 1
     assert parameter("list_alerts", "app_name")["maxLength"] == 100
     assert parameter("list_ratings", "rating") == {"type": "integer", "minimum": 1, "maximum": 5}
-    assert parameter("acquire_lock", "key")["pattern"] == "^[A-Za-z0-9._:/@+-]+$"
+    assert parameter("acquire_lock", "key")["pattern"] == r"^[^\x00-\x1f\x7f-\x9f\ufffd]+$"
 
 
 def test_a_task_is_described_also_where_nothing_is_set(site, name):
