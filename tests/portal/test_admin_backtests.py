@@ -276,7 +276,10 @@ def test_a_new_version_begins_from_another(operator, classroom, alice):
 
     initial = page.context["adminform"].form.initial
     assert (initial["alert_burst"], initial["parameters"]) == (1, {"error_streak": {"warn": 4}})
-    assert operator.get(reverse("admin:usability_detectorprofile_add"), {"from": "x"}).status_code == 200
+    for no_id in ("x", "z" * 36):
+        assert (
+            operator.get(reverse("admin:usability_detectorprofile_add"), {"from": no_id}).status_code == 200
+        )
 
 
 # ---------------------------------------------------------------- pages of single rows

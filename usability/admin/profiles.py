@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 from urllib.parse import urlencode
 
@@ -14,6 +15,7 @@ from django.db.models import QuerySet, Sum
 from django.db.models.functions import TruncDate
 from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
+from django.urls.converters import UUIDConverter
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
@@ -166,7 +168,9 @@ class DetectorProfileAdmin(Window):
         """A new version begins from another where `from` names it."""
         initial = super().get_changeform_initial_data(request)
         key = request.GET.get("from", "")
-        row = DetectorProfile.objects.filter(pk=key).first() if _is_uuid(key) else None
+        row = (
+            DetectorProfile.objects.filter(pk=key).first() if re.fullmatch(UUIDConverter.regex, key) else None
+        )
         if row is None:
             return initial
         names = ("classroom", "app_name", "alerts_per_10_min", "alert_burst", "quiet_hours", "parameters")
@@ -297,7 +301,3 @@ def _value(named: dict[str, Any], name: str) -> Any:
     for part in name.split("."):
         where = where[part]
     return where
-
-
-def _is_uuid(text: str) -> bool:
-    return len(text) == 36 and all(part.isalnum() for part in text.split("-"))
