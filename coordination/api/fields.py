@@ -193,7 +193,9 @@ class TimeWindowSerializer(StrictSerializer):
             to_minute=_minute(attrs.get("to_time", "24:00")),
         )
         if window.from_minute >= window.to_minute:
-            raise serializers.ValidationError({"to_time": "Must be after from_time."})
+            raise serializers.ValidationError(
+                {"to_time": "Must be after from_time. A night is two windows, to 24:00 and from 00:00."}
+            )
         return window
 
     def to_representation(self, window: Any) -> dict[str, Any]:
