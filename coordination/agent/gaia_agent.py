@@ -1805,7 +1805,7 @@ def perform_heartbeat(session: Session, arguments: argparse.Namespace, printer: 
 
 def _progress(session: Session, text: str) -> dict[str, Any]:
     task_id, percent, note = ([*text.split(":", 2), "", ""])[:3]
-    if not percent.isdigit():
+    if not percent.isdecimal():
         raise AgentError(USAGE, f"--progress must be TASK:PERCENT[:NOTE], not {text}")
     token = session.claim_token(task_id, None)
     return {"task_id": task_id, "claim_token": token, "percent": int(percent), "note": note}
@@ -1880,6 +1880,10 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
     """`hook`: never in the way of the assistant, so it ends well whatever happens."""
     if arguments.event == "settings":
         session_options(arguments)  # refused now, and not at the start of every conversation
+        plain = build_parser().parse_args(["hook", "settings"])
+        for option, variable in (("url", "GAIA_URL"), ("key", "GAIA_KEY"), ("name", "GAIA_SESSION")):
+            if getattr(arguments, option) != getattr(plain, option):  # the assistant's commands need it too
+                printer.remark(f"--{option} is left out: set {variable} where the assistant is started")
         command = f"python3 {shlex.quote(str(Path(__file__).resolve()))}"
         sys.stdout.write(json.dumps(hook_settings(command, arguments), indent=2) + "\n")
         return DONE

@@ -401,6 +401,7 @@ def test_heartbeat_tells_progress_and_prints_directives(server, agent):
         "progress": [{"task_id": "t1", "claim_token": 101, "percent": 40, "note": "half of it"}],
     }
     assert agent("heartbeat", "--progress", "t1:much").returncode == gaia_agent.USAGE
+    assert agent("heartbeat", "--progress", "t1:²").returncode == gaia_agent.USAGE
 
 
 def test_status_and_goodbye(server, agent):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -1054,6 +1055,14 @@ def test_the_settings_keep_what_they_were_told_of_the_session(agent):
         "max_concurrent_tasks": 2,
         "metadata": {"of": "Ada's"},
     }
+
+
+def test_the_settings_say_which_options_they_leave_out(agent):
+    plain = agent("hook", "settings")
+    told = agent("hook", "settings", "--url", "https://gaia.example", "--key", "hush")
+
+    assert (told.stdout, plain.stderr) == (plain.stdout, "")
+    assert re.findall(r"GAIA_\w+", told.stderr) == ["GAIA_URL", "GAIA_KEY"]
 
 
 def test_no_settings_are_printed_with_which_no_session_could_register(agent):
