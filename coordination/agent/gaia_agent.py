@@ -1171,8 +1171,10 @@ class Worker:
         begun = time.monotonic()
 
         def is_over() -> bool:
+            is_ending = self._everything_stops.is_set()  # all are cancelled then, and ours until the goodbye
             with self._lock:
-                pauses_s = [work.renewed_every_s for work in self._running if not work.cancelled.is_set()]
+                ours = [work for work in self._running if is_ending or not work.cancelled.is_set()]
+            pauses_s = [work.renewed_every_s for work in ours]
             rested_s = time.monotonic() - begun
             return self._has_stopped.is_set() or rested_s > max(0.05, min(pauses_s, default=math.inf))
 

@@ -470,13 +470,12 @@ def test_a_command_that_ignores_the_request_to_end_is_ended_after_the_grace(serv
     )
 
 
-def begin_slow_to_end(server, agent, folder, count):
+def begin_slow_to_end(agent, folder, count):
     """A worker that was told to end, whose commands note each request in a file of their own and wait for `go`."""
     program = (
         f"cd {folder}; trap 'echo >> asked-$GAIA_TASK_ID' TERM; : > runs-$GAIA_TASK_ID\n"
         "until [ -e go ]; do sleep 0.02; done"
     )
-    server.works(*(task(number) for number in range(count)))
     options = ("--parallel", str(count), "--grace-s", "60", "--drain-s", "0")
     running = agent.begin("run", *options, "--", "sh", "-c", program)
     eventually(lambda: len(list(folder.glob("runs-*"))) == count, "commands that run")
@@ -485,7 +484,8 @@ def begin_slow_to_end(server, agent, folder, count):
 
 
 def test_all_commands_have_the_same_grace_and_are_asked_once(server, agent, tmp_path):
-    running = begin_slow_to_end(server, agent, tmp_path, 3)
+    server.works(*map(task, range(3)))
+    running = begin_slow_to_end(agent, tmp_path, 3)
     try:
         eventually(lambda: len(list(tmp_path.glob("asked-*"))) == 3, "all asked while none has ended")
     finally:
@@ -496,8 +496,11 @@ def test_all_commands_have_the_same_grace_and_are_asked_once(server, agent, tmp_
     assert [path.read_text() for path in tmp_path.glob("asked-*")] == ["\n"] * 3
 
 
-def test_the_lease_is_kept_during_the_grace(server, agent, tmp_path):
-    running = begin_slow_to_end(server, agent, tmp_path, 1)
+@pytest.mark.parametrize(("interval_s", "claim_s"), [(0.2, 3600), (3600, 0.5)], ids=["lease", "claim"])
+def test_what_runs_out_first_is_kept_during_the_grace(server, agent, tmp_path, interval_s, claim_s):
+    server.works(task(0, claim_expires_in_s=claim_s))
+    server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": interval_s}))
+    running = begin_slow_to_end(agent, tmp_path, 1)
     try:
         eventually((tmp_path / "asked-t0").exists, "the request to end")
         before = len(server.heard("POST sessions/ann/heartbeat"))
