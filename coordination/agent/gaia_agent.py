@@ -1379,7 +1379,7 @@ def hook_settings(command: str, arguments: argparse.Namespace) -> dict[str, Any]
 def _profile_words(arguments: argparse.Namespace) -> str:
     """The options that say something else of the session than is said without them, for a shell."""
     given, plain = vars(arguments), vars(build_parser().parse_args(["hook", "settings"]))
-    names = ("provider", "tier", "lesson", "metadata", "max_concurrent")
+    names = ("provider", "tier", "lesson", "metadata", "time_windows", "max_concurrent")
     pairs = [(name.replace("_", "-"), str(given[name])) for name in names if given[name] != plain[name]]
     pairs += [("capability", one) for one in arguments.capability]
     return "".join(f" --{name} {shlex.quote(value)}" for name, value in pairs)
@@ -1519,6 +1519,8 @@ def session_options(arguments: argparse.Namespace) -> dict[str, Any]:
         options["lesson_id"] = arguments.lesson
     if arguments.metadata:
         options["metadata"] = _parsed_json(arguments.metadata, "--metadata")
+    if arguments.time_windows:
+        options["time_windows"] = _parsed_json(arguments.time_windows, "--time-windows")
     return options
 
 
@@ -1529,6 +1531,7 @@ def _parsed_json(text: str, what: str) -> Any:
         raise AgentError(USAGE, f"{what} must be JSON: {error}") from error
 
 
+WINDOWS_HELP = 'when it takes tasks, in UTC; nights are [{"from_time": "22:00"}, {"to_time": "06:00"}]'
 WHILE_HELP = "go on until this process ends, then say goodbye; in a script: heartbeat --while $$ &"
 
 
@@ -1555,6 +1558,7 @@ def build_parser() -> argparse.ArgumentParser:
         "--lesson", default="", help="the id of a lesson whose tasks it prefers; it takes others too"
     )
     profile.add_argument("--metadata", default="", help="a JSON object")
+    profile.add_argument("--time-windows", default="", metavar="JSON", help=WINDOWS_HELP)
 
     text = __doc__ or ""
     parser = argparse.ArgumentParser(

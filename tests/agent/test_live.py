@@ -61,6 +61,20 @@ def test_the_steps_by_hand(live):
     assert seen(live, task_id)["result"] == {"lines": 3}
 
 
+def test_a_worker_takes_no_task_before_its_window_opens(live):
+    task_id = enqueue(live, 1)
+    work = ("run", "--task-type", live.task_type, "--max-tasks", "1", "--time-windows")
+
+    early = live(*work, '[{"start": "2100-01-01T00:00:00Z"}]', "--idle-exit", "0", "--", "true")
+    waiting = seen(live, task_id)["status"]
+    wrong = live(*work, '[{"from_time": "22:00", "to_time": "06:00"}]', "--", "true")
+    always = live(*work, '[{"from_time": "06:00"}, {"to_time": "06:00"}]', "--", "true")
+
+    assert (early.returncode, waiting) == (0, "pending")
+    assert (wrong.returncode, "two windows" in wrong.stderr) == (gaia_agent.INVALID, True)
+    assert (always.returncode, seen(live, task_id)["status"]) == (0, "completed")
+
+
 def test_a_claim_says_how_long_it_lasts_to_who_has_another_clock(live):
     enqueue(live, 1, claim_ttl_s=45)
     live.register()

@@ -1045,6 +1045,7 @@ def test_the_settings_are_right_in_a_folder_with_a_name_of_two_words(tmp_path):
 
 def test_the_settings_keep_what_they_were_told_of_the_session(agent):
     profile = ["--tier", "manager", "--capability", "go", "--capability", "c", "--lesson", "L"]
+    profile += ["--time-windows", '[{"days": ["sat"]}]']
     told = agent("hook", "settings", *profile, "--max-concurrent", "2", "--metadata", '{"of": "Ada\'s"}')
     command = json.loads(told.stdout)["hooks"]["SessionStart"][0]["hooks"][0]["command"]
 
@@ -1057,6 +1058,7 @@ def test_the_settings_keep_what_they_were_told_of_the_session(agent):
         "lesson_id": "L",
         "max_concurrent_tasks": 2,
         "metadata": {"of": "Ada's"},
+        "time_windows": [{"days": ["sat"]}],
     }
 
 
