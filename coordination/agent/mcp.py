@@ -312,7 +312,12 @@ async def find_sessions(limit: Annotated[int, Field(ge=1, le=100)] = 20) -> Answ
 
 
 async def acquire_lock(
-    lock_key: Annotated[str, Field(description="What is locked, such as repo/src/main.py.")],
+    lock_key: Annotated[
+        str,
+        Field(
+            description="What is locked, spelt as others will: a file by its repository's name and its path there, such as repo/src/main.py."
+        ),
+    ],
     owner_id: Owner,
     ttl_s: Annotated[
         float,
