@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import io
 import json
+import re
 import time
 import zipfile
 from typing import TYPE_CHECKING, Any
@@ -817,6 +818,26 @@ def test_columns_in_any_order_a_byte_order_mark_and_unknown_columns_and_files_ar
     told = run(zipped(files, manifest=manifest(dict.fromkeys(files, "bulk")), **more))
 
     assert [row["name"] for row in told["schools"]["added"]] == ["Oak Road School"]
+
+
+@pytest.mark.parametrize("spelt", [str.lower, str.upper, lambda name: re.sub("([A-Z])", r"_\1", name)])
+def test_a_column_is_found_however_its_name_is_spelt(written: Any, spelt: Callable[[str], str]) -> None:
+    """Passed over, an `enableduser` would leave a disabled teacher the class, and an `end_date` a pupil who left."""
+    files = BULK | {
+        "users": BULK["users"].replace("true,ms.novak", "false,ms.novak"),
+        "enrollments": BULK["enrollments"].replace("u1,student,,,", "u1,student,,,2026-09-01"),
+        "manifest": manifest(dict.fromkeys(BULK, "bulk")),
+    }
+    parts = {name: text.partition("\n") for name, text in files.items()}
+    otherwise = {name: f"{spelt(header)}\n{rows}" for name, (header, _, rows) in parts.items()}
+
+    assert parse.read_roster(written(zipped(otherwise))) == parse.read_roster(written(zipped(files)))
+
+
+def test_the_empty_columns_that_a_spreadsheet_adds_are_passed_over(written: Any) -> None:
+    wider = BULK | {"users": BULK["users"].replace("\n", ",,,\n")}
+
+    assert parse.read_roster(written(zipped(wider))) == parse.read_roster(written(zipped(BULK)))
 
 
 def test_version_1_1_has_roles_and_schools_with_its_users(run: Any) -> None:

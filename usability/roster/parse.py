@@ -19,6 +19,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Generic, Literal, TypeVar
 
@@ -201,22 +202,35 @@ class _Issues:
             raise RosterError(self.first, self.found)
 
 
+@lru_cache(maxsize=1024)
+def _key(column: str) -> str:
+    """A column's name however it is spelt: passed over, an `enableduser` would leave a disabled teacher the class."""
+    return re.sub(r"[ _-]", "", column).casefold()
+
+
+def _by_key(cells: dict[str, str]) -> dict[str, str]:
+    return {_key(column): value for column, value in cells.items()}
+
+
 class _Cells:
     """The cells of one line; a cell that cannot be read is noted and read as empty."""
 
     def __init__(self, file: str, line: int, mode: Mode, cells: dict[str, str], issues: _Issues) -> None:
-        self._file, self.line, self._cells, self._issues = file, line, cells, issues
+        self._file, self.line, self._cells, self._issues = file, line, _by_key(cells), issues
         for column, value in cells.items():
             if CONTROL.search(value):
                 self._wrong(column, "has a control character")
         self.is_deleted = self._status(mode)
         self.sourced_id = self.text("sourcedId", limit=255, is_needed=True)
 
+    def _cell(self, column: str) -> str:
+        return self._cells.get(_key(column), "")
+
     def _wrong(self, column: str, msg: str) -> None:
         self._issues.add(self._file, self.line, column, msg)
 
     def _status(self, mode: Mode) -> bool:
-        status = self._cells.get("status", "").casefold()
+        status = self._cell("status").casefold()
         if mode == "delta":
             if not self.moment("dateLastModified"):
                 self._wrong("dateLastModified", "a delta needs the moment of the change")
@@ -227,7 +241,7 @@ class _Cells:
         return status == "tobedeleted"
 
     def text(self, column: str, *, limit: int = 255, is_needed: bool = False) -> str:
-        value = self._cells.get(column, "")
+        value = self._cell(column)
         if is_needed and not value and (column == "sourcedId" or not self.is_deleted):
             self._wrong(column, "is empty")
         if len(value) > limit:
@@ -236,16 +250,16 @@ class _Cells:
         return value
 
     def names(self, column: str) -> tuple[str, ...]:
-        return tuple(name for part in self._cells.get(column, "").split(",") if (name := part.strip()))
+        return tuple(name for part in self._cell(column).split(",") if (name := part.strip()))
 
     def truth(self, column: str, *, default: bool) -> bool:
-        value = self._cells.get(column, "").casefold()
+        value = self._cell(column).casefold()
         if value not in {"", "true", "false"}:
             self._wrong(column, f"true or false, not {_shown(value)}")
         return value == "true" if value else default
 
     def date(self, column: str) -> dt.date | None:
-        value = self._cells.get(column, "")
+        value = self._cell(column)
         try:
             return dt.date.fromisoformat(value) if value else None
         except ValueError:
@@ -253,7 +267,7 @@ class _Cells:
             return None
 
     def moment(self, column: str) -> dt.datetime | None:
-        value = self._cells.get(column, "")
+        value = self._cell(column)
         try:
             return dt.datetime.fromisoformat(value) if value else None
         except ValueError:
@@ -433,10 +447,9 @@ def _manifest(texts: dict[str, str], issues: _Issues) -> dict[str, Mode]:
         issues.add(file, 0, "", "is missing; a OneRoster zip has it at its top")
         issues.stop_if_any()
     issues.stop_if_any()
-    said = {
-        cells.get("propertyName", ""): (line, cells.get("value", ""))
-        for line, cells in _lines(file, texts[MANIFEST], ("propertyName", "value"), issues)
-    }
+    rows = _lines(file, texts[MANIFEST], ("propertyName", "value"), issues)
+    keyed = ((line, _by_key(cells)) for line, cells in rows)
+    said = {cells["propertyname"]: (line, cells["value"]) for line, cells in keyed}
     issues.stop_if_any()
     line, version = said.get("oneroster.version", (0, ""))
     if version not in VERSIONS:
@@ -522,15 +535,16 @@ def _is_header(file: str, line: int, header: list[str], needed: tuple[str, ...],
         if len(header) == 1 and separator in header[0]:
             issues.add(file, line, "", f"has {called} between its cells; save it with commas")
             return False
-    if not set(needed).intersection(header):
+    counts = Counter(map(_key, header))
+    missing = [column for column in needed if _key(column) not in counts]
+    if len(missing) == len(needed):
         issues.add(file, line, "", f"is no header; the first line names the columns: {', '.join(needed)}")
         return False
-    for column, count in Counter(header).items():
-        if count > 1:
+    for key, column in {_key(column): column for column in header}.items():
+        if key and counts[key] > 1:  # a spreadsheet adds columns without a name
             issues.add(file, line, column, "is there more than once")
-    for column in needed:
-        if column not in header:
-            issues.add(file, line, column, "is missing")
+    for column in missing:
+        issues.add(file, line, column, "is missing")
     return issues.found == before
 
 
