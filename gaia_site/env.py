@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import io
 import ipaddress
 import json
 import os
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from dotenv import load_dotenv
+from dotenv.parser import parse_stream
 from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict
 
@@ -495,7 +497,7 @@ def load(folder: Path, *, after_up: bool = True) -> Environment:
     `after_up=False` leaves out what an `up` wrote down: for `up` itself, which an earlier one's addresses would
     mislead. Raises WrongSetting.
     """
-    load_dotenv(folder / ".env")
+    _load_file(folder / ".env")
     data_dir = folder / (os.environ.get("GAIA_DATA_DIR") or ".gaia")
     left_by_up = _left_by_up(data_dir) if after_up else {}
     values: dict[str, Any] = {}
@@ -504,6 +506,22 @@ def load(folder: Path, *, after_up: bool = True) -> Environment:
         text = os.environ.get(variable.name) or left_by_up.get(variable.name) or variable.default
         values[declared.name] = None if text is None else _parsed(variable, text)
     return _completed(Environment(**values), folder)
+
+
+def _load_file(path: Path) -> None:
+    """A line that dotenv would pass over stops the start: it may be the one that turns on HTTPS_ONLY."""
+    try:
+        text = path.read_text(encoding="utf-8-sig")
+    except (FileNotFoundError, IsADirectoryError):  # some call their virtual environment so
+        return
+    except UnicodeDecodeError:
+        raise WrongSetting(f"{path} is not UTF-8.") from None  # the cause holds the secrets
+    for said in parse_stream(io.StringIO(text)):
+        if said.error or (said.key and said.value is None):
+            written = said.original.string
+            line = said.original.line + written[: -len(written.lstrip())].count("\n")
+            raise WrongSetting(f"{path}, line {line}: expected NAME=value, with its quotes closed.")
+    load_dotenv(stream=io.StringIO(text))
 
 
 def _parsed(variable: Variable, text: str) -> Any:

@@ -230,6 +230,25 @@ def test_a_file_beside_manage_py_is_read_and_the_environment_wins(
     assert (found.port, found.nodes) == (8123, 5)
 
 
+@pytest.mark.parametrize("line", ["HTTPS_ONLY: true", "HTTPS_ONLY true", "HTTPS_ONLY", 'SECRET_KEY="hush'])
+def test_a_line_of_that_file_that_sets_nothing_stops_the_start(folder: Path, line: str) -> None:
+    (folder / ".env").write_text(f"# ours\nPORT=8123\n\n\n{line}\n")
+
+    with pytest.raises(WrongSetting, match=r"\.env, line 5: expected NAME=value") as refused:
+        load(folder)
+
+    assert "hush" not in str(refused.value)
+
+
+def test_that_file_is_utf_8(folder: Path) -> None:
+    (folder / ".env").write_text("PORT=8123\n", encoding="utf-16")
+    with pytest.raises(WrongSetting, match="is not UTF-8"):
+        load(folder)
+
+    (folder / ".env").write_text("PORT=8123\r\n", encoding="utf-8-sig")
+    assert load(folder).port == 8123
+
+
 def leave_a_running_system(folder: Path) -> None:
     (folder / ".gaia").mkdir()
     run = {
