@@ -5,6 +5,7 @@ Refusals are :class:`~gaia_site.problems.Problem`.
 
 from __future__ import annotations
 
+import codecs
 import json
 import re
 import zlib
@@ -129,6 +130,8 @@ def unreadable(raw: bytes, error: Exception) -> Problem:
 
     Only the standard library's decoder gets past one, and only a body that may hold one is given to it.
     """
+    if raw.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # which no editor shows
+        return invalid(("body",), "Not valid JSON: it begins with a byte order mark. Send UTF-8 without one.")
     if _ESCAPED_SURROGATE.search(raw):
         try:
             _walk(json.loads(raw))

@@ -57,6 +57,14 @@ def test_a_body_that_cannot_be_read_is_400(site, path, body):
     assert site.agent("GET", "tasks?limit=1").json()["results"] == []
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("path", ["tasks", "tasks/claim", "lessons"])
+def test_a_body_as_windows_saves_it_is_told_what_cannot_be_seen(site, path, encoding):
+    answer = site.agent("POST", path, "{}".encode(encoding))
+
+    assert (answer.status, "byte order mark" in answer.json()["detail"]) == (400, True)
+
+
 WRONG_TASKS = [
     ({"task_type": "t"}, ["idempotency_key"]),
     ({"idempotency_key": "k"}, ["task_type"]),

@@ -52,6 +52,8 @@ def at(decoded: Decoded, index: int = 0) -> dt.datetime:
         (b" \n " + json.dumps([good()]).encode(), False),
         (json.dumps(good()).encode(), True),
         (json.dumps(good()).encode() + b"\n\n", True),
+        (json.dumps([good()]).encode("utf-8-sig"), False),
+        (json.dumps(good()).encode("utf-8-sig") + b"\r\n", True),
     ],
 )
 def test_a_metric_alone_in_a_list_in_an_envelope_and_on_a_line_is_one_metric(body: Any, lines: bool) -> None:

@@ -266,7 +266,7 @@ def _lenient(body: bytes) -> tuple[Any, bool]:
     too deeply to be read at all: it is cut off, and the second value says that something was.
     """
     _check_marks(body)
-    text = body.decode("utf-8", "surrogateescape")
+    text = body.decode("utf-8-sig", "surrogateescape")  # .NET begins with a byte order mark
     try:
         try:
             return json.loads(text, parse_int=_whole_number), False
