@@ -35,7 +35,7 @@ from gaia_site.bodies import (
     too_large,
     unreadable,
 )
-from gaia_site.keys import Principal, bearer, principal_of_async
+from gaia_site.keys import Principal, bearer, end_of_key, principal_of_async
 from gaia_site.models import Scope as KeyScope
 from gaia_site.problems import (
     FieldError,
@@ -122,7 +122,7 @@ class Route:
     `yields_to_django`: a browser's login goes to Django's view of the same address, which checks CSRF.
     `keeps_answers`: the first answer to an Idempotency-Key is kept, as Django's views keep it; False where the
     handler knows repetitions itself. `waits`: whether the call with this body can take long; it is then given up when the
-    client hangs up or the process ends.
+    client hangs up, its key ends or the process does.
     `only_short`: it takes one JSON object of up to SHORT_BYTES, `without` a value in these fields; Django's view takes the rest.
     """
 
@@ -246,7 +246,10 @@ class Hot:
         if waits and self._ending.is_set():
             raise _ending()  # at once: a fleet that asks again and again would leave no moment to end in
         work = _once(route, request) if request.attempt else route.handler(request)
-        return _unless_over(work, receive, self._ending) if waits else work
+        if not waits:
+            return work
+        secret, _ = _credential(route, request.headers, request.query)
+        return _unless_over(work, receive, self._ending, secret)
 
 
 def _attempt(
@@ -284,11 +287,14 @@ class ClientGone(Exception):
     """The client hung up: nobody waits for the answer."""
 
 
-async def _unless_over(work: Awaitable[HotResponse], receive: Receive, ending: asyncio.Event) -> HotResponse:
+async def _unless_over(
+    work: Awaitable[HotResponse], receive: Receive, ending: asyncio.Event, secret: str
+) -> HotResponse:
     """The result of `work`, which is cancelled when the client hangs up: a claim must not be granted to
     somebody who has left. Quick work never pays for the watching.
 
-    Raises overloaded where this process is going to end: the client asks another one, or the next.
+    Raises overloaded where this process is going to end: the client asks another one, or the next. Raises
+    not-authenticated once the key is revoked or over.
     """
     working = asyncio.ensure_future(work)
     begun: list[asyncio.Future[Any]] = [working]
@@ -298,7 +304,8 @@ async def _unless_over(work: Awaitable[HotResponse], receive: Receive, ending: a
             return working.result()
         leaving = asyncio.ensure_future(_disconnected(receive))
         told = asyncio.ensure_future(ending.wait())
-        begun += [leaving, told]
+        refused = end_of_key(secret)
+        begun += [leaving, told, refused]
         await asyncio.wait(begun, return_when=asyncio.FIRST_COMPLETED)
         if working.done():
             return working.result()
@@ -307,6 +314,8 @@ async def _unless_over(work: Awaitable[HotResponse], receive: Receive, ending: a
         working.cancel()
         # Its Idempotency-Key is free before the client asks again.
         await asyncio.wait({working}, timeout=GIVING_UP_S)
+        if refused.done():
+            raise Problem("not-authenticated", "The key has expired or was revoked.")
         raise _ending()
     finally:
         # Also where this request is cancelled itself: a tool of `/mcp` made it, and its client hung up.

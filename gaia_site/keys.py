@@ -19,6 +19,7 @@ import secrets
 import time
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
+from contextvars import Context
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
@@ -46,6 +47,8 @@ KEY_MARK = "gaia"
 TOKEN_MARK = "gaiat"  # noqa: S105  how a token begins
 CACHE_S = 0.8
 CACHE_SIZE = 10_000
+WATCH_EVERY_S = 0.25
+"""A key is read anew from half of CACHE_S on, and the look after that sees it: together less than a second."""
 TOKENS_REMEMBERED = 10_000
 STALE_LIMIT_S = 600.0
 READ_TIMEOUT_S = 2.0
@@ -283,6 +286,50 @@ def _judge(secret: str, known: _Known) -> Principal:
     if not hmac.compare_digest(_digest(secret), known.digest):
         raise Problem("not-authenticated", "The key is unknown, expired or revoked.")
     return known.principal
+
+
+# --- watching ------------------------------------------------------------------------------------
+
+_watches: dict[
+    tuple[asyncio.AbstractEventLoop, str], tuple[asyncio.Task[None], set[asyncio.Future[None]]]
+] = {}
+
+
+def end_of_key(secret: str) -> asyncio.Future[None]:
+    """Done once the key is revoked or over; who need not know any more cancels it.
+
+    One task asks for all who wait with a key: that may be a whole fleet.
+    """
+    loop = asyncio.get_running_loop()
+    if (loop, secret) not in _watches:
+        # In no request's context: the trace of the first would get the readings for all.
+        _watches[loop, secret] = loop.create_task(_watch(secret), context=Context()), set()
+    end, (_, ends) = loop.create_future(), _watches[loop, secret]
+    ends.add(end)
+    end.add_done_callback(ends.discard)
+    return end
+
+
+async def _watch(secret: str) -> None:
+    loop = asyncio.get_running_loop()
+    _, ends = _watches[loop, secret]
+    try:
+        while ends:
+            if await _is_over(secret):
+                for end in ends:
+                    if not end.done():
+                        end.set_result(None)
+            await asyncio.sleep(WATCH_EVERY_S)
+    finally:
+        del _watches[loop, secret]
+
+
+async def _is_over(secret: str) -> bool:
+    try:
+        await principal_of_async(secret)
+    except Problem as problem:
+        return problem.status == 401
+    return False
 
 
 # --- session tokens ------------------------------------------------------------------------------

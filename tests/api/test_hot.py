@@ -19,6 +19,7 @@ from django.db import connection
 from coordination.log.client import node_client
 from gaia_site import hot, throttling
 from gaia_site.bodies import LIMIT_BYTES
+from gaia_site.keys import revoke_key
 from gaia_site.problems import Problem
 from tests.api.live import Caller, Web, gauge, waiting
 from tests.cluster import eventually
@@ -114,6 +115,33 @@ def test_a_lock_is_not_handed_to_somebody_who_hung_up(site, name, has_key):
 
     assert site.agent("GET", f"{path}?consistency=linearizable").status == 404
     assert site.agent("POST", f"{path}/acquire", {"owner_id": "third", "ttl_s": 1}).status == 200
+
+
+def test_the_waits_of_a_key_end_with_it_and_those_of_another_go_on(site, name):
+    key, secret = site.passing_key("agent")
+    passing, session, kind = Caller(site.url, secret), site.session(name("s")), name("t")
+    claim = {field: session[field] for field in ("session_name", "lease_token")}
+    claim |= {"task_types": [kind], "wait_s": 30}
+    lock = f"locks/{name('lock')}"
+    held = site.agent("POST", f"{lock}/acquire", {"owner_id": "first", "ttl_s": 600}).json()
+    acquire = {"owner_id": "revoked", "ttl_s": 600, "wait_s": 30}
+    eventually(lambda: waiting(site, "claims") + waiting(site, "locks") == 0, what="no other waits")
+
+    with ThreadPoolExecutor(3) as pool:
+        ending = [
+            pool.submit(passing, "POST", "tasks/claim", claim, key=name("key")),
+            pool.submit(passing, "POST", f"{lock}/acquire", acquire),
+        ]
+        other = pool.submit(site.agent, "POST", "tasks/claim", claim)
+        eventually(lambda: waiting(site, "claims") + waiting(site, "locks") == 3, what="the waits")
+        revoke_key(key)
+        assert [one.result().status for one in ending] == [401, 401]
+        eventually(lambda: waiting(site, "claims") + waiting(site, "locks") == 1, what="one wait")
+        made = site.task(kind)
+
+    assert [task["id"] for task in other.result().json()["tasks"]] == [made["id"]]
+    site.agent("POST", f"{lock}/release", {"owner_id": "first", "fencing_token": held["fencing_token"]})
+    assert site.agent("GET", f"{lock}?consistency=linearizable").status == 404
 
 
 def test_whoever_waits_when_web_ends_is_told_at_once_and_asks_the_next_one(site, name):
