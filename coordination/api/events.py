@@ -111,7 +111,8 @@ class Events(CoordinationEndpoint):
         summary="Events after an index, or live",
         about="With `Accept: text/event-stream` the answer goes on: each event with `event` = its kind, `data` = "
         "the event, and an `id` that resumes after it as `Last-Event-ID`; a reader cut off between the events of one index "
-        "is told all of them again. `ws /ws/coordination/` sends the same. Where events after the index "
+        "is told all of them again. Without an index it begins now; its first `id` comes alone, and says where. "
+        "`ws /ws/coordination/` sends the same. Where events after the index "
         "are no longer kept, the first is one of the kind `events_forgotten`.",
         answers={
             200: EventPageSerializer,
@@ -183,6 +184,7 @@ async def _messages(
     loop = asyncio.get_running_loop()
     ends_s = loop.time() + STREAM_LIFE_S
     yield b": connected\n\n"
+    yield f"id: {after}\n\n".encode()  # no event: who is cut off before the first goes on from here
     said_s = loop.time()
     async with push.hints() as hint:
         while loop.time() < ends_s and not ending.is_set() and (asker := await _listener(who)) is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import time
 from contextlib import closing
 
@@ -250,6 +251,20 @@ def opened_stream(site, **headers):
     )
     assert stream.read1(64) == b": connected\n\n"
     return stream
+
+
+def test_a_stream_that_ends_before_its_first_event_has_told_where_to_go_on(site, name):
+    key = f"Bearer {site.secrets['agent']}"
+    before = site.agent("GET", "events?limit=1&consistency=linearizable").index
+    with closing(opened_stream(site, Authorization=key)) as stream:
+        told = re.fullmatch(rb"id: (\d+)\n\n", stream.read1(64))
+    assert told is not None
+    assert int(told[1]) >= before
+
+    missed = site.session(name("s"))["session_name"]
+
+    with closing(opened_stream(site, Authorization=key, **{"Last-Event-ID": told[1].decode()})) as stream:
+        assert any(missed.encode() in line for line in iter(stream.read1, b""))
 
 
 def test_a_revoked_key_loses_its_stream(site):
