@@ -214,7 +214,7 @@ class NodeClient:
                 break
             try:
                 answer = protocol.decode_changed(
-                    self._ask_one(url, method, path, body, min(left_s, ATTEMPT_TIMEOUT_S + 1.0))
+                    self._ask_if_there(url, method, path, body, min(left_s, ATTEMPT_TIMEOUT_S + 1.0))
                 )
             except NotAvailable as failure:
                 reasons.append(f"{url}: {failure.detail}")
@@ -275,15 +275,22 @@ class NodeClient:
         which is as safe as asking another. A long poll would lose its turn by that: so its node is looked at before.
         """
         if timeout_s > ATTEMPT_TIMEOUT_S:
-            if not self._is_there(url):
-                raise NotAvailable("it hangs, and was not asked")
-        elif timeout_s > SILENT_S:
+            return self._ask_if_there(url, method, path, body, timeout_s, none_at_404=none_at_404)
+        if timeout_s > SILENT_S:
             try:
                 return self._ask_one(url, method, path, body, SILENT_S, none_at_404=none_at_404)
             except _Silent:
                 if not self._is_there(url):
                     raise
                 timeout_s -= SILENT_S
+        return self._ask_one(url, method, path, body, timeout_s, none_at_404=none_at_404)
+
+    def _ask_if_there(
+        self, url: str, method: str, path: str, body: bytes, timeout_s: float, *, none_at_404: bool = False
+    ) -> bytes:
+        """For what is not asked twice: a node that hangs is not asked at all, so that the next may be."""
+        if not self._is_there(url):
+            raise NotAvailable("it hangs or is down, and was not asked")
         return self._ask_one(url, method, path, body, timeout_s, none_at_404=none_at_404)
 
     def _is_there(self, url: str) -> bool:

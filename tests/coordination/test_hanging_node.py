@@ -13,6 +13,7 @@ from django.conf import settings
 from coordination import services
 from coordination.api.cluster import _cluster
 from coordination.api.endpoint import CoordinationEndpoint
+from coordination.errors import NotFound
 from coordination.log.client import ATTEMPT_TIMEOUT_S, AsyncNodeClient, NodeClient
 from coordination.machine.commands import LockAcquire, SessionRegister, TaskClaim
 from coordination.machine.outcomes import Accepted, SessionAnswer
@@ -118,3 +119,15 @@ async def test_calls_of_an_event_loop_leave_it_together_and_so_does_a_long_poll(
     assert took_s < LEFT_S
     assert isinstance(polled, Accepted)
     assert polled_s < 1.0 + LEFT_S
+
+
+def test_members_are_changed_while_the_node_that_is_asked_first_hangs(cluster):
+    cluster.wait_until_ready()
+    node, _ = followers(cluster)
+    client = NodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
+
+    with hanging(node):
+        client.add_member("passing", "127.0.0.1:1", deadline_s=30)
+        client.remove_member("passing", deadline_s=30)
+        with pytest.raises(NotFound):
+            client.remove_member("passing", deadline_s=30)
