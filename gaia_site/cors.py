@@ -11,8 +11,6 @@ from collections.abc import Iterable
 from itertools import chain
 
 from django.db import Error as DatabaseError
-from django.db.models import Q
-from django.utils import timezone
 
 from gaia_site.background import in_database
 from gaia_site.keys import Principal
@@ -108,7 +106,7 @@ def _is_fresh() -> bool:
 
 def _read_origins() -> frozenset[str]:
     """What living keys list; while the database is away, what was last known."""
-    alive = ApiKey.objects.filter(Q(expires_at=None) | Q(expires_at__gt=timezone.now()), revoked_at=None)
+    alive = ApiKey.objects.usable()
     try:
         lists = list(alive.exclude(allowed_origins=[]).values_list("allowed_origins", flat=True))
     except DatabaseError:

@@ -246,10 +246,7 @@ class Hot:
         if waits and self._ending.is_set():
             raise _ending()  # at once: a fleet that asks again and again would leave no moment to end in
         work = _once(route, request) if request.attempt else route.handler(request)
-        if not waits:
-            return work
-        secret, _ = _credential(route, request.headers, request.query)
-        return _unless_over(work, receive, self._ending, secret)
+        return _unless_over(work, receive, self._ending, request.principal.key_id) if waits else work
 
 
 def _attempt(
@@ -288,7 +285,7 @@ class ClientGone(Exception):
 
 
 async def _unless_over(
-    work: Awaitable[HotResponse], receive: Receive, ending: asyncio.Event, secret: str
+    work: Awaitable[HotResponse], receive: Receive, ending: asyncio.Event, key_id: str
 ) -> HotResponse:
     """The result of `work`, which is cancelled when the client hangs up: a claim must not be granted to
     somebody who has left. Quick work never pays for the watching.
@@ -304,7 +301,7 @@ async def _unless_over(
             return working.result()
         leaving = asyncio.ensure_future(_disconnected(receive))
         told = asyncio.ensure_future(ending.wait())
-        refused = end_of_key(secret)
+        refused = end_of_key(key_id)
         begun += [leaving, told, refused]
         await asyncio.wait(begun, return_when=asyncio.FIRST_COMPLETED)
         if working.done():

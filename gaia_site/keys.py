@@ -19,6 +19,7 @@ import secrets
 import time
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -39,7 +40,7 @@ from rest_framework import authentication
 from rest_framework.request import Request
 
 from gaia_site.account.required import is_confined
-from gaia_site.background import Folded, Readings, in_database
+from gaia_site.background import Folded, Readings, in_database, in_database_ahead
 from gaia_site.models import ApiKey, Scope
 from gaia_site.problems import Problem
 
@@ -47,8 +48,7 @@ KEY_MARK = "gaia"
 TOKEN_MARK = "gaiat"  # noqa: S105  how a token begins
 CACHE_S = 0.8
 CACHE_SIZE = 10_000
-WATCH_EVERY_S = 0.25
-"""A key is read anew from half of CACHE_S on, and the look after that sees it: together less than a second."""
+WATCH_EVERY_S = 0.5
 TOKENS_REMEMBERED = 10_000
 STALE_LIMIT_S = 600.0
 READ_TIMEOUT_S = 2.0
@@ -290,46 +290,45 @@ def _judge(secret: str, known: _Known) -> Principal:
 
 # --- watching ------------------------------------------------------------------------------------
 
-_watches: dict[
-    tuple[asyncio.AbstractEventLoop, str], tuple[asyncio.Task[None], set[asyncio.Future[None]]]
-] = {}
+_Ends = dict[asyncio.Future[None], str]
+"""Who waits for the end of a key, and its id."""
+
+_watches: dict[asyncio.AbstractEventLoop, tuple[asyncio.Task[None], _Ends]] = {}
 
 
-def end_of_key(secret: str) -> asyncio.Future[None]:
+def end_of_key(key_id: str) -> asyncio.Future[None]:
     """Done once the key is revoked or over; who need not know any more cancels it.
 
-    One task asks for all who wait with a key: that may be a whole fleet.
+    One query asks for all who wait: that may be a whole fleet, each with a key of its own.
     """
     loop = asyncio.get_running_loop()
-    if (loop, secret) not in _watches:
-        # In no request's context: the trace of the first would get the readings for all.
-        _watches[loop, secret] = loop.create_task(_watch(secret), context=Context()), set()
-    end, (_, ends) = loop.create_future(), _watches[loop, secret]
-    ends.add(end)
-    end.add_done_callback(ends.discard)
+    if loop not in _watches:
+        # In no request's context: the trace of the first would get the queries for all.
+        _watches[loop] = loop.create_task(_watch(), context=Context()), {}
+    end, (_, ends) = loop.create_future(), _watches[loop]
+    ends[end] = key_id
+    end.add_done_callback(ends.pop)
     return end
 
 
-async def _watch(secret: str) -> None:
+async def _watch() -> None:
     loop = asyncio.get_running_loop()
-    _, ends = _watches[loop, secret]
+    _, ends = _watches[loop]
     try:
         while ends:
-            if await _is_over(secret):
-                for end in ends:
-                    if not end.done():
+            with suppress(DatabaseError):  # keys hold while the database is away
+                over = await in_database_ahead(_over_among, set(ends.values()))
+                for end, key_id in ends.items():
+                    if key_id in over and not end.done():
                         end.set_result(None)
             await asyncio.sleep(WATCH_EVERY_S)
     finally:
-        del _watches[loop, secret]
+        del _watches[loop]
 
 
-async def _is_over(secret: str) -> bool:
-    try:
-        await principal_of_async(secret)
-    except Problem as problem:
-        return problem.status == 401
-    return False
+def _over_among(key_ids: set[str]) -> set[str]:
+    holding = ApiKey.objects.usable().filter(pk__in=key_ids, owner__is_active=True)
+    return key_ids - set(map(str, holding.values_list("pk", flat=True)))
 
 
 # --- session tokens ------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid
 from datetime import datetime
-from typing import ClassVar
+from typing import ClassVar, Self
 
 import uuid_utils
 from django.conf import settings
@@ -29,6 +29,14 @@ class Scope(models.TextChoices):
 def new_id() -> uuid.UUID:
     """A UUIDv7: sorts by the time it was made."""
     return uuid.UUID(bytes=uuid_utils.uuid7().bytes)
+
+
+class ApiKeyQuerySet(models.QuerySet["ApiKey"]):
+    """Keys."""
+
+    def usable(self) -> Self:
+        """Neither revoked nor expired."""
+        return self.filter(Q(expires_at=None) | Q(expires_at__gt=timezone.now()), revoked_at=None)
 
 
 class ApiKey(models.Model):
@@ -66,6 +74,8 @@ class ApiKey(models.Model):
     revoked_at = models.DateTimeField(null=True, blank=True, editable=False)
     created_at = models.DateTimeField(auto_now_add=True)
     updated_at = models.DateTimeField(auto_now=True)
+
+    objects = ApiKeyQuerySet.as_manager()
 
     class Meta:
         verbose_name = "API key"
