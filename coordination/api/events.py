@@ -138,7 +138,7 @@ class Events(CoordinationEndpoint):
         if EVENT_STREAM in request.headers.get("Accept", ""):
             secret = bearer(request.headers.get("Authorization", ""))
             who = partial(principal_now, secret, request.session.session_key)
-            return _stream(self._resume_at(after), who, request.scope["ending"])
+            return self._stream(self._resume_at(after), who)
         limit = whole_number(request.query_params, "limit", least=1, most=LIMIT_MOST) or LIMIT_DEFAULT
         revision = self.read_index()
         found, has_more = events_after(after or 0, limit)
@@ -151,40 +151,39 @@ class Events(CoordinationEndpoint):
         }
         return self.answer(body, revision=revision)
 
-    def _resume_at(self, after: int | None) -> int:
-        """Where a stream begins: after the last event the client saw, else now."""
+    def _resume_at(self, after: int | None) -> int | None:
+        """Where a stream goes on: after the last event the client saw. None where it names none."""
         last_seen = self.request.headers.get("Last-Event-ID")
         if last_seen is not None:
             if not re.fullmatch(r"\d{1,19}", last_seen):
                 raise invalid(("header", "last-event-id"), "Must be an index.")
             return int(last_seen)
-        return self.index_of_rows() if after is None else after
+        return after
+
+    def _stream(self, after: int | None, who: Callable[[], Awaitable[Principal]]) -> StreamingHttpResponse:
+        begin = self.index_of_rows() if after is None else after
+        return StreamingHttpResponse(
+            _messages(begin, who, self.request.scope["ending"], is_known=after is not None),
+            content_type=f"{EVENT_STREAM}; charset=utf-8",
+            headers={"Cache-Control": "no-store", "X-Accel-Buffering": "no"},
+        )
 
 
 def _address(request: Request, last: int, limit: int) -> str:
     return request.build_absolute_uri(f"{request.path}?after_index={last}&limit={limit}")
 
 
-def _stream(
-    after: int, who: Callable[[], Awaitable[Principal]], ending: asyncio.Event
-) -> StreamingHttpResponse:
-    return StreamingHttpResponse(
-        _messages(after, who, ending),
-        content_type=f"{EVENT_STREAM}; charset=utf-8",
-        headers={"Cache-Control": "no-store", "X-Accel-Buffering": "no"},
-    )
-
-
 async def _messages(
-    after: int, who: Callable[[], Awaitable[Principal]], ending: asyncio.Event
+    after: int, who: Callable[[], Awaitable[Principal]], ending: asyncio.Event, *, is_known: bool
 ) -> AsyncIterator[bytes]:
     """Server-sent events from the rows; hints only make it faster. Ends after an hour, with this process, and once the
-    caller may listen no longer: clients reconnect, and are told.
+    caller may listen no longer: clients reconnect, and are told. `is_known`: the caller named `after` itself.
     """
     loop = asyncio.get_running_loop()
     ends_s = loop.time() + STREAM_LIFE_S
     yield b": connected\n\n"
-    yield f"id: {after}\n\n".encode()  # no event: who is cut off before the first goes on from here
+    if not is_known:  # no event: who is cut off before the first goes on from here
+        yield f"id: {after}\n\n".encode()
     said_s = loop.time()
     async with push.hints() as hint:
         while loop.time() < ends_s and not ending.is_set() and (asker := await _listener(who)) is not None:

@@ -7,6 +7,7 @@ import json
 import re
 import time
 from contextlib import closing
+from itertools import chain
 
 import pytest
 import urllib3
@@ -264,7 +265,10 @@ def test_a_stream_that_ends_before_its_first_event_has_told_where_to_go_on(site,
     missed = site.session(name("s"))["session_name"]
 
     with closing(opened_stream(site, Authorization=key, **{"Last-Event-ID": told[1].decode()})) as stream:
-        assert any(missed.encode() in line for line in iter(stream.read1, b""))
+        blocks = iter(stream.read1, b"")
+        first = next(blocks)
+        assert b"data: " in first  # some clients take a lone id for an event, and this one needs none
+        assert any(missed.encode() in block for block in chain([first], blocks))
 
 
 def test_a_revoked_key_loses_its_stream(site):
