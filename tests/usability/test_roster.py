@@ -613,6 +613,59 @@ def test_a_delta_that_gives_an_enrollment_away_takes_the_class_from_who_had_it(
     assert writes_nothing(run(delta))
 
 
+DATED_ENROLLMENTS = DELTA_ENROLLMENTS.replace("\n", ",beginDate,endDate\n")
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        f"tobedeleted,{NOW},c1,t1,teacher,,",
+        f"active,{NOW},c1,t1,teacher,,2020-01-01",
+        f"active,{NOW},c1,t1,proctor,,",
+        f"active,{NOW},c1,t3,teacher,,",
+    ],
+    ids=["deleted", "over", "another_role", "given_to_one_who_is_disabled"],
+)
+def test_a_delta_ends_a_teachers_enrollment_without_the_user_who_has_not_changed(run: Any, row: str) -> None:
+    run(zipped(BULK))
+    users = "sourcedId,status,dateLastModified,enabledUser,username,givenName,familyName\n"
+    users += f"t3,active,{NOW},false,mr.new,A,B\n"
+    delta = zipped({"users": users, "enrollments": f"{DATED_ENROLLMENTS}e4,{row}\n"}, "delta")
+
+    told = run(delta)
+
+    assert teachers() == {("c1", "mr.aide", "assistant")}
+    assert told["orphans"] == []
+    assert writes_nothing(run(delta))
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        f"e4,active,{NOW},c1,t1,teacher\n",
+        f"e4,tobedeleted,{NOW},c1,t1,teacher\ne7,active,{NOW},c1,t1,teacher\n",
+    ],
+    ids=["told_again", "numbered_anew"],
+)
+def test_a_delta_with_a_teacher_nobody_can_find_leaves_the_class_its_teachers(run: Any, rows: str) -> None:
+    run(zipped(BULK))
+
+    told = run(zipped({"enrollments": DELTA_ENROLLMENTS + rows}, "delta"))
+
+    assert len(teachers()) == 2
+    assert len(told["orphans"]) == rows.count("\n")
+
+
+def test_a_bulk_file_with_the_ended_enrollment_of_a_teacher_who_has_left_is_the_whole_truth(run: Any) -> None:
+    """Exports keep the year's enrollments, and drop the users who have gone."""
+    run(zipped(BULK))
+    ended = without("enrollments", "e5")["enrollments"].replace("teacher,true,,", "teacher,true,,2020-01-01")
+
+    run(zipped(without("users", "t1") | {"enrollments": ended}))
+
+    assert teachers() == set()
+
+
 def test_a_delta_that_deletes_a_user_ends_every_place_of_it(run: Any) -> None:
     run(zipped(BULK))
     users = "sourcedId,status,dateLastModified,username,givenName,familyName\n"

@@ -563,23 +563,29 @@ class _Planner:
                 _compare(diff, has.pk, row, differs)
             else:
                 diff.added.append(row)
-        leaving = self._leaving()
-        is_bulk = self.roster.enrollments.mode == "bulk"
-        # Whoever else has one of these was replaced. A bulk file says so itself, and may number all anew.
-        given = set() if is_bulk else {row.sourced_id for row in wanted.values()}
+        rows = self.roster.enrollments.rows
         # A class with a teacher nobody can find keeps those it has.
         unsure = {
             row.classroom
-            for row in self.roster.enrollments.rows.values()
-            if row.role in TEACHER_ROLES and not row.is_deleted and row.user not in self.roster.users.rows
+            for row in rows.values()
+            if row.role in TEACHER_ROLES
+            and not self._has_ended(row)
+            and row.user not in self.roster.users.rows
         }
+        is_bulk = self.roster.enrollments.mode == "bulk"
+        # Who has one of these and is not wanted has lost it. A bulk file says so itself, and may number all anew.
+        named: set[str | None] = set()
+        if not is_bulk:
+            named |= {row.sourced_id for row in wanted.values()}
+            named |= {has.sourced_id for (key, _), has in there.items() if key not in unsure} & rows.keys()
+        leaving = self._leaving(named)
         staying = self._staying()
         # Live classes first: who keeps one has not left.
         for (key, username), has in sorted(there.items(), key=lambda one: one[0][0] not in self.live_classes):
             school = has.classroom.school
             if key in self.live_classes:
                 in_scope = is_bulk and key not in unsure and school.sourced_id in self.scope
-                is_over = in_scope or (key, username) in leaving or has.sourced_id in given
+                is_over = in_scope or (key, username) in leaving or has.sourced_id in named
             else:
                 stays = (school.sourced_id, username) in staying or (None, username) in staying
                 is_over = not stays and self._has_all_users_of(school)
@@ -617,8 +623,11 @@ class _Planner:
     def _is_of_other_schools_than(self, school: School) -> bool:
         return self.roster.users.mode == "bulk" and bool(self.scope) and school.sourced_id not in self.scope
 
-    def _leaving(self) -> set[tuple[str | None, str]]:
-        """Who leaves which class by name: (class, username); no class is all of them."""
+    def _has_ended(self, row: Enrolled) -> bool:
+        return row.is_deleted or _is_past(row.end_date, self._today_in(row.classroom))
+
+    def _leaving(self, named: set[str | None]) -> set[tuple[str | None, str]]:
+        """Who leaves which class by name: (class, username); no class is all of them. `named` enrollments need no name."""
         # A pupil may have the username of an account that a person was given by hand.
         roles = self._roles()
         pupils = set(
@@ -637,12 +646,11 @@ class _Planner:
             (None, user.username) for user in staff if user.username not in active
         }
         for row in self.roster.enrollments.rows.values():
-            is_over = row.is_deleted or _is_past(row.end_date, self._today_in(row.classroom))
-            if not is_over or row.role not in TEACHER_ROLES:
+            if not self._has_ended(row) or row.role not in TEACHER_ROLES:
                 continue
             if row.user in self.roster.users.rows:
                 leaving.add((row.classroom, self.roster.users.rows[row.user].username))
-            elif row.is_deleted:
+            elif row.is_deleted and row.sourced_id not in named:
                 self._orphan(
                     "enrollments.csv", row, f"users.csv has no teacher with the sourcedId {row.user}"
                 )
