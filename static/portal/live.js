@@ -462,7 +462,8 @@ function project(on) {
   sessionStorage.setItem("projected", String(on));
   projector.setAttribute("aria-checked", String(on));
   announcer.replaceChildren();
-  for (const named of [document.getElementById("with-names"), announcer, toasts]) named.hidden = on;
+  document.documentElement.classList.toggle("projected", on);
+  for (const named of [announcer, toasts]) named.hidden = on;
   document.getElementById("without-names").hidden = !on;
 }
 

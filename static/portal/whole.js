@@ -11,3 +11,6 @@ addEventListener("error", ({ target }) => {
   // Not before a server answers: the browser's page of errors would stay, and so would a proxy's.
   setInterval(() => fetch(address).then(({ status }) => { if (status < 500) location.reload(); }, () => {}), AGAIN_MS);
 }, { capture: true });
+
+// Projector mode holds from the first paint: the room would read the names while live.js is on its way.
+document.documentElement.classList.toggle("projected", sessionStorage.getItem("projected") === "true");

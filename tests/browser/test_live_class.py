@@ -1014,6 +1014,17 @@ def test_projector_mode_hides_every_name_also_when_the_page_is_loaded_anew(teach
     expect(page.locator("#with-names")).to_be_hidden()
 
 
+def test_projector_mode_shows_no_name_before_the_pages_script_has_come(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    name = name_of(page, demo, demo.student_ids[0])
+    page.get_by_role("switch", name="Projector mode").click()
+    page.route("**/portal/live*.js", lambda route: route.fulfill(content_type="text/javascript", body=""))
+
+    page.reload()
+
+    assert name not in page.locator("body").inner_text()
+
+
 def test_projector_mode_speaks_no_name_and_tells_afterwards_who_waits(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     expect(page.locator("#announcer")).to_contain_text(asking(page, demo, demo.student_ids[0]))
