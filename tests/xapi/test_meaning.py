@@ -549,6 +549,32 @@ def test_a_ranking_is_a_rating_from_1_to_5(key: Callable[..., str]) -> None:
     assert SatisfactionRating.objects.get().rating == 5
 
 
+def ranked_ago(selection: int, **ago: int) -> dict[str, Any]:
+    at = dt.datetime.now(tz=dt.UTC) - dt.timedelta(**ago)
+    return ranked(selection, minValue=1, maxValue=5) | {"eventTime": at.isoformat()}
+
+
+@pytest.mark.django_db
+def test_a_ranking_that_comes_late_is_of_its_own_time(key: Callable[..., str]) -> None:
+    sent = envelope(ranked_ago(1, days=3), ranked_ago(2, days=8), ranked_ago(3, days=-1))
+
+    answer = posted("caliper", sent, key()).json()
+
+    assert [entry["index"] for entry in answer["rejected"]] == [1, 2]
+    at = SatisfactionRating.objects.get(rating=1).created_at
+    assert at == UsabilityMetric.objects.get().timestamp
+    assert at < dt.datetime.now(tz=dt.UTC) - dt.timedelta(days=2)
+
+
+@pytest.mark.django_db
+def test_the_later_ranking_of_a_sitting_holds_wherever_it_stands_in_the_envelope(
+    key: Callable[..., str],
+) -> None:
+    posted("caliper", envelope(ranked_ago(5, minutes=1), ranked_ago(1, minutes=2)), key())
+
+    assert SatisfactionRating.objects.get().rating == UsabilityMetric.objects.get().metric_value == 5
+
+
 @pytest.mark.django_db
 def test_ratings_cost_as_many_queries_however_many_they_are(key: Callable[..., str]) -> None:
     secret, asked = key(), []

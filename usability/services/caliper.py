@@ -18,6 +18,7 @@ from usability.ingest.adapters.xapi import LeftOut
 from usability.ingest.decode import Rejection, Rules, judge_values
 from usability.ingest.direct import Recorded
 from usability.models import SatisfactionRating, Student
+from usability.querysets import TIMESTAMP_AFTER_RECEIPT, TIMESTAMP_BEFORE_RECEIPT
 from usability.services.metrics import own_types
 from usability.services.ratings import record_ratings
 
@@ -41,7 +42,7 @@ def record_envelope(
     """
     envelope = adapter.envelope(value)
     skew = received_at - envelope.sent_at
-    metrics, ratings, rejected = _sorted_out(envelope.data, app_name, skew)
+    metrics, ratings, rejected = _sorted_out(envelope.data, app_name, skew, received_at)
     decoded = judge_values(
         [made for _, made in metrics], received_at=received_at, rules=Rules(app_name, "", own_types)
     )
@@ -64,12 +65,14 @@ def record_envelope(
 
 
 def _sorted_out(
-    data: list[Any], app_name: str, skew: dt.timedelta
+    data: list[Any], app_name: str, skew: dt.timedelta, received_at: dt.datetime
 ) -> tuple[list[tuple[int, dict[str, Any]]], list[Rating], list[Rejection]]:
     """Metrics with the index of their event, ratings, and what is neither."""
     metrics, ratings, rejected = [], [], []
     for index, event in enumerate(data):
         made = adapter.meaning_of(event, app_name=app_name, skew=skew)
+        if isinstance(made, Rating):
+            made = _out_of_time(made.created_at, received_at) or made
         match made:
             case LeftOut():
                 rejected.append(Rejection(index, ("body", "data", index), made.msg, made.reason))
@@ -78,6 +81,17 @@ def _sorted_out(
             case _:
                 metrics.append((index, made))
     return metrics, ratings, rejected
+
+
+def _out_of_time(at: dt.datetime, received_at: dt.datetime) -> LeftOut | None:
+    """A rating has the bounds of a metric."""
+    if at < received_at - TIMESTAMP_BEFORE_RECEIPT:
+        return LeftOut(
+            "too_old", f"eventTime is more than {TIMESTAMP_BEFORE_RECEIPT.days} days before receipt"
+        )
+    if at > received_at + TIMESTAMP_AFTER_RECEIPT:
+        return LeftOut("too_new", "eventTime is after receipt")
+    return None
 
 
 def _of_event(rejection: Rejection, index: int) -> Rejection:

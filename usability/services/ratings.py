@@ -46,14 +46,16 @@ def record_rating(
         raise Invalid("rating", f"a whole number from 1 to 5, not {rating!r}")
     if len(feedback_text) > FEEDBACK_LIMIT or "\0" in feedback_text:
         raise Invalid("feedback_text", f"a text of at most {FEEDBACK_LIMIT} characters")
+    now = now or timezone.now()
     told = SatisfactionRating(
         student_id=student_id,
         app_name=app_name,
         session_id=session_id,
         rating=rating,
         feedback_text=feedback_text,
+        created_at=now,
     )
-    (kept,) = record_ratings([told], now=now or timezone.now(), committed=committed)
+    (kept,) = record_ratings([told], now=now, committed=committed)
     return kept
 
 
@@ -63,12 +65,15 @@ def record_ratings(
     now: dt.datetime,
     committed: Callable[[Encoded], None] | None = None,
 ) -> list[SatisfactionRating]:
-    """`record_rating` for many at once, in a handful of queries whatever their number; what is stored of each now."""
+    """`record_rating` for many at once, in a handful of queries whatever their number; what is stored of each now.
+
+    Each was given at its `created_at`, and they are taken in that order.
+    """
+    told = sorted(told, key=lambda one: one.created_at)
     with transaction.atomic():
         places = roster.Roster(roster.look_up({one.student_id: one.app_name for one in told}))
         for one in told:
             one.classroom_id = places.classroom_of(one.student_id, one.app_name)
-            one.created_at = now
         # In one order, so that two requests never wait for each other.
         SatisfactionRating.objects.bulk_create(sorted(told, key=_sitting), ignore_conflicts=True)
         there = SatisfactionRating.objects.select_for_update().filter(
@@ -79,7 +84,7 @@ def record_ratings(
         for one in told:
             row = rows[_sitting(one)]
             if row.pk == one.pk or row.rating != one.rating:
-                changed[row.pk] = row
+                changed[row.pk] = one
             if (row.rating, row.feedback_text) != (one.rating, one.feedback_text):
                 row.classroom_id = one.classroom_id  # a sitting may outlast a lesson
             if row.pk != one.pk:
@@ -107,6 +112,7 @@ def _tell_detection(
             "app_name": one.app_name,
             "metric_type": str(MetricType.RATING),
             "metric_value": float(one.rating),
+            "timestamp": one.created_at.isoformat(),
         }
         for one in changed
     ]

@@ -30,6 +30,7 @@ class Rating:
     app_name: str
     session_id: str
     rating: int
+    created_at: dt.datetime
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +188,7 @@ def _ranked(told: _Event) -> Rating | LeftOut:
     session = told.session_id or last_part(_id(told.event))
     if not is_id(session, SESSION_ID_LIMIT):
         return LeftOut("no_session", "neither a session nor an id of its own")
-    return Rating(told.learner, told.app_name, session, round(least + share * (most - least)))
+    return Rating(told.learner, told.app_name, session, round(least + share * (most - least)), told.at)
 
 
 def _share(scale: dict[str, Any], selection: Any) -> float | None:
