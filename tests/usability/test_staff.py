@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,7 +11,7 @@ from django.contrib import admin
 from django.contrib.auth.models import Group, Permission
 from django.urls import URLPattern, URLResolver, reverse
 
-from usability.models import TeacherDashboardAlert
+from usability.models import App, TeacherDashboardAlert
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -91,3 +92,23 @@ def test_staff_without_a_permission_see_no_list_and_no_form(client, clerk):
 
     assert len(names) > 50
     assert shown == OPEN_TO_ALL_STAFF
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        *(
+            f"coordination_{name}"
+            for name in ("claudesession", "distributedtask", "projectionstate", "lesson")
+        ),
+        "usability_app",
+    ],
+)
+def test_a_list_leads_to_no_page_that_is_refused(client, clerk, page):
+    App.objects.get_or_create(name="maths")
+    clerk.user_permissions.set(permitted(f"view_{page.partition('_')[2]}"))
+
+    shown = client.get(reverse(f"admin:{page}_changelist")).text
+
+    links = set(re.findall(r'href="(/admin/(?:coordination|usability)/[^"?]*)"', shown))
+    assert {client.get(link).status_code for link in links} == {200}

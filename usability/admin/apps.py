@@ -78,6 +78,11 @@ class AppAdmin(admin.ModelAdmin):
     list_display = ["name", "title", "metric_types", "health"]
     search_fields = ["name", "title"]
 
+    def get_list_display(self, request: HttpRequest) -> list[str]:
+        """The link for those whom it lets in."""
+        may_follow = self.admin_site.get_model_admin(AppHealthCount).has_view_permission(request)
+        return [name for name in self.list_display if may_follow or name != "health"]
+
     @admin.display(description="health")
     def health(self, app: App) -> str:
         return format_html(
