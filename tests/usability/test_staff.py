@@ -112,3 +112,16 @@ def test_a_list_leads_to_no_page_that_is_refused(client, clerk, page):
 
     links = set(re.findall(r'href="(/admin/(?:coordination|usability)/[^"?]*)"', shown))
     assert {client.get(link).status_code for link in links} == {200}
+
+
+def test_who_may_ask_for_a_back_test_and_not_see_it_is_told_so(client, clerk, room):
+    clerk.user_permissions.set(permitted("add_backtest"))
+    asked = {"classrooms": [room.pk], "since": "2026-01-05T08:00", "until": "2026-01-06T08:00"}
+
+    answer = client.post(
+        reverse("admin:usability_backtest_add"), asked | {"changes": "error_streak.warn=4"}, follow=True
+    )
+
+    assert answer.status_code == 200
+    assert "Can view back-test" in answer.text
+    assert Permission.objects.get(codename="view_backtest").name == "Can view back-test"

@@ -192,6 +192,9 @@ class BackTestAdmin(Window):
         self, request: HttpRequest, obj: BackTest, post_url_continue: str | None = None
     ) -> HttpResponse:
         """To the page of the run."""
+        if not self.has_view_permission(request):
+            messages.warning(request, "It is queued. Its result needs the permission “Can view back-test”.")
+            return HttpResponseRedirect(reverse("admin:index"))
         return HttpResponseRedirect(reverse("admin:usability_backtest_change", args=[obj.pk]))
 
     def result_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
