@@ -125,3 +125,14 @@ def test_who_may_ask_for_a_back_test_and_not_see_it_is_told_so(client, clerk, ro
     assert answer.status_code == 200
     assert "Can view back-test" in answer.text
     assert Permission.objects.get(codename="view_backtest").name == "Can view back-test"
+
+
+def test_a_class_with_alerts_is_not_deleted_and_the_page_says_what_to_do(admin_client, room, raised):
+    raised()
+
+    answer = admin_client.post(reverse("admin:usability_classroom_delete", args=[room.pk]), {"post": "yes"})
+
+    assert answer.status_code == 200
+    assert "Is archived" in answer.text
+    assert "permission" not in answer.text
+    assert TeacherDashboardAlert.objects.exists()

@@ -211,6 +211,15 @@ class ClassroomAdmin(RosterAdmin):
             .prefetch_related("teachers__user")
         )
 
+    def get_deleted_objects(self, objs: Any, request: HttpRequest) -> tuple[Any, Any, set[str], list[str]]:
+        """Nobody may delete alerts and the like by hand: Django would send an admin looking for a permission."""
+        deleted, counts, kept, protected = super().get_deleted_objects(objs, request)
+        if kept:
+            protected.append(
+                f"What is kept of a class ({', '.join(sorted(map(str, kept)))}). Set “Is archived” instead."
+            )
+        return deleted, counts, set(), protected
+
     @admin.display(description="taught by")
     def taught_by(self, classroom: Classroom) -> str:
         return ", ".join(name_of(teacher.user) for teacher in classroom.teachers.all()) or "nobody"
