@@ -1174,9 +1174,9 @@ class Worker:
             is_ending = self._everything_stops.is_set()  # all are cancelled then, and ours until the goodbye
             with self._lock:
                 ours = [work for work in self._running if is_ending or not work.cancelled.is_set()]
-            pauses_s = [work.renewed_every_s for work in ours]
-            rested_s = time.monotonic() - begun
-            return self._has_stopped.is_set() or rested_s > max(0.05, min(pauses_s, default=math.inf))
+            # Asked each time: a new lease may have another pace.
+            pause_s = min([self._interval_s, *(max(0.05, work.renewed_every_s) for work in ours)])
+            return self._has_stopped.is_set() or time.monotonic() - begun > pause_s
 
         _sleep(self._interval_s, is_over)
         return not self._has_stopped.is_set()

@@ -710,6 +710,22 @@ def test_a_worker_that_waits_for_a_task_ends_at_once(server, agent):
     assert kinds(running.events()) == ["registered", "goodbye"]
 
 
+def test_a_new_lease_is_renewed_at_its_own_pace(server, agent):
+    """The operator has shortened the times: at the old pace this lease would be lost as well."""
+    server.works().on("POST tasks/claim", problem(409, "lease-expired"), server.nothing)
+    slow, quick = GRANTED | {"heartbeat_interval_s": 3600}, GRANTED | {"lease_token": 50}
+    server.on("POST sessions", (201, {}, slow), (201, {}, quick))
+    worker = agent.begin("run", "--", "true")
+
+    try:
+        (beat, *_) = eventually(lambda: server.heard("POST sessions/ann/heartbeat"), "a heartbeat")
+    finally:
+        worker.signal()
+        worker.end()
+
+    assert beat.body["lease_token"] == 50
+
+
 def test_a_lost_lease_stops_the_work_and_registers_anew(server, agent, tmp_path):
     pid = tmp_path / "pid"
     server.works(task(1), task(2, task_data={"n": 2}))
