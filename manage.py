@@ -2,6 +2,7 @@
 """The command line of the site."""
 
 import os
+import signal
 import sys
 
 from django.core.management import execute_from_command_line
@@ -14,3 +15,5 @@ if __name__ == "__main__":
         execute_from_command_line(sys.argv)
     except WrongSetting as error:
         sys.exit(str(error))
+    except KeyboardInterrupt:  # the way to end a replay or a back-test, and no defect
+        sys.exit(128 + signal.SIGINT)

@@ -300,6 +300,14 @@ def test_an_ipv6_host_stands_in_brackets() -> None:
     assert System(environment, folder=ROOT, console=Console()).url == "http://[::1]:8000"
 
 
+def test_ctrl_c_ends_a_command_without_a_traceback() -> None:
+    command = [sys.executable, "manage.py", "shell", "-c", "raise KeyboardInterrupt"]
+
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+
+    assert (done.returncode, "Traceback" in done.stderr) == (130, False)
+
+
 def test_a_port_in_use_is_named_and_another_offered(up: Callable[..., Up]) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
