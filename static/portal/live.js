@@ -463,7 +463,8 @@ function project(on) {
   projector.setAttribute("aria-checked", String(on));
   announcer.replaceChildren();
   document.documentElement.classList.toggle("projected", on);
-  for (const named of [announcer, toasts]) named.hidden = on;
+  // Not by the class alone: the style sheet may be the file that has not come.
+  for (const named of [document.getElementById("with-names"), announcer, toasts]) named.hidden = on;
   document.getElementById("without-names").hidden = !on;
 }
 

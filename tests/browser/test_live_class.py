@@ -1025,6 +1025,17 @@ def test_projector_mode_shows_no_name_before_the_pages_script_has_come(teacher: 
     assert name not in page.locator("body").inner_text()
 
 
+def test_projector_mode_hides_who_needs_help_also_without_the_style_sheet(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    page.get_by_role("switch", name="Projector mode").click()
+    page.route("**/look/portal*.css", lambda route: route.fulfill(content_type="text/css", body=""))
+
+    page.reload()
+
+    expect(page.locator("#without-names")).to_be_visible()
+    expect(page.locator("#with-names")).to_be_hidden()
+
+
 def test_projector_mode_speaks_no_name_and_tells_afterwards_who_waits(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     expect(page.locator("#announcer")).to_contain_text(asking(page, demo, demo.student_ids[0]))
