@@ -576,6 +576,16 @@ def test_the_later_ranking_of_a_sitting_holds_wherever_it_stands_in_the_envelope
 
 
 @pytest.mark.django_db
+def test_a_ranking_from_before_the_one_that_is_kept_does_not_replace_it(key: Callable[..., str]) -> None:
+    secret = key()
+    posted("caliper", envelope(ranked_ago(5, minutes=1)), secret)
+
+    posted("caliper", envelope(ranked_ago(1, hours=1)), secret)
+
+    assert SatisfactionRating.objects.get().rating == UsabilityMetric.objects.get().metric_value == 5
+
+
+@pytest.mark.django_db
 def test_ratings_cost_as_many_queries_however_many_they_are(key: Callable[..., str]) -> None:
     secret, asked = key(), []
     for number in (2, 60):

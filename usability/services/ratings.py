@@ -83,6 +83,8 @@ def record_ratings(
         changed, again = {}, []
         for one in told:
             row = rows[_sitting(one)]
+            if one.created_at < min(row.created_at, now):  # overtaken on its way; one given now never is
+                continue
             if row.pk == one.pk or row.rating != one.rating:
                 changed[row.pk] = one
             if (row.rating, row.feedback_text) != (one.rating, one.feedback_text):
