@@ -510,10 +510,10 @@ def load(folder: Path, *, after_up: bool = True) -> Environment:
 
 def _load_file(path: Path) -> None:
     """A line that dotenv would pass over stops the start: it may be the one that turns on HTTPS_ONLY."""
+    if not path.exists() or path.is_dir():  # some call their virtual environment so
+        return
     try:
         text = path.read_text(encoding="utf-8-sig")
-    except (FileNotFoundError, IsADirectoryError):  # some call their virtual environment so
-        return
     except UnicodeDecodeError:
         raise WrongSetting(f"{path} is not UTF-8.") from None  # the cause holds the secrets
     for said in parse_stream(io.StringIO(text)):

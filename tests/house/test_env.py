@@ -240,6 +240,15 @@ def test_a_line_of_that_file_that_sets_nothing_stops_the_start(folder: Path, lin
     assert "hush" not in str(refused.value)
 
 
+def test_what_has_that_name_and_is_no_file_is_passed_over(folder: Path) -> None:
+    (folder / ".env").symlink_to(".env")
+    assert load(folder).port == 8000
+
+    (folder / ".env").unlink()
+    (folder / ".env").mkdir()
+    assert load(folder).port == 8000
+
+
 def test_that_file_is_utf_8(folder: Path) -> None:
     (folder / ".env").write_text("PORT=8123\n", encoding="utf-16")
     with pytest.raises(WrongSetting, match="is not UTF-8"):
