@@ -712,7 +712,8 @@ def test_a_worker_that_waits_for_a_task_ends_at_once(server, agent):
 
 def test_a_new_lease_is_renewed_at_its_own_pace(server, agent):
     """The operator has shortened the times: at the old pace this lease would be lost as well."""
-    server.works().on("POST tasks/claim", problem(409, "lease-expired"), server.nothing)
+    # Not at the first claim: the old pause shall have begun.
+    server.works().on("POST tasks/claim", server.nothing, problem(409, "lease-expired"), server.nothing)
     slow, quick = GRANTED | {"heartbeat_interval_s": 3600}, GRANTED | {"lease_token": 50}
     server.on("POST sessions", (201, {}, slow), (201, {}, quick))
     worker = agent.begin("run", "--", "true")
