@@ -210,6 +210,7 @@ class ClassroomTeacher(Stamped):
     user = models.ForeignKey(USER, on_delete=models.CASCADE, related_name="taught_classrooms")
     role = models.CharField(max_length=20, choices=Role.choices, default=Role.LEAD)
     sourced_id = models.CharField(max_length=255, null=True, blank=True, help_text="OneRoster enrollment")  # noqa: DJ001
+    user_sourced_id = models.CharField(max_length=255, null=True, blank=True, help_text="OneRoster user")  # noqa: DJ001
 
     class Meta:
         constraints = [

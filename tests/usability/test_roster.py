@@ -647,13 +647,76 @@ def test_a_delta_ends_a_teachers_enrollment_without_the_user_who_has_not_changed
     ],
     ids=["told_again", "numbered_anew"],
 )
-def test_a_delta_with_a_teacher_nobody_can_find_leaves_the_class_its_teachers(run: Any, rows: str) -> None:
+def test_a_delta_without_the_user_leaves_a_teacher_the_class_until_that_enrollment_ends(
+    run: Any, rows: str
+) -> None:
     run(zipped(BULK))
 
     told = run(zipped({"enrollments": DELTA_ENROLLMENTS + rows}, "delta"))
 
     assert len(teachers()) == 2
-    assert len(told["orphans"]) == rows.count("\n")
+    assert told["orphans"] == []
+    last = rows.splitlines()[-1].replace("active", "tobedeleted")
+    run(zipped({"enrollments": DELTA_ENROLLMENTS + last}, "delta"))
+    assert teachers() == {("c1", "mr.aide", "assistant")}
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        f"e4,active,{NOW},c1,t3,teacher\n",
+        f"e4,tobedeleted,{NOW},c1,t1,teacher\ne7,active,{NOW},c1,t3,teacher\n",
+    ],
+    ids=["given_away", "replaced"],
+)
+def test_a_teacher_loses_the_class_also_to_one_nobody_can_find(run: Any, rows: str) -> None:
+    run(zipped(BULK))
+
+    told = run(zipped({"enrollments": DELTA_ENROLLMENTS + rows}, "delta"))
+
+    assert teachers() == {("c1", "mr.aide", "assistant")}
+    assert len(told["orphans"]) == 1
+
+
+def test_an_aide_whose_enrollment_comes_without_the_user_stays_an_assistant(run: Any) -> None:
+    run(zipped(BULK))
+
+    told = run(zipped({"enrollments": f"{DELTA_ENROLLMENTS}e5,active,{NOW},c1,t2,teacher\n"}, "delta"))
+
+    assert writes_nothing(told)
+
+
+def test_a_bulk_file_that_lacks_the_user_of_one_teacher_tells_it_and_keeps_no_other(run: Any) -> None:
+    run(zipped(BULK))
+
+    told = run(zipped(without("users", "t1") | {"enrollments": without("enrollments", "e5")["enrollments"]}))
+
+    assert teachers() == {("c1", "ms.novak", "lead")}
+    assert [row["sourced_id"] for row in told["orphans"]] == ["e4"]
+
+
+def test_a_teacher_whose_deleted_row_has_no_username_sees_no_class_any_more(run: Any) -> None:
+    run(zipped(BULK))
+    users = "sourcedId,status,dateLastModified,username,givenName,familyName\n"
+
+    run(zipped({"users": f"{users}t1,tobedeleted,{NOW},,,\n"}, "delta"))
+
+    assert teachers() == {("c1", "mr.aide", "assistant")}
+
+
+@pytest.mark.parametrize("was_kept", [True, False], ids=["kept", "from_before_it_was_kept"])
+def test_the_end_of_another_enrollment_takes_a_class_only_where_nobody_knows_which_gave_it(
+    run: Any, *, was_kept: bool
+) -> None:
+    run(zipped(BULK))
+    if not was_kept:
+        ClassroomTeacher.objects.update(sourced_id=None, user_sourced_id=None)
+    users = f"sourcedId,status,dateLastModified,username,givenName,familyName\nt1,active,{NOW},ms.novak,A,B\n"
+    enrollments = f"{DELTA_ENROLLMENTS}e0,tobedeleted,{NOW},c1,t1,teacher\n"
+
+    run(zipped({"users": users, "enrollments": enrollments}, "delta"))
+
+    assert (("c1", "ms.novak", "lead") in teachers()) is was_kept
 
 
 def test_a_bulk_file_with_the_ended_enrollment_of_a_teacher_who_has_left_is_the_whole_truth(run: Any) -> None:

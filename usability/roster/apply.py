@@ -188,11 +188,15 @@ def _teachers(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
     ClassroomTeacher.objects.filter(pk__any=[ending.key for ending in plan.teachers.ended]).delete()
     changed = [
         ClassroomTeacher(
-            pk=change.key, role=change.row.role, sourced_id=change.row.sourced_id, updated_at=now
+            pk=change.key,
+            role=change.row.role,
+            sourced_id=change.row.sourced_id,
+            user_sourced_id=change.row.user_sourced_id,
+            updated_at=now,
         )
         for change in plan.teachers.changed
     ]
-    _update(ClassroomTeacher, changed, ["role", "sourced_id"])
+    _update(ClassroomTeacher, changed, ["role", "sourced_id", "user_sourced_id"])
     names = {row.username for row in plan.teachers.added}
     users = dict(get_user_model().objects.filter(username__any=names).values_list("username", "pk"))
     _create(
@@ -203,6 +207,7 @@ def _teachers(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
                 user_id=users[row.username],
                 role=row.role,
                 sourced_id=row.sourced_id,
+                user_sourced_id=row.user_sourced_id,
             )
             for row in plan.teachers.added
         ),

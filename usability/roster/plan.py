@@ -18,7 +18,7 @@ from __future__ import annotations
 import datetime as dt
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
@@ -40,6 +40,8 @@ TEACHER_ROLES = frozenset({"teacher", "aide"})
 
 # Gives the stable pseudonym of a sourcedId; keyed, so that nobody without the key can tell whose it is.
 Pseudonym = Callable[[str], str]
+# Who has which class of the roster, by (class, username).
+Taught = dict[tuple[str, str], ClassroomTeacher]
 T = TypeVar("T")
 
 
@@ -97,6 +99,7 @@ class TeacherRow:
     classroom: str
     username: str
     role: str
+    user_sourced_id: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,7 +315,10 @@ class _Planner:
             elif row.begin_date and row.begin_date > today:
                 self._skip("enrollments.csv", row, f"begins on {row.begin_date}")
             elif row.classroom in self.live_classes:
-                if self._has_user(row):
+                user = self.roster.users.rows.get(row.user)
+                if user is not None and user.is_deleted:
+                    self._skip("enrollments.csv", row, f"the user {row.user} is deleted")
+                else:
                     holding.append(row)
             elif row.classroom in self.gone_classes:
                 self._skip("enrollments.csv", row, self.gone_classes[row.classroom])
@@ -321,19 +327,6 @@ class _Planner:
             else:
                 self._orphan("enrollments.csv", row, f"no class has the sourcedId {row.classroom}")
         return holding
-
-    def _has_user(self, row: Enrolled) -> bool:
-        user = self.roster.users.rows.get(row.user)
-        if user is not None and user.is_deleted:
-            self._skip("enrollments.csv", row, f"the user {row.user} is deleted")
-            return False
-        if user is not None:
-            return True
-        if row.role in TEACHER_ROLES:
-            # An account keeps no sourcedId: it is found by the username, which is in users.csv alone.
-            self._orphan("enrollments.csv", row, f"users.csv has no teacher with the sourcedId {row.user}")
-            return False
-        return True
 
     # ------------------------------------------------------------ pupils
 
@@ -513,30 +506,56 @@ class _Planner:
     # ------------------------------------------------------------ teachers
 
     def _teachers(self, rows: list[Enrolled]) -> None:
-        users = self.roster.users.rows
+        taught = ClassroomTeacher.objects.exclude(classroom__sourced_id=None)
+        there = {
+            (str(has.classroom.sourced_id), has.user.get_username()): has
+            for has in taught.select_related("classroom__school", "user")
+        }
+        wanted = self._wanted_teachers(rows, there)
+        for pair, row in wanted.items():
+            if has := there.get(pair):
+                fields = ("sourced_id", "user_sourced_id", "role")
+                differs = {name: getattr(has, name) != getattr(row, name) for name in fields}
+                _compare(self.made.teachers, has.pk, row, differs)
+            else:
+                self.made.teachers.added.append(row)
+        self._end_teachers(there, wanted.keys())
+
+    def _wanted_teachers(self, rows: list[Enrolled], there: Taught) -> dict[tuple[str, str], TeacherRow]:
         roles = self._roles()
         aides = {user for user, role in roles if role == "aide" and (user, "teacher") not in roles}
+        known = {(key, has.user_sourced_id): has for (key, _), has in there.items()}
         wanted: dict[tuple[str, str], TeacherRow] = {}
         issues: list[Issue] = []
         accounts: dict[str, User] = {}
         for row in rows:
-            user = users[row.user]
-            if not user.is_enabled:
+            user = self.roster.users.rows.get(row.user)
+            if user is None:
+                # A delta has only the users who changed. Who has the class already needs no name.
+                has = known.get((row.classroom, row.user))
+                if has is None or self.roster.users.mode == "bulk":
+                    self._no_teacher(row)
+                if has is None:
+                    continue
+                username, is_aide = has.user.get_username(), has.role == TeacherRole.ASSISTANT
+            elif not user.is_enabled:
                 self._skip("enrollments.csv", row, f"the user {row.user} is not enabled")
                 continue
-            if msg := _wrong_username(user, accounts):
+            elif msg := _wrong_username(user, accounts):
                 issues.append(Issue("users.csv", user.line, "username", msg))
                 continue
-            accounts[user.username] = user
-            role = _role_of(row, is_aide=row.user in aides)
-            pair = (row.classroom, user.username)
+            else:
+                username, is_aide = user.username, row.user in aides
+                accounts[username] = user
+            role = _role_of(row, is_aide=is_aide)
+            pair = (row.classroom, username)
             # Several rows of one teacher: the highest of the roles.
             if pair not in wanted or _RANK[role] < _RANK[wanted[pair].role]:
-                wanted[pair] = TeacherRow(row.sourced_id, row.classroom, user.username, role)
+                wanted[pair] = TeacherRow(row.sourced_id, row.classroom, username, role, row.user)
         if issues:
             raise RosterError(list(dict.fromkeys(issues)))
         self._accounts(accounts)
-        self._compare_teachers(wanted)
+        return wanted
 
     def _accounts(self, accounts: dict[str, User]) -> None:
         known = set(
@@ -548,53 +567,47 @@ class _Planner:
                 row = AccountRow(username, user.given_name, user.family_name)
                 self.made.accounts.added.append(row)
 
-    def _compare_teachers(self, wanted: dict[tuple[str, str], TeacherRow]) -> None:
-        diff = self.made.teachers
-        there = {
-            (row.classroom.sourced_id, row.user.get_username()): row
-            for row in ClassroomTeacher.objects.exclude(classroom__sourced_id=None).select_related(
-                "classroom__school", "user"
-            )
-        }
-        for pair, row in wanted.items():
-            if pair in there:
-                has = there[pair]
-                differs = {"sourced_id": has.sourced_id != row.sourced_id, "role": has.role != row.role}
-                _compare(diff, has.pk, row, differs)
-            else:
-                diff.added.append(row)
-        rows = self.roster.enrollments.rows
-        # A class with a teacher nobody can find keeps those it has.
-        unsure = {
-            row.classroom
-            for row in rows.values()
-            if row.role in TEACHER_ROLES
-            and not self._has_ended(row)
-            and row.user not in self.roster.users.rows
-        }
-        is_bulk = self.roster.enrollments.mode == "bulk"
-        # Who has one of these and is not wanted has lost it. A bulk file says so itself, and may number all anew.
-        named: set[str | None] = set()
-        if not is_bulk:
-            named |= {row.sourced_id for row in wanted.values()}
-            named |= {has.sourced_id for (key, _), has in there.items() if key not in unsure} & rows.keys()
-        leaving = self._leaving(named)
+    def _end_teachers(self, there: Taught, wanted: Collection[tuple[str, str]]) -> None:
+        leaving = self._leaving(there)
         staying = self._staying()
+        ended = self._ended_by_name({has.sourced_id for has in there.values()})
         # Live classes first: who keeps one has not left.
         for (key, username), has in sorted(there.items(), key=lambda one: one[0][0] not in self.live_classes):
             school = has.classroom.school
             if key in self.live_classes:
-                in_scope = is_bulk and key not in unsure and school.sourced_id in self.scope
-                is_over = in_scope or (key, username) in leaving or has.sourced_id in named
+                is_over = self._is_told_anew(has) or (not has.user_sourced_id and (key, username) in ended)
             else:
                 stays = (school.sourced_id, username) in staying or (None, username) in staying
                 is_over = not stays and self._has_all_users_of(school)
-            has_left = (None, username) in leaving and not self._is_of_other_schools_than(school)
+            has_left = (key, username) in leaving and not self._is_of_other_schools_than(school)
             if (key, username) not in wanted and (is_over or has_left):
-                row = TeacherRow(has.sourced_id or "", str(key), username, has.role)
-                diff.ended.append(Ending(has.pk, row))
+                row = TeacherRow(has.sourced_id or "", key, username, has.role, has.user_sourced_id or "")
+                self.made.teachers.ended.append(Ending(has.pk, row))
             elif key in self.live_classes and school.sourced_id in self.scope:
                 staying.add((school.sourced_id, username))
+
+    def _is_told_anew(self, has: ClassroomTeacher) -> bool:
+        """Whether a teacher has a live class only if this file gives it."""
+        table = self.roster.enrollments
+        if table.mode == "bulk":  # which may number all anew
+            return has.classroom.school.sourced_id in self.scope
+        return has.sourced_id in table.rows
+
+    def _ended_by_name(self, kept: set[str | None]) -> set[tuple[str, str]]:
+        """Whose enrollment is over: (class, username). For teachers who were added by hand, or before ids were `kept`."""
+        ended = set()
+        for row in self.roster.enrollments.rows.values():
+            if row.role not in TEACHER_ROLES:
+                continue
+            if user := self.roster.users.rows.get(row.user):
+                if row.is_deleted or _is_past(row.end_date, self._today_in(row.classroom)):
+                    ended.add((row.classroom, user.username))
+            elif row.is_deleted and row.sourced_id not in kept:
+                self._no_teacher(row)
+        return ended
+
+    def _no_teacher(self, row: Enrolled) -> None:
+        self._orphan("enrollments.csv", row, f"users.csv has no teacher with the sourcedId {row.user}")
 
     def _staying(self) -> set[tuple[str | None, str]]:
         """Who belongs to which school: (school, username). No school is any: the file names a district, or nothing."""
@@ -623,11 +636,8 @@ class _Planner:
     def _is_of_other_schools_than(self, school: School) -> bool:
         return self.roster.users.mode == "bulk" and bool(self.scope) and school.sourced_id not in self.scope
 
-    def _has_ended(self, row: Enrolled) -> bool:
-        return row.is_deleted or _is_past(row.end_date, self._today_in(row.classroom))
-
-    def _leaving(self, named: set[str | None]) -> set[tuple[str | None, str]]:
-        """Who leaves which class by name: (class, username); no class is all of them. `named` enrollments need no name."""
+    def _leaving(self, there: Taught) -> set[tuple[str, str]]:
+        """The classes of who is disabled or deleted: (class, username)."""
         # A pupil may have the username of an account that a person was given by hand.
         roles = self._roles()
         pupils = set(
@@ -642,19 +652,14 @@ class _Planner:
         ]
         # One person may have two records, the old one disabled.
         active = {user.username for user in staff if user.is_enabled and not user.is_deleted}
-        leaving: set[tuple[str | None, str]] = {
-            (None, user.username) for user in staff if user.username not in active
+        usernames = {user.username for user in staff}
+        # A deleted row need not have the username, and it may be a new one.
+        gone = {key for key, user in self.roster.users.rows.items() if user.is_deleted or not user.is_enabled}
+        return {
+            (key, username)
+            for (key, username), has in there.items()
+            if username not in active and (username in usernames or has.user_sourced_id in gone)
         }
-        for row in self.roster.enrollments.rows.values():
-            if not self._has_ended(row) or row.role not in TEACHER_ROLES:
-                continue
-            if row.user in self.roster.users.rows:
-                leaving.add((row.classroom, self.roster.users.rows[row.user].username))
-            elif row.is_deleted and row.sourced_id not in named:
-                self._orphan(
-                    "enrollments.csv", row, f"users.csv has no teacher with the sourcedId {row.user}"
-                )
-        return leaving
 
 
 _RANK = {TeacherRole.LEAD: 0, TeacherRole.CO_TEACHER: 1, TeacherRole.ASSISTANT: 2}

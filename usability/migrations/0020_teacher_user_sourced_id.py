@@ -1,0 +1,15 @@
+"""Which user of the roster a class's teacher is. Known from the next import that names both. Runs before the code."""
+
+from django.db import migrations, models
+
+
+class Migration(migrations.Migration):
+    dependencies = [("usability", "0019_teacher_sourced_id")]
+
+    operations = [
+        migrations.AddField(
+            model_name="classroomteacher",
+            name="user_sourced_id",
+            field=models.CharField(blank=True, help_text="OneRoster user", max_length=255, null=True),
+        ),
+    ]
