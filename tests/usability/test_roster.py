@@ -544,6 +544,18 @@ def test_a_class_that_is_not_in_the_next_bulk_file_is_archived_and_comes_back(ru
     assert "c2" in {room for room, _ in places()}
 
 
+def test_a_class_that_comes_back_by_a_delta_has_no_teacher_whose_enrollment_went_meanwhile(run: Any) -> None:
+    run(zipped(BULK))
+    classes = f"sourcedId,status,dateLastModified,title,schoolSourcedId\nc1,{{}},{NOW},7B Maths,o1\n"
+    gone = f"{DELTA_ENROLLMENTS}e4,tobedeleted,{NOW},c1,t1,teacher\n"
+    run(zipped({"classes": classes.format("tobedeleted"), "enrollments": gone}, "delta"))
+
+    again = f"{DELTA_ENROLLMENTS}e5,active,{NOW},c1,t2,teacher\n"
+    run(zipped({"classes": classes.format("active"), "enrollments": again}, "delta"))
+
+    assert teachers() == {("c1", "mr.aide", "assistant")}
+
+
 def test_what_was_made_by_hand_and_what_other_schools_have_stays(
     run: Any, other_room: Any, room: Any
 ) -> None:

@@ -588,6 +588,9 @@ class _Planner:
 
     def _is_told_anew(self, has: ClassroomTeacher) -> bool:
         """Whether a teacher has a live class only if this file gives it."""
+        # A class that comes back kept its teachers whatever became of their enrollments.
+        if has.classroom.is_archived:
+            return True
         table = self.roster.enrollments
         if table.mode == "bulk":  # which may number all anew
             return has.classroom.school.sourced_id in self.scope
