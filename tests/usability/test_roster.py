@@ -912,6 +912,24 @@ def test_an_enrollment_holds_from_its_first_day_until_the_day_before_its_end(wri
     assert list(seen.values()) == [False, True, True, False]
 
 
+def test_a_delta_names_the_first_day_to_come_for_which_a_bulk_file_is_needed(run: Any, written: Any) -> None:
+    rows = (
+        "sourcedId,status,dateLastModified,classSourcedId,userSourcedId,role,beginDate,endDate\n"
+        f"e4,active,{NOW},c1,t1,teacher,2020-01-01,2099-02-01\n"
+        f"e8,active,{NOW},c2,u1,student,2099-03-01,\n"
+        f"e2,tobedeleted,{NOW},c1,u2,student,,2099-01-01\n"
+    )
+    delta, out = zipped({"enrollments": rows}, "delta"), io.StringIO()
+
+    assert (
+        run(zipped(edited("enrollments", "u1,student,,,", "u1,student,,,2099-01-01")))["bulk_needed_on"]
+        is None
+    )
+    assert run(delta)["bulk_needed_on"] == "2099-02-01"
+    call_command("import_roster", str(written(delta)), stdout=out)
+    assert "ends on 2099-02-01, which is not kept: import a bulk file then." in out.getvalue()
+
+
 def test_the_first_day_of_school_is_the_school_s(run: Any, written: Any) -> None:
     run(zipped(edited("enrollments", "e1,,,c1,o1,u1,student,,,\n", "")))
     School.objects.update(time_zone="Pacific/Auckland")

@@ -150,7 +150,10 @@ class PassedOver:
 
 @dataclass(slots=True)
 class Plan:
-    """All a roster would do. `freed` are places that hold a sourcedId another place shall have."""
+    """All a roster would do. `freed` are places that hold a sourcedId another place shall have.
+
+    `bulk_needed_on` is the next day on which an enrollment of a delta begins or ends: no later delta repeats it.
+    """
 
     schools: Diff[SchoolRow] = field(default_factory=Diff)
     classes: Diff[ClassRow] = field(default_factory=Diff)
@@ -161,6 +164,7 @@ class Plan:
     freed: list[Any] = field(default_factory=list)
     orphans: list[PassedOver] = field(default_factory=list)
     skipped: list[PassedOver] = field(default_factory=list)
+    bulk_needed_on: dt.date | None = None
 
     def tables(self) -> dict[str, Diff[Any]]:
         """The diffs by the words they are told in."""
@@ -206,7 +210,15 @@ class _Planner:
         student_ids = self._pupils({row.user for row in pupils})
         self._places(pupils, student_ids)
         self._teachers([row for row in enrolled if row.role in TEACHER_ROLES])
+        if self.roster.enrollments.mode == "delta":
+            self.made.bulk_needed_on = min(self._days_to_come(), default=None)
         return self.made
+
+    def _days_to_come(self) -> Iterable[dt.date]:
+        for row in self.roster.enrollments.rows.values():
+            if not row.is_deleted and row.role in PUPIL_ROLES | TEACHER_ROLES:
+                today = self._today_in(row.classroom)
+                yield from (day for day in (row.begin_date, row.end_date) if day and day > today)
 
     def _today(self, school: str | None) -> dt.date:
         """The day it is at that school; at one that is not there yet, in UTC."""

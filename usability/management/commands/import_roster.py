@@ -68,6 +68,8 @@ def _as_text(plan: Plan, *, is_dry_run: bool) -> list[str]:
     lines += _shown([f"  passed over {row}" for row in plan.skipped])
     if plan.schools.added:
         lines.append("A roster names no time zone: new schools have UTC until it is set in the admin.")
+    if day := plan.bulk_needed_on:
+        lines.append(f"An enrollment begins or ends on {day}, which is not kept: import a bulk file then.")
     if plan.is_empty:
         return [*lines, "Nothing to change."]
     return [*lines, "Dry run: nothing was written." if is_dry_run else "Applied."]
@@ -116,4 +118,6 @@ def _as_json(plan: Plan, *, is_dry_run: bool) -> dict[str, Any]:
         ]
         for name, rows in (("orphans", plan.orphans), ("skipped", plan.skipped))
     }
-    return tables | passed_over | {"applied": not is_dry_run and not plan.is_empty, "dry_run": is_dry_run}
+    done = {"applied": not is_dry_run and not plan.is_empty, "dry_run": is_dry_run}
+    needed = {"bulk_needed_on": plan.bulk_needed_on and plan.bulk_needed_on.isoformat()}
+    return tables | passed_over | done | needed
