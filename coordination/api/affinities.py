@@ -173,12 +173,7 @@ class Affinity(CoordinationEndpoint):
         """The affinity as it is now."""
         self.only()
         change = self.body(ChangedAffinitySerializer)
-        row = selectors.affinity(affinity_id)
-        start = change.get("time_window_start", row.time_window_start)
-        end = change.get("time_window_end", row.time_window_end)
-        _, revision = services.update_affinity(
-            affinity_id, by=self.by, affinity_score=change.get("affinity_score"), time_window=(start, end)
-        )
+        revision = services.update_affinity(affinity_id, change, by=self.by)
         shown = self.as_written(revision, lambda: selectors.affinity(affinity_id))
         return self.answer(AffinitySerializer(shown).data | change, revision=revision)
 

@@ -342,6 +342,16 @@ class AffinitySet(Command, frozen=True, array_like=True, kw_only=True, tag=60):
     waits_for_window: bool = False
 
 
+class AffinityUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=62):
+    """Change the fields that are not None of an affinity that is there; 0 opens an end of its window."""
+
+    session_name: str
+    lesson_id: str
+    score_milli: int | None = None
+    window_start_ms: int | None = None
+    window_end_ms: int | None = None
+
+
 class AffinityDelete(Command, frozen=True, array_like=True, kw_only=True, tag=61):
     """Forget the affinity of a session for a lesson."""
 
@@ -401,6 +411,7 @@ AnyCommand = (
     | LockRelease
     | LockWaitCancel
     | AffinitySet
+    | AffinityUpdate
     | AffinityDelete
     | Tick
     | PolicySet

@@ -53,6 +53,7 @@ _RULES: dict[type, Callable[[State, Any], Decision]] = {
     c.LockRelease: locks.release,
     c.LockWaitCancel: locks.cancel_wait,
     c.AffinitySet: lessons.set_affinity,
+    c.AffinityUpdate: lessons.update_affinity,
     c.AffinityDelete: lessons.delete_affinity,
     c.Tick: time.tick,
     c.PolicySet: time.set_policy,

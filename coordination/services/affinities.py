@@ -1,7 +1,9 @@
 """Affinities: how well a session suits a lesson, within a time window if it has one."""
 
 import uuid
+from collections.abc import Mapping
 from datetime import datetime
+from typing import Any
 
 from coordination import selectors
 from coordination.access import Caller
@@ -11,6 +13,8 @@ from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Done
 from coordination.models import SessionAffinity, new_id
 from coordination.services.submitting import id_or_fresh, submit_one, unix_ms
+
+_WINDOW = ("time_window_start", "time_window_end")
 
 
 def set_affinity(
@@ -27,10 +31,7 @@ def set_affinity(
     Without a lesson it is for any work, where the session has no affinity for its lesson. Raises RejectedError
     `conflict` where the session has as many as it can have.
     """
-    if not 0.0 <= affinity_score <= 1.0:
-        raise InvalidError("affinity_score", "must be 0 to 1")
-    if time_window_start and time_window_end and time_window_start >= time_window_end:
-        raise InvalidError("time_window_end", "must be after time_window_start")
+    _check(affinity_score, time_window_start, time_window_end)
     affinity_id = selectors.affinity_id(session_name, lesson_id) or new_id()
     command = commands.AffinitySet(
         request_id=id_or_fresh(by.request_id),
@@ -56,29 +57,29 @@ def set_affinity(
     return affinity_id, revision
 
 
-def update_affinity(
-    affinity_id: uuid.UUID,
-    *,
-    by: Caller,
-    affinity_score: float | None = None,
-    time_window: tuple[datetime | None, datetime | None] | None = None,
-) -> tuple[uuid.UUID, int]:
-    """Change the score, the window, or both: its id and the revision. Raises NotFound."""
+def update_affinity(affinity_id: uuid.UUID, changes: Mapping[str, Any], *, by: Caller) -> int:
+    """Change `affinity_score`, `time_window_start` or `time_window_end` (None is open); the revision.
+
+    Raises NotFound, InvalidError, and RejectedError where it was deleted, or its window moved, a moment before.
+    """
     row = _row_of(affinity_id)
-    start, end = time_window or (row.time_window_start, row.time_window_end)
-    return set_affinity(
-        row.session.session_name,
-        row.lesson_id,
-        row.affinity_score if affinity_score is None else affinity_score,
-        by=by,
-        time_window_start=start,
-        time_window_end=end,
+    _check(*(changes.get(name, getattr(row, name)) for name in ("affinity_score", *_WINDOW)))
+    start_ms, end_ms = (unix_ms(changes[name]) if name in changes else None for name in _WINDOW)
+    command = commands.AffinityUpdate(
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
+        session_name=row.session.session_name,
+        lesson_id=str(row.lesson_id or ""),
+        score_milli=round(changes["affinity_score"] * 1000) if "affinity_score" in changes else None,
+        window_start_ms=start_ms,
+        window_end_ms=end_ms,
     )
+    return submit_one(command, by, Done)[1]
 
 
-def mark_affinity_used(affinity_id: uuid.UUID, *, by: Caller) -> tuple[uuid.UUID, int]:
-    """Note that it was used now, which each assignment does by itself. Raises NotFound."""
-    return update_affinity(affinity_id, by=by)
+def mark_affinity_used(affinity_id: uuid.UUID, *, by: Caller) -> int:
+    """Note that it was used now, which each assignment does by itself; the revision. Raises NotFound."""
+    return update_affinity(affinity_id, {}, by=by)
 
 
 def delete_affinity(affinity_id: uuid.UUID, *, by: Caller) -> int:
@@ -91,6 +92,14 @@ def delete_affinity(affinity_id: uuid.UUID, *, by: Caller) -> int:
         lesson_id=str(row.lesson_id or ""),
     )
     return submit_one(command, by, Done)[1]
+
+
+def _check(score: float, start: datetime | None, end: datetime | None) -> None:
+    """As the machine does, but by the names of the fields."""
+    if not 0.0 <= score <= 1.0:
+        raise InvalidError("affinity_score", "must be 0 to 1")
+    if start and end and start >= end:
+        raise InvalidError("time_window_end", "must be after time_window_start")
 
 
 def _row_of(affinity_id: uuid.UUID) -> SessionAffinity:

@@ -880,6 +880,23 @@ def test_an_affinity_that_is_set_twice_at_once_has_one_id(site, name):
     assert site.agent("GET", f"affinities/{one}").status == 200
 
 
+def test_changes_of_an_affinity_that_come_at_once_all_count(site, name):
+    made = site.agent("POST", "affinities", {"session_name": site.session(name("s"))["session_name"]})
+    address = f"affinities/{made.json()['id']}"
+    changes = {
+        "affinity_score": 0.2,
+        "time_window_start": "2026-01-01T00:00:00Z",
+        "time_window_end": "2099-01-01T00:00:00Z",
+    }
+
+    with ThreadPoolExecutor(3) as pool:
+        answers = list(pool.map(lambda one: site.agent("PATCH", address, dict([one])), changes.items()))
+
+    assert [answer.status for answer in answers] == [200, 200, 200]
+    assert changes.items() <= site.agent("GET", f"{address}?consistency=linearizable").json().items()
+    assert site.agent("PATCH", address, {"time_window_end": None}).json()["time_window_end"] is None
+
+
 def test_a_changed_affinity_says_when_it_was_changed(site, name):
     body = {"session_name": site.session(name("s"))["session_name"], "affinity_score": 0.7}
     made = site.agent("POST", "affinities", body)

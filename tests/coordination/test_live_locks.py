@@ -303,9 +303,8 @@ def test_an_affinitys_score_and_window_can_be_changed():
     affinity_id, _, _ = an_affinity()
     start = datetime.now(UTC).replace(microsecond=0)
 
-    _, revision = services.update_affinity(
-        affinity_id, affinity_score=0.25, time_window=(start, start + timedelta(hours=1)), by=CALLER
-    )
+    window = {"time_window_start": start, "time_window_end": start + timedelta(hours=1)}
+    revision = services.update_affinity(affinity_id, {"affinity_score": 0.25} | window, by=CALLER)
 
     selectors.wait_until_projected(revision)
     row = selectors.affinity(affinity_id)
@@ -316,8 +315,8 @@ def test_an_affinity_for_tomorrow_is_whole_tomorrow_and_not_said_to_be_used_then
     affinity_id, _, _ = an_affinity()
     start = datetime.now(UTC) + timedelta(days=1)
 
-    _, revision = services.update_affinity(
-        affinity_id, affinity_score=1.0, time_window=(start, None), by=CALLER
+    revision = services.update_affinity(
+        affinity_id, {"affinity_score": 1.0, "time_window_start": start}, by=CALLER
     )
 
     state = decode_snapshot(node_client().state())
@@ -341,7 +340,7 @@ def test_an_affinity_can_be_deleted_once():
 def test_each_assignment_marks_the_affinity_as_used():
     affinity_id, session, lesson = an_affinity()
     before = SessionAffinity.objects.get(pk=affinity_id).last_used
-    _, revision = services.mark_affinity_used(affinity_id, by=CALLER)
+    revision = services.mark_affinity_used(affinity_id, by=CALLER)
     selectors.wait_until_projected(revision)
     marked = SessionAffinity.objects.get(pk=affinity_id).last_used
 

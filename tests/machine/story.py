@@ -46,6 +46,7 @@ VERBS: dict[str, tuple[type, tuple[str, ...]]] = {
     "unlock": (commands.LockRelease, ("lock_key", "owner_id")),
     "stop-waiting": (commands.LockWaitCancel, ("lock_key", "owner_id")),
     "affinity": (commands.AffinitySet, ("session_name", "lesson_id")),
+    "update-affinity": (commands.AffinityUpdate, ("session_name", "lesson_id")),
     "drop-affinity": (commands.AffinityDelete, ("session_name", "lesson_id")),
     "tick": (commands.Tick, ("elapsed_ms",)),
     "raise-revision": (commands.RevisionRaise, ("revision",)),

@@ -81,11 +81,17 @@ CHOSEN_LEASE: list[AnyCommand] = [
     commands.SessionRegister(session_id="s-1", session_name="ann", lease_ms=300_000),
     commands.SessionHeartbeat(session_name="ann", lease_token=2),
 ]
+CHANGED_AFFINITY: list[AnyCommand] = [
+    commands.SessionRegister(session_id="s-1", session_name="ann"),
+    commands.AffinitySet(affinity_id="a-1", session_name="ann", lesson_id="L", score_milli=700),
+    commands.AffinityUpdate(session_name="ann", lesson_id="L", window_end_ms=9),
+]
 # One of every command, so that each wire form is fixed below. A new command has a log of its own: these stay.
 GOLDEN = {
     "golden.json": FIRST,
     "golden_many_at_once.json": MANY_AT_ONCE,
     "golden_chosen_lease.json": CHOSEN_LEASE,
+    "golden_changed_affinity.json": CHANGED_AFFINITY,
 }
 
 

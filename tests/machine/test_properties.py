@@ -370,6 +370,10 @@ class Histories(RuleBasedStateMachine):
             commands.AffinitySet(affinity_id="", session_name=name, lesson_id=lesson, score_milli=score)
         )
 
+    @rule(name=names, lesson=lessons | st.just(""), score=st.none() | st.integers(-1, 1001))
+    def update_affinity(self, name, lesson, score):
+        self.wish(commands.AffinityUpdate(session_name=name, lesson_id=lesson, score_milli=score))
+
     @rule(name=names, lesson=lessons | st.just(""))
     def delete_affinity(self, name, lesson):
         self.wish(commands.AffinityDelete(session_name=name, lesson_id=lesson))

@@ -2,11 +2,17 @@
 
 import msgspec
 
-from coordination.machine.commands import AffinityDelete, AffinitySet, LessonArchive, LessonDelete
+from coordination.machine.commands import (
+    AffinityDelete,
+    AffinitySet,
+    AffinityUpdate,
+    LessonArchive,
+    LessonDelete,
+)
 from coordination.machine.events import AffinityChanged, AffinityDeleted, LessonDeleted
 from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Done, LessonAnswer
-from coordination.machine.state import Lesson, State
+from coordination.machine.state import Affinity, Lesson, State
 
 from .counters import lesson_progressed
 from .decision import MAX_ID, Decision, Refusal, invalid, is_id
@@ -68,21 +74,45 @@ def set_affinity(state: State, command: AffinitySet) -> Decision:
     return Done()
 
 
+def update_affinity(state: State, command: AffinityUpdate) -> Decision:
+    """Set an affinity anew, with what is not named as it stands now: results and other callers change it too."""
+    known = _affinity(state, command.session_name, command.lesson_id)
+    if isinstance(known, Refusal):
+        return known
+    start_ms, end_ms = command.window_start_ms, command.window_end_ms
+    whole = AffinitySet(
+        affinity_id=known.affinity_id,
+        session_name=command.session_name,
+        lesson_id=command.lesson_id,
+        score_milli=known.score_milli if command.score_milli is None else command.score_milli,
+        window_start_ms=known.window_start_ms if start_ms is None else start_ms,
+        window_end_ms=known.window_end_ms if end_ms is None else end_ms,
+        waits_for_window=True,
+    )
+    return (yield from set_affinity(state, whole))
+
+
 def delete_affinity(state: State, command: AffinityDelete) -> Decision:
     """Drop an affinity."""
-    session = state.session_named(command.session_name)
-    if session is None:
-        return no_session(command.session_name)
-    affinity = state.affinities.get(session.session_id, {}).get(command.lesson_id)
-    if affinity is None:
-        return Refusal(
-            RejectionCode.NOT_FOUND,
-            f"{command.session_name} has no affinity for {command.lesson_id or 'any work'}",
-        )
+    known = _affinity(state, command.session_name, command.lesson_id)
+    if isinstance(known, Refusal):
+        return known
     yield AffinityDeleted(
-        affinity_id=affinity.affinity_id,
-        session_id=session.session_id,
-        session_name=session.session_name,
+        affinity_id=known.affinity_id,
+        session_id=known.session_id,
+        session_name=command.session_name,
         lesson_id=command.lesson_id,
     )
     return Done()
+
+
+def _affinity(state: State, session_name: str, lesson_id: str) -> Affinity | Refusal:
+    session = state.session_named(session_name)
+    if session is None:
+        return no_session(session_name)
+    affinity = state.affinities.get(session.session_id, {}).get(lesson_id)
+    if affinity is None:
+        return Refusal(
+            RejectionCode.NOT_FOUND, f"{session_name} has no affinity for {lesson_id or 'any work'}"
+        )
+    return affinity
