@@ -1,16 +1,21 @@
-"""People in the admin: who has a second factor, the way out for one who has lost it, and for a stolen account."""
+"""People in the admin: invitations, the way out for one who has lost their second factor, and for a stolen account."""
 
 from __future__ import annotations
 
+from django.conf import settings
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.auth.admin import UserAdmin
+from django.contrib.auth.hashers import UNUSABLE_PASSWORD_PREFIX
 from django.contrib.auth.models import User
 from django.db import transaction
 from django.db.models import Exists, OuterRef, QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
+from django.urls import reverse
 
+from gaia_site import spreadsheets
+from gaia_site.account import invitations
 from gaia_site.account.factors import held, lock_out, remove_factor, still_signed_in
 from gaia_site.models import SecondFactor
 
@@ -19,7 +24,7 @@ class PersonAdmin(UserAdmin):
     """Django's own, with the second factor."""
 
     list_display = (*UserAdmin.list_display, "second_factor_state")
-    actions = ("remove_second_factor", "lock_out")
+    actions = ("invite", "remove_second_factor", "lock_out")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[User]:
         """Each with whether they have one."""
@@ -43,6 +48,34 @@ class PersonAdmin(UserAdmin):
     def second_factor_state(self, user: User) -> str:
         """In a word."""
         return "on" if user.has_factor else "off"
+
+    @admin.action(description="Invite: links with which they choose a password", permissions=["change"])
+    def invite(self, request: HttpRequest, users: QuerySet[User]) -> HttpResponse | None:
+        """A page for one, a table for a mail merge for several. Never oneself, who would need no old password."""
+        is_one = users.count() == 1
+        # After *Select all* no file lies about that opens the accounts in use.
+        wanted = users if is_one else users.filter(password__startswith=UNUSABLE_PASSWORD_PREFIX)
+        rows = list(wanted.filter(is_active=True).exclude(pk=request.user.pk))
+        if not rows:
+            words = (
+                "Nobody to invite: who has a password is invited alone, who is not active never, nor are you."
+            )
+            self.message_user(request, words, messages.WARNING)
+            return None
+        page = request.build_absolute_uri(reverse("account:invitation"))
+        links = [f"{page}#{code}" for code in invitations.invite(rows, by=request.user)]
+        if is_one:
+            days = settings.PASSWORD_RESET_TIMEOUT // 86_400
+            return self._page(
+                request, "invitation", "The invitation", invited=rows[0], link=links[0], days=days
+            )
+        lines = (
+            (user.username, user.first_name, user.last_name, user.email, link)
+            for user, link in zip(rows, links, strict=True)
+        )
+        return spreadsheets.download(
+            "invitations", ("username", "first_name", "last_name", "email", "link"), lines
+        )
 
     @admin.action(description="Remove the second factor: for a lost device", permissions=["change"])
     def remove_second_factor(self, request: HttpRequest, users: QuerySet[User]) -> HttpResponse | None:
@@ -73,12 +106,10 @@ class PersonAdmin(UserAdmin):
         return None
 
     def _ask(self, request: HttpRequest, action: str, title: str, rows: list[User]) -> HttpResponse:
-        context = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "title": title,
-            "action": action,
-            "rows": rows,
-            "checkbox_name": ACTION_CHECKBOX_NAME,
-        }
-        return TemplateResponse(request, f"admin/gaia_site/{action}.html", context)
+        return self._page(
+            request, action, title, action=action, rows=rows, checkbox_name=ACTION_CHECKBOX_NAME
+        )
+
+    def _page(self, request: HttpRequest, template: str, title: str, **more: object) -> HttpResponse:
+        context = {**self.admin_site.each_context(request), "opts": self.opts, "title": title, **more}
+        return TemplateResponse(request, f"admin/gaia_site/{template}.html", context)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.auth import SESSION_KEY
@@ -72,7 +73,7 @@ def enrol(user: User, *, sealed: str, step: int, keeping: str | None = None) -> 
             old.delete()
         recovery = _save_with_new_codes(SecondFactor(user=user, sealed_secret=sealed, last_step=step))
         _end_logins(user, keeping=keeping)
-        _record("second_factor_replaced" if old else "second_factor_set_up", user, by=user)
+        record("second_factor_replaced" if old else "second_factor_set_up", user, by=user)
     return recovery
 
 
@@ -81,7 +82,7 @@ def renew_recovery_codes(user: User) -> list[str]:
     with held(user) as factor:
         if factor is None:
             return []
-        _record("recovery_codes_renewed", user, by=user)
+        record("recovery_codes_renewed", user, by=user)
         return _save_with_new_codes(factor)
 
 
@@ -92,7 +93,7 @@ def remove_factor(user: User, *, by: User | None, keeping: str | None = None) ->
             return False
         factor.delete()
         _end_logins(user, keeping=keeping)
-        _record("second_factor_removed", user, by=by)
+        record("second_factor_removed", user, by=by)
         return True
 
 
@@ -111,7 +112,7 @@ def spend_code(user: User, code: str) -> Refused | None:
             factor.last_step = step
         elif (digest := codes.digest_of(code, salt=factor.recovery_salt)) in factor.recovery_digests:
             factor.recovery_digests.remove(digest)
-            _record("recovery_code_used", user, by=user)
+            record("recovery_code_used", user, by=user)
         else:
             factor.throttle_increment()
             log.warning(
@@ -127,7 +128,7 @@ def change_password(user: User, password: str) -> None:
     """Django ends each login that began with the old one when it is next used."""
     user.set_password(password)
     user.save(update_fields=["password"])
-    _record("password_changed", user, by=user)
+    record("password_changed", user, by=user)
 
 
 def lock_out(user: User, *, by: User) -> None:
@@ -139,7 +140,17 @@ def lock_out(user: User, *, by: User) -> None:
             factor.delete()
         for key in user.api_keys.all():
             revoke_key(key)
-        _record("locked_out", user, by=by)
+        record("locked_out", user, by=by)
+
+
+def record(event: str, *users: User, by: User | None) -> None:
+    """Tell the log, and each one's history in the admin. `by` None is a command."""
+    for user in users:
+        fields = {"user_id": user.pk, "by_user_id": by.pk if by else None}
+        transaction.on_commit(partial(log.info, event, extra=fields))
+    # The admin's history wants somebody for each line.
+    words = event.replace("_", " ").capitalize() + ("." if by else " by a command on the server.")
+    LogEntry.objects.log_actions((by or users[0]).pk, users, CHANGE, words)
 
 
 def _save_with_new_codes(factor: SecondFactor) -> list[str]:
@@ -155,11 +166,3 @@ def _end_logins(user: User, *, keeping: str | None) -> None:
     live = Session.objects.filter(expire_date__gt=timezone.now()).exclude(pk=keeping or "")
     theirs = [row.pk for row in live.iterator() if row.get_decoded().get(SESSION_KEY) == str(user.pk)]
     Session.objects.filter(pk__in=theirs).delete()
-
-
-def _record(event: str, user: User, *, by: User | None) -> None:
-    fields = {"user_id": user.pk, "by_user_id": by.pk if by else None}
-    transaction.on_commit(lambda: log.info(event, extra=fields))
-    # The admin's history wants somebody for each line.
-    words = event.replace("_", " ").capitalize() + ("." if by else " by a command on the server.")
-    LogEntry.objects.log_actions((by or user).pk, [user], CHANGE, words)

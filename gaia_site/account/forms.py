@@ -7,11 +7,12 @@ from typing import Any, ClassVar
 
 from django import forms
 from django.contrib.auth.forms import SetPasswordMixin
+from django.contrib.auth.models import User
 from django.http import HttpRequest, QueryDict
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
-from gaia_site.account import factors
+from gaia_site.account import factors, invitations
 from gaia_site.sign_in import SignInForm
 
 
@@ -88,22 +89,61 @@ class BothAgainForm(PasswordAgainForm):
         return given
 
 
-class NewPasswordForm(SetPasswordMixin, PasswordAgainForm):
-    """The old password, and a new one twice."""
+class NewPasswordFields(SetPasswordMixin, forms.Form):
+    """A new password twice."""
 
-    error_messages: ClassVar = PasswordAgainForm.error_messages | SetPasswordMixin.error_messages
     new_password1, new_password2 = SetPasswordMixin.create_password_fields(
         gettext_lazy("New password"), gettext_lazy("New password again")
     )
     new_password1.help_text = gettext_lazy("At least 12 characters. A few unrelated words do well.")
     new_password2.help_text = ""
 
-    def __init__(self, request: HttpRequest) -> None:
-        super().__init__(request)
-        self.fields["password"].label = _("Present password")
+    owner: User
 
-    def clean(self) -> dict[str, Any]:
+    def clean(self) -> dict[str, Any] | None:
         """By the rules that hold in the admin."""
         self.validate_passwords("new_password1", "new_password2")
-        self.validate_password_for_user(self.request.user, "new_password2")
+        self.validate_password_for_user(self.owner, "new_password2")
         return super().clean()
+
+
+class NewPasswordForm(NewPasswordFields, PasswordAgainForm):
+    """The old password, and a new one twice."""
+
+    error_messages: ClassVar = PasswordAgainForm.error_messages | SetPasswordMixin.error_messages
+
+    def __init__(self, request: HttpRequest) -> None:
+        super().__init__(request)
+        self.owner = request.user
+        self.fields["password"].label = _("Present password")
+
+
+INVITATION_IS_OVER = gettext_lazy(
+    "This link was used already, is too old or is incomplete. Ask your admin for a new one."
+)
+
+
+class InvitationForm(forms.Form):
+    """Finds who is invited."""
+
+    code = forms.CharField(
+        label=gettext_lazy("Link"),
+        help_text=gettext_lazy("Paste the whole link that your admin gave you."),
+        max_length=1000,
+        widget=forms.TextInput({"autocomplete": "off", "autocapitalize": "none", "spellcheck": "false"}),
+    )
+
+    def clean_code(self) -> str:
+        """Nothing tells a link that is over from one that never was."""
+        self.user = invitations.invited(self.cleaned_data["code"])
+        if self.user is None:
+            raise forms.ValidationError(INVITATION_IS_OVER)
+        return self.cleaned_data["code"]
+
+
+class InvitedPasswordForm(NewPasswordFields):
+    """The password of who is invited; bound once one has been typed."""
+
+    def __init__(self, request: HttpRequest, owner: User) -> None:
+        super().__init__(request.POST if "new_password1" in request.POST else None)
+        self.owner = owner

@@ -10,6 +10,7 @@ app_name = "account"
 
 urlpatterns = [
     path("code/", views.code, name="code"),
+    path("invitation/", views.invitation, name="invitation"),
     path("password/", views.password, name="password"),
     path("second-factor/", views.overview, name="second-factor"),
     path("second-factor/set-up/", views.set_up, name="set-up"),

@@ -1,4 +1,4 @@
-"""The second step of the sign-in, and the pages on which a person changes their second factor and password."""
+"""The second step of the sign-in, and the pages on which a person sets their second factor and password."""
 
 from __future__ import annotations
 
@@ -19,8 +19,18 @@ from django.utils.translation import gettext as _
 from django.views.decorators.cache import never_cache
 from django.views.decorators.debug import sensitive_post_parameters
 
-from gaia_site.account import codes, factors, halfway
-from gaia_site.account.forms import BothAgainForm, CodeForm, FirstCodeForm, NewPasswordForm, posted, words_for
+from gaia_site.account import codes, factors, halfway, invitations
+from gaia_site.account.forms import (
+    INVITATION_IS_OVER,
+    BothAgainForm,
+    CodeForm,
+    FirstCodeForm,
+    InvitationForm,
+    InvitedPasswordForm,
+    NewPasswordForm,
+    posted,
+    words_for,
+)
 from gaia_site.account.required import CODE_SHOWN, is_confined, is_required_of
 from gaia_site.sign_in import remember_browser
 
@@ -133,6 +143,23 @@ def password(request: HttpRequest) -> HttpResponse:
         factors.change_password(request.user, form.cleaned_data["new_password1"])
         update_session_auth_hash(request, request.user)
     return _page(request, "password")
+
+
+@never_cache
+@sensitive_post_parameters()
+def invitation(request: HttpRequest) -> HttpResponse:
+    """Take a link's code, then a password for whom it invites."""
+    shown = InvitationForm(posted(request))
+    if not shown.is_valid():
+        return _page(request, "invitation", form=shown, sign_in_url=settings.LOGIN_URL)
+    user, code = shown.user, shown.cleaned_data["code"]
+    form = InvitedPasswordForm(request, user)
+    if not form.is_valid():
+        return _page(request, "invited", form=form, code=code, name=user.get_username())
+    if not invitations.accept(user, code, form.cleaned_data["new_password1"]):
+        shown.add_error("code", INVITATION_IS_OVER)
+        return _page(request, "invitation", form=shown, sign_in_url=settings.LOGIN_URL)
+    return _page(request, "invited", name=user.get_username(), sign_in_url=settings.LOGIN_URL)
 
 
 def _page(request: HttpRequest, template: str, **context: Any) -> HttpResponse:

@@ -1214,10 +1214,13 @@ def test_people_read_counts_rows_and_what_was_done(db: None, written: Any) -> No
 
     assert "  + pupils: u1 S-001" in out.getvalue()
     new_school = "A roster names no time zone: new schools have UTC until it is set in the admin."
+    new_accounts = "New accounts have no password: select them under Users in the admin, and Invite."
     assert [line for line in out.getvalue().splitlines() if line.endswith(".")] == [
         new_school,
+        new_accounts,
         "Dry run: nothing was written.",
         new_school,
+        new_accounts,
         "Applied.",
         "Nothing to change.",
     ]

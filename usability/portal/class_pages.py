@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import csv
 import datetime as dt
 import re
+from itertools import starmap
 from typing import Any
 from uuid import UUID
 
@@ -15,6 +15,7 @@ from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.views.decorators.http import require_GET, require_http_methods, require_POST
 
+from gaia_site import spreadsheets
 from usability import selectors, services
 from usability.errors import Conflict, Invalid
 from usability.models import TeacherDashboardAlert
@@ -28,7 +29,6 @@ from usability.selectors.trends import EXPORTED_MOST, end_of
 PAUSE_MINUTES_MAX = 120
 SEAT_FIELD = "seat:"
 SEAT_BEFORE = "was:"
-_FORMULA = re.compile(r"(\A|;)([=+\-@\t\r])")
 
 
 # ---------------------------------------------------------------- trends
@@ -86,17 +86,10 @@ def signals_csv(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     )
     pupils = sorted({alert.student_id for alert, _name, _seat in found if alert.student_id})
     services.record_looks(request.user, student_ids=pupils, action="export_signals")
-    answer = HttpResponse(content_type="text/csv; charset=utf-8")
     name = re.sub(r"[^A-Za-z0-9]+", "-", request.classroom.name).strip("-") or "class"
     if len(found) == EXPORTED_MOST:
         name += f"-latest-{EXPORTED_MOST}"
-    answer["Content-Disposition"] = f'attachment; filename="signals-{name}-{timezone.localdate(now)}.csv"'
-    answer.write("\ufeff")  # spreadsheets take it for UTF-8
-    rows = csv.writer(answer)
-    rows.writerow(HEAD)
-    for alert, name_of, seat in found:
-        rows.writerow([_harmless(value) for value in _line(alert, name_of, seat)])
-    return answer
+    return spreadsheets.download(f"signals-{name}-{timezone.localdate(now)}", HEAD, starmap(_line, found))
 
 
 def _line(alert: TeacherDashboardAlert, name: str, seat: str) -> tuple[str, ...]:
@@ -125,11 +118,6 @@ def _line(alert: TeacherDashboardAlert, name: str, seat: str) -> tuple[str, ...]
 def _time(moment: dt.datetime) -> str:
     """The moment on the school's clock, with its distance from UTC."""
     return timezone.localtime(moment).isoformat(timespec="seconds")
-
-
-def _harmless(value: str) -> str:
-    """A cell that a spreadsheet does not take for a formula; in half of Europe a new one begins at a semicolon."""
-    return _FORMULA.sub(r"\1'\2", value)
 
 
 # ---------------------------------------------------------------- settings

@@ -68,6 +68,8 @@ def _as_text(plan: Plan, *, is_dry_run: bool) -> list[str]:
     lines += _shown([f"  passed over {row}" for row in plan.skipped])
     if plan.schools.added:
         lines.append("A roster names no time zone: new schools have UTC until it is set in the admin.")
+    if plan.accounts.added:
+        lines.append("New accounts have no password: select them under Users in the admin, and Invite.")
     if day := plan.bulk_needed_on:
         lines.append(f"An enrollment begins or ends on {day}, which is not kept: import a bulk file then.")
     if plan.is_empty:

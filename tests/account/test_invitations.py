@@ -1,0 +1,199 @@
+"""People choose their own password by a link, which opens that one account once."""
+
+import csv
+import datetime as dt
+import re
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from django.contrib.admin.models import LogEntry
+from django.contrib.auth.models import Permission, User
+from django.contrib.auth.tokens import PasswordResetTokenGenerator
+from django.db import connection
+from django.test import Client
+
+from gaia_site.account import factors, invitations
+from tests.account.phone import PASSWORD, halfway, is_signed_in
+
+pytestmark = pytest.mark.django_db
+
+PAGE = "/account/invitation/"
+NEW = "another-long-password"
+
+
+@pytest.fixture
+def ben(django_user_model):
+    """As a roster makes him."""
+    return django_user_model.objects.create_user("ben", first_name="Ben")
+
+
+def invite(admin, *users, **more):
+    return admin.post(
+        "/admin/auth/user/", {"action": "invite", "_selected_action": [u.pk for u in users], **more}
+    )
+
+
+def link_for(admin, user):
+    return re.search(r'id="secret"[^>]*>([^<]+)', invite(admin, user).text)[1]
+
+
+def choose(link, password=NEW, again=None):
+    return Client().post(PAGE, {"code": link, "new_password1": password, "new_password2": again or password})
+
+
+def opens(link):
+    return "Set password" in Client().post(PAGE, {"code": link}).text
+
+
+def signs_in(name, password):
+    client = Client()
+    client.post("/sign-in/", {"username": name, "password": password})
+    return is_signed_in(client)
+
+
+def test_a_link_sets_a_password_once(as_ada, ben):
+    link = link_for(as_ada, ben)
+    assert link.startswith(f"http://testserver{PAGE}#")
+    assert opens(link)
+    assert opens(link.partition("#")[2])
+
+    assert "is set" in choose(link).text
+    assert "was used already" in choose(link, "yet-another-password").text
+
+    assert signs_in("ben", NEW)
+    history = LogEntry.objects.filter(object_id=ben.pk).order_by("pk")
+    assert [(one.user.username, one.change_message) for one in history] == [
+        ("ada", "Invited."),
+        ("ben", "Invitation accepted."),
+    ]
+
+
+def test_no_cache_keeps_a_link(as_ada, ben):
+    answers = [invite(as_ada, ben), invite(as_ada, ben, User.objects.get(username="ada"))]
+    answers.append(Client().post(PAGE, {"code": link_for(as_ada, ben)}))
+
+    assert all("no-store" in answer["Cache-Control"] for answer in answers)
+
+
+@pytest.mark.parametrize(("password", "again"), [(NEW, "typo"), ("short", None), ("1qaz2wsx3edc", None)])
+def test_a_password_that_is_refused_does_not_use_the_link_up(as_ada, ben, password, again):
+    link = link_for(as_ada, ben)
+
+    page = choose(link, password, again).text
+
+    assert 'role="alert"' in page
+    assert "Set password" in page
+    assert opens(link)
+
+
+ENDINGS = {
+    "he is locked out": lambda ada, ben: factors.lock_out(ben, by=ada),
+    "he is not active": lambda ada, ben: User.objects.filter(pk=ben.pk).update(is_active=False),
+    "he is deleted": lambda ada, ben: ben.delete(),
+    "he signs in": lambda ada, ben: Client().force_login(ben),
+    "she is locked out": lambda ada, ben: factors.lock_out(ada, by=ben),
+    "she is not active": lambda ada, ben: User.objects.filter(pk=ada.pk).update(is_active=False),
+    "she leaves the staff": lambda ada, ben: User.objects.filter(pk=ada.pk).update(is_staff=False),
+    "she may not change users": lambda ada, ben: User.objects.filter(pk=ada.pk).update(is_superuser=False),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_link_ends_when(ada, as_ada, ben, ending):
+    link = link_for(as_ada, ben)
+
+    ENDINGS[ending](ada, ben)
+
+    assert not opens(link)
+
+
+@pytest.mark.parametrize(("hours", "is_open"), [(7 * 24 - 2, True), (7 * 24 + 2, False)])
+def test_a_link_lasts_a_week(as_ada, ben, monkeypatch, hours, is_open):
+    link = link_for(as_ada, ben)
+
+    then = PasswordResetTokenGenerator()._now() + dt.timedelta(hours=hours)
+    monkeypatch.setattr(PasswordResetTokenGenerator, "_now", lambda _: then)
+
+    assert opens(link) is is_open
+
+
+def test_a_link_opens_no_other_account_and_nothing_else_is_one(ada, as_ada, ben):
+    other = User.objects.create_superuser("eve")
+    User.objects.filter(pk=other.pk).update(password=ben.password)
+    token = link_for(as_ada, ben).partition("#")[2].split("-", 2)[2]
+
+    forged = [
+        f"{other.pk}-{ada.pk}-{token}",
+        f"{ben.pk}-{other.pk}-{token}",
+        f"{ben.pk}-{ada.pk}-{token[:-1]}",
+    ]
+    broken = ["", "#", "1-1-\0", f"{'9' * 30}-1-a-b", f"{ben.pk}-{ada.pk}-{'z' * 900}-0", "²-²-a-b"]
+
+    assert not any(map(opens, forged + broken))
+
+
+def test_who_forgot_theirs_keeps_it_until_then_and_is_not_shut_out_for_having_tried(as_ada, ben):
+    factors.change_password(ben, PASSWORD)
+    elsewhere = Client()
+    elsewhere.force_login(ben)
+    link = link_for(as_ada, ben)
+    assert is_signed_in(elsewhere)
+    for _ in range(10):
+        signs_in("ben", "guess")
+
+    choose(link)
+
+    assert (signs_in("ben", NEW), signs_in("ben", PASSWORD), is_signed_in(elsewhere)) == (True, False, False)
+
+
+def test_a_link_is_no_way_round_a_second_factor(ada, phone):
+    (code,) = invitations.invite([ada], by=User.objects.create_superuser("eve"))
+
+    answer = choose(code)
+
+    assert "is set" in answer.text
+    assert not is_signed_in(answer.client)
+    assert not is_signed_in(halfway(NEW))
+
+
+def test_of_many_those_without_a_password_get_a_table(as_ada, ben, django_assert_max_num_queries):
+    User.objects.create_user("has-one", password=PASSWORD)
+    User.objects.create_user("left", is_active=False)
+    for number in range(30):
+        User.objects.create_user(f"t{number}", last_name="=1+1")
+
+    with django_assert_max_num_queries(12):
+        answer = invite(as_ada, ben, select_across="1")
+
+    rows = {row["username"]: row for row in csv.DictReader(answer.content.decode("utf-8-sig").splitlines())}
+    assert rows.keys() == {"ben", *(f"t{number}" for number in range(30))}
+    assert (rows["ben"]["first_name"], rows["t0"]["last_name"]) == ("Ben", "'=1+1")
+    assert "<b>t7</b>" in Client().post(PAGE, {"code": rows["t7"]["link"]}).text
+
+
+def test_nobody_invites_themselves_nor_who_may_only_look(ada, as_ada, ben):
+    looker = User.objects.create_user("eve", is_staff=True)
+    looker.user_permissions.add(Permission.objects.get(codename="view_user"))
+    as_looker = Client()
+    as_looker.force_login(looker)
+
+    assert PAGE not in invite(as_ada, ada).text + invite(as_looker, ben).text
+    assert not LogEntry.objects.exists()
+
+
+@pytest.mark.django_db(transaction=True)
+def test_of_two_who_use_a_link_at_once_one_sets_the_password(ada, ben):
+    (code,) = invitations.invite([ben], by=ada)
+
+    def accept(password):
+        try:
+            return invitations.accept(ben, code, password)
+        finally:
+            connection.close()
+
+    with ThreadPoolExecutor(2) as pool:
+        done = dict(zip((NEW, PASSWORD), pool.map(accept, (NEW, PASSWORD)), strict=True))
+
+    assert sorted(done.values()) == [False, True]
+    ben.refresh_from_db()
+    assert {password: ben.check_password(password) for password in done} == done

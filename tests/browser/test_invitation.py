@@ -1,0 +1,45 @@
+"""An invitation from the admin's list to the teacher's first sign-in, each page under the rules of axe-core."""
+
+from __future__ import annotations
+
+import psycopg
+from playwright.sync_api import BrowserContext, expect
+
+from tests.browser.conftest import Demo, signed_in
+from tests.browser.test_second_factor import check, go_on
+
+OF_A_ROSTER = """
+INSERT INTO auth_user (username, password, is_superuser, is_staff, is_active, first_name, last_name, email, date_joined)
+VALUES ('hedy', '!', false, false, true, '', '', '', now())
+"""
+CHOSEN = "a few unrelated words"
+
+
+def test_a_teacher_chooses_her_password_by_a_link_that_is_in_no_address(
+    tablet: BrowserContext, demo: Demo
+) -> None:
+    with psycopg.connect(demo.database_url) as connection:
+        connection.execute(OF_A_ROSTER)
+    page = signed_in(tablet, demo, "admin")
+    page.goto("/admin/auth/user/?q=hedy")
+    page.locator("input.action-select").check()
+    page.locator("select[name=action]").select_option("invite")
+    page.locator("button[name=index]").click()
+    link = page.locator("#secret").inner_text()
+    tablet.clear_cookies()
+    asked: list[str] = []
+    page.on("request", lambda request: asked.append(f"{request.url} {request.headers.get('referer')}"))
+
+    page.goto(link)
+    check(page, "Choose your password")
+    go_on(page, "Set password", **{"New password": CHOSEN, "New password again": CHOSEN})
+    page.get_by_role("status").wait_for()
+    check(page, "Choose your password")
+
+    page.goto(link)
+    expect(page.get_by_role("alert")).to_contain_text("This link was used already")
+    check(page, "Your invitation")
+    page.get_by_role("link", name="Sign in with a password").click()
+    go_on(page, "Sign in", **{"User name": "hedy", "Password": CHOSEN})
+    check(page, "My classes")
+    assert not any(link.partition("#")[2] in one for one in asked)
