@@ -6,12 +6,12 @@ const TONE_S = 0.18;
 const LOUDNESS = 0.25;
 
 const soundSwitch = document.getElementById("sound");
+const soundWanted = kept("localStorage", "sound");
 let audio = null;
 let screenLock = null; // the promise of one
 
-const wantsSound = () => localStorage.getItem("sound") === "true";
 // A browser keeps a new page silent until it is touched: the switch tells what is so, not what is wanted.
-const sounds = () => wantsSound() && audio?.state === "running";
+const sounds = () => soundWanted.isOn && audio?.state === "running";
 
 // A tablet that sleeps hears nothing. The browser takes the lock from a page out of sight, and may refuse it.
 function showSound() {
@@ -21,7 +21,7 @@ function showSound() {
 }
 
 async function wakeSound() {
-  if (wantsSound()) {
+  if (soundWanted.isOn) {
     audio ??= Object.assign(new AudioContext(), { onstatechange: showSound });
     await audio.resume();
   }
@@ -42,7 +42,7 @@ function chime(kind) {
 }
 
 soundSwitch.addEventListener("click", async () => {
-  localStorage.setItem("sound", String(!sounds()));
+  soundWanted.isOn = !sounds();
   await wakeSound();
   chime("signal"); // to set the volume by
 });

@@ -455,11 +455,12 @@ function stopAtSeat() {
 // ---- projector mode: names go, for as long as the switch is on in this tab, also when the page is loaded anew
 
 const projector = document.getElementById("projector");
+const projected = kept("sessionStorage", "projected");
 projector.addEventListener("click", () => project(projector.getAttribute("aria-checked") !== "true"));
-project(sessionStorage.getItem("projected") === "true");
+project(projected.isOn);
 
 function project(on) {
-  sessionStorage.setItem("projected", String(on));
+  projected.isOn = on;
   projector.setAttribute("aria-checked", String(on));
   announcer.replaceChildren();
   document.documentElement.classList.toggle("projected", on);

@@ -13,4 +13,7 @@ addEventListener("error", ({ target }) => {
 }, { capture: true });
 
 // Projector mode holds from the first paint: the room would read the names while live.js is on its way.
-document.documentElement.classList.toggle("projected", sessionStorage.getItem("projected") === "true");
+try {
+  const isOn = history.state?.projected ?? sessionStorage.getItem("projected") === "true"; // as kept.js has it
+  document.documentElement.classList.toggle("projected", isOn);
+} catch { /* no storage, and never switched on */ }

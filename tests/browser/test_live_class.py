@@ -1014,6 +1014,26 @@ def test_projector_mode_hides_every_name_also_when_the_page_is_loaded_anew(teach
     expect(page.locator("#with-names")).to_be_hidden()
 
 
+WITHOUT_STORAGE = """
+for (const name of ["localStorage", "sessionStorage"]) {
+  Object.defineProperty(window, name, { get() { throw new DOMException("forbidden", "SecurityError"); } });
+}"""
+
+
+def test_a_browser_that_forbids_storage_has_alerts_sound_and_projector_mode(teacher: Page, demo: Demo) -> None:
+    teacher.add_init_script(WITHOUT_STORAGE)
+    page = opened(teacher, demo)
+    name = asking(page, demo, demo.student_ids[0])
+    page.get_by_role("switch", name="Sound").click()
+    expect(page.get_by_role("switch", name="Sound")).to_be_checked()
+    page.get_by_role("switch", name="Projector mode").click()
+
+    page.reload()
+
+    expect(page.locator("#without-names")).to_be_visible()
+    assert name not in page.locator("body").inner_text()
+
+
 def test_projector_mode_shows_no_name_before_the_pages_script_has_come(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     name = name_of(page, demo, demo.student_ids[0])
