@@ -131,3 +131,16 @@ def test_members_are_changed_while_the_node_that_is_asked_first_hangs(cluster):
         client.remove_member("passing", deadline_s=30)
         with pytest.raises(NotFound):
             client.remove_member("passing", deadline_s=30)
+
+
+def test_leadership_is_handed_over_at_once_while_the_node_that_is_asked_first_hangs(cluster):
+    cluster.wait_until_ready()
+    node, next_leader = followers(cluster)
+    client = NodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
+
+    with hanging(node):
+        started_s = time.monotonic()
+        client.transfer(next_leader.node_id)
+        took_s = time.monotonic() - started_s
+
+    assert took_s < ATTEMPT_TIMEOUT_S
