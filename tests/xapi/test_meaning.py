@@ -586,6 +586,16 @@ def test_a_ranking_from_before_the_one_that_is_kept_does_not_replace_it(key: Cal
 
 
 @pytest.mark.django_db
+def test_a_ranking_from_between_two_that_came_before_it_replaces_neither(key: Callable[..., str]) -> None:
+    secret = key()
+
+    for minutes in (3, 1, 2):
+        posted("caliper", envelope(ranked_ago(minutes, minutes=minutes)), secret)
+
+    assert SatisfactionRating.objects.get().rating == 1
+
+
+@pytest.mark.django_db
 def test_ratings_cost_as_many_queries_however_many_they_are(key: Callable[..., str]) -> None:
     secret, asked = key(), []
     for number in (2, 60):

@@ -67,7 +67,7 @@ def record_ratings(
 ) -> list[SatisfactionRating]:
     """`record_rating` for many at once, in a handful of queries whatever their number; what is stored of each now.
 
-    Each was given at its `created_at`, and they are taken in that order.
+    Each was given at its `created_at`, and they are taken in that order. A row has the time of the rating that stands.
     """
     told = sorted(told, key=lambda one: one.created_at)
     with transaction.atomic():
@@ -91,8 +91,10 @@ def record_ratings(
                 row.classroom_id = one.classroom_id  # a sitting may outlast a lesson
             if row.pk != one.pk:
                 row.rating, row.feedback_text, row.updated_at = one.rating, one.feedback_text, now
+                row.created_at = one.created_at
                 again.append(row)
-        SatisfactionRating.objects.bulk_update(again, ["rating", "feedback_text", "classroom", "updated_at"])
+        told_anew = ["rating", "feedback_text", "classroom", "created_at", "updated_at"]
+        SatisfactionRating.objects.bulk_update(again, told_anew)
         _tell_detection(list(changed.values()), now, committed)
     return [rows[_sitting(one)] for one in told]
 
