@@ -593,6 +593,7 @@ def test_an_import_says_what_will_not_be_kept(tmp_path: Path, days: int) -> None
     [
         (["--speed", "0"], "must be over 0"),
         (["--every", "0"], "must be over 0"),
+        (["--every", "nan"], "must be over 0"),
         (["--class", "7b"], "is not the id of a class"),
         (["--class", "018f0000-0000-7000-8000-000000000000"], "no pupil is enrolled"),
         (["--url", "http://127.0.0.1:9"], "start the system"),

@@ -58,7 +58,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         if not 1 <= options["processes"] <= PROCESSES_MOST:
             raise CommandError(f"--processes: from 1 to {PROCESSES_MOST}, not {options['processes']}")
-        if options["limit"] <= 0:
+        if not options["limit"] > 0:
             raise CommandError(f"--limit: more than 0, not {options['limit']:g}")
         if options["work"]:
             self._work(options["processes"])

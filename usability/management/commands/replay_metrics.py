@@ -56,8 +56,8 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         if not 0 < options["speed"] <= 10_000:
             raise CommandError(f"--speed {options['speed']}: must be over 0 and at most 10000")
-        if options["every"] <= 0:
-            raise CommandError(f"--every {options['every']}: must be over 0")
+        if not 0 < options["every"] <= 86_400:
+            raise CommandError(f"--every {options['every']}: must be over 0 and at most 86400")
         try:
             timed = load(
                 options["file"],
