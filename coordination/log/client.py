@@ -168,7 +168,9 @@ class NodeClient:
         failures = []
         for url in self._nodes.urls:
             try:
-                self._ask_if_there(url, "POST", f"/transfer/{quote(node_id, safe='')}", b"", ATTEMPT_TIMEOUT_S)
+                self._ask_if_there(
+                    url, "POST", f"/transfer/{quote(node_id, safe='')}", b"", ATTEMPT_TIMEOUT_S
+                )
             except (NotAvailable, OutcomeUnknown) as failure:
                 failures.append(f"{url}: {failure.detail}")
             else:

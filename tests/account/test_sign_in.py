@@ -4,6 +4,7 @@ import datetime as dt
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from django.contrib.admin.models import LogEntry
 from django.contrib.sessions.models import Session
 from django.db import connections
 from django.db.models import F
@@ -90,6 +91,13 @@ def test_a_recovery_code_opens_once_however_it_is_typed(phone):
     assert is_signed_in(signed_in_with(phone.recovery[0].upper().replace("-", " ")))
     assert is_signed_in(signed_in_with(phone.recovery[1]))
     assert not is_signed_in(signed_in_with(phone.recovery[0]))
+
+
+def test_the_use_of_a_recovery_code_stands_in_her_history(ada, phone):
+    signed_in_with(phone.recovery[0])
+
+    line = LogEntry.objects.latest("pk")
+    assert (line.get_edited_object(), line.change_message) == (ada, "Recovery code used.")
 
 
 @pytest.mark.django_db(transaction=True)

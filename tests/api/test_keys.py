@@ -100,6 +100,16 @@ def test_the_key_of_a_disabled_person_is_refused(owner):
     refused(secret)
 
 
+def test_the_waits_of_a_key_that_has_expired_or_whose_owner_is_disabled_end_too(owner, django_user_model):
+    left = django_user_model.objects.create_user("left", is_active=False)
+    holding, expired, disabled = (
+        str(issue_key(name="k", owner=person, scopes=["agent"])[0].pk) for person in (owner, owner, left)
+    )
+    ApiKey.objects.filter(pk=expired).update(expires_at=timezone.now())
+
+    assert keys._over_among({holding, expired, disabled}) == {expired, disabled}
+
+
 def test_admin_includes_agent_and_reading_but_not_writing_metrics(owner):
     _, secret = issue_key(name="k", owner=owner, scopes=["admin"])
 

@@ -1020,7 +1020,9 @@ for (const name of ["localStorage", "sessionStorage"]) {
 }"""
 
 
-def test_a_browser_that_forbids_storage_has_alerts_sound_and_projector_mode(teacher: Page, demo: Demo) -> None:
+def test_a_browser_that_forbids_storage_has_alerts_sound_and_projector_mode(
+    teacher: Page, demo: Demo
+) -> None:
     teacher.add_init_script(WITHOUT_STORAGE)
     page = opened(teacher, demo)
     name = asking(page, demo, demo.student_ids[0])

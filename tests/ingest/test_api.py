@@ -214,6 +214,21 @@ def test_an_app_reads_what_it_sent_and_not_what_others_sent(world: World) -> Non
     assert world.piano("GET", "students/ada/metrics").status_code == 404
 
 
+def test_an_app_that_names_another_is_not_told_its_counts(world: World) -> None:
+    recorded(metric_type="error", metric_value=1)
+    recorded(app_name="piano", metric_type="keypress", metric_value=7)
+
+    def keys_told_to(app: Caller) -> float:
+        buckets = app("GET", "students/ada/metrics?app_name=piano&bucket_s=60").json()["results"]
+        return sum(bucket["keypresses"] for bucket in buckets)
+
+    assert (keys_told_to(world.app), keys_told_to(world.piano)) == (0, 7)
+
+
+def test_no_cache_keeps_what_is_told_of_a_learner(world: World) -> None:
+    assert world.rosa("GET", "students/ada/timeline")["Cache-Control"] == "no-store"
+
+
 def test_every_look_at_one_learner_is_recorded(world: World) -> None:
     for view in ("metrics", "frustration", "ratings", "timeline"):
         world.rosa("GET", f"students/ada/{view}")

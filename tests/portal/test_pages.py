@@ -204,6 +204,10 @@ def test_a_page_allows_nothing_inline_or_from_elsewhere_and_stands_in_no_frame(o
     assert {"default-src 'self'", "script-src 'self'", "style-src 'self'", "frame-ancestors 'none'"} <= policy
 
 
+def test_a_browser_keeps_no_page_of_a_class_for_who_goes_back_after_the_sign_out(as_alice, classroom):
+    assert "no-store" in as_alice.get(f"/classes/{classroom.pk}/")["Cache-Control"]
+
+
 def test_an_english_page_says_so_to_a_browser_that_prefers_german(as_alice, classroom):
     page = as_alice.get("/", headers={"Accept-Language": "de"})
 

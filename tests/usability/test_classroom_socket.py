@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import threading
 from typing import Any, Self
@@ -412,6 +413,23 @@ async def test_a_signed_in_browser_is_let_in_and_another_sites_page_is_not(room,
         stranger = Socket(room.pk, headers=[cookie, (b"origin", origin)])
         connected, _ = await stranger._link.connect(timeout=SOON_S)
         assert not connected
+
+
+@pytest.mark.parametrize(
+    ("origin", "is_let_in"), [(b"https://localhost", True), (b"http://localhost", False)]
+)
+async def test_with_https_only_a_page_that_came_without_it_is_another_sites(settings, origin, is_let_in):
+    from gaia_site import asgi
+
+    async def accept(scope, receive, send):
+        await send({"type": "websocket.accept"})
+
+    settings.GAIA = dataclasses.replace(settings.GAIA, https_only=True)
+    headers = [(b"host", b"localhost"), (b"origin", origin)]
+    link = WebsocketCommunicator(asgi._checked_origin(accept), "/", headers=headers)
+
+    assert (await link.connect(timeout=SOON_S))[0] is is_let_in
+    await link.disconnect(timeout=SOON_S)
 
 
 async def test_a_teacher_who_leaves_the_class_is_shown_out(room, alice, raised, alices_key, monkeypatch):

@@ -334,12 +334,18 @@ def two_lessons(room, science, charlie):
     return {"since": maths.begin, "until": timezone.now() + dt.timedelta(minutes=1)}
 
 
+def count_the_hours():
+    """Until this hour is read from its counts: a step that finds no row is not the last."""
+    now = timezone.now()
+    while hours.whole_hours(now, now + 2 * hours.HOUR) is None:
+        hours.count_step(now=now + 3 * hours.HOUR)
+
+
 @pytest.mark.parametrize("bucket_s", [60, 3600])
 def test_a_teacher_sees_nothing_of_the_lesson_of_another(
     alice, bob, charlie, operator, two_lessons, bucket_s
 ):
-    while hours.count_step(now=timezone.now() + dt.timedelta(hours=3)):
-        pass
+    count_the_hours()
     span = {"since": ago(hours=3), "until": timezone.now() + dt.timedelta(hours=2)}
 
     def seen_by(who):
@@ -463,8 +469,7 @@ def test_a_sitting_that_is_rated_anew_in_the_next_lesson_is_rated_there(room, sc
 
 
 def test_the_numbers_of_a_class_have_nothing_of_the_lesson_of_another(room, alice, two_lessons):
-    while hours.count_step(now=timezone.now() + dt.timedelta(hours=3)):
-        pass
+    count_the_hours()
 
     found = selectors.classroom_metrics(
         room.pk, who=alice, since=ago(hours=3), until=timezone.now() + dt.timedelta(hours=2)
@@ -492,6 +497,14 @@ def test_the_health_of_an_app_does_not_tell_when_it_was_used_in_another_class(sc
     assert selectors.app_health("reading-aid", who=charlie, **span).app_name == "reading-aid"
     with pytest.raises(NotFound):
         selectors.app_health("reading-aid", who=alice, **span)
+
+
+def test_help_is_noted_in_ones_own_class_alone(room, science, alice):
+    services.note_help(room.pk, "p1", who=alice, at=timezone.now())
+    with pytest.raises(NotFound):
+        services.note_help(room.pk, "q0", who=alice, at=timezone.now())
+
+    assert Enrollment.objects.exclude(helped_at=None).get().classroom == room
 
 
 def test_a_request_for_help_in_the_lesson_of_another_is_not_found(science, alice, charlie):

@@ -15,6 +15,7 @@ from tests.described import undescribed_answer
 from usability import access, selectors, services
 from usability.errors import NotFound, NotPermitted
 from usability.models import Classroom, Enrollment, HelpRequest, Student, TeacherDashboardAlert
+from usability.selectors.watch import Known, news_of_seats
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -174,6 +175,14 @@ def test_who_reads_metrics_alone_learns_no_name(alice, secret_of, everything):
     assert [name for name in ("Bartek", "Wolski", "Alice", "alice") if name.encode() in told] == []
 
 
+def test_who_reads_metrics_alone_opens_no_class(alice, secret_of, room):
+    headers = {"Authorization": f"Bearer {secret_of(alice, 'metrics:read')}"}
+
+    for part in ("live", "struggling", "metrics", "snapshots"):
+        answer = Client().get(f"/api/v1/usability/classrooms/{room.pk}/{part}", headers=headers)
+        assert answer.status_code == 403, part
+
+
 def test_a_class_that_does_not_exist_is_refused_in_the_same_words(alice, charlie, everything):
     words = set()
     for classroom_id, who in (
@@ -252,6 +261,8 @@ def test_an_alert_for_one_teacher_alone_is_not_shown_to_another(room, alice, bob
         return [access.visible_alerts(who).count(), len(signals), len(selectors.struggling(room.pk, who=who))]
 
     assert (shown_to(alice), shown_to(bob)) == ([0, 0, 0], [1, 1, 1])
+    (to_all_sockets,) = news_of_seats([Known(room.pk)])
+    assert to_all_sockets.known.seats["p1"].state == "silent"
 
 
 def test_a_session_token_is_made_by_the_apps_own_writing_key_alone(alice, operator, key_of, room):

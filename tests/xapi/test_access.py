@@ -73,6 +73,17 @@ def test_the_store_of_one_app_is_closed_to_another(store: Store, other: Store) -
     assert other("PUT", "statements", statement("ben"), statementId=known).status_code == 204
 
 
+def test_a_statement_of_another_app_is_neither_voided_nor_searched_through_a_pointer(
+    store: Store, other: Store
+) -> None:
+    (known,) = store.put(statement())
+
+    other.put(statement("ben", "voided", object={"objectType": "StatementRef", "id": known}, result=None))
+
+    assert store.ids() == [known]
+    assert other.ids(agent=statement()["actor"]) == []
+
+
 def test_keys_of_one_app_share_its_store(store: Store, key: Callable[..., str]) -> None:
     ids = store.put([statement()])
 
