@@ -1,4 +1,4 @@
-"""Request bodies: size, compression and JSON, judged in one place for every way into the API.
+"""Request bodies: size, compression and JSON, judged in one place for every way into the API, and the forms of pages.
 
 Refusals are :class:`~gaia_site.problems.Problem`.
 """
@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import codecs
 import json
+import math
 import re
 import zlib
-from collections.abc import Iterator, Sized
+from collections.abc import Callable, Iterator, Sized
 from typing import Any
 
 import msgspec
 from django.conf import settings
+from django.http import HttpRequest, HttpResponse
+from django.utils.deprecation import MiddlewareMixin
 
-from gaia_site.problems import Problem, invalid
+from gaia_site.problems import Problem, invalid, is_api, response
 
 LIMIT_BYTES = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
 """Largest body, as sent and after inflating."""
@@ -34,7 +37,14 @@ VALUES_LIMIT = 500_000
 """Most values of one JSON body. Packed, millions of them are some kilobytes, and each takes up to a hundred bytes of
 memory."""
 
-_ESCAPED_NUL = re.compile(rb"\\u0000")
+ESCAPES_LIMIT = 200_000
+"""Most escapes and bytes beyond ASCII of a page's form; a thousand names in Chinese have 30,000. Django reads them one by
+one: five million take a gigabyte."""
+
+MULTIPART_LIMIT_BYTES = 64 * 1024
+"""Largest form in parts. No page takes a file, and 5 MiB of odd headers keep Django for half a minute."""
+
+_NO_ESCAPE = bytes(range(128)).replace(b"%", b"")
 _ESCAPED_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _TEXT_OR_EXPONENT = re.compile(rb'"[^"]*"|e[+-]?(\d+)')
@@ -93,11 +103,49 @@ def check_pupils(body: bytes) -> None:
         raise too_large(limit=f"{PUPIL_LIMIT_BYTES // 1024} KiB")
 
 
+class BoundedForms(MiddlewareMixin):
+    """Stands before the check against forgery, which reads a form before anybody asks who sends it."""
+
+    def process_view(self, request: HttpRequest, view: Callable[..., Any], *_: Any) -> HttpResponse | None:
+        """The refusal of a form that no page sends, and that Django would take long to read."""
+        # Always UTF-8. Django takes any codec for a charset: hex fails, punycode takes minutes.
+        if request.encoding:
+            request.encoding = None
+        if is_api(request) and getattr(view, "csrf_exempt", False):
+            return None
+        if request.content_type == "multipart/form-data" and len(request.body) > MULTIPART_LIMIT_BYTES:
+            limit = f"{MULTIPART_LIMIT_BYTES // 1024} KiB"
+            return response(too_large("A form in parts", limit), request.path)
+        is_form = request.content_type == "application/x-www-form-urlencoded"
+        if is_form and len(request.body.translate(None, _NO_ESCAPE)) > ESCAPES_LIMIT:
+            return response(too_large("The form", f"{ESCAPES_LIMIT:,} escapes"), request.path)
+        return None
+
+
 def stored_bytes(encoded: bytes) -> int:
     """About how long JSON of our own encoders is when PostgreSQL gives it back: it writes 1e308 out, and 1e-308."""
     # Escapes go first: a pattern that steps over them keeps 120 bytes for each.
     plain = encoded.replace(b"\\\\", b"").replace(b'\\"', b"")
     return len(encoded) + sum(map(int, filter(None, _TEXT_OR_EXPONENT.findall(plain))))
+
+
+def _float(text: str) -> float:
+    number = float(text)
+    if math.isinf(number):
+        raise ValueError("Number out of range")
+    return number
+
+
+def decoder_of(wanted: Any) -> msgspec.json.Decoder:
+    """A decoder for what strangers send. A `float` in `wanted` needs bounds.
+
+    msgspec takes 35 µs for each number from 1e289 on, and lets no other thread run: 17 s for one body. Python takes 1 µs.
+    """
+    return msgspec.json.Decoder(wanted, float_hook=_float)
+
+
+any_json = decoder_of(Any).decode
+"""The value of any JSON, without a look at it. Raises what msgspec raises."""
 
 
 def decode_json(raw: bytes) -> Any:
@@ -107,7 +155,7 @@ def decode_json(raw: bytes) -> Any:
     """
     check_values(raw)
     try:
-        value = msgspec.json.decode(raw)
+        value = any_json(raw)
     except RecursionError as error:
         raise invalid(("body",), f"Nested deeper than {DEPTH_LIMIT} levels.") from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -144,8 +192,13 @@ def unreadable(raw: bytes, error: Exception) -> Problem:
 
 def check_text(raw: bytes, value: Any) -> None:
     """Refuses NUL characters and deep nesting; walks the value only where the bytes can hold either."""
-    if raw.count(b"[") + raw.count(b"{") > DEPTH_LIMIT or _ESCAPED_NUL.search(raw):
+    if needs_a_look(raw):
         _walk(value)
+
+
+def needs_a_look(raw: bytes) -> bool:
+    """Whether these bytes can hold what `check_text` refuses."""
+    return raw.count(b"[") + raw.count(b"{") > DEPTH_LIMIT or b"\\u0000" in raw
 
 
 def _walk(value: Any) -> None:

@@ -26,12 +26,13 @@ from django.urls.converters import UUIDConverter
 from gaia_site import cors, idempotency, throttling
 from gaia_site.bodies import (
     LIMIT_BYTES,
+    any_json,
     check_declared_size,
     check_pupils,
-    check_text,
     check_values,
     decode_json,
     inflate,
+    needs_a_look,
     too_large,
     unreadable,
 )
@@ -388,8 +389,8 @@ def decode(body: bytes, decoder: msgspec.json.Decoder) -> Any:
         raise validation([_located(str(error), decoder.type)]) from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise unreadable(body, error) from error
-    if b"\\u0000" in body:
-        check_text(body, msgspec.json.decode(body))
+    if needs_a_look(body):
+        decode_json(body)
     return value
 
 
@@ -399,14 +400,17 @@ def _typed(body: bytes, decoder: msgspec.json.Decoder) -> Any:
     except msgspec.ValidationError as error:
         if not str(error).startswith("Expected `int`, got `float`"):
             raise
-    return msgspec.convert(_with_whole_numbers(msgspec.json.decode(body)), decoder.type)
+    return msgspec.convert(_with_whole_numbers(any_json(body)), decoder.type)
 
 
 def _with_whole_numbers(value: Any) -> Any:
-    """`value` with 17 for 17.0: to JSON they are one number, to msgspec two types."""
+    """`value` with 17 for 17.0: to JSON they are one number, to msgspec two types.
+
+    No field takes one beyond 64 bits, and 1e23 as a whole number is 99999999999999991611392.
+    """
     match value:
         case float():
-            return int(value) if value.is_integer() else value
+            return int(value) if value.is_integer() and abs(value) < 2**63 else value
         case dict():
             return {name: _with_whole_numbers(one) for name, one in value.items()}
         case list():
@@ -414,7 +418,8 @@ def _with_whole_numbers(value: Any) -> Any:
     return value
 
 
-_PATH_END = re.compile(r"^(?P<msg>.*?)(?: - at `\$(?P<path>[^`]*)`)?$", re.DOTALL)
+# Bounded: the name of an unknown field stands there too, and may look like a path of megabytes.
+_PATH_END = re.compile(r" - at `\$(?P<path>[^`]{0,200})`\Z")
 _PATH_PART = re.compile(r"\.([^.\[\]]+)|\[(\d{1,9})\]|\[\.\.\.\]")
 _FIELD = re.compile(r"^Object (?P<what>missing required|contains unknown) field `(?P<name>.*)`$", re.DOTALL)
 _FIELD_MSG = {"missing required": "This field is required.", "contains unknown": "Unknown field."}
@@ -427,10 +432,9 @@ def _located(text: str, wanted: Any) -> FieldError:
     """The "… - at `$.completions[3].id`" as a place in the body; a field that is missing or unknown is the place.
     `wanted` is the type of the whole body.
     """
-    match = _PATH_END.match(text)
-    path = (match and match["path"]) or ""
+    match = _PATH_END.search(text)
+    msg, path = (text[: match.start()], match["path"]) if match else (text, "")
     loc = tuple(int(index) if index else name for name, index in _PATH_PART.findall(path) if index or name)
-    msg = match["msg"] if match else text
     field = _FIELD.match(msg)
     if field is not None:
         known = getattr(wanted, "__struct_fields__", ())

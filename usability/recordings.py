@@ -109,10 +109,12 @@ def _fields(line: str) -> list[str]:
 def _metric(line: str, number: int) -> dict[str, Any]:
     try:
         metric = json.loads(line)
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise RecordingError(
             f"line {number}: expected a metric as JSON, one a line, found {error}"
         ) from error
     if not isinstance(metric, dict):
         raise RecordingError(f"line {number}: expected a JSON object, found {type(metric).__name__}")
+    if isinstance(metric.get("student_id"), list | dict):
+        raise RecordingError(f"line {number}: expected a text as student_id")
     return metric

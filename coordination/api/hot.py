@@ -27,7 +27,7 @@ from coordination.machine.kinds import SessionStatus
 from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site import cors
 from gaia_site.background import in_database
-from gaia_site.bodies import check_batch, decode_json, stored_bytes
+from gaia_site.bodies import any_json, check_batch, decode_json, decoder_of, stored_bytes
 from gaia_site.hot import Handler, HotRequest, HotResponse, Route, decode
 from gaia_site.problems import FieldError, Problem, invalid, validation
 
@@ -107,7 +107,7 @@ class Acquire(Struct, forbid_unknown_fields=True):
 
 
 class _Patient(Struct):
-    wait_s: float = 0.0
+    wait_s: Annotated[float, Meta(ge=0, le=max(tasks.CLAIM_WAIT_MOST_S, locks.WAIT_MOST_S))] = 0.0
 
 
 class _ToolArguments(Struct):
@@ -122,16 +122,16 @@ class _Exchange(Struct):
     params: _ToolCall
 
 
-_exchange = msgspec.json.Decoder(_Exchange)
-_patient = msgspec.json.Decoder(_Patient)
-_acquire = msgspec.json.Decoder(Acquire)
-_claim = msgspec.json.Decoder(Claim)
-_complete = msgspec.json.Decoder(Complete)
-_completion = msgspec.json.Decoder(Completion)
-_completions = msgspec.json.Decoder(Completions)
-_heartbeat = msgspec.json.Decoder(Heartbeat)
-_named_heartbeat = msgspec.json.Decoder(NamedHeartbeat)
-_heartbeats = msgspec.json.Decoder(Heartbeats)
+_exchange = decoder_of(_Exchange)
+_patient = decoder_of(_Patient)
+_acquire = decoder_of(Acquire)
+_claim = decoder_of(Claim)
+_complete = decoder_of(Complete)
+_completion = decoder_of(Completion)
+_completions = decoder_of(Completions)
+_heartbeat = decoder_of(Heartbeat)
+_named_heartbeat = decoder_of(NamedHeartbeat)
+_heartbeats = decoder_of(Heartbeats)
 
 
 def _translated(handler: Handler) -> Handler:
@@ -431,7 +431,7 @@ def _task_id(request: HotRequest) -> UUID:
 def _name_in(part: msgspec.Raw) -> str | None:
     """The name in a heartbeat that could not be accepted, so that the client can tell which one it was."""
     try:
-        one = msgspec.json.decode(bytes(part))
+        one = any_json(bytes(part))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
     name = one.get("session_name") if isinstance(one, dict) else None

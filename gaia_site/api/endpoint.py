@@ -25,6 +25,8 @@ from gaia_site.pagination import check_parameters
 from gaia_site.problems import Problem, invalid
 
 UNSAFE = frozenset({"POST", "PUT", "PATCH", "DELETE"})
+UNKNOWN_NAMED_MOST = 20
+"""Of the unknown fields of one object. A body may have half a million, whose errors would take a gigabyte."""
 
 
 class _Replay(Exception):
@@ -40,8 +42,8 @@ class StrictSerializer(serializers.Serializer):
     def to_internal_value(self, data: Any) -> Any:
         """Tells everything that is wrong at once, unknown names first: they explain what is missing."""
         names = [name for name in data if name not in self.fields] if isinstance(data, Mapping) else []
-        unknown = {str(name): "Unknown field." for name in names}
-        if names:  # once: a body may have half a million
+        unknown = {str(name): "Unknown field." for name in names[:UNKNOWN_NAMED_MOST]}
+        if names:
             unknown[str(names[0])] += f" Known here: {', '.join(self.fields)}."
         try:
             value = super().to_internal_value(data)

@@ -7,6 +7,8 @@ import json
 
 import pytest
 
+from gaia_site.bodies import DEPTH_LIMIT
+
 NUL = "\u0000"
 LONG = "x" * 256
 NOBODY = "0192f0c1-5a3e-7c44-9b7a-6d1f0e2b3c4d"  # an id of nothing; fixed, so that every worker collects the same tests
@@ -35,6 +37,8 @@ BROKEN = {
     "deep list": b"[" * 100_000 + b"]" * 100_000,
     "NUL": b'{"idempotency_key":"k\\u0000","task_type":"t"}',
     "NUL inside": b'{"idempotency_key":"k","task_type":"t","task_data":{"a":["\\u0000"]}}',
+    "NUL beside bad UTF-8": b'{"completions":["\\u0000","\xff"]}',
+    "NUL beside 1e400": b'{"heartbeats":["\\u0000",1e400]}',
     "lone surrogate": b'{"idempotency_key":"k","task_type":"t","task_data":{"a":"\\ud800"}}',
     "raw surrogate": b'{"idempotency_key":"\xed\xa0\x80","task_type":"t"}',
     "bad UTF-8": b'{"idempotency_key":"\xff","task_type":"t"}',
@@ -190,6 +194,25 @@ def test_the_hot_calls_and_their_keyed_twins_name_the_same_place(site, name, pat
         assert answer.status == 400, answer.body
         assert answer.json()["type"] == "validation-error"
         assert answer.json()["errors"][0]["loc"] == ["body", *loc], answer.body
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (f"tasks/{NOBODY}/complete", b'{"claim_token": 1, "result": %s}'),
+        (
+            "tasks/complete",
+            b'{"completions": [{"id": "%s", "claim_token": 1, "result": %%s}]}' % NOBODY.encode(),
+        ),
+        ("locks/deep/acquire", b'{"owner_id": "o", "ttl_s": 1, "metadata": {"a": %s}}'),
+    ],
+    ids=["a result", "one of many", "a lock"],
+)
+def test_the_hot_calls_take_no_deeper_json_than_the_others(site, path, body):
+    answer = site.agent("POST", path, body % (b"[" * DEPTH_LIMIT + b"]" * DEPTH_LIMIT))
+
+    assert answer.status == 400, answer.body
+    assert "Nested deeper" in answer.json()["detail"]
 
 
 @pytest.mark.parametrize(("token", "status"), [(b"1.0", 409), (b"1e0", 409), (b"1.5", 400), (b"1e300", 400)])
@@ -377,6 +400,12 @@ def test_a_word_that_is_none_of_a_few_is_answered_with_those(site, path, body, p
 
     assert answer.status == 400
     assert answer.json()["errors"] == [{"loc": place, "msg": f"Must be one of {known}."}]
+
+
+def test_of_very_many_unknown_fields_the_first_are_named(site):
+    answer = site.agent("POST", "tasks", TASK | {f"field-{number}": 1 for number in range(10_000)})
+
+    assert [error["loc"][1] for error in answer.json()["errors"]] == [f"field-{n}" for n in range(20)]
 
 
 @pytest.mark.parametrize("name", ["required_capabilities", "depends_on"])

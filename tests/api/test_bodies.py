@@ -2,20 +2,27 @@
 
 import contextlib
 import gzip
+import time
 import zlib
 
 import msgspec
 import pytest
+from django.test import AsyncClient, Client
+from django.test.client import encode_multipart
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gaia_site import hot
 from gaia_site.bodies import (
     DEPTH_LIMIT,
+    ESCAPES_LIMIT,
     LIMIT_BYTES,
+    MULTIPART_LIMIT_BYTES,
     VALUES_LIMIT,
     check_declared_size,
     check_text,
     decode_json,
+    decoder_of,
     inflate,
     stored_bytes,
 )
@@ -87,6 +94,39 @@ def test_looking_through_many_values_takes_no_room_for_each():
     value = msgspec.json.decode(raw)
 
     assert taken_by(lambda: check_text(raw, value)).most_bytes < 100_000
+
+
+class Told(msgspec.Struct, forbid_unknown_fields=True):
+    token: int
+    result: object = None
+
+
+def typed(raw):
+    return hot.decode(raw, decoder_of(Told))
+
+
+@pytest.mark.parametrize("read", [decode_json, typed])
+@pytest.mark.parametrize("token", [b"1", b"1.0"])
+def test_the_largest_numbers_are_read_as_quickly_as_others(read, token):
+    raw = b'{"token": %s, "result": [%s1]}' % (token, b"1e308," * 200_000)
+    begun_s = time.process_time()
+
+    read(raw)
+
+    assert time.process_time() - begun_s < 3  # msgspec itself takes 7 s, and no other thread runs meanwhile
+
+
+def test_a_token_written_with_a_point_changes_no_other_number():
+    assert msgspec.json.encode(typed(b'{"token": 1.0, "result": 1e23}').result) == b"1e23"
+
+
+def test_a_long_name_like_a_place_is_one_unknown_field():
+    name = " - at `$" + ".a" * 1_000
+
+    with pytest.raises(Problem) as caught:
+        typed(msgspec.json.encode({name: 1}))
+
+    assert caught.value.errors[0].loc == ("body", name)
 
 
 def test_of_two_equal_keys_the_last_counts():
@@ -191,3 +231,39 @@ def test_a_text_of_escapes_is_measured_in_little_memory() -> None:
     encoded = msgspec.json.encode("\n" * 500_000)
 
     assert taken_by(lambda: stored_bytes(encoded)).most_bytes < 4 * len(encoded)
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("piece", ["%", "%41", "aé"])
+@pytest.mark.parametrize("path", ["/sign-in/", "/admin/login/"])
+def test_a_form_of_more_escapes_than_any_page_sends_is_refused_before_it_is_read(path, piece):
+    stranger = Client(enforce_csrf_checks=True)
+    stranger.cookies["csrftoken"] = "a" * 32
+
+    def status_of(count):
+        return stranger.post(path, "a=" + piece * count, "application/x-www-form-urlencoded").status_code
+
+    assert (status_of(1_000), status_of(ESCAPES_LIMIT + 1)) == (403, 413)
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("path", ["/sign-in/", "/admin/login/"])
+def test_a_large_form_in_parts_is_refused_before_it_is_read(path):
+    stranger = Client(enforce_csrf_checks=True)
+    stranger.cookies["csrftoken"] = "a" * 32
+
+    statuses = [stranger.post(path, {"a": "a" * size}).status_code for size in (1_000, MULTIPART_LIMIT_BYTES)]
+
+    assert statuses == [403, 413]
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("charset", ["hex", "undefined"])
+async def test_a_form_is_read_as_utf_8_whichever_codec_it_names(charset):
+    stranger = AsyncClient(enforce_csrf_checks=True)  # by WSGI, which web is not, Django fails before us
+    stranger.cookies["csrftoken"] = "a" * 32
+    told = f"multipart/form-data; boundary=b; charset={charset}"
+
+    answer = await stranger.generic("POST", "/admin/login/", encode_multipart("b", {"a": "a"}), told)
+
+    assert answer.status_code == 403

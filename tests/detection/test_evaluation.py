@@ -221,9 +221,13 @@ def test_metrics_are_read_line_by_line_and_broken_lines_are_named(tmp_path):
     path.write_text('{"a": 1}\n[]\n')
     with pytest.raises(RecordingError, match="line 2: expected a JSON object, found list"):
         list(read_metrics(path))
-    path.write_text("{\n")
-    with pytest.raises(RecordingError, match="line 1: expected a metric as JSON"):
+    path.write_text('{"student_id": []}\n')
+    with pytest.raises(RecordingError, match="line 1: expected a text as student_id"):
         list(read_metrics(path))
+    for broken in ("{\n", "[" * 100_000):
+        path.write_text(broken)
+        with pytest.raises(RecordingError, match="line 1: expected a metric as JSON"):
+            list(read_metrics(path))
 
 
 def test_a_json_list_is_not_taken_for_sequences(tmp_path):

@@ -411,8 +411,20 @@ def test_a_body_of_brackets_alone_is_malformed(body: bytes) -> None:
 
 @pytest.mark.parametrize(
     "body",
-    [b"[" * 100_000 + b'"' + b'\\"' * 30_000, json.dumps([{" - at `$" * 10_000 + "\n": 1}]).encode()],
-    ids=["a string without an end", "a key like places"],
+    [
+        b"[" * 100_000 + b'"' + b'\\"' * 30_000,
+        json.dumps([{" - at `$" * 10_000 + "\n": 1}]).encode(),
+        b"[" * 20_000 + b"]" * 5_000_000,
+        b"[" * 20_000 + b'""' * 2_500_000,
+        b"{" + b'"metric_value":1e308,' * 140_000 + b'"metric_value":1}',
+    ],
+    ids=[
+        "a string without an end",
+        "a key like places",
+        "ends alone",
+        "strings alone",
+        "the largest numbers",
+    ],
 )
 def test_a_body_takes_no_longer_than_its_size_says(body: bytes) -> None:
     begun_s = time.process_time()
@@ -429,6 +441,27 @@ def test_a_key_that_looks_like_a_place_is_refused_like_any_unknown_one(place: st
 
     assert len(decoded.metrics) == 1
     assert [rejection.index for rejection in decoded.rejected] == [1]
+
+
+@pytest.mark.parametrize("place", [".a" * 1_000, "." + "a" * 1_000], ids=["many parts", "a long part"])
+def test_a_long_key_that_looks_like_a_place_is_shown_cut_off(place: str) -> None:
+    key = f"x - at `${place}"
+
+    (rejection,) = judged([good(**{key: 1})]).rejected
+
+    assert (rejection.loc, rejection.reason) == (("body", 0, key[:60]), "unknown_key")
+
+
+@pytest.mark.parametrize("value", [1e16, -1e16, 1e308, float("inf"), float("nan")])
+def test_a_value_beyond_all_bounds_counts_as_a_bad_value(value: float) -> None:
+    assert [rejection.reason for rejection in judged([good(metric_value=value)]).rejected] == ["bad_value"]
+
+
+def test_lines_of_millions_of_values_are_refused_though_each_ends_as_a_metric() -> None:
+    line = b'{"metadata":[' + b"[]," * 60_000 + b'1],"metadata":null,' + GOOD[1:] + b"\n"
+
+    with pytest.raises(TooManyItems, match="more values"):
+        judged(line * 2, lines=True)
 
 
 @pytest.mark.parametrize("value", [0.5, 2, 1e-9, 0.999])

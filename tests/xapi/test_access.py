@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import base64
+import gzip
+import time
 import uuid
 from collections.abc import Callable
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import parse_qsl, urlencode
 
 import pytest
 from django.test import Client
+from hypothesis import given
+from hypothesis import strategies as st
 
 from gaia_site import cors
 from tests.xapi.conftest import Store, statement
+from usability.xapi.web import fields_of
 
 pytestmark = pytest.mark.django_db
 
@@ -161,6 +166,37 @@ def test_a_header_told_in_a_form_is_one_line(store: Store) -> None:
     )
 
     assert answer.status_code == 400
+
+
+@pytest.mark.parametrize(("piece", "status"), [("%", 400), ("é%", 400), ("%41", 401), ("é%41", 401)])
+def test_a_strangers_form_takes_no_longer_than_its_size_says(store: Store, piece: str, status: int) -> None:
+    packed = gzip.compress(b"content=" + piece.encode() * (5_000_000 // len(piece.encode())))
+    store("GET", "about")  # the first request of all loads the site
+    begun_s = time.process_time()
+
+    answer = store(
+        "POST",
+        "/xapi/statements?method=POST",
+        packed,
+        content_type="application/x-www-form-urlencoded",
+        headers={"Authorization": "", "Content-Encoding": "gzip"},
+    )
+
+    assert time.process_time() - begun_s < 2  # escape by escape it took up to 14 s and a gigabyte
+    assert answer.status_code == status
+
+
+@given(
+    st.lists(st.sampled_from([*"&==%+\\xuNa0é😀\n", "%41", "%c3", "%A9", "%ff", "%25", "%5C"])).map("".join)
+)
+def test_a_form_is_read_as_the_standard_library_reads_it(text: str) -> None:
+    try:
+        expected = parse_qsl(text, keep_blank_values=True, strict_parsing=bool(text), max_num_fields=50)
+    except ValueError:
+        with pytest.raises(ValueError, match="field"):
+            fields_of(text)
+    else:
+        assert fields_of(text) == expected
 
 
 def test_version_2_has_no_alternate_syntax(key: Callable[..., str]) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import datetime as dt
 import json
-import math
 import re
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
@@ -62,12 +61,13 @@ _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _ID = re.compile(r"[A-Za-z0-9._:/-]+")
 _VERSION = re.compile(r"v?\d+(?:\.\d+){0,3}(?:[-+][0-9A-Za-z]+(?:[.-][0-9A-Za-z]+)*)?")
 # As msgspec writes a place, and no more: the names of unknown keys, which stand before it, may say anything.
-_PLACE = re.compile(r" - at `\$((?:\.[a-z_]+|\[[0-9]{1,9}\])*)`\Z")
+_PLACE = re.compile(r" - at `\$((?:\.[a-z_]{1,20}|\[[0-9]{1,9}\]){0,4})`\Z")
 _UNKNOWN = re.compile(r"^Object contains unknown field `(.*)`", re.DOTALL)
 _MISSING = re.compile(r"^Object missing required field `(.*)`")
 # Strings are passed over whole, so that brackets in them do not count. One without an end is passed over too: else
 # each quote in it would be tried as a beginning, which takes minutes for a body of some kilobytes.
-_BRACKET = re.compile(r'"[^"\\]*+(?:\\.[^"\\]*+)*+"?|[\[\]{}]', re.DOTALL)
+# All between two brackets is one match: there may be millions of strings.
+_BRACKET = re.compile(r'[\[\]{}]|(?:"[^"\\]*+(?:\\.[^"\\]*+)*+"?|[^"\[\]{}]++)++', re.DOTALL)
 _LINE = re.compile(rb"\S[^\n]*")
 # An envelope, its list, a metric and its metadata are four; deeper than this nothing can be right.
 _DEPTH_KEPT = 8
@@ -78,6 +78,8 @@ _DIGITS_LIMIT = 400
 
 # The bounds refuse NaN as well.
 Number = Annotated[int, Meta(ge=0, le=int(NUMBER_LIMIT))] | Annotated[float, Meta(ge=0, le=NUMBER_LIMIT)]
+# Bounded as it is read: msgspec takes 35 µs for a number from 1e289 on, and so gives up at the first.
+Value = Annotated[float, Meta(ge=-NUMBER_LIMIT, le=NUMBER_LIMIT)]
 Moment = Annotated[dt.datetime, Meta(tz=True)]
 Place = tuple[str | int, ...]
 Sitting = tuple[str, str, str | None]
@@ -109,7 +111,7 @@ class Metric(Struct, forbid_unknown_fields=True, gc=False):
     student_id: str
     app_name: str
     metric_type: str
-    metric_value: float
+    metric_value: Value
     timestamp: Moment | None = None
     session_id: str | None = None
     metadata: Metadata | None = None
@@ -302,6 +304,8 @@ def _cut(text: str) -> str:
             depth -= 1
             if depth == _DEPTH_KEPT:
                 begin = found.end()
+            if depth == 0:
+                break  # the document is over; millions of brackets may follow
     if depth == 0:
         kept.append(text[begin:])
     return "".join(kept)
@@ -346,14 +350,13 @@ def _converted(items: list[Any], prefix: Place) -> _Batch:
 
 def _lines(body: bytes) -> _Batch:
     """The batch of lines of JSON, one metric each; blank lines do not count."""
+    _check_marks(body)
     metrics, indexes, rejected, index = [], [], [], 0
     for found in _LINE.finditer(body):  # one at a time: all at once may take fifty times the room of the body
         if index == BATCH_LIMIT:
             raise TooManyItems(f"more than {BATCH_LIMIT} metrics in one batch")
         one = _line(found[0], index)
         if isinstance(one, Rejection):
-            if not rejected:
-                _check_marks(body)
             rejected.append(one)
         else:
             metrics.append(one)
@@ -391,6 +394,10 @@ def _refusal(index: int, place: Place, error: Exception, item: Any = None) -> Re
         return Rejection(index, (*loc, _shown(unknown[1])), f"unknown key{known}", "unknown_key", app_name)
     if missing := _MISSING.match(msg):
         return Rejection(index, (*loc, missing[1]), "required", "missing", app_name)
+    if inner == ("metric_value",) and msg.startswith(("Expected `float` <=", "Expected `float` >=")):
+        return Rejection(
+            index, loc, f"expected a finite number, at most {NUMBER_LIMIT:g}", "bad_value", app_name
+        )
     reason = "not_json" if msg == "not valid UTF-8" else "wrong_type"
     return Rejection(index, loc, msg.replace("`", ""), reason, app_name)
 
@@ -509,8 +516,7 @@ class _Seen:
     ) -> bool:
         """Whether all of these are certainly right: most have nothing but ids that came right before.
 
-        Each question is put to all at once, for a step of Python for each metric costs more. The sum is above the
-        limit, or no number, where one value is.
+        Each question is put to all at once, for a step of Python for each metric costs more.
         """
         values = [metric.metric_value for metric in metrics]
         answers = {metric.metric_value for metric in metrics if metric.metric_type == "answer"}
@@ -519,7 +525,6 @@ class _Seen:
             and max(at) <= bounds_us.newest
             and METRIC_TYPES.issuperset([metric.metric_type for metric in metrics])
             and min(values) >= 0
-            and sum(values) <= NUMBER_LIMIT
             and answers.issubset(RIGHT_OR_WRONG)
             and None not in sittings
             and self.details.issuperset(
@@ -609,7 +614,7 @@ def _wrong_field(metric: Metric, rules: Rules) -> Wrong | None:
 def _wrong_value(metric: Metric, rules: Rules) -> Wrong | None:
     value = metric.metric_value
     if metric.metric_type in METRIC_TYPES:
-        if not 0 <= value <= NUMBER_LIMIT:
+        if value < 0:
             return ("metric_value",), f"expected a number from 0 to {NUMBER_LIMIT:g}", "bad_value"
         if metric.metric_type == "answer" and value not in RIGHT_OR_WRONG:
             return ("metric_value",), "expected 1 (right) or 0 (wrong)", "bad_value"
@@ -618,8 +623,6 @@ def _wrong_value(metric: Metric, rules: Rules) -> Wrong | None:
         metric.app_name
     ):
         return ("metric_type",), "no such metric type; an app may register its own", "unknown_type"
-    if not math.isfinite(value) or abs(value) > NUMBER_LIMIT:
-        return ("metric_value",), "expected a finite number", "bad_value"
     return None
 
 

@@ -15,7 +15,7 @@ import msgspec
 from django.db import connection, transaction
 from django.utils import timezone
 
-from gaia_site.bodies import LIMIT_BYTES, too_large
+from gaia_site.bodies import LIMIT_BYTES, any_json, too_large
 from usability.xapi.models import NO_REGISTRATION, XapiDocument
 from usability.xapi.values import Wrong
 
@@ -184,7 +184,7 @@ def _is_json(content_type: str) -> bool:
 def object_in(content: bytes, where: str) -> dict[str, object]:
     """The JSON object in a content. Raises Wrong at `where`."""
     try:
-        found = msgspec.json.decode(content)
+        found = any_json(content)
     except (ValueError, RecursionError) as error:
         raise Wrong((where,), "not valid JSON") from error
     if not isinstance(found, dict):

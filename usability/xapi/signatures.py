@@ -10,12 +10,12 @@ from __future__ import annotations
 import base64
 from typing import Any
 
-import msgspec
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
+from gaia_site.bodies import any_json
 from usability.xapi import sameness
 from usability.xapi.statement import SIGNATURE, statement
 from usability.xapi.values import Place, Wrong
@@ -62,7 +62,7 @@ def digest_of(whole: dict[str, Any]) -> bytes:
 
 def _json(part: bytes, loc: Place, what: str) -> dict[str, Any]:
     try:
-        found = msgspec.json.decode(_bytes(part))
+        found = any_json(_bytes(part))
     except (ValueError, RecursionError) as error:
         raise Wrong(loc, f"{what} is not base64url of JSON") from error
     if not isinstance(found, dict):

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
@@ -40,9 +41,12 @@ EXPOSED_HEADERS = (
     f"{cors.EXPOSED_HEADERS}"
 )
 PARAMETERS_LIMIT = 50
+STRAYS_LIMIT = 1_000
+"""Most percent signs that begin no escape, in one name or value of a form."""
 READING = frozenset({"GET", "HEAD"})
 WRITING = frozenset({"PUT", "POST", "DELETE"})
 
+_STRAY = re.compile(r"%(?![0-9A-Fa-f]{2})")
 # In the alternate request syntax these stand in the form and mean the headers of those names (1.0.3, 1.3).
 _FORM_HEADERS = {
     name.lower()
@@ -243,10 +247,7 @@ def _told_in_form(call: Call) -> Call:
     if call.content_type != "application/x-www-form-urlencoded" and call.body:
         raise _refused(("header", "content-type"), "must be application/x-www-form-urlencoded here", call)
     try:
-        text = call.body.decode()
-        pairs = parse_qsl(
-            text, keep_blank_values=True, strict_parsing=bool(text), max_num_fields=PARAMETERS_LIMIT
-        )
+        pairs = fields_of(call.body.decode())
     except ValueError as error:
         raise _refused(("body",), "not a form", call) from error
     form = _once_each(pairs, "body")
@@ -260,6 +261,24 @@ def _told_in_form(call: Call) -> Call:
     if content is not None:
         headers.setdefault("content-type", "application/json")
     return replace(call, method=method, parameters=form, headers=headers, body=(content or "").encode())
+
+
+def fields_of(form: str) -> list[tuple[str, str]]:
+    """The names and values of a form. Raises ValueError where it is none.
+
+    It is read before anybody is known. `parse_qsl` goes escape by escape: some kilobytes, packed, cost it a gigabyte.
+    """
+    fields = [one.partition("=") for one in form.split("&", PARAMETERS_LIMIT)] if form else []
+    if len(fields) > PARAMETERS_LIMIT or not all(equals for _, equals, _ in fields):
+        raise ValueError("too many fields, or one without a value")
+    return [(_unescaped(name), _unescaped(value)) for name, _, value in fields]
+
+
+def _unescaped(text: str) -> str:
+    """As `unquote_plus`, by way of Python's own escapes, which a codec reads at once."""
+    escaped = _STRAY.sub("%25", text, count=STRAYS_LIMIT).encode().replace(b"+", b" ")
+    ours = escaped.replace(b"\\", b"\\\\").replace(b"%", b"\\x")
+    return ours.decode("unicode_escape").encode("latin-1").decode(errors="replace")
 
 
 def _refused(loc: tuple[str | int, ...], msg: str, call: Call) -> Problem:
