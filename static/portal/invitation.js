@@ -3,7 +3,7 @@
 
 function takeCode() {
   const code = location.hash.slice(1);
-  if (!code) return;
+  if (!code || document.getElementById(code)) return; // "Skip to content" has a fragment too
   history.replaceState(null, "", location.pathname); // or Back would send it again
   const form = document.getElementById("invitation");
   form.elements.code.value = code;

@@ -43,3 +43,16 @@ def test_a_teacher_chooses_her_password_by_a_link_that_is_in_no_address(
     go_on(page, "Sign in", **{"User name": "hedy", "Password": CHOSEN})
     check(page, "My classes")
     assert not any(link.partition("#")[2] in one for one in asked)
+
+
+def test_who_skips_to_the_content_is_not_told_of_a_used_link(tablet: BrowserContext) -> None:
+    page = tablet.new_page()
+    page.goto("/account/invitation/")
+    # The page's own listener was there first, and has run by then.
+    page.evaluate("addEventListener('hashchange', () => { window.skippedTo = location.hash; })")
+
+    page.get_by_role("link", name="Skip to content").press("Enter")
+
+    page.wait_for_function("() => window.skippedTo === '#main'")
+    expect(page.get_by_role("main")).to_be_focused()
+    expect(page.get_by_role("alert")).to_have_count(0)
