@@ -1,22 +1,26 @@
-// Switches that are remembered. A school's browser may forbid storage, or have none: then the page's entry in the
-// history keeps them, which outlasts a reload.
+// Switches that are remembered. A school's browser may forbid storage, or have none: then the tab's name keeps them,
+// which outlasts a reload and the way over our other pages.
 "use strict";
 
 function kept(storage, name) {
   return {
     get isOn() {
       try {
-        return history.state?.[name] ?? window[storage].getItem(name) === "true";
+        return (new URLSearchParams(window.name).get(name) ?? window[storage].getItem(name)) === "true";
       } catch {
         return false;
       }
     },
     set isOn(on) {
+      const ofTab = new URLSearchParams(window.name);
       try {
         window[storage].setItem(name, String(on));
+        if (!ofTab.has(name)) return;
+        ofTab.delete(name); // storage was full, and has room again
       } catch {
-        history.replaceState({ ...history.state, [name]: on }, "");
+        ofTab.set(name, String(on));
       }
+      window.name = String(ofTab);
     },
   };
 }

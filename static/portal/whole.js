@@ -14,6 +14,6 @@ addEventListener("error", ({ target }) => {
 
 // Projector mode holds from the first paint: the room would read the names while live.js is on its way.
 try {
-  const isOn = history.state?.projected ?? sessionStorage.getItem("projected") === "true"; // as kept.js has it
-  document.documentElement.classList.toggle("projected", isOn);
+  const asKept = new URLSearchParams(window.name).get("projected") ?? sessionStorage.getItem("projected"); // by kept.js
+  document.documentElement.classList.toggle("projected", asKept === "true");
 } catch { /* no storage, and never switched on */ }

@@ -1036,6 +1036,35 @@ def test_a_browser_that_forbids_storage_has_alerts_sound_and_projector_mode(
     assert name not in page.locator("body").inner_text()
 
 
+@pytest.mark.parametrize("links", [["Skip to content"], ["Trends", "Live class"]], ids=", ".join)
+def test_projector_mode_without_storage_outlasts_links(teacher: Page, demo: Demo, links: list[str]) -> None:
+    teacher.add_init_script(WITHOUT_STORAGE)
+    page = opened(teacher, demo)
+    page.get_by_role("switch", name="Projector mode").click()
+
+    for link in links:
+        with page.expect_navigation():
+            page.get_by_role("link", name=link, exact=True).press("Enter")
+    page.reload()
+
+    expect(page.get_by_role("switch", name="Projector mode")).to_be_checked()
+
+
+def test_sound_that_was_switched_on_while_storage_was_full_can_be_switched_off(
+    teacher: Page, demo: Demo
+) -> None:
+    page = opened(teacher, demo)
+    sound = page.get_by_role("switch", name="Sound")
+    page.evaluate("() => { window.set = Storage.prototype.setItem; Storage.prototype.setItem = null; }")
+    sound.click()
+    expect(sound).to_be_checked()
+    page.evaluate("() => { Storage.prototype.setItem = window.set; }")
+
+    sound.click()
+
+    expect(sound).not_to_be_checked()
+
+
 def test_projector_mode_shows_no_name_before_the_pages_script_has_come(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     name = name_of(page, demo, demo.student_ids[0])
