@@ -53,13 +53,14 @@ class PersonAdmin(UserAdmin):
     def invite(self, request: HttpRequest, users: QuerySet[User]) -> HttpResponse | None:
         """A page for one, a table for a mail merge for several. Never oneself, who would need no old password."""
         is_one = users.count() == 1
-        # After *Select all* no file lies about that opens the accounts in use.
-        wanted = users if is_one else users.filter(password__startswith=UNUSABLE_PASSWORD_PREFIX)
+        # After *Select all* no file lies about that opens the accounts in use, or that of an admin who was locked out.
+        plain = users.filter(
+            password__startswith=UNUSABLE_PASSWORD_PREFIX, is_staff=False, is_superuser=False
+        )
+        wanted = users if is_one else plain
         rows = list(wanted.filter(is_active=True).exclude(pk=request.user.pk))
         if not rows:
-            words = (
-                "Nobody to invite: who has a password is invited alone, who is not active never, nor are you."
-            )
+            words = "Nobody to invite: staff and who has a password are invited alone, who is not active never, nor are you."
             self.message_user(request, words, messages.WARNING)
             return None
         page = request.build_absolute_uri(reverse("account:invitation"))

@@ -89,6 +89,7 @@ def test_a_password_that_is_refused_does_not_use_the_link_up(as_ada, ben, passwo
 ENDINGS = {
     "he is locked out": lambda ada, ben: factors.lock_out(ben, by=ada),
     "he is not active": lambda ada, ben: User.objects.filter(pk=ben.pk).update(is_active=False),
+    "his address changes": lambda ada, ben: User.objects.filter(pk=ben.pk).update(email="ben@school.example"),
     "he is deleted": lambda ada, ben: ben.delete(),
     "he signs in": lambda ada, ben: Client().force_login(ben),
     "she is locked out": lambda ada, ben: factors.lock_out(ada, by=ben),
@@ -169,6 +170,17 @@ def test_of_many_those_without_a_password_get_a_table(as_ada, ben, django_assert
     assert rows.keys() == {"ben", *(f"t{number}" for number in range(30))}
     assert (rows["ben"]["first_name"], rows["t0"]["last_name"]) == ("Ben", "'=1+1")
     assert "<b>t7</b>" in Client().post(PAGE, {"code": rows["t7"]["link"]}).text
+
+
+@pytest.mark.parametrize("rank", ["is_staff", "is_superuser"])
+def test_no_table_opens_an_admins_account(ada, as_ada, ben, rank):
+    eve = User.objects.create_user("eve", password=PASSWORD, **{rank: True})
+    factors.lock_out(eve, by=ada)
+
+    table = invite(as_ada, ben, select_across="1").text
+
+    assert [row[0] for row in csv.reader(table.splitlines()[1:])] == ["ben"]
+    assert opens(link_for(as_ada, eve))
 
 
 def test_nobody_invites_themselves_nor_who_may_only_look(ada, as_ada, ben):
