@@ -8,8 +8,9 @@ from collections.abc import Iterable, Sequence
 
 from django.http import HttpResponse
 
-# In half of Europe a new cell begins at a semicolon.
-_FORMULA = re.compile(r"(\A|;)([=+\-@\t\r])")
+# In half of Europe a new cell begins at a semicolon. There the quotes round ours hold nothing together: a line break
+# begins a cell too, and doubled quotes before the sign are dropped.
+_FORMULA = re.compile(r'(?:\A|(?<=[;\r\n]))(?="*[=+\-@\t\r])')
 
 
 def download(name: str, head: Sequence[str], rows: Iterable[Sequence[str]]) -> HttpResponse:
@@ -19,5 +20,5 @@ def download(name: str, head: Sequence[str], rows: Iterable[Sequence[str]]) -> H
     answer.write("\ufeff")  # spreadsheets take it for UTF-8
     table = csv.writer(answer)
     table.writerow(head)
-    table.writerows([_FORMULA.sub(r"\1'\2", cell) for cell in row] for row in rows)
+    table.writerows([_FORMULA.sub("'", cell) for cell in row] for row in rows)
     return answer

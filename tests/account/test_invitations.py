@@ -2,6 +2,7 @@
 
 import csv
 import datetime as dt
+import io
 import re
 from concurrent.futures import ThreadPoolExecutor
 
@@ -181,6 +182,15 @@ def test_no_table_opens_an_admins_account(ada, as_ada, ben, rank):
 
     assert [row[0] for row in csv.reader(table.splitlines()[1:])] == ["ben"]
     assert opens(link_for(as_ada, eve))
+
+
+@pytest.mark.parametrize("name", ["Ben\n=1+1;", "Ben\r=1+1;", "\r=1+1;", 'Ben;"=1+1;', "Ben;\t;=1+1;"])
+def test_no_name_becomes_a_formula_where_cells_end_at_semicolons(ada, as_ada, ben, name):
+    User.objects.filter(pk=ben.pk).update(first_name=name)
+
+    table = io.StringIO(invite(as_ada, ben, ada).text, newline="")
+
+    assert not [cell for row in csv.reader(table, delimiter=";") for cell in row if cell.startswith("=")]
 
 
 def test_nobody_invites_themselves_nor_who_may_only_look(ada, as_ada, ben):
