@@ -21,8 +21,11 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-PROTOCOL_VERSION = 3
-"""2: memberships in the log. 3: `TasksComplete` in it. Earlier ones would pass over either, so they do not talk."""
+PROTOCOL_VERSION = 4
+"""Raised with each new kind of entry: earlier versions would pass over it, so they do not talk.
+
+2: memberships. 3: `TasksComplete`. 4: `AffinityUpdate`.
+"""
 MAGIC = b"GAIAPEER"
 FIXED = struct.Struct("<8sH16s16s32sBB")
 THIS_PROCESS = secrets.token_bytes(16)
