@@ -173,11 +173,15 @@ def test_a_copy_of_a_running_systems_folder_leaves_that_system_alone(
 
 
 @pytest.fixture
-def demonstration(running: Up) -> Iterator[None]:
-    """What `up` runs for DEMO=1, for the tests of it alone: the others would pay for its load."""
+def demonstration(running: Up, tmp_path: Path) -> Iterator[Path]:
+    """What `up` runs for DEMO=1, for the tests of it alone: the others would pay for its load. Gives what it prints."""
     environment = inherited(GIVEN_BY_THE_TESTS) | {"GAIA_DATA_DIR": str(running.data)}
-    demo = subprocess.Popen([sys.executable, "manage.py", "demo"], cwd=ROOT, env=environment)
-    yield
+    printed = tmp_path / "printed"
+    with printed.open("w") as stdout:
+        demo = subprocess.Popen(
+            [sys.executable, "manage.py", "demo"], cwd=ROOT, env=environment, stdout=stdout
+        )
+    yield printed
     demo.send_signal(signal.SIGTERM)
     assert demo.wait(STOP_TIMEOUT_S) == 0
 
@@ -219,8 +223,9 @@ def test_a_command_beside_it_reaches_the_same_servers(running: Up) -> None:
     assert done.stdout.strip() == f"{run['database_url']} {tuple(run['node_urls'])}"
 
 
-@pytest.mark.usefixtures("demonstration")
-def test_its_demonstration_lives(running: Up) -> None:
+def test_its_demonstration_lives_and_leaves_the_logins_on_the_screen(
+    running: Up, demonstration: Path
+) -> None:
     demo = json.loads((running.data / "demo.json").read_text())
     began = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 1))
 
@@ -243,6 +248,7 @@ def test_its_demonstration_lives(running: Up) -> None:
     wait_for(this_one_is_at_work, "an errand that no earlier demonstration did", 90, running.lines)
     wait_for(an_agent_has_completed_a_survey, "a survey", 90, running.lines)
     wait_for(the_class_is_at_work, "metrics of the class", 30, running.lines)
+    assert not re.search("registered|claimed|completed", demonstration.read_text())
 
 
 @pytest.mark.usefixtures("demonstration")

@@ -20,6 +20,15 @@ from gaia_site.embedded.data_folder import DataFolder
 from gaia_site.embedded.supervisor import PartFailed, Supervisor
 
 LAST_RUN = "demo-run.json"
+ROUTINE = tuple(f"gaia-agent: {event} " for event in ("registered", "claimed", "completed", "goodbye"))
+
+
+class _WithoutRoutine(Console):
+    """What goes well is seen in the admin. Its hundred lines a minute would push the logins off the screen."""
+
+    def write(self, source: str, line: str) -> None:
+        if not line.startswith(ROUTINE):
+            super().write(source, line)
 
 
 class Command(BaseCommand):
@@ -38,7 +47,7 @@ class Command(BaseCommand):
             "PYTHONUNBUFFERED": "1",
             "GAIA_STATE_DIR": str(folder.path / "agents"),
         }
-        supervisor = Supervisor(Console(), lambda: None)
+        supervisor = Supervisor(_WithoutRoutine(), lambda: None)
         supervisor.listen_to_signals()
         threading.Thread(target=_fill_in_the_past, args=(content,), name="gaia-past", daemon=True).start()
         try:
