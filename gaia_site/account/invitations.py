@@ -16,8 +16,8 @@ from django.contrib.auth.tokens import PasswordResetTokenGenerator
 
 from gaia_site.account import factors
 
-# At the end of what was pasted, which may be the whole link: who is invited, by whom, and Django's token.
-_CODE = re.compile(r"(?:\A|#)([0-9]{1,9})-([0-9]{1,9})-([0-9a-z]+-[0-9a-f]+)\Z")
+# In what was pasted, which may be the whole link and a full stop: who is invited, by whom, and Django's token.
+_CODE = re.compile(r"(?:\A|#)([0-9]{1,9})-([0-9]{1,9})-([0-9a-z]+-[0-9a-f]+)")
 
 
 class _Tokens(PasswordResetTokenGenerator):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from django.conf import settings
-from django.contrib.auth import update_session_auth_hash
+from django.contrib.auth import logout, update_session_auth_hash
 from django.contrib.auth.decorators import login_required
 from django.contrib.auth.views import redirect_to_login
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
@@ -159,6 +159,7 @@ def invitation(request: HttpRequest) -> HttpResponse:
     if not invitations.accept(user, code, form.cleaned_data["new_password1"]):
         shown.add_error("code", INVITATION_IS_OVER)
         return _page(request, "invitation", form=shown, sign_in_url=settings.LOGIN_URL)
+    logout(request)  # or at a shared computer "Sign in" would lead into the session of who was there before
     return _page(request, "invited", name=user.get_username(), sign_in_url=settings.LOGIN_URL)
 
 

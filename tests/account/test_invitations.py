@@ -148,6 +148,21 @@ def test_who_forgot_theirs_keeps_it_until_then_and_is_not_shut_out_for_having_tr
     assert (signs_in("ben", NEW), signs_in("ben", PASSWORD), is_signed_in(elsewhere)) == (True, False, False)
 
 
+def test_who_was_signed_in_at_that_browser_is_no_longer_once_the_password_is_set(as_ada, ben):
+    shown = {"code": link_for(as_ada, ben)}
+    as_ada.post(PAGE, shown)
+    assert is_signed_in(as_ada)
+
+    as_ada.post(PAGE, shown | {"new_password1": NEW, "new_password2": NEW})
+
+    assert not is_signed_in(as_ada)
+
+
+@pytest.mark.parametrize("written", ["{}.", "({})", "<{}>,", "“{}”", "{}%3E"])
+def test_a_link_opens_with_what_stood_around_it_in_a_letter(as_ada, ben, written):
+    assert opens(written.format(link_for(as_ada, ben)))
+
+
 def test_a_link_is_no_way_round_a_second_factor(ada, phone):
     (code,) = invitations.invite([ada], by=User.objects.create_superuser("eve"))
 
