@@ -45,6 +45,13 @@ UNREAD_TIMEOUT_S = 60.0
 LINGER_S = 5.0
 """How long the rest of a body nobody wants is read, so that the client reads the refusal before the end."""
 
+QUEUED_MOST = 100
+"""Requests of one connection that wait behind the one being answered; it ends with the answer to the last of these.
+uvicorn reads on after each answer, and keeps a hundred times the bytes of a short request."""
+
+FRAMES_MOST = 500
+"""That a socket's client may send in a second; ours only answer pings. Six bytes of one keep the event loop for 40 µs."""
+
 BACKLOG = 1024
 
 ACCEPTS_A_TURN = 16
@@ -97,6 +104,8 @@ class Http(HttpToolsProtocol):
 
     def on_message_begin(self) -> None:
         """A new request."""
+        if len(self.pipeline) >= QUEUED_MOST:
+            raise ValueError("too many requests wait")  # to the parser it is a bad one
         super().on_message_begin()
         self._head_bytes = self._unparsed_bytes = 0
         self._has_head = self._is_whole = False
@@ -413,7 +422,21 @@ class _Factory(http_protocol.HTTPFactory):  # type: ignore[misc]
 
 
 class _Socket(ws_protocol.WebSocketProtocol):  # type: ignore[misc]
-    """A socket that can close with 1013. autobahn's `sendClose` raises for it, and the socket stays open and deaf."""
+    """A socket that bears no flood, and can close with 1013. autobahn's `sendClose` raises for it, and the socket stays
+    open and deaf.
+    """
+
+    _frames = 0
+    _counted_until_s = 0.0
+
+    def onFrameBegin(self) -> None:  # noqa: N802  autobahn's name
+        """A frame of any kind. A flood is cut off: during a closing handshake it would still be read."""
+        if (now_s := time.monotonic()) >= self._counted_until_s:
+            self._frames, self._counted_until_s = 0, now_s + 1
+        self._frames += 1
+        super().onFrameBegin()
+        if self._frames > FRAMES_MOST:
+            self.dropConnection(abort=True)
 
     def serverClose(self, code: int | None = None) -> None:  # noqa: N802  daphne's name
         """Begin the closing handshake."""

@@ -39,6 +39,7 @@ SERVER = """
     web_server.REQUEST_TIMEOUT_S = 1.0
     web_server.KEEP_ALIVE_S = web_server.UNREAD_TIMEOUT_S = 2
     web_server.LINGER_S = 0.5
+    web_server.arrange()
     left = turns = 0
 
     async def application(scope, receive, send):
@@ -279,6 +280,15 @@ def test_requests_sent_together_are_answered_in_order(port: int) -> None:
     assert answer.index(b"q=1") < answer.index(b"q=2") < answer.index(b"q=3")
 
 
+def test_of_very_many_requests_sent_together_the_first_are_answered_and_the_connection_ends(
+    port: int,
+) -> None:
+    answer = said(port, b"GET / HTTP/1.1\r\n\r\n" * 500)
+
+    assert answer.count(b"HTTP/1.1 ") == answer.count(b"HTTP/1.1 200") == 101
+    assert b"connection: close" in answer.rpartition(b"HTTP/1.1 ")[2]
+
+
 def test_what_follows_a_body_is_no_header(port: int) -> None:
     head = HEAD.replace(b"/any", b"/headers") + b"Transfer-Encoding: chunked\r\nConnection: close\r\n\r\n"
 
@@ -366,6 +376,18 @@ async def test_a_broken_frame_ends_the_socket_with_a_code(port: int) -> None:
         link._writer.transport.write(b"\xff\x80\x00\x00\x00\x00")  # reserved bits and an unknown kind
         assert (await link.receive(timeout=5)).type is aiohttp.WSMsgType.CLOSE
         assert link.close_code == 1002
+
+
+@pytest.mark.parametrize("kind", [b"\x89", b"\x8a", b"\x00"], ids=["pings", "pongs", "parts of a message"])
+def test_a_flood_of_frames_ends_the_socket(port: int, kind: bytes) -> None:
+    before = left(port)
+    with socket.create_connection(("127.0.0.1", port), 10) as client:
+        client.sendall(UPGRADE)
+        assert client.recv(1024).startswith(b"HTTP/1.1 101")
+
+        client.sendall(b"\x01\x80\0\0\0\0" + (kind + b"\x80\0\0\0\0") * 5_000)
+
+        wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
 
 
 async def test_a_refused_socket_is_403(port: int) -> None:
