@@ -24,6 +24,7 @@ from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
 from coordination import consumers as coordination_consumers
 from gaia_site import hot, web_server
 from gaia_site.api.routes import hot_routes
+from gaia_site.bodies import PlainRequest
 from gaia_site.database.watched import WatchedConnection
 from gaia_site.drain import Drain
 from gaia_site.runtime import spare_the_collector
@@ -31,6 +32,7 @@ from usability import consumers as usability_consumers
 
 settings.GAIA.require("SECRET_KEY", "DATABASE_URL", "CLUSTER_SECRET")
 WatchedConnection.patience_s = 0.0  # here somebody waits for each answer, and can ask again
+django_application.request_class = PlainRequest
 
 
 def _checked_host(application: Callable[..., Any]) -> Callable[..., Any]:

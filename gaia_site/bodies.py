@@ -15,7 +15,8 @@ from typing import Any
 
 import msgspec
 from django.conf import settings
-from django.http import HttpRequest, HttpResponse
+from django.core.handlers.asgi import ASGIRequest
+from django.http import HttpHeaders, HttpRequest, HttpResponse
 from django.utils.deprecation import MiddlewareMixin
 
 from gaia_site.problems import Problem, invalid, is_api, response
@@ -40,9 +41,6 @@ memory."""
 ESCAPES_LIMIT = 200_000
 """Most escapes and bytes beyond ASCII of a page's form; a thousand names in Chinese have 30,000. Django reads them one by
 one: five million take a gigabyte."""
-
-MULTIPART_LIMIT_BYTES = 64 * 1024
-"""Largest form in parts. No page takes a file, and 5 MiB of odd headers keep Django for half a minute."""
 
 _NO_ESCAPE = bytes(range(128)).replace(b"%", b"")
 _ESCAPED_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
@@ -103,19 +101,28 @@ def check_pupils(body: bytes) -> None:
         raise too_large(limit=f"{PUPIL_LIMIT_BYTES // 1024} KiB")
 
 
+class PlainRequest(ASGIRequest):
+    """A request of web. Only its `headers` have the parameters of the Content-Type; Django is told the media type alone.
+
+    It would read them in the event loop, for a second where they are odd, keep the name of each charset for ever, and
+    take any codec for one: hex fails, punycode takes minutes. So forms are UTF-8. And one in parts, which no page sends,
+    is refused for want of its boundary: each part has such headers. Django's test client knows none of this.
+    """
+
+    def _set_content_type_params(self, meta: dict[str, Any]) -> None:
+        if ";" in meta.get("CONTENT_TYPE", ""):
+            self.headers = HttpHeaders(meta)
+            meta["CONTENT_TYPE"] = meta["CONTENT_TYPE"].partition(";")[0]
+        super()._set_content_type_params(meta)
+
+
 class BoundedForms(MiddlewareMixin):
     """Stands before the check against forgery, which reads a form before anybody asks who sends it."""
 
     def process_view(self, request: HttpRequest, view: Callable[..., Any], *_: Any) -> HttpResponse | None:
         """The refusal of a form that no page sends, and that Django would take long to read."""
-        # Always UTF-8. Django takes any codec for a charset: hex fails, punycode takes minutes.
-        if request.encoding:
-            request.encoding = None
         if is_api(request) and getattr(view, "csrf_exempt", False):
             return None
-        if request.content_type == "multipart/form-data" and len(request.body) > MULTIPART_LIMIT_BYTES:
-            limit = f"{MULTIPART_LIMIT_BYTES // 1024} KiB"
-            return response(too_large("A form in parts", limit), request.path)
         is_form = request.content_type == "application/x-www-form-urlencoded"
         if is_form and len(request.body.translate(None, _NO_ESCAPE)) > ESCAPES_LIMIT:
             return response(too_large("The form", f"{ESCAPES_LIMIT:,} escapes"), request.path)

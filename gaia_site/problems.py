@@ -18,6 +18,7 @@ import msgspec
 from django.core.exceptions import PermissionDenied, RequestDataTooBig, SuspiciousOperation
 from django.db import DataError, InterfaceError, OperationalError
 from django.http import Http404, HttpRequest, HttpResponse
+from django.http.multipartparser import MultiPartParserError
 from django.views import csrf, defaults
 from rest_framework import exceptions as drf
 
@@ -218,7 +219,7 @@ def from_exception(error: Exception) -> Problem:
             return Problem("rate-limited", str(error.detail), retry_after_s=error.wait)
         case RequestDataTooBig():
             return Problem("payload-too-large", str(error))
-        case SuspiciousOperation():
+        case SuspiciousOperation() | MultiPartParserError():
             return invalid(("request",), "The request was refused as malformed.")
         case DataError():
             log.warning("value_refused_by_database", exc_info=error)

@@ -7,8 +7,7 @@ import zlib
 
 import msgspec
 import pytest
-from django.test import AsyncClient, Client
-from django.test.client import encode_multipart
+from django.test import Client
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -17,7 +16,6 @@ from gaia_site.bodies import (
     DEPTH_LIMIT,
     ESCAPES_LIMIT,
     LIMIT_BYTES,
-    MULTIPART_LIMIT_BYTES,
     VALUES_LIMIT,
     check_declared_size,
     check_text,
@@ -244,26 +242,3 @@ def test_a_form_of_more_escapes_than_any_page_sends_is_refused_before_it_is_read
         return stranger.post(path, "a=" + piece * count, "application/x-www-form-urlencoded").status_code
 
     assert (status_of(1_000), status_of(ESCAPES_LIMIT + 1)) == (403, 413)
-
-
-@pytest.mark.django_db
-@pytest.mark.parametrize("path", ["/sign-in/", "/admin/login/"])
-def test_a_large_form_in_parts_is_refused_before_it_is_read(path):
-    stranger = Client(enforce_csrf_checks=True)
-    stranger.cookies["csrftoken"] = "a" * 32
-
-    statuses = [stranger.post(path, {"a": "a" * size}).status_code for size in (1_000, MULTIPART_LIMIT_BYTES)]
-
-    assert statuses == [403, 413]
-
-
-@pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("charset", ["hex", "undefined"])
-async def test_a_form_is_read_as_utf_8_whichever_codec_it_names(charset):
-    stranger = AsyncClient(enforce_csrf_checks=True)  # by WSGI, which web is not, Django fails before us
-    stranger.cookies["csrftoken"] = "a" * 32
-    told = f"multipart/form-data; boundary=b; charset={charset}"
-
-    answer = await stranger.generic("POST", "/admin/login/", encode_multipart("b", {"a": "a"}), told)
-
-    assert answer.status_code == 403

@@ -91,7 +91,7 @@ class XapiStatements(UsabilityEndpoint):
         sender = receiving.sender_of(self.caller, request.build_absolute_uri("/xapi/"), version)
         try:
             # DRF parses no body where there is none.
-            body = taking.body_of(request.content_type or "", request.data or b"")
+            body = taking.body_of(request.headers.get("Content-Type", ""), request.data or b"")
         except Wrong as wrong:
             if wrong.loc[:1] == ("header",):
                 raise Problem("unsupported-media-type", wrong.msg) from wrong

@@ -1,0 +1,54 @@
+"""The parameters of a Content-Type: web gives them to the record store, and none to Django."""
+
+from __future__ import annotations
+
+import json
+from urllib.parse import urlencode
+
+import pytest
+from django.test.client import encode_multipart
+
+from tests.xapi.conftest import statement
+
+TOKEN = "a" * 32
+FORM = {"csrfmiddlewaretoken": TOKEN, "username": "Zoë"}
+COOKIE = f"csrftoken={TOKEN}"
+VERSION = {"X-Experience-API-Version": "1.0.3"}
+
+
+@pytest.mark.parametrize(
+    "parameters",
+    ["charset=hex", "charset=undefined", "charset=latin-1", "a*=unknown''b", "a*=b; a*0=c", "charset*=''%00"],
+)
+def test_a_form_is_read_as_utf_8_whatever_its_type_goes_on_to_say(site, parameters):
+    told = f"application/x-www-form-urlencoded; {parameters}"
+
+    answer = site.nobody("POST", "/admin/login/", urlencode(FORM).encode(), Cookie=COOKIE, Content_Type=told)
+
+    assert answer.status == 200
+    assert "Zoë" in answer.body.decode()
+
+
+@pytest.mark.parametrize("path", ["/sign-in/", "/admin/login/", "/api/schema"])
+def test_a_form_in_parts_is_refused_before_it_is_read(site, path):
+    told = "multipart/form-data; boundary=b"
+
+    answer = site.nobody("POST", path, encode_multipart("b", FORM), Cookie=COOKIE, Content_Type=told)
+
+    assert answer.status == 400
+
+
+@pytest.mark.parametrize("path", ["/xapi/statements", "usability/xapi/statements"])
+def test_statements_come_in_parts(site, path):
+    body = f"--b\r\nContent-Type: application/json\r\n\r\n{json.dumps(statement())}\r\n--b--".encode()
+
+    answer = site.metrics("POST", path, body, Content_Type="multipart/mixed; boundary=b", **VERSION)
+
+    assert answer.status == 200, answer.body
+
+
+def test_a_document_keeps_its_whole_type(site):
+    path, told = "/xapi/activities/profile?activityId=a:b&profileId=c", "text/plain; charset=latin-1"
+    site.metrics("PUT", path, b"Zo\xeb", Content_Type=told, If_None_Match="*", **VERSION)
+
+    assert site.metrics("GET", path, **VERSION).headers["Content-Type"] == told
