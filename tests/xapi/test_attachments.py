@@ -8,6 +8,7 @@ import hashlib
 import json
 from contextlib import suppress
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -17,6 +18,7 @@ from cryptography.x509.oid import NameOID
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gaia_site.bodies import VALUES_LIMIT
 from tests.xapi.conftest import Store, statement
 from usability.xapi import multipart, taking
 from usability.xapi.models import XapiAttachment, XapiStatement
@@ -168,11 +170,32 @@ def test_a_signature_that_is_attached_a_thousand_times_is_checked_once(monkeypat
     attachment = described(jws, usageType=SIGNATURE, contentType="application/octet-stream")
     body = taking.Body([statement() | {"attachments": [attachment] * 10}] * 100, {attachment["sha2"]: jws})
     checked = []
-    monkeypatch.setattr(taking.signatures, "check", lambda *told: checked.append(told))
+    digest = taking.signatures.digest_of(body.statements[0])
+    monkeypatch.setattr(taking.signatures, "signed_digest", lambda *told: checked.append(told) or digest)
 
     taking.judged(body, Version.V1)
 
     assert len(checked) == 1
+
+
+@pytest.mark.parametrize("payload", [statement("ben"), {"no": "statement"}])
+def test_a_wrong_signature_is_read_once_too(monkeypatch: Any, payload: dict[str, Any]) -> None:
+    sent = signed(statement(), payload=payload)
+    one = taking.body_of(sent["content_type"], sent["body"])
+    reading = Mock(wraps=taking.signatures.statement)
+    monkeypatch.setattr(taking.signatures, "statement", reading)
+
+    with pytest.raises(taking.SeveralWrong) as caught:
+        taking.judged(taking.Body(one.statements * 3, one.contents, is_list=True), Version.V1)
+
+    assert [wrong.loc[1] for wrong in caught.value.wrongs] == [0, 1, 2]
+    assert reading.call_count == 1
+
+
+def test_what_was_signed_has_no_more_values_than_a_body_may(store: Store) -> None:
+    answer = store("POST", "statements", **signed(statement(), payload={"a": [[]] * VALUES_LIMIT}))
+
+    assert answer.status_code == 413
 
 
 def test_a_signature_of_another_statement_is_refused(store: Store) -> None:

@@ -15,7 +15,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from gaia_site.bodies import any_json
+from gaia_site.bodies import any_json, check_values
 from usability.xapi import sameness
 from usability.xapi.statement import SIGNATURE, statement
 from usability.xapi.values import Place, Wrong
@@ -40,8 +40,8 @@ def check_type(attachment: dict[str, Any], loc: Place) -> None:
         raise Wrong((*loc, "contentType"), "a signature has the type application/octet-stream")
 
 
-def check(signed_digest: bytes, content: bytes, loc: Place, version: Version) -> None:
-    """Raises Wrong unless `content` is a signature of the very statement that has this `digest_of`."""
+def signed_digest(content: bytes, loc: Place, version: Version) -> bytes:
+    """The `digest_of` the statement that `content` is a signature of. Raises Wrong where it is none; payload-too-large."""
     parts = content.split(b".")
     if len(parts) != 3:
         raise Wrong(loc, "a signature is a JWS in its compact form")
@@ -50,9 +50,8 @@ def check(signed_digest: bytes, content: bytes, loc: Place, version: Version) ->
     if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
         raise Wrong(loc, f"a signature needs one of the algorithms {', '.join(ALGORITHMS)}")
     payload = _json(parts[1], loc, "the payload of the JWS")
-    if digest_of(statement(payload, loc, version)) != signed_digest:
-        raise Wrong(loc, "what was signed is not this statement")
     _check_key(header, parts, ALGORITHMS[algorithm](), loc)
+    return digest_of(statement(payload, loc, version))
 
 
 def digest_of(whole: dict[str, Any]) -> bytes:
@@ -62,7 +61,9 @@ def digest_of(whole: dict[str, Any]) -> bytes:
 
 def _json(part: bytes, loc: Place, what: str) -> dict[str, Any]:
     try:
-        found = any_json(_bytes(part))
+        raw = _bytes(part)
+        check_values(raw)
+        found = any_json(raw)
     except (ValueError, RecursionError) as error:
         raise Wrong(loc, f"{what} is not base64url of JSON") from error
     if not isinstance(found, dict):

@@ -117,15 +117,15 @@ def _body(value: Any, contents: dict[str, bytes]) -> Body:
 def judged(body: Body, version: Version) -> list[Arrival]:
     """The statements of a body, each obeying the rules. Raises Wrong or SeveralWrong."""
     arrivals, wrongs = [], []
-    checked: set[tuple[str, bytes]] = set()
+    signed: dict[str, bytes] = {}
     for index, value in enumerate(body.statements):
         try:
             found = statement.statement(value, body.place(index), version)
-            _check_attachments(found, body, body.place(index), version, checked)
+            _check_attachments(found, body, body.place(index), version, signed)
             # Not version 7 as elsewhere: clients that go by RFC 4122 refuse it, and every page it is on.
             arrivals.append(store.arrival(found, uuid.uuid4()))
         except Wrong as wrong:
-            wrongs.append(wrong)
+            wrongs.append(wrong.with_traceback(None))  # which holds all that was read of a signature
             if len(wrongs) >= ERRORS_LIMIT:
                 break
     if wrongs:
@@ -141,12 +141,12 @@ def judged(body: Body, version: Version) -> list[Arrival]:
 
 
 def _check_attachments(
-    found: dict[str, Any], body: Body, loc: Place, version: Version, checked: set[tuple[str, bytes]]
+    found: dict[str, Any], body: Body, loc: Place, version: Version, signed: dict[str, bytes]
 ) -> None:
     """Every attachment came along or says where it is, and signatures are right.
 
     The digest proves the content; a `length` that differs from it is the client's word and stays. To check a signature
-    takes as long as it is large: however often a request attaches it, it is `checked` once for statements that are the same.
+    takes as long as it is large: however often a request attaches it, it is read once, and `signed` keeps for what.
     """
     digest = b""
     for index, one in enumerate(attachments_of(found)):
@@ -160,9 +160,11 @@ def _check_attachments(
         if signatures.is_signature(one):
             signatures.check_type(one, place)
             digest = digest or signatures.digest_of(found)
-            if (sha2, digest) not in checked:
-                signatures.check(digest, content, place, version)
-                checked.add((sha2, digest))
+            if sha2 not in signed:
+                signed[sha2] = b""  # for nothing, where it is refused
+                signed[sha2] = signatures.signed_digest(content, place, version)
+            if signed[sha2] != digest:
+                raise Wrong(place, "what was signed is not this statement")
     for index, one in enumerate(found.get("attachments", ())):
         if signatures.is_signature(one) and one["sha2"].lower() not in body.contents:
             raise Wrong((*loc, "attachments", index), "a signature must be a part of the request")
