@@ -161,6 +161,14 @@ def test_a_statement_weighs_what_it_is_answered_with(store: Store, monkeypatch: 
     assert len(store("GET", "statements").content) <= 50_000
 
 
+@pytest.mark.parametrize("number", [1e308, 5e-324])
+def test_numbers_that_come_back_larger_than_any_body_are_refused(store: Store, number: float) -> None:
+    answer = store("POST", "statements", [statement(result={"extensions": {"a:b": [number] * 10_000}})] * 2)
+
+    assert answer.status_code == 413
+    assert not XapiStatement.objects.exists()
+
+
 def test_what_does_not_fit_a_page_is_not_fetched(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(query, "PAGE_BYTES", 1)
     for _ in range(6):

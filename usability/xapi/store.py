@@ -17,7 +17,7 @@ from zlib import crc32
 import msgspec
 from django.db import connection, transaction
 
-from gaia_site.bodies import too_large
+from gaia_site.bodies import LIMIT_BYTES, stored_bytes, too_large
 from usability.ingest.decode import STUDENT_ID_LIMIT, is_id
 from usability.xapi import sameness, values
 from usability.xapi.activities import join
@@ -164,6 +164,9 @@ def _insert(
     if sum(len(row.keys) for row in rows) > NAMES_LIMIT:
         raise too_large("What the statements name together", f"{NAMES_LIMIT:,} agents, activities and verbs")
     # One document rather than an array a column: psycopg quotes every element of an array in Python.
+    document = _encode(rows)
+    if stored_bytes(document) - len(document) > LIMIT_BYTES:
+        raise too_large("What the statements' numbers take when they are written out")
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO xapi_statement (app_name, statement_id, stored, student_id, verb, body, digest,"
@@ -176,7 +179,7 @@ def _insert(
             " body jsonb, digest text, timestamp_given timestamptz, keys uuid[], target_id uuid, is_voiding boolean,"
             " attachments varchar[], attached_bytes bigint)"
             " ON CONFLICT (app_name, statement_id) DO NOTHING RETURNING statement_id",
-            [app_name, _encode(rows).decode()],
+            [app_name, document.decode()],
         )
         return {row[0] for row in cursor.fetchall()}
 
