@@ -19,6 +19,7 @@ from psycopg.errors import AdminShutdown
 
 from tests.locks import beside, until_waited_for
 from tests.losing import lost_at
+from tests.memory import taken_by
 from tests.xapi.conftest import VERB, Store, statement
 from usability.ingest.adapters import caliper, xapi
 from usability.ingest.adapters.ids import item_id
@@ -153,6 +154,12 @@ def test_an_item_is_called_by_its_address_and_by_nothing_that_could_be_a_text(
     iri: str, readable: str
 ) -> None:
     assert re.fullmatch(re.escape(readable) + "[0-9a-f]+", item_id(iri))
+
+
+def test_an_address_of_very_many_numbers_takes_no_room_for_each() -> None:
+    iri = "a:b?" + "id=1&" * 100_000
+
+    assert taken_by(lambda: item_id(iri)).most_bytes < 4 * len(iri)
 
 
 def test_items_that_differ_in_what_is_left_out_stay_apart() -> None:

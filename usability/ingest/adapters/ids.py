@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from hashlib import sha256
+from itertools import islice
 
 from usability.ingest.decode import METADATA_ID_LIMIT, STUDENT_ID_LIMIT, is_id
 
@@ -25,7 +26,8 @@ def item_id(iri: str) -> str:
     digest = sha256(iri.encode()).hexdigest()
     rest, _, fragment = short.partition("#")
     address, _, query = rest.partition("?")
-    parts = [address, *("-".join(found) for found in _NUMBERED.findall(query)), fragment]
+    numbered = islice(_NUMBERED.finditer(query), METADATA_ID_LIMIT)  # so many are no id any more
+    parts = [address, *("-".join(found.groups()) for found in numbered), fragment]
     readable = "/".join(part.strip("/") for part in parts if part) + ":" + digest[:8]
     return readable if is_id(readable, METADATA_ID_LIMIT) else "iri:" + digest[:32]
 
