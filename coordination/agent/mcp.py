@@ -36,7 +36,7 @@ from mcp_types import PARSE_ERROR, ToolAnnotations
 from pydantic import Field
 
 from coordination import push
-from gaia_site.bodies import LIMIT_BYTES, decode_json
+from gaia_site.bodies import LIMIT_BYTES, check_values, decode_json
 from gaia_site.hot import HotRequest, HotResponse
 from gaia_site.problems import Problem
 
@@ -112,7 +112,8 @@ _message = msgspec.json.Decoder(Message)
 
 
 async def answer(request: HotRequest) -> HotResponse:
-    """One exchange of the protocol."""
+    """One exchange of the protocol. Raises payload-too-large."""
+    check_values(request.body)
     _caller.set(request)
     here = await _running_here()
     message = _message_of(request.body)

@@ -19,6 +19,7 @@ from mcp.client.stdio import stdio_client
 from mcp.client.streamable_http import streamable_http_client
 
 from coordination.agent.mcp import claim_tasks
+from gaia_site.bodies import VALUES_LIMIT
 from tests.agent.server import CLIENT
 from tests.api.live import Caller, Web, gauge, waiting
 from tests.cluster import clear, eventually, projected
@@ -504,6 +505,10 @@ def test_a_text_that_was_cut_in_an_emoji_is_refused_by_its_place(site, is_modern
 
     reason = "body.params.arguments.task_data.text: Must not contain half of a surrogate pair."
     assert (answer["id"], answer["error"]) == (1, {"code": -32700, "message": reason})
+
+
+def test_a_message_has_no_more_values_than_any_body(site):
+    assert site.agent("POST", "/mcp", [[]] * VALUES_LIMIT, Accept="application/json").status == 413
 
 
 def test_an_assistant_of_another_owner_is_refused_a_session_whose_token_it_knows(site, name):
