@@ -38,6 +38,14 @@ def test_a_form_in_parts_is_refused_before_it_is_read(site, path):
     assert answer.status == 400
 
 
+@pytest.mark.parametrize("path", ["lessons", "tasks", "tasks/claim", "usability/metrics"])
+def test_the_api_answers_a_form_in_parts_with_what_it_takes(site, path):
+    told = "multipart/form-data; boundary=b"
+    caller = site.metrics if path.startswith("usability") else site.admin
+
+    assert caller("POST", path, encode_multipart("b", FORM), Content_Type=told).status == 415
+
+
 @pytest.mark.parametrize("path", ["/xapi/statements", "usability/xapi/statements"])
 def test_statements_come_in_parts(site, path):
     body = f"--b\r\nContent-Type: application/json\r\n\r\n{json.dumps(statement())}\r\n--b--".encode()
