@@ -9,6 +9,7 @@ from coordination import selectors
 from coordination.models import CoordinationEvent, DistributedTask, TaskAttempt
 from tests.coordination import rows
 from tests.coordination.rows import NOW, minutes
+from tests.plans import execute
 
 pytestmark = pytest.mark.django_db
 
@@ -134,7 +135,6 @@ def test_the_overview_counts_what_is_live_or_failed():
         (DistributedTask.objects.order_by("priority", "id"), "task_by_priority"),
         (DistributedTask.objects.order_by("updated_at", "id"), "task_by_change"),
         (TaskAttempt.objects.order_by("-started_at", "-id"), "attempt_listing"),
-        (CoordinationEvent.objects.filter(actor="admin:rosa").order_by("-raft_index"), "event_by_actor"),
     ],
 )
 def test_each_order_of_a_long_list_comes_from_its_index(rows_in_order, index):
@@ -144,6 +144,21 @@ def test_each_order_of_a_long_list_comes_from_its_index(rows_in_order, index):
         plan = rows_in_order[:100].explain()
 
     assert index in plan
+    assert "Sort" not in plan
+
+
+def test_the_events_of_one_actor_among_many_come_from_their_index():
+    """With rows of its own: the primary key has this order too, and what other tests left would decide between the two."""
+    execute(
+        "INSERT INTO coordination_coordinationevent (raft_index, sequence, kind, subject, actor, data, occurred_at)"
+        " SELECT n, 0, 'k', 's', 'key:' || mod(n, 100), '{}', now() FROM generate_series(1, 20000) n"
+    )
+    execute("ANALYZE coordination_coordinationevent")
+    execute("SET LOCAL enable_sort = off")
+
+    plan = CoordinationEvent.objects.filter(actor="admin:rosa").order_by("-raft_index")[:100].explain()
+
+    assert "event_by_actor" in plan
     assert "Sort" not in plan
 
 
