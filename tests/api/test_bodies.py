@@ -4,6 +4,7 @@ import contextlib
 import gzip
 import time
 import zlib
+from itertools import cycle, islice
 
 import msgspec
 import pytest
@@ -22,6 +23,7 @@ from gaia_site.bodies import (
     decode_json,
     decoder_of,
     inflate,
+    needs_a_look,
     stored_bytes,
 )
 from gaia_site.problems import Problem
@@ -88,10 +90,31 @@ def test_a_body_of_millions_of_values_is_refused_before_any_is_made():
 
 
 def test_looking_through_many_values_takes_no_room_for_each():
-    raw = b"[" + b"[]," * 50_000 + b"1]"
+    raw = b"[" + b"[]," * 50_000 + f'"\\{NUL}"]'.encode()  # no NUL, but only a walk tells
     value = msgspec.json.decode(raw)
 
     assert taken_by(lambda: check_text(raw, value)).most_bytes < 100_000
+
+
+def test_telling_the_depth_takes_no_more_room_than_two_copies_of_the_body():
+    raw = b"[" + b"[]," * 50_000 + b"1]"
+
+    assert taken_by(lambda: needs_a_look(raw)).most_bytes < 2 * len(raw)
+
+
+MISLEADING = st.text('[]{}"\\a', max_size=6)
+
+
+@given(
+    levels=st.lists(st.tuples(st.booleans(), MISLEADING, MISLEADING), min_size=1, max_size=5),
+    depth=st.integers(DEPTH_LIMIT - 2, DEPTH_LIMIT + 2),
+)
+def test_json_is_walked_for_its_depth_only_where_it_is_too_deep_whatever_its_texts_hold(levels, depth):
+    value = []
+    for is_list, before, after in islice(cycle(levels), depth - 1):
+        value = [before, {}, value, after] if is_list else {before: value, f"{after}.": [after]}
+
+    assert needs_a_look(msgspec.json.encode(value)) == (depth > DEPTH_LIMIT)
 
 
 class Told(msgspec.Struct, forbid_unknown_fields=True):
