@@ -15,13 +15,14 @@ from coordination.api.fields import MomentField, SessionNameField, StrictFloatFi
 from coordination.api.sessions import check_lesson
 from coordination.models import SessionAffinity
 from gaia_site.api.endpoint import StrictSerializer
+from gaia_site.api.rows import RowSerializer
 from gaia_site.schema import describes, list_parameters, page_of
 
 TAG = "affinities"
 ORDERINGS = ("-affinity_score", "created_at", "updated_at")
 
 
-class AffinitySerializer(serializers.ModelSerializer):
+class AffinitySerializer(RowSerializer):
     """How well a session suits a lesson, within a time window if it has one."""
 
     session_name = serializers.CharField(source="session.session_name")

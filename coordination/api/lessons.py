@@ -19,6 +19,7 @@ from coordination.models import Lesson, LessonStatus
 from coordination.services.sessions import METADATA_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField, StrictIntegerField, choices_filter
+from gaia_site.api.rows import RowSerializer
 from gaia_site.problems import invalid
 from gaia_site.schema import describes, list_parameters, page_of
 
@@ -30,7 +31,7 @@ ABOUT_PRIORITY = "Only orders lists of lessons. To have its tasks done sooner, g
 ABOUT_ESTIMATE = "A label: eta_s comes from the tasks that were completed."
 
 
-class LessonSerializer(serializers.ModelSerializer):
+class LessonSerializer(RowSerializer):
     """A group of tasks. Counters and status follow its tasks."""
 
     project = serializers.SlugRelatedField(slug_field="name", read_only=True, allow_null=True)

@@ -18,6 +18,7 @@ from coordination.models import DistributedLock
 from coordination.services.sessions import METADATA_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField, StrictIntegerField
+from gaia_site.api.rows import RowSerializer
 from gaia_site.problems import MEDIA_TYPE, invalid
 from gaia_site.schema import ProblemSerializer, describes, list_parameters, page_of
 
@@ -37,7 +38,7 @@ KEY = OpenApiParameter(
 )
 
 
-class LockSerializer(serializers.ModelSerializer):
+class LockSerializer(RowSerializer):
     """A held lock."""
 
     metadata = serializers.DictField()

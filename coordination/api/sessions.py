@@ -32,6 +32,7 @@ from coordination.models import ClaudeSession, Health, Lesson, Provider, Session
 from coordination.services.sessions import METADATA_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import Flag, StrictCharField, StrictIntegerField, choices_filter
+from gaia_site.api.rows import RowSerializer
 from gaia_site.bodies import check_batch
 from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
@@ -45,7 +46,7 @@ LEASE_MOST_S = 3_600
 ABOUT_LESSON = "It prefers this lesson's tasks, and takes others too."
 
 
-class SessionSerializer(serializers.ModelSerializer):
+class SessionSerializer(RowSerializer):
     """One worker known to the cluster."""
 
     lesson_id = serializers.UUIDField(allow_null=True)

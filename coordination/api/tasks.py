@@ -51,6 +51,7 @@ from gaia_site.api.fields import (
     WholeNumberFilter,
     choices_filter,
 )
+from gaia_site.api.rows import RowSerializer
 from gaia_site.bodies import check_batch
 from gaia_site.problems import invalid
 from gaia_site.schema import (
@@ -81,7 +82,7 @@ def soon_enough(run_after: datetime) -> None:
         raise serializers.ValidationError("Must lie within ten years.")
 
 
-class TaskSerializer(serializers.ModelSerializer):
+class TaskSerializer(RowSerializer):
     """One unit of work."""
 
     lesson_id = serializers.UUIDField(allow_null=True)
@@ -133,7 +134,7 @@ class _BriefTaskSerializer(TaskSerializer):
         fields = read_only_fields = tuple(name for name in TaskSerializer.Meta.fields if name not in LARGE)
 
 
-class AttemptSerializer(serializers.ModelSerializer):
+class AttemptSerializer(RowSerializer):
     """One claim of a task and how it ended."""
 
     session_name = serializers.CharField(source="session.session_name", allow_null=True, default=None)

@@ -9,6 +9,7 @@ from rest_framework import serializers
 from rest_framework.request import Request
 from rest_framework.response import Response
 
+from gaia_site.api.rows import RowSerializer
 from gaia_site.pagination import page
 from gaia_site.schema import LIST_PARAMETERS, describes, page_of
 from usability import access, selectors
@@ -27,7 +28,7 @@ LiveClassSerializer = described(LiveClass)
 StrugglingSerializer = described(Struggling)
 
 
-class SnapshotSerializer(serializers.ModelSerializer):
+class SnapshotSerializer(RowSerializer):
     """One class and app in one window of time; a rate of nothing is null."""
 
     classroom_id = serializers.UUIDField()

@@ -6,6 +6,7 @@ from typing import Any
 
 from rest_framework import serializers
 
+from gaia_site.api.rows import RowSerializer
 from gaia_site.schema import page_of
 from usability.models import (
     FrustrationEvent,
@@ -16,7 +17,7 @@ from usability.models import (
 )
 
 
-class MetricSerializer(serializers.ModelSerializer):
+class MetricSerializer(RowSerializer):
     """One stored metric."""
 
     classroom_id = serializers.UUIDField(allow_null=True)
@@ -43,7 +44,7 @@ class MetricSerializer(serializers.ModelSerializer):
         return metric.metadata or {}
 
 
-class FrustrationEventSerializer(serializers.ModelSerializer):
+class FrustrationEventSerializer(RowSerializer):
     """The record of an episode: observed behaviour and its evidence, no claim about a feeling."""
 
     student_id = serializers.CharField()
@@ -73,7 +74,7 @@ class FrustrationEventSerializer(serializers.ModelSerializer):
         read_only_fields = fields
 
 
-class InterventionSerializer(serializers.ModelSerializer):
+class InterventionSerializer(RowSerializer):
     """What a teacher did; `effect` is empty until enough time has passed to tell."""
 
     alert_id = serializers.UUIDField()
@@ -86,7 +87,7 @@ class InterventionSerializer(serializers.ModelSerializer):
         read_only_fields = fields
 
 
-class AlertSerializer(serializers.ModelSerializer):
+class AlertSerializer(RowSerializer):
     """What a teacher sees about an episode. `seq` is the classroom's number of its latest change."""
 
     classroom_id = serializers.UUIDField()
@@ -121,7 +122,7 @@ class AlertSerializer(serializers.ModelSerializer):
         read_only_fields = fields
 
 
-class RatingSerializer(serializers.ModelSerializer):
+class RatingSerializer(RowSerializer):
     """A learner's rating of one sitting in an app."""
 
     student_id = serializers.CharField()
