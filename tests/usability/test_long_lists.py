@@ -8,6 +8,7 @@ from django.test.utils import CaptureQueriesContext
 from rest_framework.request import Request
 
 from gaia_site.pagination import filtered, page
+from tests.plans import execute
 from usability.api.alerts import AlertFilter
 from usability.models import (
     AppHealthCount,
@@ -23,9 +24,13 @@ pytestmark = pytest.mark.django_db
 
 
 def plan_of(rows) -> str:
-    with connection.cursor() as cursor:
-        cursor.execute("SET LOCAL enable_seqscan = off")
-        cursor.execute("SET LOCAL enable_bitmapscan = off")
+    """Of a new table, in which the planner expects some pages: where vacuum found none, any index costs the same.
+
+    The statistics of other tests' rows stay, so filters name a value that none of them has.
+    """
+    execute(f"TRUNCATE {rows.model._meta.db_table} CASCADE")
+    execute("SET LOCAL enable_seqscan = off")
+    execute("SET LOCAL enable_bitmapscan = off")
     return rows[:100].explain()
 
 
@@ -34,19 +39,19 @@ def plan_of(rows) -> str:
     [
         (FrustrationEvent.objects.order_by("-detected_at", "-id"), "event_listing"),
         (FrustrationEvent.objects.order_by("created_at", "id"), "event_by_creation"),
-        (FrustrationEvent.objects.filter(app_name="a").order_by("-detected_at"), "event_of_app"),
-        (FrustrationEvent.objects.filter(event_type="pace").order_by("-detected_at"), "event_of_type"),
+        (FrustrationEvent.objects.filter(app_name="rare").order_by("-detected_at"), "event_of_app"),
+        (FrustrationEvent.objects.filter(event_type="rare").order_by("-detected_at"), "event_of_type"),
         (TeacherDashboardAlert.objects.order_by("-created_at", "-id"), "alert_listing"),
         (TeacherDashboardAlert.objects.order_by("updated_at", "id"), "alert_by_change"),
         (TeacherDashboardAlert.objects.order_by("seq", "id"), "alert_by_seq"),
-        (TeacherDashboardAlert.objects.filter(app_name="a").order_by("-created_at"), "alert_of_app"),
-        (TeacherDashboardAlert.objects.filter(alert_type="pace").order_by("-created_at"), "alert_of_type"),
+        (TeacherDashboardAlert.objects.filter(app_name="rare").order_by("-created_at"), "alert_of_app"),
+        (TeacherDashboardAlert.objects.filter(alert_type="rare").order_by("-created_at"), "alert_of_type"),
         (SatisfactionRating.objects.order_by("rating", "id"), "rating_by_value"),
         (Intervention.objects.order_by("-at"), "intervention_by_time"),
-        (Intervention.objects.filter(kind="talked").order_by("-at"), "intervention_of_kind"),
-        (ClassroomMetricsSnapshot.objects.filter(app_name="a").order_by("-window_end"), "snapshot_of_app"),
+        (Intervention.objects.filter(kind="rare").order_by("-at"), "intervention_of_kind"),
+        (ClassroomMetricsSnapshot.objects.filter(app_name="rare").order_by("-window_end"), "snapshot_of_app"),
         (AppHealthCount.objects.order_by("-hour", "-id"), "app_health_by_age"),
-        (StudentAccess.objects.filter(action="export").order_by("-at"), "access_of_action"),
+        (StudentAccess.objects.filter(action="rare").order_by("-at"), "access_of_action"),
     ],
 )
 def test_each_order_of_a_long_list_comes_from_its_index(rows_in_order, index):
