@@ -19,7 +19,7 @@ from gaia_site.bodies import stored_bytes
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 INTEGER_MOST = 2**63 - 1
-CAPABILITY_PATTERN = r"\A[A-Za-z0-9._:/@+-]+\Z"
+CAPABILITY_PATTERN = r"\A[A-Za-z0-9._:/@#+-]+\Z"
 MINUTES_A_DAY = 1440
 PRIORITY_MOST = 1_000
 
@@ -151,7 +151,7 @@ def capabilities(**options: Any) -> BoundedListField:
     word = StrictCharField(
         max_length=100,
         validators=[
-            RegexValidator(CAPABILITY_PATTERN, "Only letters, digits and . _ : / @ + - are allowed.")
+            RegexValidator(CAPABILITY_PATTERN, "Only letters, digits and . _ : / @ # + - are allowed.")
         ],
     )
     return BoundedListField(child=word, max_length=100, **options)

@@ -255,13 +255,15 @@ def test_a_session_is_changed(site, name):
     session = site.session(name("s"))
 
     answer = site.agent(
-        "PATCH", f"sessions/{session['session_name']}", {"max_concurrent_tasks": 2, "capabilities": ["go"]}
+        "PATCH",
+        f"sessions/{session['session_name']}",
+        {"max_concurrent_tasks": 2, "capabilities": ["c#", "c++"]},
     )
 
     assert answer.status == 200, answer.body
     assert answer.json()["max_concurrent_tasks"] == 2
     seen = site.agent("GET", f"sessions/{session['session_name']}?min_index={answer.index}").json()
-    assert (seen["max_concurrent_tasks"], seen["capabilities"]) == (2, ["go"])
+    assert (seen["max_concurrent_tasks"], seen["capabilities"]) == (2, ["c#", "c++"])
 
 
 def test_sessions_are_filtered(site, name):
