@@ -44,6 +44,7 @@ TASKS_MOST = 1_000
 LEASE_LEAST_S = 5
 LEASE_MOST_S = 3_600
 ABOUT_LESSON = "It prefers this lesson's tasks, and takes others too."
+_WINDOWS = TimeWindowSerializer(many=True)  # one for all: to make it is a tenth of a registration
 
 
 class SessionSerializer(RowSerializer):
@@ -678,7 +679,7 @@ def _written(wish: Mapping[str, Any]) -> dict[str, Any]:
     if "lesson_id" in wish:
         shown["lesson_id"] = wish["lesson_id"] or None
     if "time_windows" in wish:
-        shown["time_windows"] = TimeWindowSerializer(wish["time_windows"], many=True).data
+        shown["time_windows"] = _WINDOWS.to_representation(wish["time_windows"])
     if "capabilities" in wish:
         shown["capabilities"] = list(wish["capabilities"])
     if "metadata" in wish:
