@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import gzip
+import json
 import time
 import uuid
 from collections.abc import Callable
@@ -134,7 +135,6 @@ def test_who_names_no_version_is_refused_in_the_one_they_spoke_last(store: Store
 
 def test_the_alternate_syntax_carries_all_in_a_form(key: Callable[..., str]) -> None:
     secret, statement_id = key(), str(uuid.uuid4())
-    import json
 
     form = {
         "statementId": statement_id,
@@ -170,20 +170,43 @@ def test_a_header_told_in_a_form_is_one_line(store: Store) -> None:
 
 @pytest.mark.parametrize(("piece", "status"), [("%", 400), ("é%", 400), ("%41", 401), ("é%41", 401)])
 def test_a_strangers_form_takes_no_longer_than_its_size_says(store: Store, piece: str, status: int) -> None:
-    packed = gzip.compress(b"content=" + piece.encode() * (5_000_000 // len(piece.encode())))
+    form = b"content=" + piece.encode() * (5_000_000 // len(piece.encode()))
     store("GET", "about")  # the first request of all loads the site
     begun_s = time.process_time()
 
     answer = store(
         "POST",
         "/xapi/statements?method=POST",
-        packed,
+        form,
         content_type="application/x-www-form-urlencoded",
-        headers={"Authorization": "", "Content-Encoding": "gzip"},
+        headers={"Authorization": ""},
     )
 
     assert time.process_time() - begun_s < 2  # escape by escape it took up to 14 s and a gigabyte
     assert answer.status_code == status
+
+
+def test_the_form_of_the_alternate_syntax_is_never_inflated(store: Store) -> None:
+    """It is read before anybody is known: some kilobytes of a stranger would take 0.4 s."""
+    answer = store(
+        "POST",
+        "/xapi/statements?method=GET",
+        gzip.compress(b"limit=1"),
+        content_type="application/x-www-form-urlencoded",
+        headers={"Content-Encoding": "gzip"},
+    )
+
+    assert answer.status_code == 400
+    assert "packed" in answer.json()["errors"][0]["msg"]
+
+
+def test_a_body_is_inflated_for_known_callers_alone(store: Store) -> None:
+    packed = {"Content-Encoding": "gzip"}
+
+    known = store("POST", "statements", gzip.compress(json.dumps(statement()).encode()), headers=packed)
+    stranger = store("POST", "statements", b"no gzip", headers=packed | {"Authorization": ""})
+
+    assert (known.status_code, stranger.status_code) == (200, 401)
 
 
 @given(

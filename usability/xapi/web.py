@@ -63,7 +63,7 @@ _FORM_HEADERS = {
 
 @dataclass(frozen=True)
 class Call:
-    """One request, taken apart. `headers` have lower-case names."""
+    """One request, taken apart. `headers` have lower-case names; `body` is inflated once the caller is known."""
 
     method: str
     path: str
@@ -173,6 +173,7 @@ class Resource(View):
                 headers={"Allow": ", ".join(self.allowed)},
             )
         if not self.is_public:
+            call = replace(call, body=inflate(call.body, call.headers.get("content-encoding", "")))
             self._permit(call, method)
         for name in call.parameters:
             if name not in allowed.known:
@@ -218,7 +219,7 @@ def _call_of(request: HttpRequest) -> Call:
         base_url=request.build_absolute_uri("/xapi/"),
         parameters=_once_each(pairs, "query"),
         headers=headers,
-        body=inflate(body, headers.get("content-encoding", "")),
+        body=body,
         request=request,
     )
 
@@ -249,7 +250,7 @@ def _told_in_form(call: Call) -> Call:
     try:
         pairs = fields_of(call.body.decode())
     except ValueError as error:
-        raise _refused(("body",), "not a form", call) from error
+        raise _refused(("body",), "not a form, or a packed one", call) from error
     form = _once_each(pairs, "body")
     content = form.pop("content", None)
     if content is None and method in ("PUT", "POST"):
@@ -258,6 +259,7 @@ def _told_in_form(call: Call) -> Call:
     if not all(value.isprintable() for value in told.values()):
         raise _refused(("body",), "what stands for a header must be one line", call)
     headers = {name: value for name, value in call.headers.items() if name != "content-type"} | told
+    headers.pop("content-encoding", None)  # `content` is text
     if content is not None:
         headers.setdefault("content-type", "application/json")
     return replace(call, method=method, parameters=form, headers=headers, body=(content or "").encode())
@@ -266,7 +268,7 @@ def _told_in_form(call: Call) -> Call:
 def fields_of(form: str) -> list[tuple[str, str]]:
     """The names and values of a form. Raises ValueError where it is none.
 
-    It is read before anybody is known. `parse_qsl` goes escape by escape: some kilobytes, packed, cost it a gigabyte.
+    It is read before anybody is known. `parse_qsl` goes escape by escape: five megabytes cost it a gigabyte.
     """
     fields = [one.partition("=") for one in form.split("&", PARAMETERS_LIMIT)] if form else []
     if len(fields) > PARAMETERS_LIMIT or not all(equals for _, equals, _ in fields):
