@@ -192,6 +192,18 @@ def test_a_wrong_signature_is_read_once_too(monkeypatch: Any, payload: dict[str,
     assert reading.call_count == 1
 
 
+def test_a_signature_that_was_refused_is_not_said_to_be_of_another_statement() -> None:
+    sent = signed(statement(), alg="HS256")
+    one = taking.body_of(sent["content_type"], sent["body"])
+
+    with pytest.raises(taking.SeveralWrong) as caught:
+        taking.judged(taking.Body(one.statements * 2, one.contents, is_list=True), Version.V1)
+
+    first, second = caught.value.wrongs
+    assert "algorithms" in first.msg
+    assert second.msg == "this signature was refused with an earlier statement"
+
+
 def test_what_was_signed_has_no_more_values_than_a_body_may(store: Store) -> None:
     answer = store("POST", "statements", **signed(statement(), payload={"a": [[]] * VALUES_LIMIT}))
 

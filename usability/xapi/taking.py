@@ -163,6 +163,8 @@ def _check_attachments(
             if sha2 not in signed:
                 signed[sha2] = b""  # for nothing, where it is refused
                 signed[sha2] = signatures.signed_digest(content, place, version)
+            if not signed[sha2]:
+                raise Wrong(place, "this signature was refused with an earlier statement")
             if signed[sha2] != digest:
                 raise Wrong(place, "what was signed is not this statement")
     for index, one in enumerate(found.get("attachments", ())):
