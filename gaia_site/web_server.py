@@ -429,7 +429,13 @@ class _Socket(ws_protocol.WebSocketProtocol):  # type: ignore[misc]
     _frames = 0
     _counted_until_s = 0.0
 
-    def onFrameBegin(self) -> None:  # noqa: N802  autobahn's name
+    def onConnect(self, request: Any) -> Any:  # noqa: N802  autobahn's name
+        """The handshake. Subprotocols beyond ASCII are none of ours, and daphne would answer them with 500."""
+        if not request.headers.get("sec-websocket-protocol", "").isascii():
+            del request.headers["sec-websocket-protocol"]
+        return super().onConnect(request)
+
+    def onFrameBegin(self) -> None:  # noqa: N802
         """A frame of any kind. A flood is cut off: during a closing handshake it would still be read."""
         if (now_s := time.monotonic()) >= self._counted_until_s:
             self._frames, self._counted_until_s = 0, now_s + 1

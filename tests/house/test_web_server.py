@@ -390,6 +390,13 @@ def test_a_flood_of_frames_ends_the_socket(port: int, kind: bytes) -> None:
         wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
 
 
+def test_subprotocols_beyond_ascii_are_as_none(port: int) -> None:
+    with socket.create_connection(("127.0.0.1", port), 10) as client:
+        client.sendall(UPGRADE[:-2] + "Sec-WebSocket-Protocol: é\r\n\r\n".encode())
+
+        assert client.recv(1024).startswith(b"HTTP/1.1 101")
+
+
 async def test_a_refused_socket_is_403(port: int) -> None:
     async with aiohttp.ClientSession() as http:
         with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
