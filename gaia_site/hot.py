@@ -239,6 +239,7 @@ class Hot:
             if problem.status == 401 and route.is_open_to_pages:
                 extra |= await cors.refusal_headers_async(headers.get("origin"))
             await _send_problem(send, problem, scope["path"], extra)
+            del problem  # its traceback holds this frame, and so the body, until the collector comes
             return
         await _send(send, answer, extra)
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import socket
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 from unittest.mock import AsyncMock
 from urllib.parse import quote, urlencode
 
@@ -476,6 +479,19 @@ async def test_so_are_those_of_nobody_and_a_key_in_the_address_is_none_where_no_
     one_a_window, name
 ):
     assert await statuses("/hot", b"", b"", query=b"key=k", client=name("address")) == [401, 429]
+
+
+async def test_a_refused_body_does_not_wait_for_the_collector(one_a_window, monkeypatch):
+    """It comes seldom: a hundred bodies of 5 KB, packed, kept 500 MB."""
+    monkeypatch.setattr(hot, "principal_of_async", AsyncMock(return_value=replace(app_key(), kind="student")))
+    body = b" " * LIMIT_BYTES
+    holders = sys.getrefcount(body)
+    gc.disable()
+    try:
+        assert await statuses("/hot", body, headers=[(b"authorization", b"Bearer k")]) == [413]
+        assert sys.getrefcount(body) == holders
+    finally:
+        gc.enable()
 
 
 def test_a_key_that_may_do_more_than_write_has_no_place_in_an_address(site):
