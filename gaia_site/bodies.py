@@ -178,12 +178,14 @@ def decode_json(raw: bytes) -> Any:
     return value
 
 
-def check_values(raw: bytes) -> None:
-    """Refuses a JSON body of too many values, before any is made.
+def values_in(raw: bytes) -> int:
+    """How many values JSON has at most: as many as commas and opening brackets, of which those in texts count as well."""
+    return len(raw) - len(raw.translate(None, b",[{"))
 
-    There are as many as commas and opening brackets, or fewer: those in texts count as well.
-    """
-    if len(raw) > VALUES_LIMIT and len(raw) - len(raw.translate(None, b",[{")) > VALUES_LIMIT:
+
+def check_values(raw: bytes) -> None:
+    """Refuses a JSON body of too many values, before any is made."""
+    if len(raw) > VALUES_LIMIT and values_in(raw) > VALUES_LIMIT:
         raise too_large("The body", f"{VALUES_LIMIT:,} values")
 
 

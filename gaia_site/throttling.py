@@ -33,6 +33,10 @@ BLOCKS_A_WINDOW = 1_000
 """A block is this part of the quota, at least one request. Who opens one waits for Redis: of hot calls one in 1,200, so
 that it is not what their slowest hundredth waits for.
 """
+ITEMS_A_REQUEST = 50
+"""The largest batch of gaia.js: its pages never have more than a `Portion`."""
+VALUES_AN_ITEM = 20
+"""Its largest metric has fewer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,9 +108,9 @@ class LocalCounters:
 
     counts: OrderedDict[str, int] = field(default_factory=OrderedDict)
 
-    def add(self, name: str) -> int:
-        """One more for `name`; the count now."""
-        count = self.counts.pop(name, 0) + 1
+    def add(self, name: str, more: int = 1) -> int:
+        """So many more for `name`; the count now."""
+        count = self.counts.pop(name, 0) + more
         self.counts[name] = count
         if len(self.counts) > LOCAL_SIZE:
             self.counts.popitem(last=False)
@@ -160,6 +164,28 @@ async def take_async(name: str, subject: str) -> Allowance:
             except (redis.RedisError, OSError) as error:
                 _rest(error)
     return allowance(rule, rule.unasked + _local.add(counter), now_s)
+
+
+class Portion:
+    """What a pupil's requests of one window may hold together, at this process; raises rate-limited where it is spent.
+
+    To count requests is not enough: 64 KiB hold 700 metrics to store, or 5,000 to refuse in 0.2 s of the event loop.
+    """
+
+    def __init__(self, *, app_name: str, student_id: str) -> None:
+        rule, now_s = policy("pupil"), time.time()
+        self._counter = _counter(rule, f"portion:{app_name} {student_id}", now_s)
+        most = rule.quota * ITEMS_A_REQUEST
+        if _local.add(self._counter, 0) >= most:
+            raise Problem(
+                "rate-limited",
+                f"A pupil sends {most:,} metrics per {rule.window_s} s, or as much in statements.",
+                retry_after_s=allowance(rule, 0, now_s).reset_s,
+            )
+
+    def spend(self, *, values: int, items: int = 0) -> None:
+        """Count one body, by its items or by its values, whichever weigh more."""
+        _local.add(self._counter, max(items, values // VALUES_AN_ITEM))
 
 
 def _counting_a_block(client: redis.Redis | redis.asyncio.Redis, counter: str, rule: Policy) -> Any:

@@ -23,10 +23,12 @@ from psycopg.errors import LockNotAvailable
 from psycopg.pq import Conninfo
 
 from gaia_site.background import Folded, Readings, in_database_ahead
+from gaia_site.bodies import values_in
 from gaia_site.hot import HotRequest, HotResponse
 from gaia_site.idempotency import read_key
 from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
+from gaia_site.throttling import ITEMS_A_REQUEST, Portion
 from usability.ingest import health, roster
 from usability.ingest.buffer import Batch, GroupCommit, Mismatch, Overloaded, Refused, Unavailable
 from usability.ingest.copy import Encoded, Encoder, ids_from
@@ -279,7 +281,22 @@ def asks_for_trial(validate_only: str | None) -> bool:
 
 
 def judged(content_type: str, body: bytes, *, received_at: dt.datetime, rules: Rules) -> Decoded:
-    """The batch in a body of that media type; what cannot be a batch is a `Problem`."""
+    """The batch in a body of that media type; what cannot be a batch is a `Problem`, and so is a pupil's flood."""
+    if not rules.student_id:
+        return _read(content_type, body, received_at, rules)
+    portion, values = Portion(app_name=rules.app_name, student_id=rules.student_id), values_in(body)
+    try:
+        decoded = _read(content_type, body, received_at, rules)
+    except Problem:
+        portion.spend(values=values, items=values + body.count(b"\n"))  # each may have been read as one
+        raise
+    # A request for help is a batch of its own in gaia.js, and costs as much: a row, and a decision to be written.
+    items = sum(ITEMS_A_REQUEST if one.metric_type == "help_request" else 1 for one in decoded.metrics)
+    portion.spend(values=values, items=items + len(decoded.rejected))
+    return decoded
+
+
+def _read(content_type: str, body: bytes, received_at: dt.datetime, rules: Rules) -> Decoded:
     if content_type not in JSON_TYPES and content_type not in LINES_TYPES:
         raise Problem("unsupported-media-type", "Send application/json, application/x-ndjson or text/plain.")
     try:
@@ -350,13 +367,13 @@ def who_asks(decoded: Decoded) -> list[tuple[str, str]]:
 
 def calls_for_help(asking: list[tuple[str, str]]) -> list[str]:
     """For a repeated batch: the requests of these learners that the first one made."""
-    found = []
-    for student_id, app_name in asking:
+    newest = {}
+    for student_id, app_name in set(asking):  # a button in a loop fills a batch
         known = HelpRequest.objects.filter(student_id=student_id, app_name=app_name)
-        newest = known.order_by("-requested_at", "-id").values_list("id", flat=True).first()
-        if newest is not None:
-            found.append(str(newest))
-    return found
+        newest[student_id, app_name] = (
+            known.order_by("-requested_at", "-id").values_list("id", flat=True).first()
+        )
+    return [str(newest[hand]) for hand in asking if newest[hand] is not None]
 
 
 def _answer(

@@ -20,10 +20,11 @@ from django.db.models import Count, Max, Sum
 from django.db.models.functions import Length
 from django.utils import timezone
 
-from gaia_site.bodies import too_large
+from gaia_site.bodies import too_large, values_in
 from gaia_site.keys import Principal
 from gaia_site.models import Scope
 from gaia_site.problems import FieldError, Problem
+from gaia_site.throttling import Portion
 from usability.xapi.actors import pseudonym_of
 from usability.xapi.documents import Owner
 from usability.xapi.models import XapiDocument, XapiStatement
@@ -54,7 +55,7 @@ DAY_RETRY_S = 3_600
 
 
 def check_call(pupil: Principal, *, resource: str, method: str, body: bytes) -> None:
-    """Raises permission-denied unless tokens may do this and this one's key could; payload-too-large.
+    """Raises permission-denied unless tokens may do this and this one's key could; payload-too-large, rate-limited.
 
     Whoever has a key can make any pupil's token, so a token must open nothing that is closed to its key.
     """
@@ -67,6 +68,8 @@ def check_call(pupil: Principal, *, resource: str, method: str, body: bytes) -> 
         raise _refused(f"reads only if its key has the scope {Scope.METRICS_READ}")
     if len(body) > BODY_LIMIT_BYTES:
         raise too_large(limit=f"{BODY_LIMIT_BYTES // 1024} KiB")
+    if resource == "statements":
+        Portion(app_name=pupil.app_name, student_id=pupil.student_id).spend(values=values_in(body))
 
 
 # ---------------------------------------------------------------- statements

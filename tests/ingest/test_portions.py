@@ -1,0 +1,87 @@
+"""What one pupil's token may send in ten seconds: all that gaia.js does, and no flood."""
+
+from __future__ import annotations
+
+import datetime as dt
+import json
+import time
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from gaia_site import throttling
+from gaia_site.problems import Problem
+from tests.ingest.senders import metric
+from usability.ingest.decode import Metadata, Rules
+from usability.ingest.endpoint import calls_for_help, judged
+from usability.models import HelpRequest, Student
+
+ADA = Rules("maths", "stu-0001")
+JSON, LINES = "application/json", "application/x-ndjson"
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Nothing is counted yet, and the window ends when the test says so."""
+    found = SimpleNamespace(time=lambda: 1_003, monotonic=time.monotonic)
+    monkeypatch.setattr(throttling, "time", found)
+    monkeypatch.setattr(throttling, "_local", throttling.LocalCounters())
+    return found
+
+
+def refusal(body: Any, rules: Rules = ADA, content_type: str = JSON) -> Problem | None:
+    raw = body if isinstance(body, bytes) else json.dumps(body).encode()
+    try:
+        judged(content_type, raw, received_at=dt.datetime.now(tz=dt.UTC), rules=rules)
+    except Problem as problem:
+        return problem
+    return None
+
+
+def times_read(body: Any, rules: Rules = ADA, content_type: str = JSON) -> int:
+    """Of the hundred requests of a window."""
+    return sum(getattr(refusal(body, rules, content_type), "status", 0) != 429 for _ in range(100))
+
+
+@pytest.mark.parametrize(("metric_type", "rows"), [("answer", 50), ("help_request", 1)])
+def test_a_page_that_catches_up_sends_all_its_requests_full(metric_type: str, rows: int) -> None:
+    details = dict.fromkeys(set(Metadata.__struct_fields__) - {"late", "seq"}, 1)
+    details |= dict.fromkeys(("item", "skill", "element", "sdk"), "1")
+    details |= dict.fromkeys(("correct", "similar", "is_bottom"), True)
+    one = metric(metric_type=metric_type, metric_value=1, metadata=details, timestamp=None)
+
+    assert times_read({"batch_id": "b", "metrics": [one] * rows}) == 100
+
+
+@pytest.mark.parametrize(
+    ("body", "content_type", "times"),
+    [
+        pytest.param([metric()] * 500, JSON, 10, id="taken"),
+        pytest.param([metric(metric_type="help_request")] * 100, JSON, 1, id="requests for help"),
+        pytest.param([0] * 5_000, JSON, 1, id="refused"),
+        pytest.param(b"x\n" * 5_001, LINES, 1, id="too many"),
+        pytest.param(b"[" * 60_000, JSON, 1, id="unreadable"),
+        pytest.param((b"[" * 1_100 + b"\n") * 59, LINES, 2, id="few and deep"),
+    ],
+)
+def test_a_pupils_flood_is_not_read(body: Any, content_type: str, times: int) -> None:
+    assert times_read(body, ADA, content_type) == times
+
+
+def test_a_flood_costs_its_pupil_the_rest_of_the_window_and_others_nothing(clock: SimpleNamespace) -> None:
+    refusal([0] * 5_000)
+
+    assert refusal([metric()]).retry_after_s == 7
+    assert refusal([metric()], Rules("maths", "ben")) is None
+    assert times_read([metric()] * 500, Rules("maths")) == 100
+    clock.time = lambda: 1_010
+    assert refusal([metric()]) is None
+
+
+@pytest.mark.django_db
+def test_a_repeated_batch_of_one_hand_asks_the_database_once(django_assert_num_queries: Any) -> None:
+    asked = HelpRequest.objects.create(student=Student.objects.create(student_id="ada"), app_name="maths")
+
+    with django_assert_num_queries(1):
+        assert calls_for_help([("ada", "maths")] * 700) == [str(asked.pk)] * 700
