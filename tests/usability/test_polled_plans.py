@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from tests.plans import execute, most_read
 from usability import snapshots
-from usability.selectors.activity import presence_of
+from usability.selectors.activity import ROWS_A_PUPIL, presence_of, strips_of
 from usability.selectors.watch import Known, news_of_seats
 
 pytestmark = pytest.mark.usefixtures("days")
@@ -53,6 +53,29 @@ def test_a_day_that_is_all_one_pupils_is_not_read_to_see_who_else_is_there(noon,
         assert presence_of(["q0", "q1"], since=noon - dt.timedelta(hours=1), until=noon).keys() == {"q0"}
 
     assert most_read("usability_metrics", ask) < 100
+
+
+@pytest.mark.parametrize("metric_type", ["pause", "blur"])
+def test_a_pupils_flood_is_not_read_to_its_end_for_their_seat(noon, metric_type):
+    send(["p0"], 10 * ROWS_A_PUPIL, until=noon, metric_type=metric_type)
+    execute("ANALYZE usability_metrics")
+
+    def ask() -> None:
+        (found,) = presence_of(["p0"], since=noon - dt.timedelta(hours=1), until=noon).values()
+        assert (found.away_since is not None) == (metric_type == "blur")
+
+    assert most_read("usability_metrics", ask) < 3 * ROWS_A_PUPIL
+
+
+def test_a_strip_counts_the_latest_of_a_flood_and_all_of_a_classmate(noon):
+    send(["p0"], 2 * ROWS_A_PUPIL, until=noon, metric_type="answer")
+    send(["p1"], 3, until=noon - dt.timedelta(minutes=5), metric_type="answer")
+
+    strips = strips_of(["p0", "p1"], until=noon, within=None)
+
+    assert strips["p0"].words == f"Last 10 minutes: {ROWS_A_PUPIL} right"
+    assert strips["p0"].marks[-1].at_s < 1
+    assert strips["p1"].words == "Last 10 minutes: 3 right"
 
 
 def test_a_day_that_is_all_one_pupils_is_not_read_for_the_snapshot_of_another_class(other_room, noon):

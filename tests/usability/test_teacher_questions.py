@@ -24,6 +24,7 @@ from usability.models import (
     TeacherDashboardAlert,
 )
 from usability.proportions import Share, gap
+from usability.selectors import apps
 from usability.selectors.watch import Known, news_of_alerts, news_of_seats
 
 MINUTE = dt.timedelta(minutes=1)
@@ -575,6 +576,20 @@ def test_an_apps_health_is_what_was_counted(room, alice, charlie, other_room, no
     assert found.sdk_versions == {"1.2.0": 200}
     with pytest.raises(NotFound):
         selectors.app_health(APP, who=charlie, since=hour, until=now)
+
+
+def test_what_a_pupil_makes_up_pushes_no_other_count_out_of_the_health_of_apps(operator, now, monkeypatch):
+    monkeypatch.setattr(apps, "COUNTS_READ", 2 * apps.LABELS_READ)
+    hour = now.replace(minute=0, second=0)
+    AppHealthCount.objects.create(app_name="piano", hour=hour, measure="accepted", count=1)
+    AppHealthCount.objects.bulk_create(
+        AppHealthCount(app_name=APP, hour=hour, measure="sdk", label=f"1.{n}", count=n) for n in range(2, 200)
+    )
+
+    found = {one.app_name: one for one in apps.health_of_apps(who=operator, since=hour, until=now + MINUTE)}
+
+    assert found["piano"].metrics == 1
+    assert list(found[APP].sdk_versions.values()) == list(range(199, 199 - apps.LABELS_READ, -1))
 
 
 def test_a_summary_of_ratings_counts_each_star(room, alice, charlie, other_room):

@@ -31,6 +31,8 @@ STRIP_BIN_S = 30
 STRIP_MARKS = 60
 PAUSE_AT_LEAST_S = 10
 TYPED_AT_LEAST = 10
+# Of one pupil's latest rows: more than a person makes, and far less than a loop that somebody has typed into the page.
+ROWS_A_PUPIL = 2_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,17 +51,19 @@ _OF_PUPIL = """
   FROM usability_metrics
   WHERE student_id = pupil.student_id AND timestamp >= %(since)s AND timestamp <= %(until)s
 """
-# `|| ''` keeps the type from the planner: where one pupil's pauses are the whole day, it would read the day for each pupil.
+_LATEST = f"ORDER BY timestamp DESC LIMIT {ROWS_A_PUPIL}"
+# That also keeps the type from the planner: where one pupil's pauses are the whole day, it would read the day for each pupil.
 _PRESENCE = f"""
 SELECT pupil.student_id, newest.received_at, blurred.at, newest.classroom_id
 FROM unnest(%(students)s::text[]) AS pupil (student_id)
 CROSS JOIN LATERAL (SELECT received_at, classroom_id {_OF_PUPIL} ORDER BY timestamp DESC LIMIT 1) AS newest
 LEFT JOIN LATERAL (
-  SELECT timestamp AS at {_OF_PUPIL} AND metric_type || '' NOT IN ('blur', 'pause', 'hesitation')
-  ORDER BY timestamp DESC LIMIT 1
+  SELECT timestamp AS at FROM (SELECT timestamp, metric_type {_OF_PUPIL} {_LATEST}) AS latest
+  WHERE metric_type NOT IN ('blur', 'pause', 'hesitation') ORDER BY timestamp DESC LIMIT 1
 ) AS active ON true
 CROSS JOIN LATERAL (
-  SELECT max(timestamp) AS at {_OF_PUPIL} AND metric_type = 'blur' AND timestamp > coalesce(active.at, '-infinity')
+  SELECT max(timestamp) FILTER (WHERE metric_type = 'blur') AS at
+  FROM (SELECT timestamp, metric_type {_OF_PUPIL} AND timestamp > coalesce(active.at, '-infinity') {_LATEST}) AS since
 ) AS blurred
 """  # noqa: S608 - constants alone
 
@@ -100,10 +104,12 @@ def strips_of(
     rows = _rows(
         "SELECT student_id, metric_type, timestamp, metric_value,"
         " coalesce((metadata->>'correct')::boolean, metric_value >= 0.5)"
-        " FROM usability_metrics WHERE student_id = ANY(%s) AND timestamp > %s AND timestamp <= %s"
+        " FROM unnest(%s::text[]) AS pupil, LATERAL ("
+        " SELECT * FROM usability_metrics WHERE student_id = pupil AND timestamp > %s AND timestamp <= %s"
         " AND coalesce(classroom_id = ANY(%s), true)"
-        " AND metric_type IN ('answer', 'hint', 'error', 'hesitation', 'pause') ORDER BY timestamp, id",
-        [wanted, begin, until, within],
+        " AND metric_type || '' IN ('answer', 'hint', 'error', 'hesitation', 'pause')"
+        " ORDER BY timestamp DESC LIMIT %s) AS latest ORDER BY timestamp, id",
+        [list(marks), begin, until, within, ROWS_A_PUPIL],
     )
     for student_id, metric_type, at, value, is_right in rows:
         mark = _mark(metric_type, (until - at).total_seconds(), value, is_right=is_right)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from django.db.models import Avg, Count, Sum
+from django.db.models import Avg, Count, Sum, Window
+from django.db.models.functions import RowNumber
 
 from usability import access
 from usability.errors import NotFound
@@ -21,6 +22,8 @@ ITEMS_SHOWN = 20
 APPS_SHOWN = 200
 REFUSALS_SHOWN = 200
 COUNTS_READ = 20_000
+# Of one app and measure: more than there are reasons to refuse. A pupil's page can make up items and versions.
+LABELS_READ = 50
 
 
 def app_health(app_name: str, *, who: Any, since: dt.datetime, until: dt.datetime) -> AppHealth:
@@ -70,9 +73,9 @@ def refusals(
 def _counted(since: dt.datetime, until: dt.datetime, **which: str) -> Any:
     """Sums by app, measure and label, the largest first."""
     rows = AppHealthCount.objects.filter(hour__gte=hour_of(since), hour__lt=until, **which)
-    return (
-        rows.values("app_name", "measure", "label").annotate(total=Sum("count")).order_by("-total", "label")
-    )
+    sums = rows.values("app_name", "measure", "label").annotate(total=Sum("count"))
+    place = Window(RowNumber(), partition_by=["app_name", "measure"], order_by=["-total", "label"])
+    return sums.annotate(place=place).filter(place__lte=LABELS_READ).order_by("-total", "label")
 
 
 def _health(
