@@ -167,19 +167,19 @@ async def take_async(name: str, subject: str) -> Allowance:
 
 
 class Portion:
-    """What a pupil's requests of one window may hold together, at this process; raises rate-limited where it is spent.
+    """What a pupil's requests to `door` may hold in one window, at this process; raises rate-limited where it is spent.
 
     To count requests is not enough: 64 KiB hold 700 metrics to store, or 5,000 to refuse in 0.2 s of the event loop.
     """
 
-    def __init__(self, *, app_name: str, student_id: str) -> None:
+    def __init__(self, door: str, *, app_name: str, student_id: str) -> None:
         rule, now_s = policy("pupil"), time.time()
-        self._counter = _counter(rule, f"portion:{app_name} {student_id}", now_s)
+        self._counter = _counter(rule, f"{door}:{app_name} {student_id}", now_s)
         most = rule.quota * ITEMS_A_REQUEST
         if _local.add(self._counter, 0) >= most:
             raise Problem(
                 "rate-limited",
-                f"A pupil sends {most:,} metrics per {rule.window_s} s, or as much in statements.",
+                f"A pupil sends {most:,} metrics or {most * VALUES_AN_ITEM:,} values per {rule.window_s} s.",
                 retry_after_s=allowance(rule, 0, now_s).reset_s,
             )
 

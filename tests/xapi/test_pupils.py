@@ -353,11 +353,16 @@ def test_a_page_that_calls_too_often_can_read_how_long_to_wait(
     assert "Retry-After" in second.headers["Access-Control-Expose-Headers"]
 
 
-def test_statements_of_very_many_values_use_up_the_window(ada: Store) -> None:
+def test_bodies_of_very_many_values_use_up_the_window_in_the_store_alone(ada: Store) -> None:
     many = statement(result={"extensions": {"a:b": [0] * 50_000}})
 
-    assert [ada("POST", "statements", many).status_code for _ in range(3)] == [200, 200, 429]
-    assert ada("PUT", STATE, {"page": 3}, **state()).status_code == 204
+    assert ada("POST", "statements", many).status_code == 200
+    assert ada("PUT", STATE, many, **state()).status_code == 204
+
+    assert ada("POST", "statements", statement()).status_code == 429
+    assert ada("PUT", STATE, {}, **state(name="next")).status_code == 429
+    assert ada("GET", STATE, **state()).status_code == 200
+    throttling.Portion("metrics", app_name="maths", student_id="ada")  # a request for help would be taken
 
 
 def test_a_body_is_bounded(ada: Store) -> None:

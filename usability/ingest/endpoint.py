@@ -284,7 +284,8 @@ def judged(content_type: str, body: bytes, *, received_at: dt.datetime, rules: R
     """The batch in a body of that media type; what cannot be a batch is a `Problem`, and so is a pupil's flood."""
     if not rules.student_id:
         return _read(content_type, body, received_at, rules)
-    portion, values = Portion(app_name=rules.app_name, student_id=rules.student_id), values_in(body)
+    portion = Portion("metrics", app_name=rules.app_name, student_id=rules.student_id)
+    values = values_in(body)
     try:
         decoded = _read(content_type, body, received_at, rules)
     except Problem:

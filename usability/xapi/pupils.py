@@ -68,8 +68,8 @@ def check_call(pupil: Principal, *, resource: str, method: str, body: bytes) -> 
         raise _refused(f"reads only if its key has the scope {Scope.METRICS_READ}")
     if len(body) > BODY_LIMIT_BYTES:
         raise too_large(limit=f"{BODY_LIMIT_BYTES // 1024} KiB")
-    if resource == "statements":
-        Portion(app_name=pupil.app_name, student_id=pupil.student_id).spend(values=values_in(body))
+    if body:
+        Portion("store", app_name=pupil.app_name, student_id=pupil.student_id).spend(values=values_in(body))
 
 
 # ---------------------------------------------------------------- statements
