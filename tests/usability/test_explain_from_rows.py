@@ -285,6 +285,23 @@ def test_a_class_that_takes_too_long_is_refused_for_now(lesson, alice, monkeypat
     assert refused.value.slug == "overloaded"
 
 
+def test_who_asks_while_enough_are_judged_is_refused_for_now(lesson, alice, monkeypatch):
+    streak(lesson)
+    asked = []
+
+    def judged_beside_the_next(*_):
+        asked.append(1)
+        return in_class(lesson, 60, who=alice)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(explaining, "_in_class", judged_beside_the_next)
+        with pytest.raises(UsabilityError) as refused:
+            in_class(lesson, 60, who=alice)
+
+    assert (refused.value.slug, len(asked)) == ("overloaded", explaining.AT_ONCE)
+    assert in_class(lesson, 60, who=alice).explanations
+
+
 def test_it_comes_to_what_the_worker_wrote(lesson, alice):
     for number, marks in enumerate(("-----", "+---+--", "--+----", "++++")):
         streak(lesson, f"p{number}", begin_s=5 + number, marks=marks)

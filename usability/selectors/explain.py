@@ -6,6 +6,7 @@ would have. Of then, some things are not stored: they are named in `not_known`, 
 
 from __future__ import annotations
 
+import threading
 import time
 import uuid
 from collections.abc import Iterator
@@ -44,9 +45,13 @@ SLICE_ROWS = 5_000
 CLASSES_LIMIT = 4
 QUERY_LIMIT_S = 5
 FOLD_LIMIT_S = 10.0
+# In one process. Each has a connection of the database and shares the interpreter: ten would all come too late.
+AT_ONCE = 2
 # A moment so little ago counts as now: what teachers have set is what held.
 PRESENT = timedelta(seconds=5)
 SNOOZE_LONGEST = timedelta(days=1)
+
+_turns = threading.BoundedSemaphore(AT_ONCE)
 
 _WITH_EPISODE = ("interrupted", "listed", "closing")
 _TAKEN = {AlertState.RESOLVED, AlertState.DISMISSED}
@@ -117,7 +122,7 @@ def student_why(
     """The answer in each visible class the pupil was in (`classroom_id`: in that one), of `app_name` alone if given.
 
     Raises `NotFound` for somebody else's pupil, `Invalid` for a moment to come, and a problem `overloaded` where a
-    class cannot be read and folded within some seconds.
+    class cannot be read and folded within some seconds, or `AT_ONCE` are being so.
     """
     now = now or timezone.now()
     at = (at or now).astimezone(UTC)  # on a school's clock two hours before may be one or three
@@ -129,10 +134,15 @@ def student_why(
     rooms = access.visible_classrooms(who).filter(pk__in=sat_in).select_related("school")
     if classroom_id is not None:
         rooms = rooms.filter(pk=classroom_id)
-    found = [
-        _in_class(room, student_id, at, now, app_name)
-        for room in rooms.order_by("is_archived", "created_at", "pk")[:CLASSES_LIMIT]
-    ]
+    if not _turns.acquire(blocking=False):
+        raise UsabilityError("overloaded", "Other classes are being judged just now; try again.")
+    try:
+        found = [
+            _in_class(room, student_id, at, now, app_name)
+            for room in rooms.order_by("is_archived", "created_at", "pk")[:CLASSES_LIMIT]
+        ]
+    finally:
+        _turns.release()
     return StudentWhy(student_id, at, tuple(found))
 
 
