@@ -11,6 +11,7 @@ from django.utils import timezone
 
 from usability import services
 from usability.models import Classroom, ClassroomTeacher, Intervention
+from usability.portal.views import ALSO_MOST
 
 pytestmark = pytest.mark.django_db
 HTMX = {"HX-Request": "true"}
@@ -220,6 +221,12 @@ def test_a_snoozed_card_wakes_whole(as_alice, classroom, alert, other):
 
     assert "data-card=" not in asleep
     assert "46 % of key presses are corrections" in live(as_alice, classroom)
+
+
+def test_a_tap_is_about_no_more_alerts_than_a_card_can_say(as_alice, classroom, alert, other):
+    tap(as_alice, classroom, alert, "dismiss", also=[alert.pk] * ALSO_MOST + [other.pk])
+
+    assert (state_of(alert), state_of(other)) == ("dismissed", "new")
 
 
 def test_one_visit_is_one_help_however_many_signals_it_was_about(as_alice, classroom, alert, other):

@@ -48,6 +48,8 @@ from usability.selectors.visits import visits_to_note
 
 THEME_AGE = timedelta(days=365)
 CLASSES_A_PAGE = 60
+# Far more than a card says of one pupil. A thousand keep a connection and the class's row for half a minute.
+ALSO_MOST = 50
 PAGES_ARE_OF = ("templates/portal/*.html", "static/portal/*.js", "static/look/*.css")
 
 
@@ -222,7 +224,7 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
     if verb not in SENTENCES:
         raise Http404(verb)
     who, given = request.user, request.POST
-    alerts = [access.get_alert(who, one) for one in (alert_id, *given.getlist("also"))]
+    alerts = [access.get_alert(who, one) for one in (alert_id, *given.getlist("also")[:ALSO_MOST])]
     if any(one.student_id != alerts[0].student_id for one in alerts):
         raise Http404(str(alert_id))
     signal = selectors.live_signal(alert_id, who=who)
@@ -232,7 +234,7 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
         of = [_moment(one) or timezone.now() for one in given.getlist("of")]
         services.step_with_each(alerts, partial(services.undo, who=who, of=of))
     else:
-        shown = map(int, re.findall(r"[0-9]{1,18}", given.get("seen", "")))
+        shown = (int(one[0]) for one in re.finditer(r"[0-9]{1,18}", given.get("seen", "")))
         seen = {one: next(shown, one.seq) for one in alerts}
         kind = given.get("kind", InterventionKind.OTHER)
         steps = services.take_tap(seen, VERBS[verb], who=who, category=kind)
