@@ -430,10 +430,16 @@ class _Socket(ws_protocol.WebSocketProtocol):  # type: ignore[misc]
     _counted_until_s = 0.0
 
     def onConnect(self, request: Any) -> Any:  # noqa: N802  autobahn's name
-        """The handshake. Subprotocols beyond ASCII are none of ours, and daphne would answer them with 500."""
+        """The handshake, without what would be answered with 500: subprotocols beyond ASCII, a root of the client's."""
         if not request.headers.get("sec-websocket-protocol", "").isascii():
             del request.headers["sec-websocket-protocol"]
+        request.headers.pop("daphne-root-path", None)
         return super().onConnect(request)
+
+    def onClose(self, *how: Any) -> None:  # noqa: N802
+        """Of a handshake that autobahn has refused daphne knows nothing, and would fail."""
+        if hasattr(self, "server"):
+            super().onClose(*how)
 
     def onFrameBegin(self) -> None:  # noqa: N802
         """A frame of any kind. A flood is cut off: during a closing handshake it would still be read."""

@@ -32,7 +32,9 @@ SERVER = """
     import uvloop
     from twisted.internet import asyncioreactor
 
-    asyncioreactor.install(uvloop.new_event_loop())
+    loop, errors = uvloop.new_event_loop(), []
+    loop.set_exception_handler(lambda _, about: errors.append(about) or loop.default_exception_handler(about))
+    asyncioreactor.install(loop)
 
     from gaia_site import web_server
 
@@ -79,6 +81,8 @@ SERVER = """
             return
         if scope["path"] == "/pid":
             body = str(os.getpid()).encode()
+        if scope["path"] == "/errors":
+            body = str(len(errors)).encode()
         if scope["path"] == "/turns":
             body = str(turns).encode()
         if scope["path"] == "/large":
@@ -94,7 +98,7 @@ SERVER = """
     async def echo(scope, receive, send):
         global left
         await receive()
-        if scope["path"] == "/no":
+        if scope["path"] == "/no" or scope["root_path"]:
             await send({"type": "websocket.close", "code": 4403})
             return
         await send({"type": "websocket.accept"})
@@ -395,6 +399,21 @@ def test_subprotocols_beyond_ascii_are_as_none(port: int) -> None:
         client.sendall(UPGRADE[:-2] + "Sec-WebSocket-Protocol: é\r\n\r\n".encode())
 
         assert client.recv(1024).startswith(b"HTTP/1.1 101")
+
+
+def test_no_client_says_where_the_site_is_mounted(port: int) -> None:
+    with socket.create_connection(("127.0.0.1", port), 10) as client:
+        client.sendall(UPGRADE[:-2] + b"Daphne-Root-Path: /elsewhere\r\n\r\n")
+
+        assert client.recv(1024).startswith(b"HTTP/1.1 101")
+
+
+def test_a_malformed_handshake_is_400_and_no_error_of_ours(port: int) -> None:
+    before = urllib3.request("GET", f"http://127.0.0.1:{port}/errors").data
+
+    assert said(port, UPGRADE[:-2] + b"Origin: http://[\r\n\r\n").startswith(b"HTTP/1.1 400")
+
+    assert urllib3.request("GET", f"http://127.0.0.1:{port}/errors").data == before
 
 
 async def test_a_refused_socket_is_403(port: int) -> None:
