@@ -56,6 +56,13 @@ def test_objects_are_joined_one_level_deep(store: Store, resource: str) -> None:
     assert store("GET", resource, **name).json() == {"a": {"y": 1}, "b": 2, "c": 3}
 
 
+def test_what_is_joined_stays_as_it_was_written(store: Store) -> None:
+    for part in (b'{"pi":3.14159265358979323846}', b'{"far":[1E3]}'):
+        store("POST", "activities/state", part, content_type="application/json", **STATE)
+
+    assert store("GET", "activities/state", **STATE).content == b'{"pi":3.14159265358979323846,"far":[1E3]}'
+
+
 def test_what_is_joined_is_no_larger_than_what_may_be_sent(store: Store) -> None:
     half = "x" * (3 * 1024 * 1024)
     store("POST", "activities/state", {"a": half}, **STATE)

@@ -15,7 +15,7 @@ import msgspec
 from django.db import connection, transaction
 from django.utils import timezone
 
-from gaia_site.bodies import LIMIT_BYTES, any_json, too_large
+from gaia_site.bodies import LIMIT_BYTES, too_large
 from usability.xapi.models import NO_REGISTRATION, XapiDocument
 from usability.xapi.values import Wrong
 
@@ -181,12 +181,11 @@ def _is_json(content_type: str) -> bool:
     return content_type.partition(";")[0].strip().lower() == JSON
 
 
-def object_in(content: bytes, where: str) -> dict[str, object]:
-    """The JSON object in a content. Raises Wrong at `where`."""
+def object_in(content: bytes, where: str) -> dict[str, msgspec.Raw]:
+    """The members of the JSON object in a content, each as it was written. Raises Wrong at `where`."""
     try:
-        found = any_json(content)
+        return msgspec.json.decode(content, type=dict[str, msgspec.Raw])
+    except msgspec.ValidationError as error:
+        raise Wrong((where,), "must be a JSON object") from error
     except (ValueError, RecursionError) as error:
         raise Wrong((where,), "not valid JSON") from error
-    if not isinstance(found, dict):
-        raise Wrong((where,), "must be a JSON object")
-    return found
