@@ -47,6 +47,7 @@ QUERY_LIMIT_S = 5
 FOLD_LIMIT_S = 10.0
 # In one process. Each has a connection of the database and shares the interpreter: ten would all come too late.
 AT_ONCE = 2
+TURN_WAIT_S = 1.0  # most are done by then
 # A moment so little ago counts as now: what teachers have set is what held.
 PRESENT = timedelta(seconds=5)
 SNOOZE_LONGEST = timedelta(days=1)
@@ -122,7 +123,7 @@ def student_why(
     """The answer in each visible class the pupil was in (`classroom_id`: in that one), of `app_name` alone if given.
 
     Raises `NotFound` for somebody else's pupil, `Invalid` for a moment to come, and a problem `overloaded` where a
-    class cannot be read and folded within some seconds, or `AT_ONCE` are being so.
+    class cannot be read and folded within some seconds, or `AT_ONCE` others leave it no turn.
     """
     now = now or timezone.now()
     at = (at or now).astimezone(UTC)  # on a school's clock two hours before may be one or three
@@ -134,7 +135,7 @@ def student_why(
     rooms = access.visible_classrooms(who).filter(pk__in=sat_in).select_related("school")
     if classroom_id is not None:
         rooms = rooms.filter(pk=classroom_id)
-    if not _turns.acquire(blocking=False):
+    if not _turns.acquire(timeout=TURN_WAIT_S):
         raise UsabilityError("overloaded", "Other classes are being judged just now; try again.")
     try:
         found = [
