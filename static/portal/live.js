@@ -18,6 +18,7 @@ const ASIDE_MS = 15000; // who has not moved for so long has put the tablet down
 const TAPPED_MS = 2000; // a finger that has left may come down again
 const DOUBLE_MS = 500; // two taps so close are one
 const SAID_MS = 10000;
+const RUNG_MS = 60000;
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
 const LIT = { boxShadow: ["0 0 0 0 transparent", "0 0 0 6px var(--focus)", "0 0 0 0 transparent"] };
 const TITLE = document.title;
@@ -50,6 +51,7 @@ let held = null;
 let calls = JSON.parse(root.dataset.calls);
 let announced = new Set(calls.map((call) => call.id));
 let lastAnnounced = 0;
+const rungAt = new Map(); // by card: when its request for help last chimed
 const unlit = new Set(); // cards that have called and wait behind a frozen list
 let touching = null; // the kind of pointer that is over the list, or touched it last
 let movedAt = 0; // when a finger, the pointer or a key was used last
@@ -299,9 +301,17 @@ function announce() {
   lastAnnounced = Date.now();
   // An element of its own: the same words once more would be no change.
   announcer.replaceChildren(Object.assign(document.createElement("span"), { textContent: news.map((call) => call.words).join(" ") }));
-  if (cardsOf(news).size > 0) chime(news.some((call) => call.isHelp) ? "help" : "signal");
+  ring(news.filter((call) => call.card));
   for (const card of cardsOf(news)) unlit.add(card);
   light();
+}
+
+// A pupil who raises a hand and takes it back, again and again, has no bell to play with.
+function ring(news) {
+  const hands = news.filter((call) => call.isHelp && since(rungAt.get(call.card) ?? 0) >= RUNG_MS);
+  for (const hand of hands) rungAt.set(hand.card, Date.now());
+  if (hands.length > 0) chime("help");
+  else if (news.some((call) => !call.isHelp)) chime("signal");
 }
 
 function light() {

@@ -121,12 +121,12 @@ class Demo:
         ]
         self.post("usability/metrics", metrics)
 
-    def asks_for_help(self, student_id: str) -> None:
+    def asks_for_help(self, student_id: str, *, takes_back: bool = False) -> None:
         metric = {
             "student_id": student_id,
             "app_name": "fractions-lab",
             "metric_type": "help_request",
-            "metric_value": 1,
+            "metric_value": int(not takes_back),
         }
         self.post("usability/metrics", metric)
 

@@ -915,6 +915,27 @@ def test_what_interrupts_is_heard_and_seen_and_counts_in_the_title_until_it_is_a
     expect(page).to_have_title(re.compile(r"^\(1\) "))
 
 
+def test_a_hand_that_is_raised_again_and_again_is_seen_each_time_and_heard_once_a_minute(
+    teacher: Page, demo: Demo
+) -> None:
+    teacher.add_init_script(CALLS_ARE_COUNTED)
+    page, pupil = opened(teacher, demo), demo.student_ids[0]
+    page.get_by_role("switch", name="Sound").click()
+    page.wait_for_function("() => tones === 2")
+
+    def tones_and_lights_after_a_hand() -> list[int]:
+        asking(page, demo, pupil)
+        expect(page).to_have_title(re.compile(r"^\(1\) "))
+        demo.asks_for_help(pupil, takes_back=True)
+        expect(page).not_to_have_title(re.compile(r"^\("))
+        return page.evaluate("[tones, lit]")
+
+    assert tones_and_lights_after_a_hand() == [5, 1]
+    assert tones_and_lights_after_a_hand() == [5, 2]
+    page.evaluate("for (const [card, at] of rungAt) rungAt.set(card, at - RUNG_MS)")
+    assert tones_and_lights_after_a_hand() == [8, 3]
+
+
 def test_a_card_that_waited_behind_a_frozen_list_lights_up_when_it_is_shown(
     teacher: Page, demo: Demo
 ) -> None:
