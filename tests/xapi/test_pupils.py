@@ -365,6 +365,18 @@ def test_bodies_of_very_many_values_use_up_the_window_in_the_store_alone(ada: St
     throttling.Portion("metrics", app_name="maths", student_id="ada")  # a request for help would be taken
 
 
+def test_suspend_data_that_nobody_reads_has_no_values_however_often_it_is_saved(ada: Store) -> None:
+    packed = b"123," * 16_000  # as long as SCORM 2004 allows
+
+    saved = [
+        ada("PUT", STATE, packed, content_type="application/octet-stream", **state(name=str(page)))
+        for page in range(10)
+    ]
+
+    assert {answer.status_code for answer in saved} == {204}
+    assert ada("POST", "statements", statement(did="completed")).status_code == 200
+
+
 def test_a_body_is_bounded(ada: Store) -> None:
     long = statement(result={"response": "x" * pupils.BODY_LIMIT_BYTES})
 

@@ -26,7 +26,7 @@ from gaia_site.models import Scope
 from gaia_site.problems import FieldError, Problem
 from gaia_site.throttling import Portion
 from usability.xapi.actors import pseudonym_of
-from usability.xapi.documents import Owner
+from usability.xapi.documents import JSON, Owner
 from usability.xapi.models import XapiDocument, XapiStatement
 from usability.xapi.values import Place
 
@@ -54,7 +54,7 @@ DAY_LIMIT_BYTES = 16 * 1024**2
 DAY_RETRY_S = 3_600
 
 
-def check_call(pupil: Principal, *, resource: str, method: str, body: bytes) -> None:
+def check_call(pupil: Principal, *, resource: str, method: str, content_type: str, body: bytes) -> None:
     """Raises permission-denied unless tokens may do this and this one's key could; payload-too-large, rate-limited.
 
     Whoever has a key can make any pupil's token, so a token must open nothing that is closed to its key.
@@ -68,7 +68,7 @@ def check_call(pupil: Principal, *, resource: str, method: str, body: bytes) -> 
         raise _refused(f"reads only if its key has the scope {Scope.METRICS_READ}")
     if len(body) > BODY_LIMIT_BYTES:
         raise too_large(limit=f"{BODY_LIMIT_BYTES // 1024} KiB")
-    if body:
+    if body and (resource == "statements" or content_type == JSON):  # any other document is kept unread
         Portion("store", app_name=pupil.app_name, student_id=pupil.student_id).spend(values=values_in(body))
 
 

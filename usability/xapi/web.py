@@ -187,7 +187,9 @@ class Resource(View):
     def _permit(self, call: Call, method: str) -> None:
         """Raises a Problem unless the caller may use this method here."""
         if call.caller.is_pupil:
-            pupils.check_call(call.caller, resource=self.name, method=method, body=call.body)
+            pupils.check_call(
+                call.caller, resource=self.name, method=method, content_type=call.content_type, body=call.body
+            )
         else:
             call.caller.demand(Scope.METRICS_READ if method == "GET" else Scope.METRICS_WRITE)
 
