@@ -12,8 +12,9 @@ from rest_framework.parsers import BaseParser
 from rest_framework.renderers import BaseRenderer
 from rest_framework.request import Request
 
-from gaia_site.bodies import LIMIT_BYTES, check_declared_size, check_pupils, decode_json, inflate
+from gaia_site.bodies import LIMIT_BYTES, check_declared_size, check_pupils, decode_json, inflate, values_in
 from gaia_site.keys import Principal
+from gaia_site.throttling import Portion
 
 
 class StrictJSONParser(BaseParser):
@@ -30,6 +31,8 @@ class StrictJSONParser(BaseParser):
         """The decoded value."""
         request = (parser_context or {})["request"]
         body = read(stream, request)
+        if pupil := _pupil_of(request):
+            Portion("api", app_name=pupil.app_name, student_id=pupil.student_id).spend(values=values_in(body))
         request.json_bytes = body
         return decode_json(body)
 
@@ -39,9 +42,13 @@ def read(stream: IO[bytes], request: Request) -> bytes:
     check_declared_size(request.META.get("CONTENT_LENGTH"))
     raw = stream.read(LIMIT_BYTES + 1)
     body = inflate(raw, request.META.get("HTTP_CONTENT_ENCODING", ""))
-    if isinstance(request.auth, Principal) and request.auth.is_pupil:
+    if _pupil_of(request):
         check_pupils(body)
     return body
+
+
+def _pupil_of(request: Request) -> Principal | None:
+    return request.auth if isinstance(request.auth, Principal) and request.auth.is_pupil else None
 
 
 def _plain(value: Any) -> Any:

@@ -9,8 +9,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from django.test import Client
 
 from gaia_site import throttling
+from gaia_site.keys import issue_key, issue_session_token, principal_of
 from gaia_site.problems import Problem
 from tests.ingest.senders import metric
 from usability.ingest.decode import Metadata, Rules
@@ -77,6 +79,18 @@ def test_a_flood_costs_its_pupil_the_rest_of_the_window_and_others_nothing(clock
     assert times_read([metric()] * 500, Rules("maths")) == 100
     clock.time = lambda: 1_010
     assert refusal([metric()]) is None
+
+
+@pytest.mark.django_db
+def test_a_flood_is_not_read_as_a_rating_either(client: Client, admin_user: Any) -> None:
+    _, secret = issue_key(name="maths", owner=admin_user, scopes=["metrics:write"])
+    token, _ = issue_session_token(principal_of(secret), student_id="ada", app_name="maths", ttl_s=60)
+    told = {"content_type": JSON, "headers": {"Authorization": f"Bearer {token}"}}
+
+    answers = [client.post("/api/v1/usability/ratings", b"[" * 60_000, **told) for _ in range(3)]
+
+    assert [answer.status_code for answer in answers] == [400, 400, 429]
+    assert refusal([metric()], Rules("maths", "ada")) is None
 
 
 @pytest.mark.django_db
