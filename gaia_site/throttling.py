@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
 from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
@@ -22,6 +25,7 @@ import redis.asyncio
 from django.conf import settings
 
 from gaia_site import broker
+from gaia_site.background import hand_back_connection
 from gaia_site.problems import Problem
 
 log = logging.getLogger("gaia.api")
@@ -37,6 +41,8 @@ ITEMS_A_REQUEST = 50
 """The largest batch of gaia.js: its pages never have more than a `Portion`."""
 VALUES_AN_ITEM = 20
 """Its largest metric has fewer."""
+TURN_WAIT_S = 20.0
+"""As long as gaia.js waits for an answer. So the threads that wait are the requests of about two windows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +133,8 @@ class Block(msgspec.Struct, frozen=True):
 _local = LocalCounters()
 _blocks: OrderedDict[str, Block] = OrderedDict()
 _asking: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+_turns: WeakValueDictionary[str, threading.Lock] = WeakValueDictionary()
+_finding_a_turn = threading.Lock()
 _redis_rests_until_s = 0.0
 
 
@@ -186,6 +194,24 @@ class Portion:
     def spend(self, *, values: int, items: int = 0) -> None:
         """Count one body, by its items or by its values, whichever weigh more."""
         _local.add(self._counter, max(items, values // VALUES_AN_ITEM))
+
+
+@contextmanager
+def turn_of(subject: str) -> Iterator[None]:
+    """One request of a pupil at a time, at this process; raises overloaded after `TURN_WAIT_S`.
+
+    In the database they wait for each other as well, but each with a connection: ten would have all of the pool.
+    """
+    with _finding_a_turn:
+        turn = _turns.setdefault(subject, threading.Lock())
+    if not turn.acquire(blocking=False):
+        hand_back_connection()
+        if not turn.acquire(timeout=TURN_WAIT_S):
+            raise Problem("overloaded", "Earlier requests of this pupil are not answered yet; send again.")
+    try:
+        yield
+    finally:
+        turn.release()
 
 
 def _counting_a_block(client: redis.Redis | redis.asyncio.Redis, counter: str, rule: Policy) -> Any:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import cached_property, partial
 from typing import Any, ClassVar
 
@@ -114,7 +115,7 @@ class Endpoint(APIView):
         request.auth.demand(*self.scopes["GET" if request.method == "HEAD" else request.method])
 
     def initial(self, request: Request, *args: Any, **kwargs: Any) -> None:
-        """Before the method: caller, rate, scope, page of origin, and whether the answer is known."""
+        """Before the method: caller, rate, scope, page of origin, a pupil's turn, and whether the answer is known."""
         if request.method not in self.allowed_methods:
             return  # DRF answers 405
         try:
@@ -127,6 +128,8 @@ class Endpoint(APIView):
             cors.check(self.caller, request.headers.get("Origin"))
         elif self.caller.is_pupil:
             raise Problem("permission-denied", "A session token only writes its own student's metrics.")
+        if self.caller.is_pupil:
+            self._until_answered.enter_context(throttling.turn_of(self.caller.subject))
         if request.method in UNSAFE and self.is_idempotent:
             self._begin(request)
 
@@ -142,7 +145,8 @@ class Endpoint(APIView):
         if request.method == "OPTIONS":
             self.request = request
             return self.options(request)
-        return super().dispatch(request, *args, **kwargs)
+        with ExitStack() as self._until_answered:
+            return super().dispatch(request, *args, **kwargs)
 
     def handle_exception(self, exc: Exception) -> HttpResponseBase:
         """A known answer is an answer; the rest becomes a problem in :mod:`gaia_site.problems`."""

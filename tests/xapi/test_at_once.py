@@ -7,11 +7,13 @@ import threading
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import pytest
 from django.db import connection, connections, transaction
 
+from gaia_site import throttling
 from gaia_site.keys import issue_session_token, principal_of
 from tests.cluster import eventually
 from tests.locks import beside, until_waited_for
@@ -180,6 +182,55 @@ def test_two_requests_of_a_pupil_do_not_both_send_the_last_of_a_day(
         until_waited_for()
 
     assert (first.status_code, second.result().status_code) == (200, 429)
+
+
+@pytest.mark.parametrize(
+    ("resource", "body", "status"),
+    [
+        ("statements", statement(), 200),
+        (
+            "/api/v1/usability/ratings",
+            {"student_id": "ada", "app_name": "maths", "session_id": "s", "rating": 3},
+            201,
+        ),
+    ],
+)
+def test_a_pupils_request_waits_for_her_earlier_one_and_for_nobody_elses(
+    key: Callable[..., str], monkeypatch: pytest.MonkeyPatch, resource: str, body: Any, status: int
+) -> None:
+    monkeypatch.setattr(throttling, "TURN_WAIT_S", 0)
+    ada, ben = (
+        issue_session_token(principal_of(key()), student_id=name, app_name="maths", ttl_s=60)[0]
+        for name in ("ada", "ben")
+    )
+    asked = partial(Store(ada), "POST", resource, body, headers={"Authorization": f"Bearer {ada}"})
+
+    with transaction.atomic():
+        pupils.check_day(app_name="maths", student_id="ada")
+        first = beside(Store(ada), "POST", "statements", statement())
+        until_waited_for()
+        second = asked()
+        of_ben = Store(ben)("POST", "statements", statement("ben", "liked"))
+
+    assert (second.status_code, of_ben.status_code, first.result().status_code) == (503, 200, 200)
+    assert asked().status_code == status
+
+
+def test_a_request_waits_for_its_turn_without_a_connection() -> None:
+    wrappers = []
+
+    def ask() -> None:
+        connection.ensure_connection()
+        wrappers.append(connections["default"])
+        with throttling.turn_of("ada"):
+            pass
+
+    with throttling.turn_of("ada"):
+        second = beside(ask)
+        eventually(lambda: wrappers and wrappers[0].connection is None, what="a connection handed back")
+        assert not second.done()
+
+    second.result(WAIT_S)
 
 
 def test_an_id_that_another_writer_is_just_taking_is_a_conflict(store: Store) -> None:

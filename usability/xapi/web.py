@@ -13,6 +13,7 @@ import base64
 import binascii
 import re
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 from urllib.parse import parse_qsl
@@ -182,7 +183,9 @@ class Resource(View):
         for name in allowed.required:
             if not call.parameters.get(name):
                 raise Wrong(("query", name), "required")
-        return getattr(self, f"do_{method.lower()}")(call)
+        is_pupils = not self.is_public and call.caller.is_pupil
+        with throttling.turn_of(call.caller.subject) if is_pupils else nullcontext():
+            return getattr(self, f"do_{method.lower()}")(call)
 
     def _permit(self, call: Call, method: str) -> None:
         """Raises a Problem unless the caller may use this method here."""
