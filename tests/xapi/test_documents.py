@@ -63,6 +63,14 @@ def test_what_is_joined_stays_as_it_was_written(store: Store) -> None:
     assert store("GET", "activities/state", **STATE).content == b'{"pi":3.14159265358979323846,"far":[1E3]}'
 
 
+def test_a_type_too_long_to_keep_is_refused_and_not_cut_to_another(store: Store) -> None:
+    told = "application/json" + " " * 300 + "x"
+
+    answer = store("PUT", "activities/state", b"no JSON", content_type=told, **STATE)
+
+    assert (answer.status_code, answer.json()["errors"][0]["loc"]) == (400, ["header", "content-type"])
+
+
 def test_what_is_joined_is_no_larger_than_what_may_be_sent(store: Store) -> None:
     half = "x" * (3 * 1024 * 1024)
     store("POST", "activities/state", {"a": half}, **STATE)

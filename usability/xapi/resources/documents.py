@@ -80,7 +80,9 @@ class Documents(Resource):
 
     def _written(self, write: Any, call: Call) -> HttpResponse:
         owner, name = self._named(call)
-        content_type = call.headers.get("content-type", "")[:CONTENT_TYPE_LIMIT] or _UNSAID_TYPE
+        content_type = call.headers.get("content-type") or _UNSAID_TYPE
+        if len(content_type) > CONTENT_TYPE_LIMIT:
+            raise Wrong(("header", "content-type"), f"at most {CONTENT_TYPE_LIMIT} characters")
         if call.content_type == documents.JSON:
             decode_json(call.body)
         with pupils.within_room(call.caller) if call.caller.is_pupil else nullcontext():
