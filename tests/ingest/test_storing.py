@@ -32,6 +32,15 @@ def rows() -> list[UsabilityMetric]:
     return list(UsabilityMetric.objects.order_by("timestamp", "id"))
 
 
+COUNTED = "counted"
+"""An app of this file alone: the web process that other files share writes its counts seconds after their last test."""
+
+
+@sync_to_async
+def health_counts() -> dict[str, int]:
+    return dict(AppHealthCount.objects.filter(app_name=COUNTED).values_list("measure", "count"))
+
+
 async def test_a_metric_that_was_acknowledged_is_a_row_with_every_field(ingest: Ingest) -> None:
     at = dt.datetime.now(tz=dt.UTC) - dt.timedelta(seconds=30)
     details = {"item": "fractions/7", "correct": True, "attempt": 2, "sdk": "1.2.0"}
@@ -251,28 +260,28 @@ async def test_an_idempotency_key_is_kept_where_every_metric_was_refused(ingest:
 async def test_a_batch_that_is_sent_again_does_not_count_twice_in_the_health_of_its_app(
     ingest: Ingest,
 ) -> None:
-    caller = app_key("maths")
+    caller = app_key(COUNTED)
     body = {
         "batch_id": "b-1",
-        "metrics": [metric(metric_type="dead_click"), metric(metric_type="feeling")],
+        "metrics": [metric(app_name=COUNTED, metric_type=kind) for kind in ("dead_click", "feeling")],
     }
 
     for _ in range(3):
         await sent(ingest, body, principal=caller)
     await ingest.close()
 
-    counts = await sync_to_async(lambda: dict(AppHealthCount.objects.values_list("measure", "count")))()
+    counts = await health_counts()
     assert counts == {"accepted": 1, "dead_click": 3, "rejected": 1}
 
 
 async def test_more_clicks_than_there_can_be_do_not_stop_the_counting(ingest: Ingest) -> None:
-    absurd = [metric(metric_type="dead_click", metric_value=1e15)] * 5_000
+    absurd = [metric(app_name=COUNTED, metric_type="dead_click", metric_value=1e15)] * 5_000
 
     for _ in range(2):
         assert (await sent(ingest, absurd)).status == 202
     await ingest.close()
 
-    counts = await sync_to_async(lambda: dict(AppHealthCount.objects.values_list("measure", "count")))()
+    counts = await health_counts()
     assert counts == {"accepted": 10_000, "dead_click": 10_000 * CLICKS_A_METRIC}
 
 
