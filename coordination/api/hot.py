@@ -20,7 +20,7 @@ from rest_framework.serializers import Serializer
 
 from coordination import access, selectors, services
 from coordination.api import locks, sessions, tasks
-from coordination.api.endpoint import AGENTS
+from coordination.api.endpoint import AGENTS, the_one
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
 from coordination.errors import CoordinationError, NotFound
 from coordination.machine.kinds import SessionStatus
@@ -174,7 +174,7 @@ async def enqueue(request: HotRequest) -> HotResponse:
         done = await services.enqueue_async(tasks.new_task(wish), by=_caller(request))
     except NotFound as error:
         raise tasks.missing(error, ("body",)) from error
-    shown = _the(tasks.TaskSerializer).to_representation(done.task)
+    shown = the_one(tasks.TaskSerializer).to_representation(done.task)
     return await _answer(shown, done.revision, 201 if done.is_new else 200)
 
 
@@ -359,14 +359,8 @@ def _calls_a_tool_that_waits(body: bytes) -> bool:
         return False  # it calls no tool, or the SDK says what is wrong
 
 
-@functools.cache
-def _the(serializer: type[Serializer]) -> Serializer:
-    """One for all requests: to make its fields takes several times as long as to use them."""
-    return serializer()
-
-
 def _validated(request: HotRequest, serializer: type[Serializer]) -> Any:
-    return _the(serializer).run_validation(decode_json(request.body))
+    return the_one(serializer).run_validation(decode_json(request.body))
 
 
 def _decoded(request: HotRequest, decoder: msgspec.json.Decoder) -> Any:

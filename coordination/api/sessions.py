@@ -13,7 +13,7 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from coordination import access, selectors, services
-from coordination.api.endpoint import AGENTS, CoordinationEndpoint, Step, in_order
+from coordination.api.endpoint import AGENTS, CoordinationEndpoint, Step, in_order, the_one
 from coordination.api.fields import (
     INTEGER_MOST,
     ObjectField,
@@ -44,7 +44,6 @@ TASKS_MOST = 1_000
 LEASE_LEAST_S = 5
 LEASE_MOST_S = 3_600
 ABOUT_LESSON = "It prefers this lesson's tasks, and takes others too."
-_WINDOWS = TimeWindowSerializer(many=True)  # one for all: to make it is a tenth of a registration
 
 
 class SessionSerializer(RowSerializer):
@@ -679,7 +678,9 @@ def _written(wish: Mapping[str, Any]) -> dict[str, Any]:
     if "lesson_id" in wish:
         shown["lesson_id"] = wish["lesson_id"] or None
     if "time_windows" in wish:
-        shown["time_windows"] = _WINDOWS.to_representation(wish["time_windows"])
+        shown["time_windows"] = list(
+            map(the_one(TimeWindowSerializer).to_representation, wish["time_windows"])
+        )
     if "capabilities" in wish:
         shown["capabilities"] = list(wish["capabilities"])
     if "metadata" in wish:
