@@ -107,6 +107,7 @@ def strips_of(
         " FROM unnest(%s::text[]) AS pupil, LATERAL ("
         " SELECT * FROM usability_metrics WHERE student_id = pupil AND timestamp > %s AND timestamp <= %s"
         " AND coalesce(classroom_id = ANY(%s), true)"
+        # `|| ''` keeps the type from the planner, as the inner LIMIT does in _PRESENCE.
         " AND metric_type || '' IN ('answer', 'hint', 'error', 'hesitation', 'pause')"
         " ORDER BY timestamp DESC LIMIT %s) AS latest ORDER BY timestamp, id",
         [list(marks), begin, until, within, ROWS_A_PUPIL],
