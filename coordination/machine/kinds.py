@@ -49,6 +49,9 @@ class SessionStatus(StrEnum):
     OFFLINE = "offline"
 
 
+WORKING = frozenset({SessionStatus.IDLE, SessionStatus.BUSY})
+
+
 @quick
 class Health(StrEnum):
     """How well a session's heartbeats come."""

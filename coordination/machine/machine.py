@@ -130,16 +130,26 @@ class Machine:
         return [recorded for recorded in ring if recorded.revision > revision]
 
     def _answer(self, command: AnyCommand, events: list[Recorded]) -> Outcome:
-        """The remembered outcome of a request that was decided before, else a decision."""
-        request_id = command.request_id
+        """The remembered outcome of a request that was decided before, else a decision.
+
+        What changed nothing is remembered apart, so that many empty claims crowd out no grant; it is remembered at all
+        because a repetition that overtakes its answer must not act after all.
+        """
+        state, request_id = self._state, command.request_id
         if not request_id:
             return self._decide(command, events)
-        remembered = self._state.remembers(request_id)
-        if remembered is not None:
-            return remembered
-        before = self._state.revision
+        outcome = state.remembers(request_id)
+        if outcome is not None:
+            return outcome
+        before = state.revision
         outcome = self._decide(command, events)
-        self._remember(request_id, outcome, changed=self._state.revision > before)
+        if state.revision > before:
+            remembered, bound = state.remembered, state.policy.remembered_outcomes
+        else:
+            remembered, bound = state.remembered_idle, state.policy.remembered_idle
+        remembered[request_id] = outcome
+        if len(remembered) > bound:
+            forget_oldest(remembered, bound)
         return outcome
 
     def _decide(self, command: AnyCommand, events: list[Recorded]) -> Outcome:
@@ -186,17 +196,6 @@ class Machine:
             )
             events.append(recorded)
             state.ring.append(recorded)
-
-    def _remember(self, request_id: bytes, outcome: Outcome, *, changed: bool) -> None:
-        """For the request's repetition. What changed nothing is kept apart, so that many empty claims crowd out no
-        grant; it is kept at all because a repetition that overtakes its answer must not act after all.
-        """
-        state = self._state
-        remembered = state.remembered if changed else state.remembered_idle
-        bound = state.policy.remembered_outcomes if changed else state.policy.remembered_idle
-        remembered[request_id] = outcome
-        if len(remembered) > bound:
-            forget_oldest(remembered, bound)
 
 
 def _to_its_end(

@@ -8,9 +8,7 @@ that of all lanes together, which rules most lessons out.
 """
 
 from collections import deque
-from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
-from typing import NamedTuple
 
 from .commands import TaskSpec
 
@@ -20,22 +18,17 @@ Place = tuple[int, int, str, str]
 A named tuple takes several times as long to make.
 """
 
-
-class LaneKey(NamedTuple):
-    """What a session must fulfil to be given the tasks of a lane."""
-
-    target_session: str
-    tier: str
-    capabilities: tuple[str, ...]
-    task_type: str
+_LaneKey = tuple[str, tuple[str, ...], str]
+"""What a session must fulfil to be given the tasks of a lane: tier, capabilities, task type."""
 
 
 class _Lane:
     """Most places come behind all others and need no heap: they wait in a run, and only the rest are sorted in."""
 
-    __slots__ = ("first", "key", "lessons", "run", "size", "sorted_in")
+    __slots__ = ("first", "key", "lessons", "run", "size", "sorted_in", "target_session")
 
-    def __init__(self, key: LaneKey) -> None:
+    def __init__(self, target_session: str, key: _LaneKey) -> None:
+        self.target_session = target_session
         self.key = key
         self.run: deque[Place] = deque()
         self.sorted_in: list[Place] = []
@@ -54,8 +47,7 @@ class Queue:
     __slots__ = ("_entries", "_lanes", "_lesson_sizes", "lessons")
 
     def __init__(self) -> None:
-        # By target session, "" for any, and by the lane's key as a plain tuple.
-        self._lanes: dict[str, dict[tuple[str, str, tuple[str, ...], str], _Lane]] = {}
+        self._lanes: dict[str, dict[_LaneKey, _Lane]] = {}  # by target session, "" for any
         self.lessons: dict[str, list[Place]] = {}  # those with a task that can be claimed
         self._lesson_sizes: dict[str, int] = {}  # how many such tasks each has
         self._entries: dict[str, tuple[Place, _Lane]] = {}  # by task
@@ -89,10 +81,10 @@ class Queue:
         lanes = self._lanes.get(spec.target_session)
         if lanes is None:
             lanes = self._lanes[spec.target_session] = {}
-        key = spec.target_session, spec.tier, spec.required_capabilities, spec.task_type
+        key = spec.tier, spec.required_capabilities, spec.task_type
         lane = lanes.get(key)
         if lane is None:
-            lane = lanes[key] = _Lane(LaneKey(*key))
+            lane = lanes[key] = _Lane(spec.target_session, key)
         return lane
 
     def discard(self, task_id: str) -> None:
@@ -111,10 +103,10 @@ class Queue:
         if lane.size == 0:
             lane.first = None  # whoever goes through the queue may still look at it
             lane.lessons.clear()
-            lanes = self._lanes[lane.key.target_session]
+            lanes = self._lanes[lane.target_session]
             del lanes[lane.key]
             if not lanes:
-                del self._lanes[lane.key.target_session]
+                del self._lanes[lane.target_session]
             return
         if lesson_id:
             self._tidy_lesson(lane.lessons, lesson_id, lane.size)
@@ -125,29 +117,36 @@ class Queue:
         if place is lane.first:
             lane.first = self._first(lane)
 
-    def in_order(self, key_fits: "LaneFilter", bonus_ms: dict[str, int]) -> Iterator[tuple[str, int]]:
-        """The ids of the tasks that fit, by their places less the bonus of their lessons; each with that bonus.
+    def lanes_for(
+        self, session_name: str, tier: str, capabilities: tuple[str, ...], task_types: tuple[str, ...]
+    ) -> list[_Lane]:
+        """Those whose tasks such a session may be given, of these types if any are named. Good until a task is added."""
+        fitting = []
+        has, wants = frozenset(capabilities), frozenset(task_types)
+        for target_session in ("", session_name):
+            if lanes := self._lanes.get(target_session):
+                for (asked_tier, needed, task_type), lane in lanes.items():
+                    if (
+                        (not asked_tier or asked_tier == tier)
+                        and (not needed or has.issuperset(needed))
+                        and (not wants or task_type in wants)
+                    ):
+                        fitting.append(lane)
+        return fitting
 
-        Discard each before the next is asked for, and add none meanwhile: which lanes fit is asked once. Only the first
-        of one of them, or of a lesson with a bonus in it, can be the next.
+    def best(self, lanes: list[_Lane], bonus_ms: dict[str, int]) -> tuple[str, int] | None:
+        """The id of the first task of these lanes, by its place less the bonus of its lesson, and that bonus.
+
+        Only the first of a lane, or of a lesson with a bonus in it, can be that. No bonus is negative.
         """
-        lanes = [lane for lane in self._lanes.get("", {}).values() if key_fits(lane.key)]
-        lanes += [lane for lane in self._lanes.get(key_fits.session_name, {}).values() if key_fits(lane.key)]
-        while (best := self._best(lanes, bonus_ms)) is not None:
-            yield best
-
-    def _best(self, lanes: "list[_Lane]", bonus_ms: dict[str, int]) -> tuple[str, int] | None:
         best: Place | None = None
-        best_order_ms = 0
         for lane in lanes:
             first = lane.first
-            if first is None:
-                continue
-            order_ms = first[0] - bonus_ms.get(first[3], 0)
-            if best is None or order_ms < best_order_ms or (order_ms == best_order_ms and first < best):
-                best, best_order_ms = first, order_ms
+            if first is not None and (best is None or first < best):
+                best = first
         if best is None:
             return None
+        best_order_ms = best[0]
         for lesson_id, bonus in bonus_ms.items():
             heap = self.lessons.get(lesson_id)
             if heap is None or heap[0][0] - bonus > best_order_ms:
@@ -198,25 +197,3 @@ def _enter(lessons: dict[str, list[Place]], place: Place) -> None:
         lessons[place[3]] = [place]
     else:
         heappush(heap, place)
-
-
-class LaneFilter:
-    """Whether a session may be given the tasks of a lane that is for anybody, or for it."""
-
-    __slots__ = ("capabilities", "session_name", "task_types", "tier")
-
-    def __init__(
-        self, session_name: str, tier: str, capabilities: tuple[str, ...], task_types: tuple[str, ...]
-    ) -> None:
-        self.session_name = session_name
-        self.tier = tier
-        self.capabilities = frozenset(capabilities)
-        self.task_types = frozenset(task_types)
-
-    def __call__(self, key: LaneKey) -> bool:
-        """Every other condition of the lane must hold."""
-        return (
-            (not key.tier or key.tier == self.tier)
-            and (not key.capabilities or self.capabilities.issuperset(key.capabilities))
-            and (not self.task_types or key.task_type in self.task_types)
-        )

@@ -4,13 +4,13 @@ All arithmetic is on integers, so every member computes the same. A score is in 
 """
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 
 import msgspec
 
 from .commands import TimeWindow
-from .kinds import Health, SessionStatus
+from .kinds import WORKING, Health
 from .policy import Policy
-from .queue import LaneFilter
 from .state import Affinity, Session, State, Task
 
 DAY_MS = 86_400_000
@@ -78,7 +78,7 @@ def in_time_window(session: Session, stamp_ms: int) -> bool:
 
 def why_unavailable(session: Session, stamp_ms: int) -> str:
     """The first reason why a session takes no task now, "" if it does."""
-    if session.status not in (SessionStatus.IDLE, SessionStatus.BUSY):
+    if session.status not in WORKING:
         return session.status.value
     if session.health is not Health.HEALTHY:
         return "unhealthy"
@@ -183,12 +183,10 @@ def bonuses(state: State, session: Session) -> dict[str, int]:
     An affinity for any work prefers no task to another, so it is not among them.
     """
     policy, lessons = state.policy, state.queue.lessons
-    rows = state.affinities.get(session.session_id, {})
-    found = {
-        lesson_id: _affinity_in_window(state, row) * policy.affinity_bonus_ms // 1000
-        for lesson_id, row in rows.items()
-        if lesson_id in lessons
-    }
+    found = {}
+    if rows := state.affinities.get(session.session_id):
+        for lesson_id in filter(lessons.__contains__, rows):
+            found[lesson_id] = _affinity_in_window(state, rows[lesson_id]) * policy.affinity_bonus_ms // 1000
     if session.lesson_id:
         found[session.lesson_id] = found.get(session.lesson_id, 0) + policy.lesson_bonus_ms
     return found
@@ -198,8 +196,8 @@ def tasks_for(state: State, session: Session, task_types: tuple[str, ...] = ()) 
     """The ids of the tasks a session should take, best first, of these types if any are named; each with the bonus
     it won by. Claim each before the next is asked for.
     """
-    fits = LaneFilter(session.session_name, session.tier, session.capabilities, task_types)
-    return state.queue.in_order(fits, bonuses(state, session))
+    lanes = state.queue.lanes_for(session.session_name, session.tier, session.capabilities, task_types)
+    return iter(partial(state.queue.best, lanes, bonuses(state, session)), None)
 
 
 def best_session(state: State, task: Task, sessions: Iterable[Session]) -> tuple[Session, Score] | None:

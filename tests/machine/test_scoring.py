@@ -10,7 +10,7 @@ from coordination.machine import commands, scoring
 from coordination.machine.commands import AffinitySet, SessionTransition, TaskAssign, TaskClaim, TimeWindow
 from coordination.machine.kinds import RejectionCode, SessionStatus
 from coordination.machine.policy import Policy
-from coordination.machine.queue import LaneFilter, Queue
+from coordination.machine.queue import Queue
 from coordination.machine.state import Affinity
 from tests.machine.wishes import STAMP_MS, Wishes
 
@@ -350,9 +350,9 @@ def test_the_queue_gives_what_sorting_would_whatever_its_history(seed):
         queue.add(task_id, spec, order_ms, number)
         expected[task_id] = (order_ms - bonus_ms.get(lesson_id, 0), order_ms, number)
 
-    given = []
-    for task_id, _ in queue.in_order(LaneFilter("ann", "", (), ()), bonus_ms):
-        given.append(task_id)
-        queue.discard(task_id)
+    given, lanes = [], queue.lanes_for("ann", "", (), ())
+    while best := queue.best(lanes, bonus_ms):
+        given.append(best[0])
+        queue.discard(best[0])
 
     assert given == ["anchor", *sorted(expected, key=expected.get)]

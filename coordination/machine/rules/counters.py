@@ -4,7 +4,7 @@ They are absolute and taken from the indices, so they cannot drift from what the
 """
 
 from coordination.machine.events import AffinityDeleted, AffinityUsed, LessonProgressed, SessionCounted
-from coordination.machine.kinds import SessionStatus, TaskStatus
+from coordination.machine.kinds import WORKING, SessionStatus, TaskStatus
 from coordination.machine.scoring import affinity_now
 from coordination.machine.state import Lesson, Session, State
 
@@ -39,7 +39,7 @@ def count_session(
 
 def working_status(status: SessionStatus, claims: int) -> SessionStatus:
     """Idle and busy follow the claims; every other status stays."""
-    if status not in (SessionStatus.IDLE, SessionStatus.BUSY):
+    if status not in WORKING:
         return status
     return SessionStatus.BUSY if claims else SessionStatus.IDLE
 

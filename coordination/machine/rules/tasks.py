@@ -392,8 +392,14 @@ def complete(state: State, command: TaskComplete) -> Decision:
     task = _held(state, command.task_id, command.claim_token)
     if isinstance(task, Refusal):
         return task
-    yield completion(state, task)
-    yield from credit(state, (task,))
+    done = completion(state, task)
+    yield done
+    session = state.sessions[done.session_id]
+    yield count_session(state, session, completed=1, busy_ms=done.duration_ms, streak=0)
+    yield from count_lesson(state, done.lesson_id, completed=1)
+    yield from use_affinity(state, session, done.lesson_id, completed=1)
+    if task.task_id in state.dependents_index:
+        yield from settle_dependents(state, task.task_id, succeeded=True)
     return TaskAnswer(
         task_id=task.task_id,
         status=TaskStatus.COMPLETED,
