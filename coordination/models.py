@@ -572,7 +572,12 @@ class DistributedTask(Stamped):
         Lesson, null=True, blank=True, on_delete=models.SET_NULL, related_name="tasks", db_index=False
     )
     target_session = models.ForeignKey(
-        ClaudeSession, null=True, blank=True, on_delete=models.SET_NULL, related_name="targeted_tasks"
+        ClaudeSession,
+        null=True,
+        blank=True,
+        on_delete=models.SET_NULL,
+        related_name="targeted_tasks",
+        db_index=False,
     )
     required_capabilities = models.JSONField(default=list, blank=True)
     required_tier = models.CharField(
@@ -583,7 +588,12 @@ class DistributedTask(Stamped):
         max_length=20, choices=TaskStatus.choices, default="pending", db_default="pending"
     )
     claimed_by = models.ForeignKey(
-        ClaudeSession, null=True, blank=True, on_delete=models.SET_NULL, related_name="claimed_tasks"
+        ClaudeSession,
+        null=True,
+        blank=True,
+        on_delete=models.SET_NULL,
+        related_name="claimed_tasks",
+        db_index=False,
     )
     claimed_at = models.DateTimeField(null=True, blank=True)
     claim_expires_at = models.DateTimeField(null=True, blank=True)
@@ -648,7 +658,16 @@ class DistributedTask(Stamped):
             models.Index(fields=("task_type", "-created_at"), name="task_by_type"),
             models.Index(fields=("priority", "id"), name="task_by_priority"),
             models.Index(fields=("updated_at", "id"), name="task_by_change"),
-            models.Index(fields=("lesson", "status"), name="task_by_lesson"),
+            # Most rows have none of these, and each step of a task enters its row anew into every index that has it.
+            models.Index(
+                fields=("lesson", "status"), name="task_of_lesson", condition=Q(lesson__isnull=False)
+            ),
+            models.Index(
+                fields=("claimed_by",), name="task_of_holder", condition=Q(claimed_by__isnull=False)
+            ),
+            models.Index(
+                fields=("target_session",), name="task_of_target", condition=Q(target_session__isnull=False)
+            ),
         )
 
     def __str__(self) -> str:
