@@ -6,12 +6,11 @@ PostgreSQL would refuse is made storable here, so that no event can stop the pro
 
 import json
 import re
-import uuid
 from collections.abc import Iterable
-from enum import Enum
 from typing import Any
 
 import msgspec
+from uuid_utils import UUID, uuid5
 
 from coordination.machine import events as e
 from coordination.machine.commands import TimeWindow
@@ -20,11 +19,12 @@ from coordination.machine.kinds import AttemptOutcome
 from coordination.machine.state import Affinity, Session, State, Task, wall_ms
 from coordination.projection.tables import Patch
 
-_ATTEMPT_IDS = uuid.UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a01")
-_ROW_IDS = uuid.UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a02")
+_ATTEMPT_IDS = UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a01")
+_ROW_IDS = UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a02")
 _INT_MAX = 2**31 - 1
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, default=str).encode
+_SCALARS = (str, int)
 NO_CLAIM: Patch = {
     "claimed_by_id": None,
     "claimed_at": None,
@@ -63,7 +63,7 @@ class Changes:
     def attempt_began(self, task_id: str, token: int, **columns: Any) -> None:
         """A claim was granted."""
         if is_uuid(task_id):
-            attempt_id = str(uuid.uuid5(_ATTEMPT_IDS, f"{task_id} {token}"))
+            attempt_id = str(uuid5(_ATTEMPT_IDS, f"{task_id} {token}"))
             began = {"id": attempt_id, "task_id": task_id, "claim_token": token, "outcome": "running"}
             self.attempts[task_id, token] = began | {"error": "", "ended_at": None} | columns
 
@@ -140,15 +140,14 @@ def _count(value: int) -> int:
 
 
 def plain(value: Any) -> Any:
-    """A value of an event as plain JSON types; structs become objects with their fields' names."""
-    if type(value) in (str, int):
-        return value
+    """A value of an event as JSON takes it; structs become objects with their fields' names."""
     if isinstance(value, msgspec.Struct):
-        return {name: plain(getattr(value, name)) for name in value.__struct_fields__}
+        return {
+            name: field if isinstance(field, _SCALARS) else plain(field)
+            for name, field in msgspec.structs.asdict(value).items()
+        }
     if isinstance(value, bytes):
         return value.hex()
-    if isinstance(value, Enum):
-        return value.value
     if isinstance(value, tuple | list):
         return [plain(item) for item in value]
     if isinstance(value, dict):
@@ -207,7 +206,7 @@ def _registered(changes: Changes, event: e.SessionRegistered, recorded: Recorded
 
 
 def _session_id(session_id: str) -> str:
-    return uuid_or_none(session_id) or str(uuid.uuid5(_ROW_IDS, session_id))
+    return uuid_or_none(session_id) or str(uuid5(_ROW_IDS, session_id))
 
 
 def _described(described: "e.SessionRegistered | e.SessionUpdated | Session") -> Patch:
@@ -351,6 +350,7 @@ def _completed(changes: Changes, event: e.TaskCompleted, recorded: Recorded) -> 
         **NO_CLAIM
         | {"status": "completed", "progress": 100.0, "error_message": "", "completed_at": recorded.stamp_ms},
         retry_count=_count(event.retry_count),
+        result=event.claim_token,
     )
     _end_attempt(changes, event, recorded, AttemptOutcome.COMPLETED, "")
 
@@ -411,7 +411,6 @@ def _end_attempt(
 
 
 def _retried(changes: Changes, event: e.TaskRetried, recorded: Recorded) -> None:
-    changes.completed.discard(event.task_id)
     changes.task(
         event.task_id,
         **NO_CLAIM,
@@ -482,7 +481,7 @@ def _affinity_changed(changes: Changes, event: e.AffinityEvent, recorded: Record
 
 
 def _affinity(affinity: "e.AffinityEvent | Affinity", session_name: str, last_used: int) -> Patch:
-    made_id = str(uuid.uuid5(_ROW_IDS, f"{affinity.session_id} {affinity.lesson_id}"))
+    made_id = str(uuid5(_ROW_IDS, f"{affinity.session_id} {affinity.lesson_id}"))
     return {
         "id": uuid_or_none(affinity.affinity_id) or made_id,
         "session_id": session_name,

@@ -1,8 +1,8 @@
 """Set-wise writes: many patches of one table by one statement for each set of columns they have.
 
 A patch is a dictionary of a row's key and the columns to set. Times are unix milliseconds, ids text; a
-reference is given by what the log knows (a session's name) and looked up in the statement, so a row that is
-gone becomes NULL rather than an error.
+reference is given by what the log knows (a session's name, the token of a result) and looked up in the statement,
+so a row that is gone becomes NULL rather than an error.
 """
 
 from collections import defaultdict
@@ -49,6 +49,22 @@ def _lesson(name: str) -> Column:
 def _user(name: str) -> Column:
     table = settings.AUTH_USER_MODEL.lower().replace(".", "_")
     return Column("bigint", f"(SELECT u.id FROM {table} u WHERE u.id = v.{name})")  # noqa: S608  a setting
+
+
+def result_under(claim_token: str) -> str:
+    """SQL for the result of the task `t`: the first that its session's owner or an admin handed in under this token.
+
+    Anybody's counts where no owner is known: the session has none, or the claim fell into a gap.
+    """
+    # No joins: where one session made most attempts, a join goes through the sessions for each result of a newer one.
+    return (
+        "coalesce((SELECT h.result FROM coordination_taskresult AS h"  # noqa: S608  a column's name
+        f" WHERE h.task_id = t.id AND h.claim_token = {claim_token}"
+        " AND (h.owner = '' OR h.owner = coalesce((SELECT s.user_id::text FROM coordination_claudesession AS s"
+        " WHERE s.id = (SELECT a.session_id FROM coordination_taskattempt AS a"
+        " WHERE a.task_id = h.task_id AND a.claim_token = h.claim_token)), h.owner))"
+        " ORDER BY h.created_at LIMIT 1), t.result)"
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +126,7 @@ TASKS = Table(
         "max_retries": _plain("int", "max_retries"),
         "progress": _plain("float8", "progress"),
         "progress_note": _plain("text", "progress_note"),
+        "result": Column("bigint", result_under("v.result")),
         "error_message": _plain("text", "error_message"),
         "completed_at": _moment("completed_at"),
         "enqueued_revision": _plain("bigint", "enqueued_revision"),

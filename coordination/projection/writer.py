@@ -1,7 +1,8 @@
 """Transactions of the projection: the watermark's row is locked, changes are written set-wise, it moves on."""
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -207,7 +208,7 @@ def _extend_deadlines(cursor: CursorWrapper, extended_ms: int) -> None:
 
 
 def _write(cursor: CursorWrapper, changes: Changes) -> None:
-    """All patches. Sessions go first, since the others look them up by name; deletions go last."""
+    """All patches. What is looked up goes first, sessions by name and attempts for a result's owner; deletions go last."""
     registered = [patch for name, patch in changes.sessions.items() if name in changes.registered]
     tables.upsert(cursor, tables.SESSIONS, registered)
     tables.update(
@@ -216,10 +217,10 @@ def _write(cursor: CursorWrapper, changes: Changes) -> None:
         [patch for name, patch in changes.sessions.items() if name not in changes.registered],
     )
     tables.update(cursor, tables.LESSONS, changes.lessons.values())
-    tables.update(cursor, tables.TASKS, changes.tasks.values())
     tables.upsert(cursor, tables.ATTEMPTS, changes.attempts.values(), only_if=_TASK_EXISTS, keep=True)
     tables.update(cursor, tables.ATTEMPTS, changes.ended.values())
-    _take_results(cursor, changes.completed)
+    with _taking_results(cursor, changes.completed):
+        tables.update(cursor, tables.TASKS, changes.tasks.values())
     _write_locks(cursor, changes)
     _write_affinities(cursor, changes)
     delete_tasks(cursor, changes.deleted_tasks)
@@ -234,25 +235,20 @@ _BOTH_EXIST = (
 )
 
 
-def _take_results(cursor: CursorWrapper, task_ids: Iterable[str]) -> None:
-    """The first result that its session's owner or an admin handed in under the token that completed the task becomes the
-    task's; others go. Anybody's counts where no owner is known: the session has none, or the claim fell into a gap.
-    """
-    wanted = sorted(task_ids)
-    if wanted:
-        # Neither is found by a join. Autovacuum mostly sees no results, and a join then goes through all that wait; where
-        # one session made most attempts, a join goes through the sessions for each result of a newer one.
-        cursor.execute(
-            "WITH handed_in AS (DELETE FROM coordination_taskresult WHERE task_id = ANY(%s::uuid[]) RETURNING *),"
-            " own AS (SELECT DISTINCT ON (task_id, claim_token) task_id, claim_token, result FROM handed_in AS h"
-            " WHERE owner = '' OR owner = coalesce((SELECT s.user_id::text FROM coordination_claudesession AS s"
-            " WHERE s.id = (SELECT a.session_id FROM coordination_taskattempt AS a"
-            " WHERE a.task_id = h.task_id AND a.claim_token = h.claim_token)), owner)"
-            " ORDER BY task_id, claim_token, created_at)"
-            " UPDATE coordination_distributedtask AS t SET result = own.result FROM own"
-            " WHERE t.id = own.task_id AND t.claim_token = own.claim_token",
-            [tables.array_of("uuid", wanted)],
-        )
+@contextmanager
+def _taking_results(cursor: CursorWrapper, task_ids: Collection[str]) -> Iterator[None]:
+    """Around statements that give these tasks their results; afterwards all that was handed in for them goes."""
+    if not task_ids:
+        yield
+        return
+    # Vacuum mostly leaves that table empty, and a plan that is kept from then would read all of it for each task.
+    cursor.execute("SET LOCAL enable_seqscan = off")
+    yield
+    cursor.execute(
+        "DELETE FROM coordination_taskresult WHERE task_id = ANY(%s::uuid[])",
+        [tables.array_of("uuid", sorted(task_ids))],
+    )
+    cursor.execute("SET LOCAL enable_seqscan = DEFAULT")
 
 
 def _write_locks(cursor: CursorWrapper, changes: Changes) -> None:
@@ -393,24 +389,21 @@ def _finals(state: State) -> tuple[list[str], list[int], list[str], list[int]]:
 
 def _settle_finals(cursor: CursorWrapper, state: State) -> None:
     """Tasks that ended in the gap, as far as the machine remembers them."""
-    cursor.execute(
-        "UPDATE coordination_distributedtask AS t SET status = f.status, claimed_by_id = NULL, claimed_at = NULL,"
-        " claim_expires_at = NULL, run_after = NULL, claim_token = GREATEST(t.claim_token, f.token),"
-        " retry_count = LEAST(t.max_retries, f.retry_count),"
-        " progress = CASE WHEN f.status = 'completed' THEN 100 ELSE 0 END, progress_note = '',"
-        " completed_at = to_timestamp(%s / 1000.0), enqueued_revision = %s, updated_at = now()"
-        " FROM unnest(%s::uuid[], %s::bigint[], %s::text[], %s::int[]) AS f (task_id, token, status, retry_count)"
-        " WHERE t.id = f.task_id AND t.status <> f.status",
-        [state.stamp_ms, state.revision, *_finals(state)],
-    )
-    _take_results(
-        cursor,
-        [
-            final.task_id
-            for final in state.finals.values()
-            if final.status == "completed" and is_uuid(final.task_id)
-        ],
-    )
+    completed = [
+        task_id for task_id, final in state.finals.items() if final.status == "completed" and is_uuid(task_id)
+    ]
+    with _taking_results(cursor, completed):
+        cursor.execute(
+            "UPDATE coordination_distributedtask AS t SET status = f.status, claimed_by_id = NULL, claimed_at = NULL,"  # noqa: S608
+            " claim_expires_at = NULL, run_after = NULL, claim_token = GREATEST(t.claim_token, f.token),"
+            " retry_count = LEAST(t.max_retries, f.retry_count),"
+            " progress = CASE WHEN f.status = 'completed' THEN 100 ELSE 0 END, progress_note = '',"
+            f" result = CASE WHEN f.status = 'completed' THEN {tables.result_under('f.token')} ELSE t.result END,"
+            " completed_at = to_timestamp(%s / 1000.0), enqueued_revision = %s, updated_at = now()"
+            " FROM unnest(%s::uuid[], %s::bigint[], %s::text[], %s::int[]) AS f (task_id, token, status, retry_count)"
+            " WHERE t.id = f.task_id AND t.status <> f.status",
+            [state.stamp_ms, state.revision, *_finals(state)],
+        )
 
 
 def _settle_unknown_tasks(

@@ -5,11 +5,12 @@ import uuid
 import pytest
 from django.db import connection
 
+from coordination.machine.events import Recorded, TaskCompleted
 from coordination.models import DistributedTask, TaskResult
 from coordination.projection import delete_old_tasks
-from coordination.projection.writer import _take_results
+from coordination.projection.writer import _write_in_parts
 from tests.coordination import rows
-from tests.plans import execute, most_read
+from tests.plans import UNTIL_A_PLAN_IS_KEPT, execute, most_read
 
 pytestmark = pytest.mark.django_db
 
@@ -35,8 +36,44 @@ def hand_in_all() -> None:
 
 
 def take_results(task_id: uuid.UUID) -> None:
+    done = TaskCompleted(
+        task_id=str(task_id),
+        session_id="s",
+        session_name="s",
+        claim_token=1,
+        attempt=1,
+        retry_count=0,
+        lesson_id="",
+        duration_ms=0,
+    )
     with connection.cursor() as cursor:
-        _take_results(cursor, [str(task_id)])
+        _write_in_parts(cursor, [Recorded(revision=2, sequence=0, stamp_ms=0, clock_ms=0, event=done)])
+
+
+def test_a_result_is_taken_without_reading_those_that_wait_by_a_plan_from_when_the_table_had_no_page():
+    execute("TRUNCATE coordination_taskresult")
+    tasks(2_000, "completed")
+    execute("ANALYZE coordination_taskresult, coordination_distributedtask")
+    execute("SET LOCAL plan_cache_mode = force_generic_plan")
+    task_ids = iter(DistributedTask.objects.values_list("pk", flat=True))
+    for _ in range(UNTIL_A_PLAN_IS_KEPT):
+        take_results(next(task_ids))
+    hand_in_all()
+
+    assert most_read("coordination_taskresult", lambda: take_results(next(task_ids))) < 10
+
+
+def test_a_completion_writes_the_row_of_its_task_once():
+    tasks(1, "in_progress")
+    hand_in_all()
+    updates = "SELECT pg_stat_get_xact_tuples_updated('coordination_distributedtask'::regclass)"
+
+    with connection.cursor() as cursor:
+        (before,) = cursor.execute(updates).fetchone()
+        take_results(DistributedTask.objects.get().pk)
+
+        assert cursor.execute(updates).fetchone() == (before + 1,)
+    assert DistributedTask.objects.get(status="completed").result
 
 
 def test_a_result_is_taken_without_reading_those_that_wait_though_the_table_was_seen_empty():
