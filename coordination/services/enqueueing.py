@@ -29,7 +29,7 @@ from coordination.errors import (
 from coordination.log.client import node_client
 from coordination.machine.kinds import DependencyPolicy, RejectionCode, TaskStatus, Tier
 from coordination.machine.outcomes import Accepted, Rejected, TaskAnswer
-from coordination.models import TASK_DATA_BYTES_MAX, ClaudeSession, DistributedTask, Lesson
+from coordination.models import TASK_DATA_BYTES_MAX, ClaudeSession, DistributedTask, Lesson, new_id
 from coordination.offers import dependencies_of, offer_of
 from coordination.selectors import wait_until_projected
 from coordination.services.submitting import (
@@ -59,6 +59,8 @@ _COLUMNS = (
     "id, created_at, updated_at, created_by, idempotency_key, task_type, task_data, priority, lesson_id, target_session_id,"
     " required_capabilities, required_tier, on_dependency_failure, run_after, max_retries, claim_ttl_s, timeout_s"
 )
+_DEFAULTS = {column.attname: column.get_default() for column in DistributedTask._meta.concrete_fields}  # noqa: SLF001  Django documents it
+"""Every column, in the model's order. Those whose default is made anew for each row are among `_COLUMNS`."""
 
 
 def _inserting(where: str) -> Statement:
@@ -261,8 +263,10 @@ def _row(task: NewTask, sessions: Mapping[str, ClaudeSession], actor: str) -> Di
         raise InvalidError("required_tier", f"must be one of {', '.join(Tier)}")
     if task.on_dependency_failure not in list(DependencyPolicy):
         raise InvalidError("on_dependency_failure", f"must be one of {', '.join(DependencyPolicy)}")
-    now, target = timezone.now(), task.target_session
-    return DistributedTask(
+    now = timezone.now()
+    columns = dict(
+        _DEFAULTS,
+        id=new_id(),
         created_at=now,
         updated_at=now,
         created_by=actor[:255],
@@ -272,7 +276,6 @@ def _row(task: NewTask, sessions: Mapping[str, ClaudeSession], actor: str) -> Di
         task_data=dict(task.task_data),
         priority=task.priority,
         lesson_id=task.lesson_id,
-        target_session=sessions[target] if target else None,
         required_capabilities=list(task.required_capabilities),
         required_tier=task.required_tier,
         on_dependency_failure=task.on_dependency_failure,
@@ -281,6 +284,10 @@ def _row(task: NewTask, sessions: Mapping[str, ClaudeSession], actor: str) -> Di
         claim_ttl_s=task.claim_ttl_s,
         timeout_s=task.timeout_s,
     )
+    row = DistributedTask(*columns.values())  # by their names it takes Django five times as long
+    if task.target_session:
+        row.target_session = sessions[task.target_session]
+    return row
 
 
 def _digest(task: NewTask) -> bytes:
