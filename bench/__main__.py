@@ -40,6 +40,7 @@ SHORTER = {
     "peers": ("--seconds", "1"),
     "placebo": ("--lessons", "12", "--trials", "3"),
     "pressure": ("--seconds", "20"),
+    "projection": ("--runs", "1"),
     "senders": ("--lessons", "2"),
     "snapshots": ("--replay", "200000"),
     "storage": ("--rows", "3000000"),

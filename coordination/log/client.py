@@ -374,7 +374,7 @@ class AsyncNodeClient:
         self._nodes = _Nodes(urls)
         self._signer = _Signer(secret)
         self._links = Links()
-        self._lanes = (_Lane(), _Lane())
+        self._heartbeats, self._braked, self._others = _Lane(), _Lane(), _Lane()
         self._waiting = 0
         self._posts: set[asyncio.Task[None]] = set()
 
@@ -401,8 +401,7 @@ class AsyncNodeClient:
         if self._waiting + len(commands) > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{self._waiting} commands wait already")
         answer: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
-        # A node gathers heartbeats for a while: other commands must not wait behind their post.
-        lane = self._lanes[all(isinstance(command, SessionHeartbeat) for command in commands)]
+        lane = self._lane_of(commands)
         lane.units.append((commands, owner, answer))
         self._waiting += len(commands)
         try:
@@ -419,6 +418,12 @@ class AsyncNodeClient:
         """As `NodeClient.read_index`."""
         answer = await self._ask("GET", "/read-index", b"", may_repeat=True, deadline_s=deadline_s)
         return protocol.decode_read_index(answer).revision
+
+    def _lane_of(self, commands: Sequence[AnyCommand]) -> "_Lane":
+        """A node gathers heartbeats for a while, and may hold claims back: nothing else shall wait behind their posts."""
+        if protocol.tasks_in(commands):
+            return self._braked
+        return self._heartbeats if all(type(one) is SessionHeartbeat for one in commands) else self._others
 
     def _start_post(self, lane: "_Lane") -> None:
         if lane.posts < POSTS_IN_FLIGHT_MAX:

@@ -16,6 +16,7 @@ class Backlog:
 
     def __init__(self, events_max: int = EVENTS_MAX) -> None:
         self._events: deque[Recorded] = deque()
+        self._history: deque[int] = deque()  # the revision of each that is audited
         self._events_max = events_max
         self._lock = threading.Lock()
         self._bell = threading.Event()
@@ -24,13 +25,16 @@ class Backlog:
     def on_events(self, events: list[Recorded]) -> None:
         """Keep events; where there are too many all of them go, which the projection sees as a gap."""
         is_pressing = any(type(recorded.event) is not SessionRenewed for recorded in events)
+        history = [recorded.revision for recorded in events if recorded.event.audited] if is_pressing else []
         with self._lock:
             is_first = not self._events
             if is_pressing:
                 self._pressing_revision = events[-1].revision
             self._events.extend(events)
+            self._history.extend(history)
             if len(self._events) > self._events_max:
                 self._events.clear()
+                self._history.clear()
         if is_first or is_pressing:
             self._bell.set()
 
@@ -38,14 +42,21 @@ class Backlog:
         """Events were missed: what is kept no longer joins what comes."""
         with self._lock:
             self._events.clear()
+            self._history.clear()
         self._bell.set()
 
-    def first(self, limit: int) -> list[Recorded]:
-        """About the first `limit` events, whole revisions, at least one if there is any."""
+    def count_history(self) -> int:
+        """How many of its events are audited. Each of these costs rows of its own; the others share one a session."""
+        return len(self._history)
+
+    def first(self, limit: int, *, of_history: int) -> list[Recorded]:
+        """About the first `limit` events, or so many `of_history`; whole revisions, at least one if there is any."""
         with self._lock:
-            if len(self._events) <= limit:
-                return list(self._events)
-            last = self._events[limit - 1].revision
+            if not self._events:
+                return []
+            last = self._events[min(limit, len(self._events)) - 1].revision
+            if len(self._history) > of_history:
+                last = min(last, self._history[of_history - 1])
             return list(takewhile(lambda recorded: recorded.revision <= last, self._events))
 
     def drop_through(self, revision: int) -> None:
@@ -53,6 +64,8 @@ class Backlog:
         with self._lock:
             while self._events and self._events[0].revision <= revision:
                 self._events.popleft()
+            while self._history and self._history[0] <= revision:
+                self._history.popleft()
 
     def wait(self, timeout_s: float, *, heartbeats_until_s: float) -> None:
         """Return when new events came, or after a while. Heartbeats alone gather until that time of the monotonic clock:

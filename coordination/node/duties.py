@@ -45,6 +45,7 @@ from coordination.machine.state import State, has_outstanding, state_of
 from coordination.models import DistributedTask
 from coordination.node import meters
 from coordination.node.backlog import Backlog
+from coordination.node.brake import BEHIND_EVENTS
 from coordination.node.replica import Replica
 from coordination.node.waiters import freed_by
 from coordination.offers import dependencies_of, offer_of
@@ -94,6 +95,8 @@ FEED_PAUSE_S = 1.0
 SCHEDULE_MAX = 100
 SCHEDULE_RECHECK_S = 2.0
 PROJECT_EVENTS_MAX = 20_000
+PROJECT_HISTORY_MAX = BEHIND_EVENTS // 3
+"""Those of them that are audited: so few that the next transaction is ready while the brake holds claims back."""
 TRIM_PAUSE_S = 1.0
 PROJECT_PERIOD_S = 0.1
 PROJECT_AT_ONCE_EVENTS = 20
@@ -498,7 +501,7 @@ class ProjectDuty:
         return True
 
     def _project(self, status: Belief) -> bool:
-        events = self._backlog.first(PROJECT_EVENTS_MAX)
+        events = self._backlog.first(PROJECT_EVENTS_MAX, of_history=PROJECT_HISTORY_MAX)
         if not events:
             return self._catch_up(status)
         author = Author(status.node_id, status.cluster_id, status.term)
@@ -513,7 +516,12 @@ class ProjectDuty:
             meters.PROJECTED_EVENTS.inc(len(events))
         meters.PROJECTION_SECONDS.observe(time.perf_counter() - began_s)
         self._backlog.drop_through(self.revision)
-        return len(self._backlog) >= PROJECT_EVENTS_MAX
+        return self._is_next_full()
+
+    def _is_next_full(self) -> bool:
+        return (
+            len(self._backlog) >= PROJECT_EVENTS_MAX or self._backlog.count_history() >= PROJECT_HISTORY_MAX
+        )
 
     def _catch_up(self, status: Belief) -> bool:
         """After a restart from a snapshot the state may be ahead of the rows with no event on its way."""
@@ -556,7 +564,8 @@ class ProjectDuty:
         log.warning("projection_reconciled", extra={"from": gap.watermark.revision, "to": state.revision})
 
     def _trim(self, status: Belief) -> None:
-        if time.monotonic() - self._trimmed_s < TRIM_PAUSE_S:
+        """Once in a while; at each step where much waits, for the brake of this node goes by that."""
+        if time.monotonic() - self._trimmed_s < TRIM_PAUSE_S and not self._is_next_full():
             return
         self._trimmed_s = time.monotonic()
         self._look(status)

@@ -7,7 +7,7 @@ few of them go at once, more share an entry in HEARTBEAT_PERIOD_S, and what ther
 import asyncio
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from coordination.errors import NotAvailable, OutcomeUnknown
@@ -19,6 +19,7 @@ from coordination.machine.commands import AnyCommand, Batch, SessionHeartbeat
 from coordination.machine.machine import Applied
 from coordination.machine.outcomes import Accepted, Rejected
 from coordination.node import meters
+from coordination.node.brake import Brake
 
 ENTRIES_IN_FLIGHT_MAX = 4
 HEARTBEAT_ENTRIES_IN_FLIGHT_MAX = 2
@@ -66,9 +67,15 @@ class _Lane:
 
 
 class Proposer:
-    """Turns units of commands into entries. `submit` may be called from the loop's thread only."""
+    """Turns units of commands into entries. `submit` may be called from the loop's thread only.
 
-    def __init__(self, member: Member, loop: asyncio.AbstractEventLoop) -> None:
+    `unwritten` is what its `Brake` goes by; a node without rows has none.
+    """
+
+    def __init__(
+        self, member: Member, loop: asyncio.AbstractEventLoop, unwritten: Callable[[], int] = int
+    ) -> None:
+        self._brake = Brake(self._submit, unwritten)
         self._member = member
         self._loop = loop
         self._others = _Lane(ENTRIES_IN_FLIGHT_MAX)
@@ -81,8 +88,9 @@ class Proposer:
 
     async def submit(self, commands: Sequence[AnyCommand]) -> Outcomes:
         """One outcome a command. Raises NotAvailable (nothing was applied) or OutcomeUnknown."""
-        if not commands:
-            return []
+        return await self._brake.submit(commands) if commands else []
+
+    async def _submit(self, commands: Sequence[AnyCommand]) -> Outcomes:
         weight = weight_of(commands)
         if self._waiting + weight > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{self._waiting} commands wait already")
@@ -101,9 +109,9 @@ class Proposer:
     async def _submit_halves(self, commands: Sequence[AnyCommand]) -> Outcomes:
         """One after the other; where the second is not applied, the first was all the same."""
         middle = len(commands) // 2
-        first = await self.submit(commands[:middle])
+        first = await self._submit(commands[:middle])
         try:
-            return first + await self.submit(commands[middle:])
+            return first + await self._submit(commands[middle:])
         except NotAvailable as failure:
             raise OutcomeUnknown(failure.detail) from failure
 

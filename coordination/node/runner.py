@@ -157,7 +157,7 @@ class Node:
         backlog = Backlog()
         member = Member(self._settings.member, replica, on_stopped=self._on_stopped)
         self._member = member
-        self._proposer = Proposer(member, self._loop)
+        self._proposer = Proposer(member, self._loop, backlog.count_history)
         claims = WaitingClaims(self._proposer, replica, self._loop)
         locks = WaitingLocks(self._proposer, replica, self._loop)
         schedule = ScheduleDuty(replica, member.belief, self._submit)

@@ -938,10 +938,23 @@ def test_the_backlog_hands_out_whole_revisions():
     backlog = Backlog()
     backlog.on_events(events)
 
-    assert {one.revision for one in backlog.first(2)} == {1, 2}
-    assert len(backlog.first(2)) == len(events)
+    assert {one.revision for one in backlog.first(2, of_history=9)} == {1, 2}
+    assert len(backlog.first(2, of_history=9)) == len(events)
     backlog.drop_through(1)
-    assert {one.revision for one in backlog.first(9)} == {2}
+    assert {one.revision for one in backlog.first(9, of_history=9)} == {2}
+
+
+def test_the_backlog_counts_and_portions_its_history_without_the_heartbeats():
+    log, backlog = Log(), Backlog()
+    log.replica.listen(backlog)
+    log.submit([register("a"), *[heartbeat("a")] * 5, register("b"), register("c")])
+
+    assert (len(backlog), backlog.count_history()) == (8, 3)
+    assert [one.revision for one in backlog.first(99, of_history=2)] == [*range(1, 8)]
+    backlog.drop_through(7)
+    assert backlog.count_history() == 1
+    backlog.on_restored()
+    assert backlog.count_history() == 0
 
 
 def test_heartbeats_gather_in_the_backlog_until_something_else_happens():
@@ -967,7 +980,7 @@ def test_a_backlog_that_overflows_forgets_everything_it_has():
 
     backlog.on_events(events_of(4))
 
-    assert len(backlog) == 0
+    assert (len(backlog), backlog.count_history()) == (0, 0)
 
 
 # Members

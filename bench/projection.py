@@ -1,0 +1,113 @@
+"""Whether the rows keep up: a long queue is filled, then worked off in batches through HTTP, as fast as answers come.
+
+Goal: 10,000 completions/s, in the rows at most a second later. Each rate counts until the last of it is in the rows;
+*behind* is how long after the last answer that was. Afterwards every task must have its result, attempt and history.
+Run: python -m bench.projection [--tasks 48000] [--runs 3] [--nodes 1]
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import time
+import uuid
+from collections import defaultdict
+
+import psycopg
+
+from bench.claims import Agent, Processors, enqueue, keep_alive
+from bench.connection import Connection
+from bench.figures import report
+from bench.system import running_system
+from tests.running import Up
+
+HELD = 1_000
+"""Tasks of one session: the most it may have."""
+BATCH = 100
+AT_ONCE = 8
+CAUGHT_UP_S = 300.0
+WHOLE = (
+    "SELECT (SELECT count(*) FROM coordination_distributedtask WHERE status = 'completed' AND result IS NOT NULL),"
+    " (SELECT count(*) FROM coordination_taskattempt WHERE outcome = 'completed'),"
+    " (SELECT count(*) FROM coordination_coordinationevent WHERE kind = 'task_completed')"
+)
+
+
+async def enqueues(agent: Agent) -> None:
+    await enqueue(agent, uuid.uuid4().hex, HELD)
+
+
+async def claims(agent: Agent) -> None:
+    body = {"session_name": agent.name, "lease_token": agent.lease_token, "max": BATCH}
+    for _ in range(HELD // BATCH):
+        agent.held += (await agent.post("tasks/claim", body))["tasks"]
+
+
+async def completions(agent: Agent) -> None:
+    while agent.held:
+        some, agent.held = agent.held[:BATCH], agent.held[BATCH:]
+        done = [{"id": one["id"], "claim_token": one["claim_token"], "result": {"ok": True}} for one in some]
+        await agent.post("tasks/complete", {"completions": done})
+
+
+async def pairs(agent: Agent) -> None:
+    await claims(agent)
+    await completions(agent)
+
+
+async def caught_up(agent: Agent, database: psycopg.AsyncConnection) -> None:
+    """Return when the rows show all that was answered. A fencing token is a revision, so a new lock tells which."""
+    lock = await agent.post(f"locks/{uuid.uuid4().hex}/acquire", {"owner_id": agent.name, "ttl_s": 1})
+    shown = "SELECT FROM coordination_projectionstate WHERE revision >= %s"
+    async with asyncio.timeout(CAUGHT_UP_S):
+        while not (await database.execute(shown, [lock["fencing_token"]])).rowcount:  # noqa: ASYNC110  a row
+            await asyncio.sleep(0.02)
+
+
+async def measure(system: Up, url: str, key: str, sessions: int, runs: int) -> None:
+    connections = [await Connection(url, key).open() for _ in range(AT_ONCE + 1)]
+    agents = [Agent(connections[number % AT_ONCE], f"bench-{number}") for number in range(sessions)]
+    for agent in agents:
+        await agent.register()
+    alive = asyncio.create_task(keep_alive(connections[-1], agents))
+    tasks, rates, behind, spent = sessions * HELD, defaultdict(list), defaultdict(list), {}
+
+    async def in_turn(phase, of_one_connection: list[Agent]) -> None:
+        for agent in of_one_connection:
+            await phase(agent)
+
+    database_url = system.run_file()["database_url"]
+    async with await psycopg.AsyncConnection.connect(database_url, autocommit=True) as database:
+        for phase in (enqueues, claims, completions, enqueues, pairs) * runs:
+            processors, began_s = Processors(system), time.perf_counter()
+            processors.start()
+            await asyncio.gather(*(in_turn(phase, agents[first::AT_ONCE]) for first in range(AT_ONCE)))
+            answered_s = time.perf_counter()
+            await caught_up(agents[0], database)
+            rates[phase].append(tasks / (time.perf_counter() - began_s))
+            behind[phase].append(time.perf_counter() - answered_s)
+            spent[phase] = {role: round(ms * 1000) for role, ms in processors.ms_each(tasks).items()}
+        whole = await (await database.execute(WHOLE)).fetchone()
+    alive.cancel()
+    for connection in connections:
+        connection.close()
+    for phase, values in rates.items():
+        report("projection", f"{phase.__name__} in the rows", values, "1/s", tasks=tasks, cpu_us=spent[phase])
+        report("projection", f"rows behind the last of the {phase.__name__}", behind[phase], "s", tasks=tasks)
+    assert whole == (2 * tasks * runs,) * 3, (
+        f"results, attempts and events of {2 * tasks * runs} tasks: {whole}"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--tasks", type=int, default=48_000)
+    parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--nodes", default="1")
+    options = parser.parse_args()
+    with running_system(NODES=options.nodes) as (system, demo):
+        asyncio.run(measure(system, demo["url"], demo["keys"]["agent"], options.tasks // HELD, options.runs))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,153 @@
+"""Tasks are handed out no faster than the rows are written, and nothing else waits for that."""
+
+import asyncio
+import time
+import uuid
+
+import pytest
+from django.db import connection, transaction
+
+from coordination.errors import NotAvailable
+from coordination.log.client import AsyncNodeClient
+from coordination.machine import commands as c
+from coordination.machine.outcomes import Accepted, ClaimAnswer, Grant
+from coordination.node import brake
+from coordination.node.brake import BEHIND_EVENTS, TRICKLE_RATE, Brake
+from coordination.projection.writer import take_turn
+
+GRANT = Grant(task_id="t", task_type="work", attempt=1, claim_token=1, expires_ms=1, ttl_ms=1)
+
+
+def claim(name: str = "ann", max_tasks: int = 100) -> c.TaskClaim:
+    return c.TaskClaim(session_name=name, lease_token=1, max_tasks=max_tasks)
+
+
+class Log:
+    """Grants so many tasks to whatever reaches it, while it `answers`."""
+
+    def __init__(self) -> None:
+        self.unwritten, self.grants, self.proposed = BEHIND_EVENTS, 100, []
+        self.failure = None
+        self.answers = asyncio.Event()
+        self.answers.set()
+        self.brake = Brake(self.submit, lambda: self.unwritten)
+
+    async def submit(self, commands):
+        self.proposed += commands
+        await self.answers.wait()
+        if self.failure:
+            raise self.failure
+        return [Accepted(revision=1, value=ClaimAnswer(session_id="s", grants=(GRANT,) * self.grants))]
+
+    async def asked(self, *commands) -> list[asyncio.Task]:
+        """Each by a caller of its own, who has got as far as is possible without waiting."""
+        callers = [asyncio.create_task(self.brake.submit([command])) for command in commands]
+        await asyncio.sleep(0)
+        return callers
+
+
+@pytest.fixture
+def log(monkeypatch) -> Log:
+    """Whose rows are behind; one claim may trickle through, and the next in a day."""
+    monkeypatch.setattr(brake, "TRICKLE_RATE", 0.001)
+    return Log()
+
+
+async def test_claims_wait_for_the_rows_in_order_of_arrival(log):
+    callers = await log.asked(claim("a"), claim("b"), claim("c"))
+    assert log.proposed == [claim("a")]
+
+    log.unwritten -= 1
+    await asyncio.gather(*callers, *await log.asked(claim("d")))
+
+    assert log.proposed == [*map(claim, "abcd")]
+
+
+@pytest.mark.parametrize(
+    ("command", "waits"),
+    [
+        (claim(max_tasks=1), True),
+        (c.TaskAssign(task_id="t"), True),
+        (c.TasksComplete(tasks=(c.HeldTask(task_id="t", claim_token=1),)), True),
+        (c.TaskComplete(task_id="t", claim_token=1), False),
+        (c.TaskRenew(task_id="t", claim_token=1), False),
+        (c.SessionHeartbeat(session_name="ann", lease_token=1), False),
+        (c.LockRenew(lock_key="k", owner_id="ann", fencing_token=1), False),
+        (c.Tick(elapsed_ms=1, term=1), False),
+    ],
+)
+async def test_only_new_work_and_batches_of_completions_wait(log, command, waits):
+    callers = await log.asked(claim(), claim(), command)
+
+    assert (command not in log.proposed) is waits
+    log.unwritten = 0
+    await asyncio.gather(*callers)
+
+
+async def test_a_claim_whose_caller_left_while_it_waited_is_never_proposed(log):
+    _, left, last = await log.asked(claim("a"), claim("b"), claim("c"))
+
+    left.cancel()
+    log.unwritten = 0
+    await last
+
+    assert log.proposed == [claim("a"), claim("c")]
+
+
+async def test_claims_on_their_way_count_as_if_they_were_granted(log):
+    log.unwritten = 0
+    log.answers.clear()
+
+    callers = await log.asked(*[claim()] * 100)
+
+    assert len(log.proposed) == BEHIND_EVENTS // 100 + 1
+    log.answers.set()
+    await asyncio.gather(*callers)
+
+
+@pytest.mark.parametrize("failure", [None, NotAvailable("nobody leads")])
+async def test_claims_that_get_nothing_keep_nobody_waiting(log, failure):
+    log.grants, log.failure = 0, failure
+
+    callers = await log.asked(*[claim()] * 100)
+
+    assert len(log.proposed) == 100
+    await asyncio.gather(*callers, return_exceptions=True)
+
+
+def test_while_the_rows_stand_still_claims_trickle_and_a_lock_overtakes_them(live_node, settings):
+    tasks, kind = BEHIND_EVENTS + 2 * TRICKLE_RATE, uuid.uuid4().hex
+    client = live_node.client()
+    sessions = client.submit(
+        [
+            c.SessionRegister(session_id=f"{kind}{n}", session_name=f"{kind}{n}", max_concurrent_tasks=100)
+            for n in range(tasks // 100)
+        ]
+    )
+    claims = [
+        c.TaskClaim(session_name=one.value.session_name, lease_token=one.value.lease_token, max_tasks=100)
+        for one in sessions
+    ]
+
+    async def as_web_does() -> tuple[int, list]:
+        web = AsyncNodeClient(live_node.urls, settings.GAIA.cluster_secret)
+        claiming = [asyncio.create_task(web.submit([one])) for one in claims]
+        await asyncio.sleep(0)
+        await web.submit([c.LockAcquire(lock_key=kind, owner_id="ann", ttl_ms=1_000)])
+        overtaken = sum(not one.done() for one in claiming)
+        answers = await asyncio.gather(*claiming)
+        await web.close()
+        return overtaken, answers
+
+    with transaction.atomic(), connection.cursor() as cursor:
+        take_turn(cursor)
+        client.submit(
+            [c.TaskEnqueue(task_id=f"{kind}{n}", spec=c.TaskSpec(task_type=kind)) for n in range(tasks)]
+        )
+        began_s = time.monotonic()
+        overtaken, answers = asyncio.run(as_web_does())
+        took_s = time.monotonic() - began_s
+
+    assert sum(len(outcome.value.grants) for (outcome,) in answers) == tasks
+    assert took_s >= 2  # the bucket was full, and the last post overdraws it
+    assert overtaken
