@@ -25,7 +25,7 @@ ENTRIES_IN_FLIGHT_MAX = 4
 HEARTBEAT_ENTRIES_IN_FLIGHT_MAX = 2
 ENTRY_COMMANDS_MAX = 2_000
 COMMANDS_WAITING_MAX = 50_000
-HEARTBEAT_PERIOD_S = 0.005
+HEARTBEAT_PERIOD_S = 0.003
 """An entry costs a hundred times what a heartbeat in it does: so many entries a second are the most."""
 HEARTBEATS_AT_ONCE = 10
 """Entries that may follow one another faster after as many quiet periods."""
