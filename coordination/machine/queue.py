@@ -2,55 +2,98 @@
 
 A task's place is `order_ms = enqueued_ms - priority * priority_step_ms`: the effective priority of all
 pending tasks rises with age at the same rate, so their order among each other is fixed at enqueue and
-every task is at the head in the end. Tasks that ask the same of a session share a lane; a claim looks at
-the head of each lane that fits, and at the heads of the few lessons the session has a bonus for: first at
-that of all lanes together, which rules most lessons out.
+every task is at the head in the end. Tasks that ask the same of a session share a lane, and those of one type
+among them a second: types are free text, and may be as many as tasks. A claim looks at the head of each lane
+that fits, and in it at the heads of the few lessons the session has a bonus for.
 """
 
 from collections import deque
 from heapq import heapify, heappop, heappush
+from operator import attrgetter
+
+import msgspec
 
 from .commands import TaskSpec
 
-Place = tuple[int, int, str, str]
-"""Where a task stands, smaller first: `order_ms`, `order_seq`, task id, and its lesson, which decides nothing.
 
-A named tuple takes several times as long to make.
-"""
+class _Place(msgspec.Struct, order=True, gc=False):
+    """Where a task stands, smaller first; or where it stood, until that is dropped."""
 
-_LaneKey = tuple[str, tuple[str, ...], str]
-"""What a session must fulfil to be given the tasks of a lane: tier, capabilities, task type."""
+    order_ms: int
+    order_seq: int
+    task_id: str
+    is_current: bool = True
 
 
-class _Lane:
-    """Most places come behind all others and need no heap: they wait in a run, and only the rest are sorted in."""
+_is_current = attrgetter("is_current")
 
-    __slots__ = ("first", "key", "lessons", "run", "size", "sorted_in", "target_session")
 
-    def __init__(self, target_session: str, key: _LaneKey) -> None:
-        self.target_session = target_session
-        self.key = key
-        self.run: deque[Place] = deque()
-        self.sorted_in: list[Place] = []
-        self.lessons: dict[str, list[Place]] = {}
+class Lane:
+    """Places in order, and a heap more for each lesson. What a task has left is dropped when it would be first.
+
+    Most places come behind all others and need no heap: they wait in a run, and only the rest are sorted in.
+    """
+
+    __slots__ = ("first", "lessons", "run", "size", "sorted_in")
+
+    def __init__(self) -> None:
+        self.run: deque[_Place] = deque()
+        self.sorted_in: list[_Place] = []
+        self.lessons: dict[str, list[_Place]] = {}
         self.size = 0
-        self.first: Place | None = None
+        self.first: _Place | None = None
+
+    def enter(self, place: _Place, lesson_id: str) -> None:
+        """Add a place."""
+        self.size += 1
+        if self.first is None or place < self.first:
+            self.first = place
+        if not self.run or place > self.run[-1]:
+            self.run.append(place)
+        else:
+            heappush(self.sorted_in, place)
+        if lesson_id:
+            heappush(self.lessons.setdefault(lesson_id, []), place)
+
+    def leave(self, lesson_id: str, lesson_size: int) -> None:
+        """One of its places is no longer current; its lesson has so many left in all lanes."""
+        self.size -= 1
+        run, sorted_in = self.run, self.sorted_in
+        while run and not run[0].is_current:
+            run.popleft()
+        if len(run) > 2 * self.size + 64:
+            run = self.run = deque(filter(_is_current, run))
+        if sorted_in and _tidied(sorted_in, self.size) and (not run or sorted_in[0] < run[0]):
+            self.first = sorted_in[0]
+        else:
+            self.first = run[0] if run else None
+        if lesson_id and not _tidied(self.lessons[lesson_id], min(self.size, lesson_size)):
+            del self.lessons[lesson_id]
+
+
+def _tidied(heap: list[_Place], most_current: int) -> list[_Place]:
+    """The heap, rid of the places that were left: of those that would be first, and of all once they are the most."""
+    if len(heap) > 2 * most_current + 64:
+        heap[:] = filter(_is_current, heap)
+        heapify(heap)
+    while heap and not heap[0].is_current:
+        heappop(heap)
+    return heap
+
+
+_Demand = tuple[str, tuple[str, ...]]
+"""The tier and the capabilities that a task asks of a session."""
 
 
 class Queue:
-    """Lanes by target session, each with its places in order, and a heap more for each lesson: in it, and in all.
+    """Lanes by target session ("" for any), by demand, and by task type (None for all). None of them is empty."""
 
-    What a task leaves behind when it is discarded is dropped when it would be first, so the first place of a lane and of
-    a heap is always that of a task that can be claimed.
-    """
-
-    __slots__ = ("_entries", "_lanes", "_lesson_sizes", "lessons")
+    __slots__ = ("_entries", "_lanes", "lessons")
 
     def __init__(self) -> None:
-        self._lanes: dict[str, dict[_LaneKey, _Lane]] = {}  # by target session, "" for any
-        self.lessons: dict[str, list[Place]] = {}  # those with a task that can be claimed
-        self._lesson_sizes: dict[str, int] = {}  # how many such tasks each has
-        self._entries: dict[str, tuple[Place, _Lane]] = {}  # by task
+        self._lanes: dict[str, dict[_Demand, dict[str | None, Lane]]] = {}
+        self._entries: dict[str, tuple[_Place, TaskSpec]] = {}  # by task
+        self.lessons: dict[str, int] = {}  # those with tasks that can be claimed, and how many
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -61,139 +104,72 @@ class Queue:
     def add(self, task_id: str, spec: TaskSpec, order_ms: int, order_seq: int) -> None:
         """Let a task be claimed that cannot be yet."""
         assert task_id not in self._entries, f"task {task_id} is in the queue already"
-        lesson_id = spec.lesson_id
-        place = (order_ms, order_seq, task_id, lesson_id)
-        lane = self._lane(spec)
-        self._entries[task_id] = (place, lane)
-        lane.size += 1
-        if lane.first is None or place < lane.first:
-            lane.first = place
-        if not lane.run or place > lane.run[-1]:
-            lane.run.append(place)
-        else:
-            heappush(lane.sorted_in, place)
+        place, lesson_id = _Place(order_ms, order_seq, task_id), spec.lesson_id
+        self._entries[task_id] = place, spec
         if lesson_id:
-            _enter(lane.lessons, place)
-            _enter(self.lessons, place)
-            self._lesson_sizes[lesson_id] = self._lesson_sizes.get(lesson_id, 0) + 1
-
-    def _lane(self, spec: TaskSpec) -> _Lane:
-        lanes = self._lanes.get(spec.target_session)
-        if lanes is None:
-            lanes = self._lanes[spec.target_session] = {}
-        key = spec.tier, spec.required_capabilities, spec.task_type
-        lane = lanes.get(key)
-        if lane is None:
-            lane = lanes[key] = _Lane(spec.target_session, key)
-        return lane
+            self.lessons[lesson_id] = self.lessons.get(lesson_id, 0) + 1
+        demands = self._lanes.setdefault(spec.target_session, {})
+        lanes = demands.setdefault((spec.tier, spec.required_capabilities), {})
+        for task_type in (None, spec.task_type):
+            if task_type not in lanes:
+                lanes[task_type] = Lane()
+            lanes[task_type].enter(place, lesson_id)
 
     def discard(self, task_id: str) -> None:
         """Take a task out, if it is in."""
         entry = self._entries.pop(task_id, None)
         if entry is None:
             return
-        place, lane = entry
-        lesson_id = place[3]
-        if lesson_id:
-            self._lesson_sizes[lesson_id] -= 1
-            self._tidy_lesson(self.lessons, lesson_id, self._lesson_sizes[lesson_id])
-            if lesson_id not in self.lessons:
-                del self._lesson_sizes[lesson_id]
-        lane.size -= 1
-        if lane.size == 0:
-            lane.first = None  # whoever goes through the queue may still look at it
-            lane.lessons.clear()
-            lanes = self._lanes[lane.target_session]
-            del lanes[lane.key]
-            if not lanes:
-                del self._lanes[lane.target_session]
-            return
-        if lesson_id:
-            self._tidy_lesson(lane.lessons, lesson_id, lane.size)
-        if lane.sorted_in:
-            self._tidy(lane.sorted_in, lane.size)
-        if len(lane.run) > 2 * lane.size + 64:
-            lane.run = deque(place for place in lane.run if self._is_current(place))
-        if place is lane.first:
-            lane.first = self._first(lane)
+        place, spec = entry
+        place.is_current = False
+        lesson_id = spec.lesson_id
+        if lesson_size := self.lessons.pop(lesson_id, 1) - 1:
+            self.lessons[lesson_id] = lesson_size
+        demands, demand = self._lanes[spec.target_session], (spec.tier, spec.required_capabilities)
+        lanes = demands[demand]
+        for task_type in (None, spec.task_type):
+            lane = lanes[task_type]
+            lane.leave(lesson_id, lesson_size)
+            if not lane.size:
+                del lanes[task_type]
+        if not lanes:
+            del demands[demand]
+            if not demands:
+                del self._lanes[spec.target_session]
 
     def lanes_for(
         self, session_name: str, tier: str, capabilities: tuple[str, ...], task_types: tuple[str, ...]
-    ) -> list[_Lane]:
+    ) -> list[Lane]:
         """Those whose tasks such a session may be given, of these types if any are named. Good until a task is added."""
-        fitting = []
-        has, wants = frozenset(capabilities), frozenset(task_types)
-        for target_session in ("", session_name):
-            if lanes := self._lanes.get(target_session):
-                for (asked_tier, needed, task_type), lane in lanes.items():
-                    if (
-                        (not asked_tier or asked_tier == tier)
-                        and (not needed or has.issuperset(needed))
-                        and (not wants or task_type in wants)
-                    ):
-                        fitting.append(lane)
-        return fitting
+        has = frozenset(capabilities)
+        return [
+            lanes[task_type]
+            for target_session in ("", session_name)
+            if target_session in self._lanes
+            for (asked_tier, needed), lanes in self._lanes[target_session].items()
+            if (not asked_tier or asked_tier == tier) and has.issuperset(needed)
+            for task_type in task_types or (None,)
+            if task_type in lanes
+        ]
 
-    def best(self, lanes: list[_Lane], bonus_ms: dict[str, int]) -> tuple[str, int] | None:
-        """The id of the first task of these lanes, by its place less the bonus of its lesson, and that bonus.
 
-        Only the first of a lane, or of a lesson with a bonus in it, can be that. No bonus is negative.
-        """
-        best: Place | None = None
-        for lane in lanes:
-            first = lane.first
-            if first is not None and (best is None or first < best):
-                best = first
-        if best is None:
-            return None
-        best_order_ms = best[0]
+def best_of(lanes: list[Lane], bonus_ms: dict[str, int]) -> tuple[str, int] | None:
+    """The id of the first task of these lanes, by its place less the bonus of its lesson, and that bonus.
+
+    Only the first of a lane, or of a lesson with a bonus in it, can be that. No bonus is negative.
+    """
+    best: _Place | None = None
+    for lane in lanes:
+        if lane.first is not None and (best is None or lane.first < best):
+            best = lane.first
+    if best is None:
+        return None
+    best_ms = best.order_ms
+    for lane in lanes:
         for lesson_id, bonus in bonus_ms.items():
-            heap = self.lessons.get(lesson_id)
-            if heap is None or heap[0][0] - bonus > best_order_ms:
-                continue
-            for lane in lanes:
-                heap = lane.lessons.get(lesson_id)
-                if heap is None:
-                    continue
-                first, order_ms = heap[0], heap[0][0] - bonus
-                if order_ms < best_order_ms or (order_ms == best_order_ms and first < best):
-                    best, best_order_ms = first, order_ms
-        return best[2], best[0] - best_order_ms
-
-    def _first(self, lane: _Lane) -> Place:
-        """The first place of a lane that has one."""
-        run, entries = lane.run, self._entries
-        while run and (
-            (entry := entries.get(run[0][2])) is None or entry[0] is not run[0]
-        ):  # as `_is_current`
-            run.popleft()
-        if not run or (lane.sorted_in and lane.sorted_in[0] < run[0]):
-            return lane.sorted_in[0]
-        return run[0]
-
-    def _tidy_lesson(self, lessons: dict[str, list[Place]], lesson_id: str, size: int) -> None:
-        heap = lessons[lesson_id]
-        self._tidy(heap, size)
-        if not heap:
-            del lessons[lesson_id]
-
-    def _tidy(self, heap: list[Place], size: int) -> None:
-        """Drop what discarded tasks left: what would be first, and all of it once it is the most."""
-        while heap and not self._is_current(heap[0]):
-            heappop(heap)
-        if len(heap) > 2 * size + 64:
-            heap[:] = [place for place in heap if self._is_current(place)]
-            heapify(heap)
-
-    def _is_current(self, place: Place) -> bool:
-        """Whether this entry is the task's last one: an equal one may stand in a lane or lesson it has left."""
-        entry = self._entries.get(place[2])
-        return entry is not None and entry[0] is place
-
-
-def _enter(lessons: dict[str, list[Place]], place: Place) -> None:
-    heap = lessons.get(place[3])
-    if heap is None:
-        lessons[place[3]] = [place]
-    else:
-        heappush(heap, place)
+            if lesson_id in lane.lessons:
+                first = lane.lessons[lesson_id][0]
+                order_ms = first.order_ms - bonus
+                if order_ms < best_ms or (order_ms == best_ms and first < best):
+                    best, best_ms = first, order_ms
+    return best.task_id, best.order_ms - best_ms

@@ -11,6 +11,7 @@ import msgspec
 from .commands import TimeWindow
 from .kinds import WORKING, Health
 from .policy import Policy
+from .queue import best_of
 from .state import Affinity, Session, State, Task
 
 DAY_MS = 86_400_000
@@ -197,7 +198,7 @@ def tasks_for(state: State, session: Session, task_types: tuple[str, ...] = ()) 
     it won by. Claim each before the next is asked for.
     """
     lanes = state.queue.lanes_for(session.session_name, session.tier, session.capabilities, task_types)
-    return iter(partial(state.queue.best, lanes, bonuses(state, session)), None)
+    return iter(partial(best_of, lanes, bonuses(state, session)), None)
 
 
 def best_session(state: State, task: Task, sessions: Iterable[Session]) -> tuple[Session, Score] | None:

@@ -10,7 +10,7 @@ from coordination.machine import commands, scoring
 from coordination.machine.commands import AffinitySet, SessionTransition, TaskAssign, TaskClaim, TimeWindow
 from coordination.machine.kinds import RejectionCode, SessionStatus
 from coordination.machine.policy import Policy
-from coordination.machine.queue import Queue
+from coordination.machine.queue import Queue, best_of
 from coordination.machine.state import Affinity
 from tests.machine.wishes import STAMP_MS, Wishes
 
@@ -273,7 +273,7 @@ def test_the_queue_drops_what_was_discarded(step):
         queue.discard(f"t{number}")
     queue.discard("t1")
 
-    lane = next(iter(queue._lanes[""].values()))
+    (lane,) = queue.lanes_for("ann", "", (), ())
     assert len(queue) == 1
     assert len(lane.run) + len(lane.sorted_in) < 100
     assert len(lane.lessons["L"]) < 100
@@ -281,17 +281,17 @@ def test_the_queue_drops_what_was_discarded(step):
     assert not queue._lanes
 
 
-def test_a_lesson_forgets_its_finished_tasks_behind_one_that_nobody_can_take():
+def test_a_lesson_forgets_its_finished_tasks_behind_one_that_nobody_takes():
     """However many tasks of others wait meanwhile."""
     queue = Queue()
-    queue.add("stuck", commands.TaskSpec(task_type="work", lesson_id="L", target_session="gone"), 0, 0)
+    queue.add("stuck", commands.TaskSpec(task_type="unwanted", lesson_id="L"), 0, 0)
     for number in range(1_000):
         queue.add(f"other{number}", commands.TaskSpec(task_type="work"), 1, number)
     for number in range(1_000):
         queue.add(f"t{number}", commands.TaskSpec(task_type="work", lesson_id="L"), 1, number)
         queue.discard(f"t{number}")
 
-    assert len(queue.lessons["L"]) < 100
+    assert sum(len(lane.lessons.get("L", ())) for lane in queue.lanes_for("ann", "", (), ())) < 100
     queue.discard("stuck")
     assert not queue.lessons
 
@@ -338,7 +338,8 @@ def test_a_claim_is_given_what_fits_as_it_was_last_changed():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_queue_gives_what_sorting_would_whatever_its_history(seed):
+@pytest.mark.parametrize("task_types", [(), ("a",), ("a", "b", "a", "none")])
+def test_the_queue_gives_what_sorting_would_whatever_its_history(seed, task_types):
     """A restored member has another history, and must grant the same."""
     chance, queue, expected, bonus_ms = random.Random(seed), Queue(), {}, {"L": 3, "M": 1}
     queue.add("anchor", commands.TaskSpec(task_type="a"), -9, 0)
@@ -349,10 +350,21 @@ def test_the_queue_gives_what_sorting_would_whatever_its_history(seed):
         spec = commands.TaskSpec(task_type=chance.choice("ab"), lesson_id=lesson_id)
         queue.add(task_id, spec, order_ms, number)
         expected[task_id] = (order_ms - bonus_ms.get(lesson_id, 0), order_ms, number)
+        if task_types and spec.task_type not in task_types:
+            del expected[task_id]
 
-    given, lanes = [], queue.lanes_for("ann", "", (), ())
-    while best := queue.best(lanes, bonus_ms):
+    given, lanes = [], queue.lanes_for("ann", "", (), task_types)
+    while best := best_of(lanes, bonus_ms):
         given.append(best[0])
         queue.discard(best[0])
 
     assert given == ["anchor", *sorted(expected, key=expected.get)]
+
+
+@pytest.mark.parametrize("task_types", [(), ("review:7",)])
+def test_a_claim_looks_at_one_lane_though_each_task_has_a_type_of_its_own(task_types):
+    queue = Queue()
+    for number in range(1_000):
+        queue.add(f"t{number}", commands.TaskSpec(task_type=f"review:{number}"), 0, number)
+
+    assert len(queue.lanes_for("ann", "", (), task_types)) == 1
