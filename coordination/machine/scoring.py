@@ -26,6 +26,8 @@ CAPACITY_SHARE = 200
 RELIABILITY_SHARE = 150
 
 MAX_CANDIDATES = 100
+MAX_JUDGED = 10_000
+"""Sessions that the assignments of one plan score together: some 20 ms in which no member of the cluster is heard."""
 
 
 class Score(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,15 +95,16 @@ def why_unavailable(session: Session, stamp_ms: int) -> str:
 def why_not(session: Session, task: Task, stamp_ms: int) -> tuple[str, ...]:
     """Every hard reason against giving this task to this session."""
     spec = task.spec
-    missing = sorted(set(spec.required_capabilities) - set(session.capabilities))
     reasons = [why_unavailable(session, stamp_ms)]
     if spec.target_session and spec.target_session != session.session_name:
         reasons.append(f"task is for session {spec.target_session}")
     if spec.tier and spec.tier != session.tier:
         reasons.append(f"task asks for tier {spec.tier}")
-    if missing:
-        reasons.append(f"lacks {', '.join(missing)}")
-    return tuple(reason for reason in reasons if reason)
+    if spec.required_capabilities and (
+        missing := set(spec.required_capabilities) - set(session.capabilities)
+    ):
+        reasons.append(f"lacks {', '.join(sorted(missing))}")
+    return tuple(filter(None, reasons))
 
 
 def obstacles(task: Task) -> tuple[str, ...]:
@@ -223,11 +226,13 @@ def push_sessions(state: State) -> list[Session]:
 def plan_assignments(state: State, limit: int) -> list[str]:
     """The ids of up to `limit` tasks worth a `TaskAssign` now: what each push session would take next."""
     planned: dict[str, None] = {}
-    for session in push_sessions(state):
+    sessions = push_sessions(state)
+    judged = len(sessions) + len(state.sessions) // 10  # to pass over one takes a tenth as long
+    for session in sessions:
         choice = next(tasks_for(state, session), None)
         if choice is not None:
             planned[choice[0]] = None
-        if len(planned) >= limit:
+        if len(planned) >= limit or len(planned) * judged >= MAX_JUDGED:
             break
     return list(planned)
 

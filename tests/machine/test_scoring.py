@@ -368,3 +368,14 @@ def test_a_claim_looks_at_one_lane_though_each_task_has_a_type_of_its_own(task_t
         queue.add(f"t{number}", commands.TaskSpec(task_type=f"review:{number}"), 0, number)
 
     assert len(queue.lanes_for("ann", "", (), task_types)) == 1
+
+
+@pytest.mark.parametrize(("sessions", "planned"), [(50, 50), (1_000, 10)])
+def test_the_more_sessions_each_assignment_must_score_the_fewer_are_planned_at_once(sessions, planned):
+    wishes = Wishes()
+    for number in range(sessions):
+        wishes.register(f"s{number}", accepts_push=True)
+    for number in range(50):
+        wishes.enqueue(f"t{number}", target_session=f"s{number}")
+
+    assert len(scoring.plan_assignments(wishes.machine.state, 100)) == planned
