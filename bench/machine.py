@@ -9,6 +9,7 @@ import json
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +19,13 @@ from coordination.machine import codec
 from coordination.machine.commands import (
     AnyCommand,
     Batch,
+    LessonDelete,
     LockAcquire,
     LockRelease,
     SessionHeartbeat,
     SessionRegister,
+    TaskAssign,
+    TaskCancel,
     TaskClaim,
     TaskComplete,
     TaskEnqueue,
@@ -29,6 +33,7 @@ from coordination.machine.commands import (
     Tick,
 )
 from coordination.machine.machine import Applied, Machine
+from coordination.machine.scoring import plan_assignments
 
 BATCH = 100
 STAMP_MS = 1_700_000_000_000
@@ -69,15 +74,53 @@ def seconds(work: Callable[[], object]) -> float:
     return time.process_time() - start
 
 
+def answer(machine: Machine, *commands: AnyCommand) -> Any:
+    """That to the last of these, which are one entry."""
+    payload = codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=list(commands)))
+    return machine.apply(payload).outcomes[-1].value  # type: ignore[union-attr]
+
+
+def longest_entries(sessions: int, tasks: int) -> None:
+    """Single entries that touch much of a large state. Every member stands still for them, as for a long tick."""
+
+    def filled(spec_of: Callable[[int], TaskSpec], *, is_chain: bool = False) -> Machine:
+        machine = Machine()
+        for n in range(sessions):
+            wish = {"max_concurrent_tasks": BATCH, "accepts_push": True}
+            answer(machine, SessionRegister(session_id=f"s{n}", session_name=f"s{n}", **wish))
+        for n in range(tasks):
+            after = (str(n - 1),) if is_chain and n else ()
+            answer(machine, TaskEnqueue(task_id=str(n), spec=spec_of(n), depends_on=after))
+        return machine
+
+    def measure(name: str, machine: Machine, *commands: AnyCommand) -> None:
+        took_s = seconds(lambda: answer(machine, *commands))
+        report(f"machine.{name}", 1000 * took_s, "ms", sessions=sessions, tasks=tasks)
+
+    claims = [TaskClaim(session_name=f"s{n}", lease_token=n + 1, max_tasks=BATCH) for n in range(sessions)]
+    measure("claim_among_types", filled(lambda n: TaskSpec(task_type=str(n))), claims[0])
+    machine = filled(lambda n: TaskSpec(task_type="work", required_capabilities=(str(n),)))
+    measure("claim_among_capabilities", machine, claims[0])
+    machine = filled(lambda n: TaskSpec(task_type="work", target_session=f"s{n % sessions}"))
+    measure(
+        "assignments", machine, *(TaskAssign(task_id=one) for one in plan_assignments(machine.state, BATCH))
+    )
+    measure(
+        "chain_fails", filled(lambda _: TaskSpec(task_type="work"), is_chain=True), TaskCancel(task_id="0")
+    )
+    machine = filled(lambda _: TaskSpec(task_type="work", lesson_id="L"))
+    measure("lesson_is_deleted", machine, LessonDelete(lesson_id="L"))
+    answer(machine, *claims)
+    ticks = [seconds(lambda: answer(machine, Tick(elapsed_ms=1_000, term=0))) for _ in range(40)]
+    report("machine.all_leases_end", 1000 * max(ticks), "ms", sessions=sessions, tasks=tasks)
+
+
 def longest_ticks(tasks: int) -> None:
     """The longest tick after so many tasks were worked off, and while a full queue at a lock gives up: so long the member
     says nothing, and after an election time-out another is elected.
     """
     machine = Machine()
-
-    def ask(*commands: AnyCommand) -> Any:
-        payload = codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=list(commands)))
-        return machine.apply(payload).outcomes[-1].value  # type: ignore[union-attr]
+    ask = partial(answer, machine)
 
     def longest_ms() -> float:
         return 1000 * max(seconds(lambda: ask(Tick(elapsed_ms=1_000, term=0))) for _ in range(700))
@@ -183,6 +226,7 @@ def main() -> None:
     )
     timed("tick", machine, [Tick(elapsed_ms=100, term=1)] * int(1_000 * scale))
     longest_ticks(tasks)
+    longest_entries(sessions, tasks)
 
 
 if __name__ == "__main__":
