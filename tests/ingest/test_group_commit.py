@@ -143,6 +143,20 @@ async def test_nothing_is_acknowledged_before_it_is_committed(ingest: Ingest) ->
     assert await count() == 2
 
 
+async def test_what_waits_for_its_commit_keeps_no_decoded_metrics(
+    ingest: Ingest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = Metric("ada", "maths", "keypress", 1.0)
+    decoded = Decoded([one], [one.sitting], [time.time_ns() // 1000])
+    monkeypatch.setattr("usability.ingest.endpoint.judged", lambda *_, **__: decoded)
+
+    with locked_table():
+        waiting = asyncio.create_task(sent(ingest, metric()))
+        await until(lambda: not decoded.metrics)
+
+    assert ((await waiting).body["accepted"], await count()) == (1, 1)
+
+
 async def test_a_batch_the_database_refuses_fails_alone(commits: buffer.GroupCommit) -> None:
     good = [batch(1, 2), batch(3)]
     bad = batch(4, float("nan"))

@@ -168,6 +168,10 @@ class Decoded:
     rejected: list[Rejection] = field(default_factory=list)
     batch_id: str | None = None
 
+    def clear(self) -> None:
+        """Let go of the metrics."""
+        self.metrics, self.sittings, self.at_us = [], [], []
+
 
 class Malformed(ValueError):
     """The body as a whole cannot be read; `loc` and the message say where and why."""

@@ -12,6 +12,7 @@ import hashlib
 import math
 import time
 import uuid
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -32,7 +33,7 @@ from gaia_site.throttling import ITEMS_A_REQUEST, Portion
 from usability.ingest import health, roster
 from usability.ingest.buffer import Batch, GroupCommit, Mismatch, Overloaded, Refused, Unavailable
 from usability.ingest.copy import Encoded, Encoder, ids_from
-from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rules, TooManyItems, decode
+from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rejection, Rules, TooManyItems, decode
 from usability.ingest.stream import Streamer
 from usability.ingest.turns import Beat, Turns
 from usability.models import HelpRequest, IngestBatch
@@ -113,49 +114,43 @@ class Ingest:
         request.only("validate_only", "key")
         is_trial = asks_for_trial(request.query.get("validate_only"))
         decoded = await self._decoded(request, received_at)
+        verdict = Verdict.of(decoded, request.principal, received_at)
         if is_trial:
-            return _answer(200, decoded, is_duplicate=False)
+            return _answer(200, verdict, is_duplicate=False)
         call = _call_of(request)
-        if call is not None and (decoded.batch_id is not None or not decoded.metrics):
-            return await self._take_twice_named(request, decoded, call, received_at)
-        if not decoded.metrics:
-            self._count(decoded, request.principal, received_at)
-            return _answer(202, decoded, is_duplicate=False)
-        is_known, help_ids = await self._keep(request, decoded, call, received_at)
+        if call is not None and (decoded.batch_id is not None or not verdict.accepted):
+            return await self._take_twice_named(request, decoded, verdict, call)
+        is_known, help_ids = await self._keep(request, decoded, verdict, call)
         # To a repeated Idempotency-Key the answer is the first one.
         is_replay = is_known and call is not None
         return _answer(
-            202, decoded, is_duplicate=is_known and not is_replay, help_ids=help_ids, is_replay=is_replay
+            202, verdict, is_duplicate=is_known and not is_replay, help_ids=help_ids, is_replay=is_replay
         )
 
     async def _take_twice_named(
-        self, request: HotRequest, decoded: Decoded, call: Call, received_at: dt.datetime
+        self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: Call
     ) -> HotResponse:
         """An Idempotency-Key whose rows cannot carry it: they have a batch id of their own, or there are none.
 
         The key is noted after the rows are durable. A process that dies in between leaves rows that the batch
         id keeps from being stored again, and a key that is still free: nothing is lost and nothing doubled.
         """
-        first = await self._first_answer(decoded, call)
+        first = await self._first_answer(verdict, call)
         if first is not None:
             return first
-        is_duplicate, help_ids = False, []
-        if decoded.metrics:
-            is_duplicate, help_ids = await self._keep(request, decoded, None, received_at)
-        else:
-            self._count(decoded, request.principal, received_at)
-        ours = _answer(202, decoded, is_duplicate=is_duplicate, help_ids=help_ids)
+        is_duplicate, help_ids = await self._keep(request, decoded, verdict, None)
+        ours = _answer(202, verdict, is_duplicate=is_duplicate, help_ids=help_ids)
         if await self._note(call, is_duplicate=is_duplicate):
             return ours
-        return await self._first_answer(decoded, call) or ours
+        return await self._first_answer(verdict, call) or ours
 
-    async def _first_answer(self, decoded: Decoded, call: Call) -> HotResponse | None:
+    async def _first_answer(self, verdict: Verdict, call: Call) -> HotResponse | None:
         """What this key was answered before; None where it is new."""
         is_duplicate = await in_database_ahead(_noted, call)
         if is_duplicate is None:
             return None
-        help_ids = await in_database_ahead(calls_for_help, who_asks(decoded))
-        return _answer(202, decoded, is_duplicate=is_duplicate, help_ids=help_ids, is_replay=True)
+        help_ids = await in_database_ahead(calls_for_help, verdict.asking)
+        return _answer(202, verdict, is_duplicate=is_duplicate, help_ids=help_ids, is_replay=True)
 
     async def _note(self, call: Call, *, is_duplicate: bool) -> bool:
         """Keep the answer to this key; False where a request at the same moment has kept its own."""
@@ -171,16 +166,21 @@ class Ingest:
             return False
 
     async def _keep(
-        self, request: HotRequest, decoded: Decoded, call: Call | None, received_at: dt.datetime
+        self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: Call | None
     ) -> tuple[bool, list[str]]:
-        """Store the metrics; whether they had been stored before, and the ids of the requests for help."""
-        await self._learn(decoded)
-        batch = self._batch(request, decoded, call, received_at)
-        is_known = await self._store(batch)
-        if is_known:
-            asking = who_asks(decoded)
-            return True, await in_database_ahead(calls_for_help, asking) if asking else []
-        self._count(decoded, request.principal, received_at)
+        """Store the metrics; whether they had been stored before, and the ids of the requests for help.
+
+        Empties `decoded` before it waits: the next request finds that memory free, and still in the processor's cache.
+        """
+        if not verdict.accepted:
+            self._count(verdict)
+            return False, []
+        await self._learn(decoded, dict(verdict.asking))
+        batch = self._batch(request, decoded, call, verdict.received_at)
+        decoded.clear()
+        if await self._store(batch):
+            return True, await in_database_ahead(calls_for_help, verdict.asking) if verdict.asking else []
+        self._count(verdict)
         return False, [str(asked.uuid) for asked in batch.encoded.help_calls]
 
     # ------------------------------------------------------------ steps
@@ -197,14 +197,14 @@ class Ingest:
         )
         return judged(request.content_type, request.body, received_at=received_at, rules=rules)
 
-    async def _learn(self, decoded: Decoded) -> None:
+    async def _learn(self, decoded: Decoded, asking: dict[str, str]) -> None:
         """Ask the roster about learners that are not remembered, and about those who ask for help."""
         apps = {student_id: app_name for student_id, app_name, _ in decoded.sittings}
         if len(self._sent) < RENEWED_MOST:
             self._sent.update(apps)
         age_s = time.monotonic() - self._roster_read_s
         await self._readings.fresher("roster", age_s, ROSTER_MOST_S, self._read_roster)
-        if asking := dict(who_asks(decoded)):
+        if asking:
             # In a class that the learner has just left, nobody would be told.
             found = await _look_up(asking)
             self._roster.learn(found)
@@ -268,8 +268,8 @@ class Ingest:
                 "internal-error", "The database refused this batch; nothing of it was stored."
             ) from error
 
-    def _count(self, decoded: Decoded, principal: Principal, received_at: dt.datetime) -> None:
-        for key, amount in health.counts_of(decoded, principal.app_name, received_at).items():
+    def _count(self, verdict: Verdict) -> None:
+        for key, amount in verdict.counts.items():
             self._buffer.count(key, amount)
 
 
@@ -306,6 +306,23 @@ def _read(content_type: str, body: bytes, received_at: dt.datetime, rules: Rules
         raise invalid(error.loc, error.msg) from error
     except TooManyItems as error:
         raise Problem("payload-too-large", f"A batch has at most {BATCH_LIMIT:,} metrics.") from error
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """What is still needed of a request once its metrics are bytes: for its answer, and for the health of its app."""
+
+    received_at: dt.datetime
+    accepted: int
+    rejected: list[Rejection]
+    asking: list[tuple[str, str]]
+    counts: Mapping[health.CountKey, int]
+
+    @classmethod
+    def of(cls, decoded: Decoded, principal: Principal, received_at: dt.datetime) -> Verdict:
+        """That of a judged batch."""
+        counts = health.counts_of(decoded, principal.app_name, received_at)
+        return cls(received_at, len(decoded.metrics), decoded.rejected, who_asks(decoded), counts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -379,15 +396,15 @@ def calls_for_help(asking: list[tuple[str, str]]) -> list[str]:
 
 def _answer(
     status: int,
-    decoded: Decoded,
+    verdict: Verdict,
     *,
     is_duplicate: bool,
     help_ids: list[str] | None = None,
     is_replay: bool = False,
 ) -> HotResponse:
     body: dict[str, Any] = {
-        "accepted": len(decoded.metrics),
-        "rejected": [rejection.as_json() for rejection in decoded.rejected],
+        "accepted": verdict.accepted,
+        "rejected": [rejection.as_json() for rejection in verdict.rejected],
         "duplicate": is_duplicate,
     }
     if help_ids:
