@@ -306,6 +306,14 @@ async def test_a_learner_keeps_the_class_when_the_roster_is_forgotten_under_way(
     assert {row.classroom_id for row in await rows() if row.student_id == "ada"} == {room.pk}
 
 
+async def test_the_roster_is_read_anew_of_those_who_still_send(ingest: Ingest) -> None:
+    for names in (["ada", "ben"], ["ada"], ["ada"]):
+        await sent(ingest, [metric(student_id=name) for name in names])
+        await ingest._read_roster()
+
+    assert ingest._roster.unknown({"ada": "maths", "ben": "maths"}) == {"ben": "maths"}
+
+
 async def test_who_has_just_been_moved_asks_for_help_in_the_new_class(ingest: Ingest) -> None:
     """In the old one nothing is raised about who has gone."""
     school = await School.objects.acreate(name="A school")

@@ -13,6 +13,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import filterfalse
 
 import msgspec
 from uuid_utils import uuid4
@@ -130,12 +131,13 @@ class Encoder:
         """Ask for every classroom anew."""
         self._placed = {}
 
+    def unplaced(self, sittings: Iterable[Sitting]) -> dict[str, str]:
+        """The learners whose classroom the next `encode` of these would ask for, each with an app."""
+        new = filterfalse(self._placed.__contains__, sittings)
+        return {student_id: app_name for student_id, app_name, _ in new}
+
     def encode(self, decoded: Decoded, ids: range, received_us: int) -> Encoded:
         """All of one request, in its order."""
-        if len(self._texts) > _MEMORY_LIMIT:
-            self._texts = {}
-        if len(self._placed) > _MEMORY_LIMIT:
-            self._placed = {}
         texts, placed, pack, length, join = self._texts, self._placed, _FIXED.pack, _LENGTH.pack, b"".join
         begin = _BEGIN.pack(8, received_us - _PG_EPOCH_US, 16, ids.start >> 64)
         low = ids.start & 0xFFFF_FFFF_FFFF_FFFF
@@ -162,6 +164,9 @@ class Encoder:
             if metric_type == "help_request":
                 help_calls.append(HelpCall(metric_id, student_id, app_name, classroom, at))
         parts = {partition: packed(some) for partition, some in entries.items()}
+        # Afterwards, for the caller has prepared for those alone that were `unplaced`.
+        if max(len(texts), len(placed)) > _MEMORY_LIMIT:
+            self._texts, self._placed = {}, {}
         return Encoded(rows, ids, parts, help_calls)
 
     def _text(self, text: str) -> bytes:

@@ -199,9 +199,6 @@ class Ingest:
 
     async def _learn(self, decoded: Decoded, asking: dict[str, str]) -> None:
         """Ask the roster about learners that are not remembered, and about those who ask for help."""
-        apps = {student_id: app_name for student_id, app_name, _ in decoded.sittings}
-        if len(self._sent) < RENEWED_MOST:
-            self._sent.update(apps)
         age_s = time.monotonic() - self._roster_read_s
         await self._readings.fresher("roster", age_s, ROSTER_MOST_S, self._read_roster)
         if asking:
@@ -210,11 +207,14 @@ class Ingest:
             self._roster.learn(found)
             self._encoder.forget()
         # Again after each answer: meanwhile another reading may have begun the memory anew.
-        while unknown := self._roster.unknown(apps):
+        while unknown := self._roster.unknown(self._encoder.unplaced(decoded.sittings)):
             found = await _look_up(unknown)
             self._roster.learn(found)
 
     def _classroom_of(self, student_id: str, app_name: str) -> uuid.UUID | None:
+        """The encoder asks once for each sitting after each reading of the roster, which tells who still sends."""
+        if len(self._sent) < RENEWED_MOST:
+            self._sent.add(student_id)
         return self._roster.classroom_of(student_id, app_name)
 
     async def _read_own_types(self) -> None:
