@@ -45,10 +45,10 @@ WAITING_BYTES_LIMIT = 96 * 1024 * 1024
 # What one metric takes while it waits, beside its encoded bytes: the body it came in, its objects (measured).
 ROW_OVERHEAD_BYTES = 1_100
 ROWS_A_COMMIT = 10_000
-# While one connection commits, the other waits so long for so many rows: a commit costs the same for few as
-# for many. An idle buffer commits at once.
+# While one connection commits, and no longer, the other waits so long for so many rows: a commit costs the same for
+# few as for many, and a learner's rows share their way through the index. An idle buffer commits at once.
 GATHER_ROWS = 5_000
-GATHER_S = 0.008
+GATHER_S = 0.03
 CONNECT_TIMEOUT_S = 3
 COMMIT_TIMEOUT_S = 8.0
 WAIT_TIMEOUT_S = 12.0
