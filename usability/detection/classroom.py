@@ -33,9 +33,9 @@ from usability.detection.episodes import Episode, EpisodeChange
 from usability.detection.kinds import (
     ALERT_RANK,
     ALERT_SEVERITY,
+    ANSWER,
     STRUGGLE_FAMILIES,
     AlertSeverity,
-    MetricType,
     SignalFamily,
 )
 from usability.detection.observations import Observation
@@ -298,13 +298,9 @@ class _Stored(msgspec.Struct):
     cards_closed: list[tuple[Topic, int]]
 
 
-def _receipt_order(observation: Observation) -> tuple[int, int, str]:
-    """The order in which `step` takes observations."""
-    return observation.received_ms, observation.at_ms, observation.id
-
-
-def _turn(observation: Observation) -> tuple[int, str]:
-    return observation.at_ms, observation.id
+# The order in which `step` takes observations, and that in which a pupil's are folded.
+_receipt_order = attrgetter("received_ms", "at_ms", "id")
+_turn = attrgetter("at_ms", "id")
 
 
 def _is_waiting(pending: list[Observation], turn: tuple[int, str]) -> bool:
@@ -359,15 +355,17 @@ class _Room:
 
     def pass_time(self, clock_ms: int) -> None:
         """Do everything due up to `clock_ms`, in order."""
-        agenda = self.agenda
+        agenda, state = self.agenda, self.state
         while agenda and agenda[0][0] <= clock_ms:
             due, key = heappop(agenda)
-            desk = self.state.desks.get(key)
+            desk = state.desks.get(key)
             if desk is None or due != desk.due_ms:
                 continue
-            self.state.clock_ms = max(self.state.clock_ms, due)
+            if due > state.clock_ms:
+                state.clock_ms = due
             self._catch_up(key, due)
-        self.state.clock_ms = max(self.state.clock_ms, clock_ms)
+        if clock_ms > state.clock_ms:
+            state.clock_ms = clock_ms
 
     def receive(self, observation: Observation) -> None:
         """Put an observation in its place among those waiting."""
@@ -380,8 +378,9 @@ class _Room:
         if key not in self.state.desks and not self._make_room(observation.student_id):
             return
         desk = self._desk(key)
-        desk.seen_ms = max(desk.seen_ms, observation.received_ms)
-        if plan.audience(observation.metric_type).at_once:
+        if observation.received_ms > desk.seen_ms:
+            desk.seen_ms = observation.received_ms
+        if observation.metric_type in plan.at_once:
             self._receive_at_once(desk, observation, plan)
         if self._put(desk, observation) and len(desk.pending) > PENDING_LIMIT:
             self._fold_next(desk, plan)
@@ -402,7 +401,7 @@ class _Room:
 
     def _put(self, desk: Desk, observation: Observation) -> bool:
         """Let it wait for its turn; False where it is behind what was folded, or waits already."""
-        turn, pending = _turn(observation), desk.pending
+        turn, pending = (observation.at_ms, observation.id), desk.pending
         if engine.is_new(desk.student, observation):
             if not pending or _turn(pending[-1]) < turn:
                 pending.append(observation)
@@ -448,7 +447,9 @@ class _Room:
         self.copied.discard(key)  # the pupil may come back within this very step
 
     def _fold_next(self, desk: Desk, plan: Plan) -> None:
-        observation, student = self._beside_others(desk, desk.pending.pop(0)), desk.student
+        observation, student = desk.pending.pop(0), desk.student
+        if observation.metric_type == ANSWER:
+            observation = self._beside_others(desk, observation)
         norms = self.state.norms.get(student.app_name, NO_NORMS)
         if student.due_ms <= observation.at_ms or student.plan is not plan:
             happenings = self._run_timers(student, observation.at_ms, plan)
@@ -473,7 +474,7 @@ class _Room:
     def _beside_others(self, desk: Desk, observation: Observation) -> Observation:
         """An answer with what its item usually takes; a pupil's first right one counts for those that follow."""
         took_ms = observation.duration_ms
-        if observation.metric_type != MetricType.ANSWER or took_ms is None or not observation.item:
+        if took_ms is None or not observation.item:
             return observation
         times, name = self.state.item_times, f"{observation.app_name} {observation.item}"
         known = times.get(name, ())
@@ -698,7 +699,8 @@ _DECISIONS: dict[str, type[EpisodeOpened] | type[EpisodeUpdated] | type[EpisodeE
 
 def _due(desk: Desk) -> int:
     """The clock time at which a desk has something to do next."""
-    due = min(_timers_at(desk), desk.seen_ms + engine.FORGET_MS)
+    timers_ms, forget_ms = _timers_at(desk), desk.seen_ms + engine.FORGET_MS
+    due = timers_ms if timers_ms < forget_ms else forget_ms
     if desk.pending and (settles_ms := _settles_at(desk.pending[0])) < due:
         return settles_ms
     return due
@@ -715,7 +717,8 @@ def _timers_at(desk: Desk) -> int:
 
 def _settles_at(observation: Observation) -> int:
     """The clock time from which an observation may be folded."""
-    return max(observation.at_ms + REORDER_MS, observation.received_ms + GATHER_MS)
+    ordered_ms, gathered_ms = observation.at_ms + REORDER_MS, observation.received_ms + GATHER_MS
+    return ordered_ms if ordered_ms > gathered_ms else gathered_ms
 
 
 def _forget_at(desk: Desk) -> int:

@@ -7,14 +7,14 @@ depend on how often a worker looks.
 from collections.abc import Callable, Container
 from copy import copy
 from functools import lru_cache
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import msgspec
 
 from usability.detection import episodes, lull
 from usability.detection.detector import ACTIVITY, COUNTS, OUTCOMES, Detector, Params
 from usability.detection.episodes import ClosedBy, EpisodeChange, FamilyState, Subject
-from usability.detection.kinds import MetricType, SignalFamily
+from usability.detection.kinds import ANSWER, COMPLETION, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.policy import EpisodePolicy, Profile
 from usability.detection.practice import NO_PRACTICE, Norms, Practice
@@ -77,7 +77,7 @@ class StudentState(msgspec.Struct, array_like=True):
         return msgspec.structs.replace(self, dues=[], plan=None)
 
 
-class Listener(NamedTuple):
+class Listener(msgspec.Struct, frozen=True):
     """An enabled detector with its parameters; `slot` is the place of its state."""
 
     slot: int
@@ -86,7 +86,7 @@ class Listener(NamedTuple):
     has_timer: bool
 
 
-class Audience(NamedTuple):
+class Audience(msgspec.Struct, frozen=True):
     """Who hears a metric type: in turn, on receipt, and with the practice of a skill."""
 
     in_turn: tuple[Listener, ...] = ()
@@ -98,7 +98,7 @@ class Audience(NamedTuple):
 NOBODY = Audience()
 
 
-class Plan(NamedTuple):
+class Plan(msgspec.Struct, frozen=True):
     """A profile made ready: who listens to what, who has timers."""
 
     profile: Profile
@@ -106,6 +106,7 @@ class Plan(NamedTuple):
     enabled: tuple[Listener, ...]
     timers: tuple[Listener, ...]
     left_ms: int
+    at_once: frozenset[str]  # the metric types that somebody takes on receipt
 
     def audience(self, metric_type: str) -> Audience:
         """Who hears this type; nobody where no detector knows it."""
@@ -121,12 +122,14 @@ def plan(profile: Profile) -> Plan:
         if params.enabled
     )
     types = {name for listener in enabled for name in listener.detector.listens} | ACTIVITY
+    audiences = {str(name): _audience(name, enabled) for name in types}
     return Plan(
         profile=profile,
-        audiences={name: _audience(name, enabled) for name in types},
+        audiences=audiences,
         enabled=enabled,
         timers=tuple(listener for listener in enabled if listener.has_timer),
         left_ms=profile.episodes.left_s * 1000,
+        at_once=frozenset(name for name, audience in audiences.items() if audience.at_once),
     )
 
 
@@ -172,22 +175,21 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
     if observation.session_id and observation.session_id not in student.session_ids:
         happenings += _begin_session(student, observation, ready)
     turn = at_ms, observation.id
-    student.watermark_ms, student.watermark_id = max((student.watermark_ms, student.watermark_id), turn)
+    if turn > (student.watermark_ms, student.watermark_id):
+        student.watermark_ms, student.watermark_id = turn
     if kind in OUTCOMES:
         student.outcome_watermarks = student.outcome_watermarks | {kind: turn}
-    is_activity = audience.is_activity and (observation.value > 0 or kind == MetricType.ANSWER)
+    is_activity = audience.is_activity and (observation.value > 0 or kind == ANSWER)
     is_trailing = student.has_own_reason and kind in COUNTS and at_ms < student.last_activity_ms + TRAILING_MS
     if is_activity and at_ms >= student.last_activity_ms and not is_trailing:
         student.last_activity_ms = at_ms
-        student.has_own_reason = (
-            not observation.correct if kind == MetricType.ANSWER else kind == MetricType.COMPLETION
-        )
+        student.has_own_reason = not observation.correct if kind == ANSWER else kind == COMPLETION
     student.strip = extended(student.strip, observation)
     listeners = audience.in_turn
     if is_trailing or at_ms < student.elsewhere_ms:  # it would begin a silence that is known to be none
         listeners = tuple(each for each in listeners if each.slot not in ABSENCE_SLOTS)
     signals = _told(student, listeners, observation)
-    if kind == MetricType.ANSWER and observation.skill:
+    if kind == ANSWER and observation.skill:
         signals += _told_practice(student, audience.of_practice, observation, norms)
     if signals:
         happenings += _heard(student, signals, ready)
@@ -214,9 +216,9 @@ def is_waited_for(student: StudentState) -> bool:
 def as_classmate(student: StudentState, ready: Plan) -> lull.Classmate:
     """What a lull is judged by: work is unfinished where silence leads to a signal, or has led to leaving."""
     is_unfinished = student.has_left or any(
-        detector.due_ms(student.states[slot], params) is not None
-        for slot, detector, params, _ in ready.timers
-        if slot in ABSENCE_SLOTS
+        each.detector.due_ms(student.states[each.slot], each.params) is not None
+        for each in ready.timers
+        if each.slot in ABSENCE_SLOTS
     )
     return lull.Classmate(student.last_activity_ms, is_unfinished, student.has_own_reason)
 
@@ -266,7 +268,7 @@ def _plan_timers(student: StudentState, ready: Plan) -> None:
 
 def _next_due(student: StudentState, ready: Plan) -> int:
     due, left_ms = min(student.dues), _left_at(student, ready)
-    return due if due < left_ms else left_ms  # noqa: FURB136  called for every observation
+    return due if due < left_ms else left_ms
 
 
 def _plan_timer(student: StudentState, listener: Listener) -> None:
@@ -317,12 +319,13 @@ def _told(student: StudentState, listeners: tuple[Listener, ...], observation: O
     """Hand an observation to detectors; the signals they give."""
     signals: list[Signal] = []
     states, dues = student.states, student.dues
-    for slot, detector, params, has_timer in listeners:
+    for listener in listeners:
+        slot, detector, params = listener.slot, listener.detector, listener.params
         before = states[slot]
         after, found = detector.advance(before, observation, params)
         if after is not before:
             states[slot] = after
-            if has_timer:
+            if listener.has_timer:
                 due = detector.due_ms(after, params)
                 dues[slot] = NEVER if due is None else due
         if found:

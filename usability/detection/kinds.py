@@ -30,6 +30,14 @@ class MetricType(StrEnum):
     RATING = "rating"  # 1 to 5
 
 
+# For code that runs for every observation: Python 3.11 takes several times as long to find a member of an
+# enumeration and compare with it as with a plain text.
+ANSWER = MetricType.ANSWER.value
+BACKSPACE = MetricType.BACKSPACE.value
+BLUR = MetricType.BLUR.value
+COMPLETION = MetricType.COMPLETION.value
+
+
 class SignalFamily(StrEnum):
     """What kind of behaviour a signal is about; at most one episode is open per family."""
 

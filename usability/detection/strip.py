@@ -5,7 +5,7 @@ from typing import Literal
 
 import msgspec
 
-from usability.detection.kinds import MetricType
+from usability.detection.kinds import ANSWER, BACKSPACE, MetricType
 from usability.detection.observations import Observation
 
 STRIP_MS = 600_000
@@ -41,7 +41,7 @@ def extended(strip: tuple[StripPoint, ...], observation: Observation) -> tuple[S
     kind = observation.metric_type
     if kind in _TYPING:
         return _typed(strip, observation)
-    if kind == MetricType.ANSWER:
+    if kind == ANSWER:
         point = StripPoint(observation.at_ms, "right" if observation.correct else "wrong")
     elif kind in _KINDS:
         point = StripPoint(observation.at_ms, _KINDS[kind], observation.value)
@@ -57,11 +57,11 @@ def shown(strip: tuple[StripPoint, ...], now_ms: int) -> tuple[StripPoint, ...]:
 
 
 def _typed(strip: tuple[StripPoint, ...], observation: Observation) -> tuple[StripPoint, ...]:
-    corrections = observation.value if observation.metric_type == MetricType.BACKSPACE else 0
+    corrections = observation.value if observation.metric_type == BACKSPACE else 0
     last = strip[-1] if strip else None
     if last is None or last.kind != "typing" or observation.at_ms >= last.at_ms + TYPING_BIN_MS:
         return (*strip, StripPoint(observation.at_ms, "typing", observation.value, corrections))[
             -STRIP_POINTS:
         ]
     merged = StripPoint(last.at_ms, "typing", last.value + observation.value, last.corrections + corrections)
-    return (*strip[:-1], merged)
+    return strip[:-1] + (merged,)  # noqa: RUF005  unpacking would copy it twice more, for every stroke

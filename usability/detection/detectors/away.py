@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 
 from usability.detection.detector import ACTIVITY, NOTHING, Detector, Params, is_activity
-from usability.detection.kinds import MetricType, SignalFamily
+from usability.detection.kinds import BLUR, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import duration, say
@@ -38,14 +38,14 @@ class Away(Detector[AwayState, AwayParams]):
     name = "away"
     version = 1
     family = SignalFamily.AWAY
-    listens = ACTIVITY | {MetricType.BLUR}
+    listens = ACTIVITY | {BLUR}
     State = AwayState
     Params = AwayParams
 
     def advance(
         self, state: AwayState, observation: Observation, params: AwayParams
     ) -> tuple[AwayState, tuple[Signal, ...]]:
-        if observation.metric_type == MetricType.BLUR:
+        if observation.metric_type == BLUR:
             return (state if state.since_ms else AwayState(observation.at_ms, observation.id)), NOTHING
         if not 0 < state.since_ms <= observation.at_ms or not is_activity(observation):
             return state, NOTHING

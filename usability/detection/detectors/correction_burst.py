@@ -17,7 +17,7 @@ from typing import Annotated
 import msgspec
 
 from usability.detection.detector import NOTHING, Detector, Params
-from usability.detection.kinds import MetricType, SignalFamily
+from usability.detection.kinds import BACKSPACE, MetricType, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength, newest
 from usability.detection.words import percent, say
@@ -76,7 +76,7 @@ class CorrectionBurst(Detector[CorrectionBurstState, CorrectionBurstParams]):
         if observation.value <= 0:
             return state, NOTHING
         state, signals = self._close_bin(state, observation.at_ms, params)
-        is_correction = observation.metric_type == MetricType.BACKSPACE
+        is_correction = observation.metric_type == BACKSPACE
         return (
             msgspec.structs.replace(
                 state,

@@ -26,7 +26,7 @@ from usability.detection.detector import (
     is_activity,
     is_failed_completion,
 )
-from usability.detection.kinds import MetricType, SignalFamily
+from usability.detection.kinds import ANSWER, BLUR, COMPLETION, MetricType, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import duration, on_item, say
@@ -74,7 +74,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
     name = "hesitation"
     version = 4
     family = SignalFamily.PAUSE
-    listens = ACTIVITY | REPORTED | {MetricType.BLUR}
+    listens = ACTIVITY | REPORTED | {BLUR}
     State = HesitationState
     Params = HesitationParams
 
@@ -91,9 +91,9 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
             )
             paused_ms = int(min(observation.value, LONGEST_PAUSE_S) * 1000)
             return self._paused(state, observation, paused_ms, params)
-        if kind != MetricType.BLUR and not is_activity(observation):
+        if kind != BLUR and not is_activity(observation):
             return state, NOTHING
-        is_done = kind == MetricType.COMPLETION or (kind == MetricType.ANSWER and observation.correct is True)
+        is_done = kind == COMPLETION or (kind == ANSWER and observation.correct is True)
         has_succeeded = is_done and not is_failed_completion(observation)
         if observation.at_ms < state.last_ms:  # it was overtaken, and ends no gap
             state = msgspec.structs.replace(state, typed=0 if kind in HANDED_IN else state.typed)
@@ -111,7 +111,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
         state = HesitationState(
             pauses=state.pauses,
             last_ms=observation.at_ms,
-            is_open=not is_done and kind != MetricType.BLUR,
+            is_open=not is_done and kind != BLUR,
             has_reports=state.has_reports,
             item=observation.item or state.item,
             skill=observation.skill or state.skill,

@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 
 from usability.detection.detector import ACTIVITY, NOTHING, Detector, Params, is_activity
-from usability.detection.kinds import MetricType, SignalFamily
+from usability.detection.kinds import ANSWER, BLUR, COMPLETION, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import duration, say
@@ -45,7 +45,7 @@ class Idle(Detector[IdleState, IdleParams]):
     name = "idle"
     version = 2
     family = SignalFamily.PAUSE
-    listens = ACTIVITY | {MetricType.BLUR}
+    listens = ACTIVITY | {BLUR}
     State = IdleState
     Params = IdleParams
 
@@ -53,16 +53,16 @@ class Idle(Detector[IdleState, IdleParams]):
         self, state: IdleState, observation: Observation, params: IdleParams
     ) -> tuple[IdleState, tuple[Signal, ...]]:
         kind = observation.metric_type
-        if observation.at_ms < state.last_ms or (kind != MetricType.BLUR and not is_activity(observation)):
+        if observation.at_ms < state.last_ms or (kind != BLUR and not is_activity(observation)):
             return state, NOTHING
-        is_done = kind == MetricType.COMPLETION or (kind == MetricType.ANSWER and observation.correct is True)
+        is_done = kind == COMPLETION or (kind == ANSWER and observation.correct is True)
         after = IdleState(
             last_ms=observation.at_ms,
             last_id=observation.id,
             item=observation.item or state.item,
             skill=observation.skill or state.skill,
-            is_open=not is_done and kind != MetricType.BLUR,
-            is_after_wrong=kind == MetricType.ANSWER and not observation.correct,
+            is_open=not is_done and kind != BLUR,
+            is_after_wrong=kind == ANSWER and not observation.correct,
         )
         return after, (self.cleared(observation.at_ms),) if state.said_ms else NOTHING
 
