@@ -48,6 +48,7 @@ def everything_kept(demo: Demo) -> str:
     running = json.loads((demo.data / "run.json").read_text())
     parts: list[str] = []
     with psycopg.connect(running["database_url"]) as connection:
+        connection.execute("SET bytea_output = escape")  # as hex no secret would be found in a checkpoint
         tables = connection.execute(
             "SELECT relname FROM pg_class WHERE relkind IN ('r', 'p') AND relnamespace = 'public'::regnamespace"
         ).fetchall()

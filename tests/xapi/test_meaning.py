@@ -302,9 +302,9 @@ def test_what_a_learner_typed_is_in_no_metric_and_no_log(
             " AND table_type = 'BASE TABLE' AND table_name NOT LIKE 'xapi\\_%'"
         )
         tables = [row[0] for row in cursor.fetchall()]
-        holding = []
+        holding, as_text_or_bytes = [], [f"%{SECRET}%", f"%{SECRET.encode().hex()}%"]
         for table in tables:
-            cursor.execute(f'SELECT count(*) FROM "{table}" t WHERE t::text LIKE %s', [f"%{SECRET}%"])
+            cursor.execute(f'SELECT count(*) FROM "{table}" t WHERE t::text LIKE ANY(%s)', [as_text_or_bytes])
             holding += [table] * cursor.fetchone()[0]
     assert UsabilityMetric.objects.count() == 2
     assert holding == []
