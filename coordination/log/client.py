@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import functools
 import itertools
+import math
 import threading
 import time
 from collections import deque
@@ -33,6 +34,8 @@ PAUSE_S = 0.05
 CONNECTIONS_MAX = 64
 
 FOLD_COMMANDS_MAX = 2_000
+FOLD_GRANTS_MAX = 500
+"""Of a post of claims: at a node whose rows stand still, the next waits half a second for these."""
 POSTS_IN_FLIGHT_MAX = 2
 """One is on its way while the next gathers: more would only mean smaller posts."""
 COMMANDS_WAITING_MAX = 20_000
@@ -339,32 +342,46 @@ def _checked(status: int, body: bytes) -> bytes:
     raise OutcomeUnknown(f"the node answered {status}: {text}")
 
 
-_Unit = tuple[Sequence[AnyCommand], str, "asyncio.Future[Outcomes]"]
-"""Commands, their owner, and where the answer goes."""
+class _Unit(msgspec.Struct):
+    """Commands of one caller, and where the answer goes."""
+
+    commands: Sequence[AnyCommand]
+    owner: str
+    answer: "asyncio.Future[Outcomes]"
+    arrived_s: float
+
+    def fail(self, failure: Exception) -> None:
+        if not self.answer.done():
+            self.answer.set_exception(failure)
 
 
 class _Lane:
-    """Commands that wait for a post, and how many posts of this lane are on their way."""
+    """Units that wait for a post; how many posts of this lane are on their way, and how many commands unanswered."""
 
-    def __init__(self) -> None:
+    def __init__(self, weight_max: int = FOLD_COMMANDS_MAX, *, patience_s: float = math.inf) -> None:
         self.units: deque[_Unit] = deque()
-        self.posts = 0
+        self.posts = self.unanswered = 0
+        self._weight_max, self._patience_s = weight_max, patience_s
 
+    def next_post(self) -> list[_Unit]:
+        """Its units, taken from the front; those that have waited too long are refused before their callers leave.
 
-def _folded(waiting: deque[_Unit]) -> list[_Unit]:
-    """The units of the next post, taken from the front, at least one.
-
-    Units are folded only with their like, so one that may not be repeated spoils no other's retry.
-    """
-    units = [waiting.popleft()]
-    may_repeat = _may_repeat(units[0][0])
-    weight = protocol.weight_of(units[0][0])
-    while waiting:
-        weight += protocol.weight_of(waiting[0][0])
-        if weight > FOLD_COMMANDS_MAX or _may_repeat(waiting[0][0]) is not may_repeat:
-            break
-        units.append(waiting.popleft())
-    return units
+        Units are folded only with their like, so one that may not be repeated spoils no other's retry.
+        """
+        waiting = self.units
+        while waiting and time.monotonic() - waiting[0].arrived_s > self._patience_s:
+            waiting.popleft().fail(NotAvailable("too many were waiting before it"))
+        if not waiting:
+            return []
+        units = [waiting.popleft()]
+        may_repeat = _may_repeat(units[0].commands)
+        weight = protocol.weight_of(units[0].commands)
+        while waiting:
+            weight += protocol.weight_of(waiting[0].commands)
+            if weight > self._weight_max or _may_repeat(waiting[0].commands) is not may_repeat:
+                break
+            units.append(waiting.popleft())
+        return units
 
 
 class AsyncNodeClient:
@@ -374,8 +391,8 @@ class AsyncNodeClient:
         self._nodes = _Nodes(urls)
         self._signer = _Signer(secret)
         self._links = Links()
-        self._heartbeats, self._braked, self._others = _Lane(), _Lane(), _Lane()
-        self._waiting = 0
+        self._heartbeats, self._others = _Lane(), _Lane()
+        self._claims = _Lane(FOLD_GRANTS_MAX, patience_s=DEADLINE_S)
         self._posts: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
@@ -398,17 +415,17 @@ class AsyncNodeClient:
         if wait_s > 0:
             body = _body_of(commands, [owner] * len(commands), wait_s)
             return await self._post(commands, body, wait_s=wait_s, deadline_s=deadline_s)
-        if self._waiting + len(commands) > COMMANDS_WAITING_MAX:
-            raise NotAvailable(f"{self._waiting} commands wait already")
-        answer: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
         lane = self._lane_of(commands)
-        lane.units.append((commands, owner, answer))
-        self._waiting += len(commands)
+        if lane.unanswered + len(commands) > COMMANDS_WAITING_MAX:
+            raise NotAvailable(f"{lane.unanswered} commands wait already")
+        answer: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
+        lane.units.append(_Unit(commands, owner, answer, time.monotonic()))
+        lane.unanswered += len(commands)
         try:
             self._start_post(lane)
             return await answer
         finally:
-            self._waiting -= len(commands)
+            lane.unanswered -= len(commands)
 
     async def status(self) -> dict[str, Any]:
         """As `NodeClient.status`."""
@@ -421,8 +438,8 @@ class AsyncNodeClient:
 
     def _lane_of(self, commands: Sequence[AnyCommand]) -> "_Lane":
         """A node gathers heartbeats for a while, and may hold claims back: nothing else shall wait behind their posts."""
-        if protocol.tasks_in(commands):
-            return self._braked
+        if protocol.grants_of(commands):
+            return self._claims
         return self._heartbeats if all(type(one) is SessionHeartbeat for one in commands) else self._others
 
     def _start_post(self, lane: "_Lane") -> None:
@@ -435,14 +452,14 @@ class AsyncNodeClient:
     async def _post_waiting(self, lane: "_Lane") -> None:
         try:
             await asyncio.sleep(0)  # let everything that is ready in this turn of the loop join
-            while lane.units:
-                await self._answer(_folded(lane.units))
+            while units := lane.next_post():
+                await self._answer(units)
         finally:
             lane.posts -= 1
 
     async def _answer(self, units: "list[_Unit]") -> None:
-        commands = [command for unit, _, _ in units for command in unit]
-        owners = [owner for unit, owner, _ in units for _ in unit]
+        commands = [command for unit in units for command in unit.commands]
+        owners = [unit.owner for unit in units for _ in unit.commands]
         try:
             body = _body_of(commands, owners, wait_s=0.0)
             if len(body) > protocol.BODY_BYTES_MAX and (half := len(units) // 2):
@@ -451,19 +468,17 @@ class AsyncNodeClient:
                 return
             outcomes = iter(await self._post(commands, body, wait_s=0.0, deadline_s=DEADLINE_S))
         except Exception as failure:  # noqa: BLE001  whatever it is: those who wait would wait for ever
-            for _, _, answer in units:
-                if not answer.done():
-                    answer.set_exception(failure)
+            for unit in units:
+                unit.fail(failure)
             return
         except asyncio.CancelledError:
-            for _, _, answer in units:
-                if not answer.done():
-                    answer.set_exception(OutcomeUnknown("the client was closed"))
+            for unit in units:
+                unit.fail(OutcomeUnknown("the client was closed"))
             raise
-        for unit, _, answer in units:
-            taken = [next(outcomes) for _ in unit]
-            if not answer.done():
-                answer.set_result(taken)
+        for unit in units:
+            taken = [next(outcomes) for _ in unit.commands]
+            if not unit.answer.done():
+                unit.answer.set_result(taken)
 
     async def _post(
         self, commands: Sequence[AnyCommand], body: bytes, *, wait_s: float, deadline_s: float

@@ -5,7 +5,7 @@ a key derived from CLUSTER_SECRET. A body is looked at only after its signature 
 """
 
 import hmac
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -83,24 +83,17 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
 
 def weight_of(commands: Sequence[AnyCommand]) -> int:
     """What these commands may cost to apply, in commands: one about many tasks counts as many."""
-    counts = _counts_of_tasks(commands)
-    return len(commands) - len(counts) + sum(counts)
+    return len(commands) + sum(
+        len(command.tasks) - 1 if type(command) is TasksComplete else max(0, command.max_tasks - 1)
+        for command in commands
+        if type(command) in (TasksComplete, TaskClaim)
+    )
 
 
-def tasks_in(commands: Sequence[AnyCommand]) -> int:
-    """How many tasks these may hand out, or complete in batches. If any, they wait at a node whose rows are behind."""
-    return sum(_counts_of_tasks(commands))
-
-
-def _counts_of_tasks(commands: Sequence[AnyCommand]) -> list[int]:
-    return [_TASKS_OF[type(command)](command) for command in commands if type(command) in _TASKS_OF]
-
-
-_TASKS_OF: dict[type, Callable[[Any], int]] = {
-    TaskAssign: lambda _: 1,
-    TaskClaim: lambda claim: max(1, claim.max_tasks),
-    TasksComplete: lambda completions: len(completions.tasks),
-}
+def grants_of(commands: Sequence[AnyCommand]) -> int:
+    """How many tasks these may hand out. If any, they wait at a node whose rows are behind."""
+    granting = [command for command in commands if type(command) in (TaskClaim, TaskAssign)]
+    return weight_of(granting) if granting else 0
 
 
 class Submitted(msgspec.Struct, frozen=True, array_like=True):

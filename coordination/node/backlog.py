@@ -5,7 +5,7 @@ import time
 from collections import deque
 from itertools import takewhile
 
-from coordination.machine.events import Recorded, SessionRenewed
+from coordination.machine.events import DependencyMet, Recorded, SessionRenewed
 
 EVENTS_MAX = 200_000
 """Some 100 MB at the most. Beyond it the rows are reconciled from the state instead."""
@@ -25,7 +25,11 @@ class Backlog:
     def on_events(self, events: list[Recorded]) -> None:
         """Keep events; where there are too many all of them go, which the projection sees as a gap."""
         is_pressing = any(type(recorded.event) is not SessionRenewed for recorded in events)
-        history = [recorded.revision for recorded in events if recorded.event.audited] if is_pressing else []
+        history = []
+        if is_pressing:
+            # No row shows these, none is alone in its revision, and one completion may make ten thousand.
+            events = [recorded for recorded in events if type(recorded.event) is not DependencyMet]
+            history = [recorded.revision for recorded in events if recorded.event.audited]
         with self._lock:
             is_first = not self._events
             if is_pressing:
@@ -46,17 +50,17 @@ class Backlog:
         self._bell.set()
 
     def count_history(self) -> int:
-        """How many of its events are audited. Each of these costs rows of its own; the others share one a session."""
+        """How many of its events are audited. Each of these costs a row of its own."""
         return len(self._history)
 
-    def first(self, limit: int, *, of_history: int) -> list[Recorded]:
-        """About the first `limit` events, or so many `of_history`; whole revisions, at least one if there is any."""
+    def first(self, of_history: int) -> list[Recorded]:
+        """Whole revisions with about so many audited events, and however many others: of all the renewals of a lease or a
+        claim that come together only the last is written, so the further behind the rows are, the less each costs.
+        """
         with self._lock:
-            if not self._events:
-                return []
-            last = self._events[min(limit, len(self._events)) - 1].revision
-            if len(self._history) > of_history:
-                last = min(last, self._history[of_history - 1])
+            if len(self._history) <= of_history:
+                return list(self._events)
+            last = self._history[of_history - 1]
             return list(takewhile(lambda recorded: recorded.revision <= last, self._events))
 
     def drop_through(self, revision: int) -> None:

@@ -94,9 +94,10 @@ FEED_ROWS_MAX = 1_000
 FEED_PAUSE_S = 1.0
 SCHEDULE_MAX = 100
 SCHEDULE_RECHECK_S = 2.0
-PROJECT_EVENTS_MAX = 20_000
 PROJECT_HISTORY_MAX = BEHIND_EVENTS // 3
-"""Those of them that are audited: so few that the next transaction is ready while the brake holds claims back."""
+"""Audited events of one transaction: so few that the next is ready while the brake holds claims back."""
+CATCH_UP_EVENTS = 20_000
+"""Where so many of any kind wait, a transaction takes as many audited ones: what changed again and again is written once."""
 TRIM_PAUSE_S = 1.0
 PROJECT_PERIOD_S = 0.1
 PROJECT_AT_ONCE_EVENTS = 20
@@ -501,7 +502,8 @@ class ProjectDuty:
         return True
 
     def _project(self, status: Belief) -> bool:
-        events = self._backlog.first(PROJECT_EVENTS_MAX, of_history=PROJECT_HISTORY_MAX)
+        is_far_behind = len(self._backlog) >= CATCH_UP_EVENTS
+        events = self._backlog.first(CATCH_UP_EVENTS if is_far_behind else PROJECT_HISTORY_MAX)
         if not events:
             return self._catch_up(status)
         author = Author(status.node_id, status.cluster_id, status.term)
@@ -519,9 +521,7 @@ class ProjectDuty:
         return self._is_next_full()
 
     def _is_next_full(self) -> bool:
-        return (
-            len(self._backlog) >= PROJECT_EVENTS_MAX or self._backlog.count_history() >= PROJECT_HISTORY_MAX
-        )
+        return self._backlog.count_history() >= PROJECT_HISTORY_MAX
 
     def _catch_up(self, status: Belief) -> bool:
         """After a restart from a snapshot the state may be ahead of the rows with no event on its way."""

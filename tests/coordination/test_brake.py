@@ -68,7 +68,7 @@ async def test_claims_wait_for_the_rows_in_order_of_arrival(log):
     [
         (claim(max_tasks=1), True),
         (c.TaskAssign(task_id="t"), True),
-        (c.TasksComplete(tasks=(c.HeldTask(task_id="t", claim_token=1),)), True),
+        (c.TasksComplete(tasks=(c.HeldTask(task_id="t", claim_token=1),)), False),
         (c.TaskComplete(task_id="t", claim_token=1), False),
         (c.TaskRenew(task_id="t", claim_token=1), False),
         (c.SessionHeartbeat(session_name="ann", lease_token=1), False),
@@ -76,7 +76,7 @@ async def test_claims_wait_for_the_rows_in_order_of_arrival(log):
         (c.Tick(elapsed_ms=1, term=1), False),
     ],
 )
-async def test_only_new_work_and_batches_of_completions_wait(log, command, waits):
+async def test_only_new_work_waits(log, command, waits):
     callers = await log.asked(claim(), claim(), command)
 
     assert (command not in log.proposed) is waits
@@ -113,6 +113,22 @@ async def test_claims_that_get_nothing_keep_nobody_waiting(log, failure):
 
     assert len(log.proposed) == 100
     await asyncio.gather(*callers, return_exceptions=True)
+
+
+async def test_the_largest_post_keeps_the_next_waiting_for_a_second_at_most():
+    log = Log()
+    log.grants = 100 * TRICKLE_RATE
+
+    async with asyncio.timeout(30):
+        for _ in range(3):
+            await log.brake.submit([claim(max_tasks=log.grants)])
+
+
+async def test_a_claim_that_has_waited_too_long_in_web_is_refused_and_not_sent(monkeypatch):
+    monkeypatch.setattr("coordination.log.client.DEADLINE_S", 0.0)
+
+    with pytest.raises(NotAvailable, match="waiting before it"):
+        await AsyncNodeClient(["http://127.0.0.1:1"], "a secret").submit([claim()])
 
 
 def test_while_the_rows_stand_still_claims_trickle_and_a_lock_overtakes_them(live_node, settings):

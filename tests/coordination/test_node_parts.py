@@ -56,6 +56,8 @@ from coordination.machine.commands import (
     SessionHeartbeat,
     SessionRegister,
     SessionUpdate,
+    TaskClaim,
+    TaskComplete,
     TaskEnqueue,
     TaskFail,
     TasksComplete,
@@ -657,6 +659,25 @@ def test_rows_of_another_cluster_do_not_count_as_written(revision, age_s):
 
 
 @pytest.mark.django_db
+@pytest.mark.parametrize(("heartbeats", "left"), [(1, 2), (50, 0)])
+def test_rows_are_written_in_portions_unless_they_are_far_behind(monkeypatch, heartbeats, left):
+    monkeypatch.setattr(duties, "PROJECT_HISTORY_MAX", 2)
+    monkeypatch.setattr(duties, "CATCH_UP_EVENTS", 20)
+    rows_of_another(revision=0, age_s=0)
+    log, backlog, of_follower = Log(), Backlog(), Backlog()
+    log.replica.listen(backlog)
+    log.replica.listen(of_follower)
+    follower = ProjectDuty(log.replica, lambda: status(role="follower"), of_follower, lambda term: None)
+    follower.step()
+    log.submit([*map(register, "abcd"), *[heartbeat("a")] * heartbeats])
+
+    ProjectDuty(log.replica, status, backlog, lambda term: None).step()
+    follower.step()  # without its pause, for much waits
+
+    assert (backlog.count_history(), of_follower.count_history()) == (left, left)
+
+
+@pytest.mark.django_db
 def test_rows_that_the_machine_refuses_keep_no_later_one_from_it(monkeypatch):
     """Stored while nobody led, many urgent tasks that depend on a less urgent one once waited for ever."""
     monkeypatch.setattr(duties, "FEED_ROWS_MAX", 2)
@@ -936,12 +957,13 @@ def test_the_backlog_hands_out_whole_revisions():
     log.submit([TaskEnqueue(task_id="t", spec=TaskSpec(task_type="x", lesson_id="l"))])
     events = log.replica.events_after(0)
     backlog = Backlog()
-    backlog.on_events(events)
+    log.submit([register("later")])
+    backlog.on_events(log.replica.events_after(0))
 
-    assert {one.revision for one in backlog.first(2, of_history=9)} == {1, 2}
-    assert len(backlog.first(2, of_history=9)) == len(events)
+    assert {one.revision for one in backlog.first(2)} == {1, 2}
+    assert len(backlog.first(2)) == len(events)
     backlog.drop_through(1)
-    assert {one.revision for one in backlog.first(9, of_history=9)} == {2}
+    assert {one.revision for one in backlog.first(9)} == {2, 3}
 
 
 def test_the_backlog_counts_and_portions_its_history_without_the_heartbeats():
@@ -950,11 +972,23 @@ def test_the_backlog_counts_and_portions_its_history_without_the_heartbeats():
     log.submit([register("a"), *[heartbeat("a")] * 5, register("b"), register("c")])
 
     assert (len(backlog), backlog.count_history()) == (8, 3)
-    assert [one.revision for one in backlog.first(99, of_history=2)] == [*range(1, 8)]
+    assert [one.revision for one in backlog.first(2)] == [*range(1, 8)]
     backlog.drop_through(7)
     assert backlog.count_history() == 1
     backlog.on_restored()
     assert backlog.count_history() == 0
+
+
+def test_many_tasks_that_one_completion_frees_do_not_overflow_the_backlog():
+    log, backlog, spec = Log(), Backlog(events_max=10), TaskSpec(task_type="x")
+    log.submit([register("s"), TaskEnqueue(task_id="t", spec=spec)])
+    (claimed,) = log.submit([TaskClaim(session_name="s", lease_token=1)])
+    log.submit([TaskEnqueue(task_id=f"t{n}", spec=spec, depends_on=("t",)) for n in range(20)])
+    log.replica.listen(backlog)
+
+    log.submit([TaskComplete(task_id="t", claim_token=claimed.revision)])
+
+    assert backlog.first(9)[0].event.kind == "task_completed"
 
 
 def test_heartbeats_gather_in_the_backlog_until_something_else_happens():
