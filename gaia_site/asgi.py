@@ -23,6 +23,7 @@ from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
 
 from coordination import consumers as coordination_consumers
 from gaia_site import hot, web_server
+from gaia_site.admission import Admission
 from gaia_site.api.routes import hot_routes
 from gaia_site.bodies import PlainRequest
 from gaia_site.database.watched import WatchedConnection
@@ -77,7 +78,7 @@ if settings.GAIA.teacher_dashboard_enabled:
 websocket_urlpatterns.append(re_path("", _no_such_socket))
 
 ending = asyncio.Event()
-http: hot.Application = hot.Hot(django_application, hot_routes(), ending)
+http: hot.Application = hot.Hot(Admission(django_application), hot_routes(), ending)
 if settings.GAIA.otlp_endpoint:
     from gaia_site.tracing import traced
 

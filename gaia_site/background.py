@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from inspect import iscoroutinefunction
@@ -41,15 +42,19 @@ _POOL = ThreadPoolExecutor(max_workers=THREADS, thread_name_prefix="gaia-databas
 _AHEAD = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-ahead")
 _ASIDE = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-aside")
 
+BEFORE_WAITING: ContextVar[Callable[[], object]] = ContextVar("before_waiting", default=lambda: None)
+"""How the request of this thread gives up its seat (`admission`)."""
+
 
 def hand_back_connection() -> None:
     """For a request's thread that is going to wait, for anything but the database; its next question takes another.
 
     Django keeps the connection until the answer: ten requests that wait would have all of the pool, and nobody else
-    an answer.
+    an answer. For the same reason its seat goes to the next request.
     """
     if not connection.in_atomic_block:
         connection.close()
+        BEFORE_WAITING.get()()
 
 
 class ConnectionBeforeAnswer(MiddlewareMixin):

@@ -28,6 +28,8 @@ REQUEST_SECONDS = Histogram(
     buckets=(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60),
 )
 REQUESTS_OPEN = Gauge("gaia_http_requests_open", "HTTP requests being answered")
+REQUESTS_WAITING = Gauge("gaia_http_requests_waiting", "HTTP requests that wait for a seat", ["area"])
+REQUESTS_SHED = Counter("gaia_http_requests_shed_total", "HTTP requests that found no seat", ["area"])
 
 
 def exposition() -> tuple[bytes, str]:

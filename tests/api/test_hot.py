@@ -11,6 +11,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import AsyncMock
 from urllib.parse import quote, urlencode
 
@@ -243,6 +244,20 @@ def beside_waiting(site, call, wait_until_they_wait, end_the_wait=lambda: None):
         took_s = time.monotonic() - began_s
         end_the_wait()
         return answer.status, took_s, {one.result().status for one in calls}
+
+
+def test_a_burst_of_requests_to_django_is_answered_by_few_threads(site):
+    threads = Path(f"/proc/{site.web.process.pid}/task")
+    before = len(list(threads.iterdir()))
+
+    def ask(_):
+        return site.agent("GET", "sessions?limit=1").status, len(list(threads.iterdir()))
+
+    with ThreadPoolExecutor(100) as pool:
+        statuses, counts = zip(*pool.map(ask, range(150)), strict=True)
+
+    assert set(statuses) == {200}
+    assert max(counts) - before < 50
 
 
 def test_long_polls_with_keys_leave_the_database_to_others(site, name):

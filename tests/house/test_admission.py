@@ -1,0 +1,152 @@
+"""Who is let in to Django when more ask than it can answer."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gaia_site import admission
+from gaia_site.admission import Admission, Gate, Ticket
+from gaia_site.background import BEFORE_WAITING
+from gaia_site.problems import Problem
+
+
+class Site:
+    """Admission in front of views that end when they are told to."""
+
+    def __init__(self):
+        self.begun, self.calls, self.may_end = [], [], asyncio.Semaphore(0)
+        self._admission = Admission(self._view)
+
+    async def _view(self, scope, receive, send):
+        while (message := await receive()).get("more_body"):
+            pass
+        if message["type"] == "http.disconnect":
+            return
+        self.begun.append(scope["client"][0])
+        if scope["path"].endswith("waits"):
+            BEFORE_WAITING.get()()
+        if scope["path"].endswith("streams"):
+            await send({"type": "http.response.start"})
+        await self.may_end.acquire()
+
+    async def ask(self, callers, path="/api/v1/tasks", method="POST", **body):
+        """A request for each letter; what the last of them reads from."""
+        for caller in callers:
+            messages = asyncio.Queue()
+            messages.put_nowait({"type": "http.request", **body})
+            scope = {"path": path, "method": method, "headers": [], "client": (caller, 1)}
+            self.calls.append(asyncio.create_task(self._admission(scope, messages.get, asyncio.Queue().put)))
+        await self.end(0)
+        return messages
+
+    async def end(self, views):
+        for _ in range(views):
+            self.may_end.release()
+        for _ in range(200):  # turns of the loop, more than all that follows takes
+            await asyncio.sleep(0)
+
+
+@pytest.fixture
+async def site(monkeypatch):
+    monkeypatch.setattr(admission, "SEATED_MOST_S", 60)
+    site = Site()
+    yield site
+    for call in site.calls:
+        call.cancel()
+    await asyncio.gather(*site.calls, return_exceptions=True)
+
+
+async def test_a_flood_of_one_caller_has_three_seats_and_keeps_nobody_waiting(site):
+    await site.ask("a" * 500 + "b")
+    await site.ask("a", method="GET")
+
+    assert "".join(site.begun) == "aaaba"
+
+
+async def test_callers_take_turns_and_the_portal_waits_for_none_of_them(site):
+    await site.ask("a" * 100 + "b" * 100 + "c")
+    await site.ask("t", "/classes/")
+    assert "".join(site.begun) == "aaabbbt"
+
+    await site.end(3)
+
+    assert "c" in site.begun
+
+
+@pytest.mark.parametrize(("path", "begun"), [("/api/waits", 32), ("/api/streams", 50)])
+async def test_a_request_that_waits_for_something_else_leaves_its_seat(site, path, begun):
+    await site.ask("a" * 50, path)
+
+    assert len(site.begun) == begun
+
+
+async def test_a_request_that_takes_long_leaves_its_seat(site, monkeypatch):
+    monkeypatch.setattr(admission, "SEATED_MOST_S", 0)
+
+    await site.ask("a" * 10)
+
+    assert len(site.begun) == 10
+
+
+async def test_who_sends_slowly_has_no_seat(site):
+    await site.ask("abcdefgh", more_body=True)
+    await site.ask("a")
+
+    assert site.begun == ["a"]
+
+
+async def test_nothing_is_begun_for_who_has_hung_up(site):
+    (await site.ask("aaaa")).put_nowait({"type": "http.disconnect"})
+
+    await site.end(3)
+
+    assert len(site.begun) == 3
+    assert all(call.done() for call in site.calls)
+
+
+@pytest.mark.parametrize(
+    ("requests", "size_bytes", "wait_s"), [(4, 0, 0), (1_004, 0, 60), (10, 10_000_000, 60)]
+)
+async def test_waiting_is_bounded_in_time_number_and_bytes(site, monkeypatch, requests, size_bytes, wait_s):
+    monkeypatch.setattr(admission, "WAIT_MOST_S", wait_s)
+
+    await site.ask("a" * requests, body=bytes(size_bytes))
+
+    (refusal,) = [call.exception() for call in site.calls if call.done()]
+    assert isinstance(refusal, Problem)
+    assert (refusal.slug, len(site.begun)) == ("overloaded", 3)
+
+
+async def test_credentials_that_are_made_up_for_each_request_leave_room_for_other_addresses():
+    gate = Gate()
+    for number in range(5_000):
+        gate.enter(Ticket(("there", number), asyncio.Future()), 1)
+
+    assert gate.enter(Ticket(("here", 0), asyncio.Future()), 1)
+
+
+@given(
+    st.lists(
+        st.tuples(st.sampled_from(["enter", "enter", "stand", "leave"]), st.integers(0, 99)), min_size=30
+    )
+)
+def test_no_seat_is_given_twice_or_lost_and_nothing_is_kept_of_callers_that_left(steps):
+    async def play():
+        gate, tickets = Gate(), []
+        for verb, number in steps:
+            if verb == "enter":
+                tickets.append(Ticket(("here", number % 12), asyncio.Future()))
+                gate.enter(tickets[-1], 1)
+            elif tickets:
+                getattr(gate, verb)(tickets[number % len(tickets)])
+            seats = Counter(one.flow for one in tickets if one.held.seats)
+            assert seats.total() <= 6
+            assert max(seats.values(), default=0) <= 3
+        for ticket in tickets:
+            gate.leave(ticket)
+        assert vars(gate) == vars(Gate())
+
+    asyncio.run(play())
