@@ -8,6 +8,8 @@ that fits, and in it at the heads of the few lessons the session has a bonus for
 """
 
 from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
 from operator import attrgetter
 
@@ -137,6 +139,21 @@ class Queue:
             if not demands:
                 del self._lanes[spec.target_session]
 
+    @contextmanager
+    def on_trial(self) -> Iterator[Callable[[str], None]]:
+        """To see what would come next: a `discard` whose tasks are back in their places after the block."""
+        taken: list[tuple[_Place, TaskSpec]] = []
+
+        def take(task_id: str) -> None:
+            taken.append(self._entries[task_id])
+            self.discard(task_id)
+
+        try:
+            yield take
+        finally:
+            for place, spec in taken:
+                self.add(place.task_id, spec, place.order_ms, place.order_seq)
+
     def lanes_for(
         self, session_name: str, tier: str, capabilities: tuple[str, ...], task_types: tuple[str, ...]
     ) -> list[Lane]:
@@ -153,23 +170,31 @@ class Queue:
         ]
 
 
-def best_of(lanes: list[Lane], bonus_ms: dict[str, int]) -> tuple[str, int] | None:
-    """The id of the first task of these lanes, by its place less the bonus of its lesson, and that bonus.
+def in_order(lanes: list[Lane], bonus_ms: dict[str, int]) -> Iterator[tuple[str, int]]:
+    """The ids of these lanes' tasks by their place less the bonus of their lesson, each with that bonus.
 
-    Only the first of a lane, or of a lesson with a bonus in it, can be that. No bonus is negative.
+    Discard each before the next is asked for: only its lane is looked at again.
     """
-    best: _Place | None = None
-    for lane in lanes:
-        if lane.first is not None and (best is None or lane.first < best):
-            best = lane.first
+    heads = [head for number, lane in enumerate(lanes) if (head := _head(lane, number, bonus_ms))]
+    heapify(heads)
+    while heads:
+        order_ms, place, number = heappop(heads)
+        if place.is_current:  # a type may have been named twice
+            yield place.task_id, place.order_ms - order_ms
+        if head := _head(lanes[number], number, bonus_ms):
+            heappush(heads, head)
+
+
+def _head(lane: Lane, number: int, bonus_ms: dict[str, int]) -> tuple[int, _Place, int] | None:
+    """Only the first of a lane, or of a lesson with a bonus in it, can be its best. No bonus is negative."""
+    best = lane.first
     if best is None:
         return None
     best_ms = best.order_ms
-    for lane in lanes:
-        for lesson_id, bonus in bonus_ms.items():
-            if lesson_id in lane.lessons:
-                first = lane.lessons[lesson_id][0]
-                order_ms = first.order_ms - bonus
-                if order_ms < best_ms or (order_ms == best_ms and first < best):
-                    best, best_ms = first, order_ms
-    return best.task_id, best.order_ms - best_ms
+    for lesson_id, bonus in bonus_ms.items():
+        if lesson_id in lane.lessons:
+            first = lane.lessons[lesson_id][0]
+            order_ms = first.order_ms - bonus
+            if order_ms < best_ms or (order_ms == best_ms and first < best):
+                best, best_ms = first, order_ms
+    return best_ms, best, number

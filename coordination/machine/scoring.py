@@ -4,14 +4,13 @@ All arithmetic is on integers, so every member computes the same. A score is in 
 """
 
 from collections.abc import Iterable, Iterator
-from functools import partial
 
 import msgspec
 
 from .commands import TimeWindow
 from .kinds import WORKING, Health
 from .policy import Policy
-from .queue import best_of
+from .queue import in_order
 from .state import Affinity, Session, State, Task
 
 DAY_MS = 86_400_000
@@ -201,7 +200,7 @@ def tasks_for(state: State, session: Session, task_types: tuple[str, ...] = ()) 
     it won by. Claim each before the next is asked for.
     """
     lanes = state.queue.lanes_for(session.session_name, session.tier, session.capabilities, task_types)
-    return iter(partial(best_of, lanes, bonuses(state, session)), None)
+    return in_order(lanes, bonuses(state, session))
 
 
 def best_session(state: State, task: Task, sessions: Iterable[Session]) -> tuple[Session, Score] | None:
@@ -223,18 +222,23 @@ def push_sessions(state: State) -> list[Session]:
     return sorted(able, key=lambda session: session.session_name)
 
 
-def plan_assignments(state: State, limit: int) -> list[str]:
-    """The ids of up to `limit` tasks worth a `TaskAssign` now: what each push session would take next."""
-    planned: dict[str, None] = {}
-    sessions = push_sessions(state)
+def plan_assignments(state: State, limit: int, planned_before: int = 0) -> list[str]:
+    """The ids of up to `limit` tasks worth a `TaskAssign` now: what each push session would take, one after the other.
+
+    A plan ends early, so each begins further on among the sessions: else the last by name could wait for ever.
+    """
+    planned: list[str] = []
+    sessions = push_sessions(state) if state.queue else []
     judged = len(sessions) + len(state.sessions) // 10  # to pass over one takes a tenth as long
-    for session in sessions:
-        choice = next(tasks_for(state, session), None)
-        if choice is not None:
-            planned[choice[0]] = None
-        if len(planned) >= limit or len(planned) * judged >= MAX_JUDGED:
-            break
-    return list(planned)
+    first = planned_before % max(1, len(sessions))
+    with state.queue.on_trial() as take:
+        for session in sessions[first:] + sessions[:first]:
+            if choice := next(tasks_for(state, session), None):
+                planned.append(choice[0])
+                take(choice[0])
+            if not state.queue or len(planned) >= limit or len(planned) * judged >= MAX_JUDGED:
+                break
+    return planned
 
 
 def explain(state: State, task_id: str) -> Explanation | None:

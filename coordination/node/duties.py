@@ -374,6 +374,7 @@ class ScheduleDuty:
         self._status = status
         self._submit = submit
         self._is_changed = self._has_takers = True
+        self._planned = 0
         self._looked_s = 0.0
         self._bell = threading.Event()
 
@@ -402,7 +403,8 @@ class ScheduleDuty:
         self._is_changed, self._looked_s = False, time.monotonic()
         with self._replica.reading() as state:
             self._has_takers = any(one.accepts_push and one.is_online for one in state.sessions.values())
-            task_ids = plan_assignments(state, SCHEDULE_MAX) if state.has_begun else []
+            task_ids = plan_assignments(state, SCHEDULE_MAX, self._planned) if state.has_begun else []
+        self._planned += len(task_ids)
         if not task_ids:
             return False
         outcomes = self._submit([TaskAssign(task_id=task_id, actor=ACTOR) for task_id in task_ids])

@@ -110,7 +110,7 @@ class Replica:
 
     @contextmanager
     def reading(self) -> Iterator[State]:
-        """The live state, standing still for as long as the block lasts: keep it short, change nothing."""
+        """The live state, for the caller alone while the block lasts: keep it short, and leave it as it was."""
         with self._lock:
             yield self._machine.state
 

@@ -10,7 +10,7 @@ from coordination.machine import commands, scoring
 from coordination.machine.commands import AffinitySet, SessionTransition, TaskAssign, TaskClaim, TimeWindow
 from coordination.machine.kinds import RejectionCode, SessionStatus
 from coordination.machine.policy import Policy
-from coordination.machine.queue import Queue, best_of
+from coordination.machine.queue import Queue, in_order
 from coordination.machine.state import Affinity
 from tests.machine.wishes import STAMP_MS, Wishes
 
@@ -204,6 +204,21 @@ def test_tasks_worth_pushing_are_what_each_push_session_would_take_next():
     assert scoring.plan_assignments(wishes.machine.state, 1) == ["chip"]
 
 
+def test_sessions_that_are_alike_are_planned_a_task_each_and_the_queue_stays_as_it_was():
+    wishes = Wishes()
+    for name in ("ann", "ben", "cay"):
+        wishes.register(name, accepts_push=True)
+    token = wishes.register("puller")
+    for number in range(5):
+        wishes.enqueue(f"t{number}", priority=number % 2, lesson_id="L")
+
+    planned = scoring.plan_assignments(wishes.machine.state, 10)
+    grants = wishes.ask(TaskClaim(session_name="puller", lease_token=token, max_tasks=5)).value.grants
+
+    assert planned == ["t1", "t3", "t0"]
+    assert [grant.task_id for grant in grants] == [*planned, "t2", "t4"]
+
+
 def test_nothing_is_worth_pushing_without_tasks():
     wishes = Wishes()
     wishes.register("ann", accepts_push=True)
@@ -354,7 +369,7 @@ def test_the_queue_gives_what_sorting_would_whatever_its_history(seed, task_type
             del expected[task_id]
 
     given, lanes = [], queue.lanes_for("ann", "", (), task_types)
-    while best := best_of(lanes, bonus_ms):
+    for best in in_order(lanes, bonus_ms):
         given.append(best[0])
         queue.discard(best[0])
 
@@ -379,3 +394,12 @@ def test_the_more_sessions_each_assignment_must_score_the_fewer_are_planned_at_o
         wishes.enqueue(f"t{number}", target_session=f"s{number}")
 
     assert len(scoring.plan_assignments(wishes.machine.state, 100)) == planned
+
+
+def test_short_plans_come_to_every_session_in_turn():
+    wishes = Wishes()
+    for name in "abc":
+        wishes.register(name, accepts_push=True)
+        wishes.enqueue(name, target_session=name)
+
+    assert [scoring.plan_assignments(wishes.machine.state, 1, before)[0] for before in range(4)] == [*"abca"]
