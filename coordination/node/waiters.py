@@ -184,8 +184,13 @@ class WaitingClaims:
                 claim.asking = None
 
     async def _ask_live(self, live: list[_WaitingClaim]) -> None:
+        def of_those_still_here() -> list[TaskClaim]:
+            nonlocal live
+            live = [claim for claim in live if claim in self._waiting]
+            return [claim.again() for claim in live]
+
         try:
-            outcomes = await self._proposer.submit([claim.again() for claim in live])
+            outcomes = await self._proposer.submit([claim.command for claim in live], of_those_still_here)
         except CoordinationError as failure:
             # A grant may exist that nobody was told of: the caller hears so and asks again by its request id.
             for claim in live:

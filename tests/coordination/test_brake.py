@@ -77,7 +77,7 @@ async def test_claims_wait_for_the_rows_in_order_of_arrival(log):
     ],
 )
 async def test_only_new_work_waits(log, command, waits):
-    callers = await log.asked(claim(), claim(), command)
+    callers = await log.asked(claim(), claim(), claim("first of the few", 1), command)
 
     assert (command not in log.proposed) is waits
     log.unwritten = 0
@@ -92,6 +92,29 @@ async def test_a_claim_whose_caller_left_while_it_waited_is_never_proposed(log):
     await last
 
     assert log.proposed == [claim("a"), claim("c")]
+
+
+@pytest.mark.parametrize("command", [claim(max_tasks=1), c.TaskAssign(task_id="t")])
+async def test_a_small_claim_or_a_push_waits_behind_no_batch(log, command):
+    callers = await log.asked(claim("a"), claim("b"), command)
+
+    assert log.proposed == [claim("a"), command]
+    log.unwritten = 0
+    await asyncio.gather(*callers)
+
+
+@pytest.mark.parametrize("staying", ["", "b"])
+async def test_of_long_polls_that_waited_together_those_still_there_are_proposed(log, staying):
+    await log.asked(claim("a"))
+    there = [claim("b"), claim("c")]
+    polls = asyncio.create_task(log.brake.submit(tuple(there), there.copy))
+    await asyncio.sleep(0)
+
+    del there[len(staying) :]
+    log.unwritten = 0
+    await polls
+
+    assert log.proposed == [*map(claim, "a" + staying)]
 
 
 async def test_claims_on_their_way_count_as_if_they_were_granted(log):

@@ -44,7 +44,8 @@ class Node:
     def apply(self, *commands):
         return self.replica.apply(encode_batch(Batch(stamp_ms=1, commands=list(commands)))).outcomes
 
-    async def submit(self, commands):
+    async def submit(self, commands, choose=None):
+        commands = choose() if choose else commands
         if self.is_cut_off:
             raise NotAvailable("no leader")
         self.entries += 1
