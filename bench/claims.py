@@ -118,17 +118,22 @@ class Processors:
     """Processor seconds of each kind of process of the system, and of this client."""
 
     def __init__(self, system: Up) -> None:
-        self._pids: dict[str, set[int]] = {"client": {os.getpid()}}
+        self._pids: dict[str, list[int]] = {}
         for one in system.run_file()["processes"]:
             if one["role"] != "up":
-                self._pids[one["role"]] = self._pids.get(one["role"], set()) | family([one["pid"]])
+                self._pids.setdefault(one["role"], []).append(one["pid"])
         self._before: dict[str, float] = {}
 
     def start(self) -> None:
-        self._before = {role: cpu_s(pids) for role, pids in self._pids.items()}
+        self._before = self._spent_s()
 
     def ms_each(self, calls: int) -> dict[str, float]:
-        return {role: (cpu_s(pids) - self._before[role]) * 1000 / calls for role, pids in self._pids.items()}
+        return {role: (spent - self._before[role]) * 1000 / calls for role, spent in self._spent_s().items()}
+
+    def _spent_s(self) -> dict[str, float]:
+        """PostgreSQL's processes come and go with its connections."""
+        parts = {role: cpu_s(family(pids)) for role, pids in self._pids.items()}
+        return {"client": time.process_time()} | parts
 
 
 async def measure(system: Up, url: str, key: str, *, is_keyed: bool) -> None:

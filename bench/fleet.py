@@ -4,7 +4,9 @@ Each session waits for a task by long polls, starts it, works for some seconds, 
 its connections, and its calls but for heartbeats and starts have an Idempotency-Key. First all of them wait, then the tasks come.
 A task's wait is counted from the moment at which it was due to be sent. Each must be a completed row with one attempt in the end, and no
 lease may end, also where `--kill` ends the first web process or node in the middle.
-Run: python -m bench.fleet [--sessions 1000] [--tasks-a-minute 10000] [--seconds 60] [--nodes 1] [--kill web|node]
+With `--push` the sessions take pushed tasks, and ask for no others. With `--planned` each task has a prompt of 8 KB and a result
+of 4 KB, belongs to one of 50 lessons, and depends on the task that was completed last.
+Run: python -m bench.fleet [--sessions 1000] [--tasks-a-minute 10000] [--seconds 60] [--nodes 1] [--kill web|node] [--push] [--planned]
 """
 
 from __future__ import annotations
@@ -36,13 +38,16 @@ BENCH = "fleet"
 ARRIVING_S = 10.0
 WORK_S = (1.0, 5.0)
 FINISH_S = 120.0
+LESSONS = 50
 
 
 class Fleet:
     """The sessions, who sends the tasks, and what they saw."""
 
-    def __init__(self, url: str, key: str) -> None:
-        self._url, self._key = url, key
+    def __init__(self, url: str, key: str, *, is_pushed: bool) -> None:
+        self._url, self._key, self._is_pushed = url, key, is_pushed
+        self._lessons: list[str] = []
+        self._last_completed: list[str] = []
         self._chance = random.Random(7)
         self.took_ms: defaultdict[str, list[float]] = defaultdict(list)
         self.waited_ms: list[float] = []
@@ -69,7 +74,13 @@ class Fleet:
     async def session(self, name: str, begin_in_s: float) -> None:
         await asyncio.sleep(begin_in_s)
         post = partial(self.post, [])
-        lease = await post("sessions", {"session_name": name, "tier": "worker", "provider": "claude"})
+        session = {"session_name": name, "tier": "worker", "provider": "claude"}
+        lease = await post("sessions", session | {"accepts_push": self._is_pushed})
+        wish = {
+            "session_name": name,
+            "wait_s": LONG_POLL_S,
+            "task_types": ["none"] if self._is_pushed else [],
+        }
         proof = {"lease_token": lease["lease_token"]}
 
         async def beat() -> None:
@@ -79,16 +90,23 @@ class Fleet:
 
         async def work() -> None:
             while True:
-                claimed = await post("tasks/claim", {"session_name": name, "wait_s": LONG_POLL_S} | proof)
+                claimed = await post("tasks/claim", wish | proof)
                 for task in claimed["tasks"]:
                     self.waited_ms.append((time.perf_counter() - task["task_data"]["due_s"]) * 1000)
                     held = {"claim_token": task["claim_token"]}
                     await post(f"tasks/{task['id']}/start", held)
                     await asyncio.sleep(self._chance.uniform(*WORK_S))
-                    await post(f"tasks/{task['id']}/complete", held | {"result": {"ok": True}})
+                    result = {"output": self._text(4_000)} if self._lessons else {"ok": True}
+                    await post(f"tasks/{task['id']}/complete", held | {"result": result})
+                    self._last_completed = [task["id"]]
                     self.completed += 1
 
         await asyncio.gather(beat(), work())
+
+    async def plan(self) -> None:
+        """Make the lessons that tasks belong to from now on."""
+        post = partial(self.post, [])
+        self._lessons = [(await post("lessons", {"title": f"Part {n}"}))["id"] for n in range(LESSONS)]
 
     async def send(self, count: int, seconds: float) -> None:
         """So many tasks, evenly, whatever became of those before."""
@@ -97,8 +115,17 @@ class Fleet:
             for number in range(count):
                 due_s = began_s + seconds * number / count
                 await asyncio.sleep(due_s - time.perf_counter())
-                task = {"idempotency_key": f"t-{number}", "task_type": "bench", "task_data": {"due_s": due_s}}
-                sending.create_task(post("tasks", task))
+                sending.create_task(post("tasks", self._task(number, due_s)))
+
+    def _task(self, number: int, due_s: float) -> dict[str, Any]:
+        task = {"idempotency_key": f"t-{number}", "task_type": "bench", "task_data": {"due_s": due_s}}
+        if self._lessons:
+            task["task_data"]["prompt"] = self._text(8_000)
+            task |= {"lesson_id": self._chance.choice(self._lessons), "depends_on": self._last_completed}
+        return task
+
+    def _text(self, length: int) -> str:
+        return self._chance.randbytes(length // 2).hex()
 
 
 def completed_once(database_url: str) -> int:
@@ -114,7 +141,9 @@ def cores(processors: Processors, seconds: float) -> dict[str, float]:
 
 
 async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
-    fleet, processors = Fleet(system.url, key), Processors(system)
+    fleet, processors = Fleet(system.url, key, is_pushed=options.push), Processors(system)
+    if options.planned:
+        await fleet.plan()
     count = round(options.tasks_a_minute * options.seconds / 60)
     async with asyncio.TaskGroup() as running:
         sessions = [
@@ -162,6 +191,8 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--nodes", type=int, default=1)
     parser.add_argument("--kill", choices=("web", "node"))
+    parser.add_argument("--push", action="store_true")
+    parser.add_argument("--planned", action="store_true")
     options = parser.parse_args()
     with running_system(NODES=str(options.nodes)) as (system, demo):
         allow_all_files()  # not before: the system must see to its own

@@ -58,7 +58,7 @@ def cpu_s(pids: set[int]) -> float:
             stat = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
         except OSError:
             continue
-        total += (int(stat[11]) + int(stat[12])) / TICKS
+        total += sum(map(int, stat[11:15])) / TICKS  # with those of its children that have ended
     return total
 
 
