@@ -51,7 +51,7 @@ from gaia_site.problems import (
 
 BODY_TIMEOUT_S = 30.0
 GIVING_UP_S = 2.0
-SHORT_BYTES = 8 * 1024
+SHORT_BYTES = 32 * 1024
 HOSTS_REMEMBERED = 256
 _OF_A_BODY = {
     "Content-Type": "application/json",

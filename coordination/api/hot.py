@@ -340,7 +340,7 @@ def routes() -> tuple[Route, ...]:
             enqueue,
             AGENTS,
             only_short=True,
-            without=("target_session", "depends_on"),
+            without=("target_session",),
         ),
     )
 

@@ -11,10 +11,10 @@ from itertools import accumulate
 from typing import Any
 
 from django.conf import settings
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError, OperationalError, connection, transaction
 from django.db.models import Func, IntegerField
 from django.utils import timezone
-from psycopg.errors import ForeignKeyViolation
+from psycopg.errors import ForeignKeyViolation, LockNotAvailable
 
 from coordination.access import Caller
 from coordination.errors import (
@@ -61,6 +61,9 @@ _COLUMNS = (
 )
 _DEFAULTS = {column.attname: column.get_default() for column in DistributedTask._meta.concrete_fields}  # noqa: SLF001  Django documents it
 """Every column, in the model's order. Those whose default is made anew for each row are among `_COLUMNS`."""
+
+_Kept = tuple[DistributedTask, bool] | CoordinationError
+_Dependencies = Sequence[tuple[uuid.UUID, str]]
 
 
 def _inserting(where: str) -> Statement:
@@ -125,27 +128,34 @@ def enqueue(task: NewTask, *, by: Caller) -> Enqueued:
 
 
 async def enqueue_async(task: NewTask, *, by: Caller) -> Enqueued:
-    """As `enqueue`, from an event loop, for a task that names no session and no other task.
+    """As `enqueue`, from an event loop, for a task that names no session.
 
     Those that come together share a commit.
     """
-    assert not (task.target_session or task.depends_on), "these are looked up by `enqueue`"  # noqa: PT018
-    row = _row(task, {}, by.actor)
-    is_new = await _insert_together(row)
-    if not is_new:
-        (stored,) = await in_database_aside(_store, [task], by.actor)
-        if isinstance(stored, CoordinationError):
-            raise stored
-        row, is_new = stored
+    assert not task.target_session, "it may have to be waited for, which `enqueue` does"
+    dependencies: _Dependencies = ()
+    stored: _Kept
+    if task.depends_on:
+        wish = task, by.actor
+        found = await _store_together(wish)
+        stored, dependencies = found or (await in_database_aside(_store_dependents, [wish]))[0]
+    elif await _insert_together(row := _row(task, {}, by.actor)):
+        stored = row, True
+    else:
+        (stored,) = await in_database_aside(_store, [task], [by.actor])
+    if isinstance(stored, CoordinationError):
+        raise stored
+    row, is_new = stored
     if not _waits_for_offer(row):
         return Enqueued(row, is_new, row.enqueued_revision or 0)
-    offer = offer_of(row, (), request_id=sub_id(id_or_fresh(by.request_id), 0), actor=by.actor)
+    offer = offer_of(row, dependencies, request_id=sub_id(id_or_fresh(by.request_id), 0), actor=by.actor)
     try:
         (outcome,) = await submit_async([offer], by)
     except (NotAvailable, OutcomeUnknown) as failure:
         raise Stored(failure, [row.pk]) from failure
     if isinstance(outcome, Rejected) and outcome.code not in LATER:
         raise await in_database_aside(_take_back, row, outcome)
+    _note_failure(row, outcome)
     return Enqueued(row, is_new, outcome.revision)
 
 
@@ -155,7 +165,7 @@ def enqueue_many(tasks: Sequence[NewTask], *, by: Caller) -> list[Enqueued | Coo
     Raises Stored where the log does not answer: the rows are there, the leader's feeder queues them, and the same
     call again answers them.
     """
-    stored = _store(tasks, by.actor)
+    stored = _store(tasks, [by.actor] * len(tasks))
     rows = [one[0] for one in stored if not isinstance(one, CoordinationError)]
     revisions = iter(_offered(rows, by))
     answers: list[Enqueued | CoordinationError] = []
@@ -168,15 +178,18 @@ def enqueue_many(tasks: Sequence[NewTask], *, by: Caller) -> list[Enqueued | Coo
     return answers
 
 
-def _store(tasks: Sequence[NewTask], actor: str) -> list[tuple[DistributedTask, bool] | CoordinationError]:
+def _store(tasks: Sequence[NewTask], actors: Sequence[str], *, waits: bool = True) -> list[_Kept]:
     """The stored row and whether it is new, or what is wrong, for each: one INSERT for all.
 
     Two of one batch with the same key come to one row, as two calls would.
     """
-    wishes = _checked(tasks, actor)
+    wishes = _checked(tasks, actors)
     good = {row: task for row, task in zip(wishes, tasks, strict=True) if isinstance(row, DistributedTask)}
     try:
         with transaction.atomic():
+            if not waits:
+                with connection.cursor() as cursor:
+                    cursor.execute("SET LOCAL lock_timeout = '100ms'")
             inserted = set(_INSERT.run(_given(good)))
             new = {row.idempotency_key: row for row in good if (str(row.pk),) in inserted}
             _store_dependencies((row, good[row]) for row in new.values())
@@ -193,11 +206,13 @@ def _store(tasks: Sequence[NewTask], actor: str) -> list[tuple[DistributedTask, 
         if not isinstance(error.__cause__, ForeignKeyViolation):
             raise
     # A lesson, a dependency or the task that had a key was deleted since it was found: a second look tells whose.
-    return _store(tasks, actor)
+    return _store(tasks, actors, waits=waits)
 
 
 def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
     """The rows by their keys, each of which is answered so many times."""
+    if not times:
+        return {}  # Django would compile both queries before it finds them empty
     rows = DistributedTask.objects.filter(idempotency_key__in=times)
     # By a cursor: to measure all of 5 GB would take PostgreSQL longer than a statement may.
     with closing(rows.values_list("idempotency_key", _LARGE_BYTES).iterator(100)) as sizes:
@@ -209,7 +224,7 @@ def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
     }
 
 
-def _checked(tasks: Sequence[NewTask], actor: str) -> list[DistributedTask | CoordinationError]:
+def _checked(tasks: Sequence[NewTask], actors: Sequence[str]) -> list[DistributedTask | CoordinationError]:
     """A row, not yet stored, or what is wrong with it, for each; references by three queries for all."""
     lessons = set(
         Lesson.objects.filter(pk__in={task.lesson_id for task in tasks if task.lesson_id}).values_list(
@@ -222,7 +237,7 @@ def _checked(tasks: Sequence[NewTask], actor: str) -> list[DistributedTask | Coo
         set(DistributedTask.objects.filter(pk__in=wanted).values_list("pk", flat=True)) if wanted else set()
     )
     rows: list[DistributedTask | CoordinationError] = []
-    for task in tasks:
+    for task, actor in zip(tasks, actors, strict=True):
         try:
             _check_references(task, lessons, sessions, known)
             rows.append(_row(task, sessions, actor))
@@ -330,7 +345,27 @@ async def _insert_all(rows: list[DistributedTask]) -> list[bool]:
     return [(str(row.pk),) in inserted for row in rows]
 
 
+def _store_dependents(
+    wishes: list[tuple[NewTask, str]], *, waits: bool = True
+) -> list[tuple[_Kept, _Dependencies]]:
+    """`_store` for tasks with their actors, and how the tasks stand that each depends on."""
+    stored = _store([task for task, _ in wishes], [actor for _, actor in wishes], waits=waits)
+    found = dependencies_of(one[0].pk for one in stored if isinstance(one, tuple))
+    return [(one, found[one[0].pk] if isinstance(one, tuple) else ()) for one in stored]
+
+
+def _store_unless_locked(wishes: list[tuple[NewTask, str]]) -> Sequence[tuple[_Kept, _Dependencies] | None]:
+    """None for each where one names a row that is being deleted: all later ones would wait for that too."""
+    try:
+        return _store_dependents(wishes, waits=False)
+    except OperationalError as error:
+        if not isinstance(error.__cause__, LockNotAvailable):
+            raise
+        return [None] * len(wishes)
+
+
 _insert_together = Folded(_insert_all)
+_store_together = Folded(_store_unless_locked, limit=25)  # so many known tasks are within KNOWN_BYTES_MOST
 
 
 def _compared(wish: DistributedTask, found: DistributedTask) -> tuple[DistributedTask, bool] | RejectedError:
@@ -373,9 +408,13 @@ def _offered(rows: Sequence[DistributedTask], by: Caller) -> list[int | Rejected
             found[row.pk] = _take_back(row, outcome)
         else:
             found[row.pk] = outcome.revision
-            if isinstance(outcome, Accepted) and accepted(outcome, TaskAnswer)[0].status is TaskStatus.FAILED:
-                row.status = "failed"  # with its dependency; the row was read before
+            _note_failure(row, outcome)
     return [found.get(row.pk, row.enqueued_revision or 0) for row in rows]
+
+
+def _note_failure(row: DistributedTask, outcome: Accepted | Rejected) -> None:
+    if isinstance(outcome, Accepted) and accepted(outcome, TaskAnswer)[0].status is TaskStatus.FAILED:
+        row.status = "failed"  # with its dependency; the row was read before
 
 
 def _waits_for_offer(row: DistributedTask) -> bool:

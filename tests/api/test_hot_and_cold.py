@@ -65,6 +65,22 @@ def task_life(site, post, own):
     return [400, 400, 201, 200, 409, 404, 412, 200, 200, 200, 400, 200]
 
 
+def dependent_life(site, post, own):
+    first = post("tasks", idempotency_key=f"{own}-first", task_type=own)["id"]
+    wish = {"idempotency_key": own, "task_type": own, "priority": 9}
+    post("tasks", **wish, depends_on=[first, NOBODY])
+    new = post("tasks", **wish, depends_on=[first, first])
+    assert post("tasks", **wish, depends_on=[first, first])["id"] == new["id"]
+    post("tasks", **wish)
+    claimed = site.claimed(site.session(own), own)
+    assert claimed["id"] == first
+    post(f"tasks/{first}/fail", claim_token=claimed["claim_token"], error_message="", retryable=False)
+    assert (
+        post("tasks", idempotency_key=f"{own}-late", task_type=own, depends_on=[first])["status"] == "failed"
+    )
+    return [201, 400, 201, 200, 409, 200, 201]
+
+
 def lock_life(site, post, own):
     at = f"locks/{own}/renew"  # a key may end as an address does
     held = site.agent("POST", f"{at}/acquire", {"owner_id": own, "ttl_s": 60}).json()
@@ -77,7 +93,7 @@ def lock_life(site, post, own):
     return [400, 200, 400, 200, 412]
 
 
-@pytest.mark.parametrize("life", [session_life, task_life, lock_life])
+@pytest.mark.parametrize("life", [session_life, task_life, dependent_life, lock_life])
 def test_both_ways_give_the_same_answers(site, name, life):
     bodies = []
     for is_hot in (True, False):
