@@ -115,15 +115,17 @@ def test_of_equal_tasks_that_come_at_once_by_both_ways_one_is_new(site, name):
     assert {site.claimed(site.session(own), own)["id"]} == ids
 
 
-def test_a_task_of_a_locked_lesson_waits_alone(site, name):
+@pytest.mark.parametrize("depends", [False, True])
+def test_a_task_of_a_locked_lesson_waits_alone(site, name, depends):
     lesson_id = site.admin("POST", "lessons", {"title": name("lesson")}).json()["id"]
-    site.task(name("before"), lesson_id=lesson_id)
+    before = site.task(name("before"), lesson_id=lesson_id)
+    depends_on = [before["id"]] if depends else []
 
     with transaction.atomic():
         Lesson.objects.select_for_update().get(pk=lesson_id)
-        waiting = beside(lambda: site.task(name("during"), lesson_id=lesson_id))
+        waiting = beside(lambda: site.task(name("during"), lesson_id=lesson_id, depends_on=depends_on))
         until_waited_for()
-        site.task(name("other"))
+        site.task(name("other"), depends_on=depends_on)
         assert not waiting.done()
 
     assert waiting.result(10)["lesson_id"] == lesson_id
