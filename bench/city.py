@@ -32,7 +32,7 @@ import msgspec
 
 from bench.connection import Connection
 from bench.figures import percentile, report
-from bench.idle import cpu_s, family, stolen_s
+from bench.idle import stolen_s, used_s
 from bench.ingest import METRICS
 from bench.school import PUPILS_A_CLASS, new_classes
 from bench.system import running_system
@@ -289,7 +289,7 @@ async def measure(system: Up, demo: dict[str, Any], seconds: float, *, has_pages
             await city.sign_in(demo["logins"]["teacher"])
         async with city.watched():
             lessons = await asyncio.to_thread(city.lessons)
-            before = used_s(system)
+            before = used_and_stolen_s(system)
             began, city.pictures = time.monotonic(), 0
             await city.run(lessons, seconds)
             lasted_s = time.monotonic() - began
@@ -304,13 +304,12 @@ async def measure(system: Up, demo: dict[str, Any], seconds: float, *, has_pages
     report("city", "metrics stored", [city.stored / seconds], "1/s", pupils=CLASSES * PUPILS_A_CLASS)
     if has_pages:
         report("city", "pictures", [city.pictures / lasted_s], "1/s")
-    for role, after_s in used_s(system).items():
+    for role, after_s in used_and_stolen_s(system).items():
         report("city", f"processor, {role}", [100 * (after_s - before[role]) / lasted_s], "% of a core")
 
 
-def used_s(system: Up) -> dict[str, float]:
-    ours = {role: cpu_s(family(system.pids(role))) for role in ("web", "worker", "node", "postgres", "redis")}
-    return ours | {"client": time.process_time(), "kept by the host": stolen_s()}
+def used_and_stolen_s(system: Up) -> dict[str, float]:
+    return used_s(system) | {"kept by the host": stolen_s()}
 
 
 def main() -> None:

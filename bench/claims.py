@@ -19,7 +19,7 @@ from typing import Any
 
 from bench.connection import Connection
 from bench.figures import percentile, report
-from bench.idle import cpu_s, family
+from bench.idle import used_s
 from bench.system import running_system
 from tests.running import Up
 
@@ -118,22 +118,16 @@ class Processors:
     """Processor seconds of each kind of process of the system, and of this client."""
 
     def __init__(self, system: Up) -> None:
-        self._pids: dict[str, list[int]] = {}
-        for one in system.run_file()["processes"]:
-            if one["role"] != "up":
-                self._pids.setdefault(one["role"], []).append(one["pid"])
+        self._system = system
         self._before: dict[str, float] = {}
 
     def start(self) -> None:
-        self._before = self._spent_s()
+        self._before = used_s(self._system)
 
     def ms_each(self, calls: int) -> dict[str, float]:
-        return {role: (spent - self._before[role]) * 1000 / calls for role, spent in self._spent_s().items()}
-
-    def _spent_s(self) -> dict[str, float]:
-        """PostgreSQL's processes come and go with its connections."""
-        parts = {role: cpu_s(family(pids)) for role, pids in self._pids.items()}
-        return {"client": time.process_time()} | parts
+        return {
+            role: (spent - self._before[role]) * 1000 / calls for role, spent in used_s(self._system).items()
+        }
 
 
 async def measure(system: Up, url: str, key: str, *, is_keyed: bool) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 
 import aiohttp
 
-from bench.city import TIMEOUT, City, used_s
+from bench.city import TIMEOUT, City, used_and_stolen_s
 from bench.figures import report
 from bench.school import new_classes
 from bench.system import running_system
@@ -38,9 +38,9 @@ async def measure(system: Up, demo: dict[str, Any], count: int) -> None:
         async with city.watched():
             await asyncio.sleep(SETTLE_S)
             await waits(city, "district", "at first", at_once(city, islice(pupils, AT_WORK)))
-            before, began = used_s(system), time.monotonic()
+            before, began = used_and_stolen_s(system), time.monotonic()
             await waits(city, "district", "at rest", in_turn(city, pupils))
-            after, lasted_s = used_s(system), time.monotonic() - began
+            after, lasted_s = used_and_stolen_s(system), time.monotonic() - began
             for role in ("worker", "postgres"):
                 share = 100 * (after[role] - before[role]) / lasted_s
                 report("district", f"processor, {role}", [share], "% of a core", classes=count)

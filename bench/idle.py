@@ -13,6 +13,7 @@ from typing import Any
 
 from bench.figures import report
 from bench.system import running_system
+from tests.running import Up
 
 SETTLE_S = 20
 WINDOW_S = 20
@@ -60,6 +61,13 @@ def cpu_s(pids: set[int]) -> float:
             continue
         total += sum(map(int, stat[11:15])) / TICKS  # with those of its children that have ended
     return total
+
+
+def used_s(
+    system: Up, roles: tuple[str, ...] = ("web", "worker", "node", "postgres", "redis")
+) -> dict[str, float]:
+    """Processor seconds so far of these parts, and of this client. PostgreSQL's processes come and go, so they are found anew."""
+    return {role: cpu_s(family(system.pids(role))) for role in roles} | {"client": time.process_time()}
 
 
 def memory_of(part: dict[str, Any]) -> int:

@@ -27,7 +27,7 @@ import psycopg
 
 from bench.connection import Connection
 from bench.figures import percentile, report
-from bench.idle import cpu_s, family
+from bench.idle import used_s
 from bench.school import PUPILS_A_CLASS, new_classes
 from bench.system import running_system
 from tests.running import Up
@@ -212,8 +212,7 @@ class Measured:
 
     def _cpu_s(self) -> dict[str, float]:
         """Seconds of CPU that each part has used so far."""
-        used = {role: cpu_s(family(self.system.pids(role))) for role in ("web", "postgres", "redis")}
-        return used | {"client": time.process_time()}
+        return used_s(self.system, ("web", "postgres", "redis"))
 
     def show(self, **given: object) -> None:
         """Print the rate, what a metric cost, and how long a batch took."""
