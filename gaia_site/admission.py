@@ -134,9 +134,8 @@ class Admission:
         self._django = django
         self._gates = {area: Gate() for area in (*AREAS, "portal")}
         for area in self._gates:
-            REQUESTS_SHED.labels(
-                area
-            )  # of a series that begins with its first burst Prometheus sees no increase
+            # Of a series that begins with its first burst Prometheus sees no increase.
+            REQUESTS_SHED.labels(area)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """A request counts from the end of its body, before which Django starts no thread, to the head of its answer: a
