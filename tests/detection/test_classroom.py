@@ -506,6 +506,18 @@ def test_what_a_class_finds_hard_is_learned_when_a_pupils_day_is_over():
     assert classroom.decode(classroom.encode(after)).norms == after.norms
 
 
+def test_a_class_keeps_norms_for_the_apps_it_used_last(monkeypatch):
+    monkeypatch.setattr(classroom, "APPS_WITH_NORMS", 2)
+    pupils = [
+        Pupil(f"pupil-{number}", app).answers("+", from_s=number, skill="sums")
+        for number, app in enumerate("cbca")
+    ]
+
+    state, _ = run(*pupils, until_s=7_600)
+
+    assert list(classroom.decode(classroom.encode(state)).norms) == ["c", "a"]
+
+
 def test_what_right_answers_to_an_item_take_is_remembered_without_their_pupils():
     pupils = [
         Pupil(f"pupil-{number}")

@@ -52,6 +52,7 @@ BACKLOG_GAP_MS = 5_000  # and is given so long for the next batch before the sil
 PENDING_LIMIT = 5000  # observations of one pupil waiting for their turn
 AT_ONCE_IDS = 16
 APPS_A_PUPIL = 32  # each thing a pupil does is told to all their desks
+APPS_WITH_NORMS = 64  # of a class, those used last: an app may put its build into its name
 ACTIVE_MS = 300_000  # a pupil counts as active for so long after the last activity
 RECOVERY_MS = 900_000  # a positive card only so long after an episode
 
@@ -438,8 +439,10 @@ class _Room:
         self._clear_away(key)
         app_name = key[1]
         if desk.student.practice.skills:
-            known = self.state.norms.get(app_name, NO_NORMS)
-            self.state.norms[app_name] = learned(known, desk.student.practice)
+            norms = self.state.norms
+            norms[app_name] = learned(norms.pop(app_name, NO_NORMS), desk.student.practice)
+            while len(norms) > APPS_WITH_NORMS:
+                del norms[next(iter(norms))]
 
     def _clear_away(self, key: Key) -> None:
         del self.state.desks[key]
