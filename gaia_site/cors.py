@@ -36,7 +36,7 @@ def headers(principal: Principal, origin: str | None) -> dict[str, str]:
     """What lets the calling page read the answer; nothing for a page the key does not list."""
     if origin is None or principal.kind == "browser" or not _is_allowed(principal.origins, origin):
         return {}
-    return _readable(origin)
+    return readable(origin)
 
 
 def refusal_headers(origin: str | None) -> dict[str, str]:
@@ -65,10 +65,11 @@ async def preflight_headers_async(origin: str | None, methods: Iterable[str]) ->
 def _refusal(origin: str | None, known: frozenset[str]) -> dict[str, str]:
     if origin is None or not _is_allowed(known, origin):
         return {"Vary": "Origin"}
-    return _readable(origin)
+    return readable(origin)
 
 
-def _readable(origin: str) -> dict[str, str]:
+def readable(origin: str) -> dict[str, str]:
+    """What lets pages of this origin read an answer; `*` for all."""
     return {
         "Access-Control-Allow-Origin": origin,
         "Access-Control-Expose-Headers": EXPOSED_HEADERS,

@@ -21,6 +21,7 @@ import msgspec
 from django.conf import settings
 from django.http import HttpResponse
 from django.http.request import split_domain_port, validate_host
+from django.template.loader import render_to_string
 from django.urls.converters import UUIDConverter
 
 from gaia_site import cors, idempotency, throttling
@@ -39,6 +40,7 @@ from gaia_site.bodies import (
 from gaia_site.keys import Principal, bearer, end_of_key, principal_of_async
 from gaia_site.models import Scope as KeyScope
 from gaia_site.problems import (
+    API_PREFIXES,
     FieldError,
     Problem,
     Rendered,
@@ -51,6 +53,7 @@ from gaia_site.problems import (
 
 BODY_TIMEOUT_S = 30.0
 GIVING_UP_S = 2.0
+WATCHED_AFTER_S = 0.25
 SHORT_BYTES = 32 * 1024
 HOSTS_REMEMBERED = 256
 _OF_A_BODY = {
@@ -123,7 +126,8 @@ class Route:
     `yields_to_django`: a browser's login goes to Django's view of the same address, which checks CSRF.
     `keeps_answers`: the first answer to an Idempotency-Key is kept, as Django's views keep it; False where the
     handler knows repetitions itself. `waits`: whether the call with this body can take long; it is then given up when the
-    client hangs up, its key ends or the process does.
+    client hangs up, its key ends or the process does. `grants`: whether it hands out what somebody who has left must not
+    get; it is then given up when the client hangs up.
     `only_short`: it takes one JSON object of up to SHORT_BYTES, `without` a value in these fields; Django's view takes the rest.
     """
 
@@ -136,6 +140,7 @@ class Route:
     yields_to_django: bool = True
     keeps_answers: bool = True
     waits: Callable[[bytes], bool] = lambda _: False
+    grants: Callable[[bytes], bool] = lambda _: False
     only_short: bool = False
     without: tuple[str, ...] = ()
 
@@ -185,7 +190,7 @@ class Hot:
         except ClientGone:
             return
         except Problem as problem:
-            await _send_problem(send, problem, path)
+            await _turn_away(send, problem, path, headers)
 
     def _route(self, method: str, path: str) -> tuple[Route | None, dict[str, str]]:
         exact = self._exact.get((method, path.removesuffix("/")))
@@ -248,7 +253,9 @@ class Hot:
         if waits and self._ending.is_set():
             raise _ending()  # at once: a fleet that asks again and again would leave no moment to end in
         work = _once(route, request) if request.attempt else route.handler(request)
-        return _unless_over(work, receive, self._ending, request.principal.key_id) if waits else work
+        if waits:
+            return _unless(work, lambda: _end_of_waiting(receive, self._ending, request.principal.key_id))
+        return _unless(work, lambda: _hanging_up(receive)) if route.grants(request.body) else work
 
 
 def _attempt(
@@ -286,39 +293,53 @@ class ClientGone(Exception):
     """The client hung up: nobody waits for the answer."""
 
 
-async def _unless_over(
-    work: Awaitable[HotResponse], receive: Receive, ending: asyncio.Event, key_id: str
-) -> HotResponse:
-    """The result of `work`, which is cancelled when the client hangs up: a claim must not be granted to
-    somebody who has left. Quick work never pays for the watching.
+async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exception]]) -> HotResponse:
+    """The result of `work`; where `over` ends first, the work is cancelled and what that returned is raised.
 
-    Raises overloaded where this process is going to end: the client asks another one, or the next. Raises
-    not-authenticated once the key is revoked or over.
+    Quick work pays for a timer, and for no task.
     """
-    working = asyncio.ensure_future(work)
-    begun: list[asyncio.Future[Any]] = [working]
+    loop = asyncio.get_running_loop()
+    reason: Exception | None = None
+
+    async def watch() -> None:
+        nonlocal reason
+        reason = await over()
+        patience.reschedule(
+            loop.time() + GIVING_UP_S
+        )  # to free its Idempotency-Key before the client asks again
+        wanted.reschedule(0)
+
+    def begin_to_watch() -> None:
+        nonlocal watching
+        watching = loop.create_task(watch())
+
+    watching: asyncio.Handle | asyncio.Task[None] = loop.call_later(WATCHED_AFTER_S, begin_to_watch)
     try:
-        done, _ = await asyncio.wait(begun, timeout=0.25)
-        if done:
-            return working.result()
-        leaving = asyncio.ensure_future(_disconnected(receive))
-        told = asyncio.ensure_future(ending.wait())
-        refused = end_of_key(key_id)
-        begun += [leaving, told, refused]
-        await asyncio.wait(begun, return_when=asyncio.FIRST_COMPLETED)
-        if working.done():
-            return working.result()
-        if leaving.done():
-            raise ClientGone
-        working.cancel()
-        # Its Idempotency-Key is free before the client asks again.
-        await asyncio.wait({working}, timeout=GIVING_UP_S)
-        if refused.done():
-            raise Problem("not-authenticated", "The key has expired or was revoked.")
-        raise _ending()
+        async with asyncio.timeout(None) as patience, asyncio.timeout(None) as wanted:
+            return await work
+    except TimeoutError:
+        if reason is None:
+            raise
+        raise reason from None
     finally:
-        # Also where this request is cancelled itself: a tool of `/mcp` made it, and its client hung up.
-        for one in begun:
+        watching.cancel()
+
+
+async def _end_of_waiting(receive: Receive, ending: asyncio.Event, key_id: str) -> Exception:
+    """Whichever comes first: the client hangs up, its key is revoked or over, this process is going to end."""
+    leaving, refused = asyncio.ensure_future(_hanging_up(receive)), end_of_key(key_id)
+    ends: list[asyncio.Future[Any]] = [leaving, refused, asyncio.ensure_future(ending.wait())]
+    try:
+        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        if leaving.done():
+            return leaving.result()
+        return (
+            Problem("not-authenticated", "The key has expired or was revoked.")
+            if refused.done()
+            else _ending()
+        )
+    finally:
+        for one in ends:
             one.cancel()
 
 
@@ -326,9 +347,10 @@ def _ending() -> Problem:
     return Problem("overloaded", "This process is ending. Ask again.")
 
 
-async def _disconnected(receive: Receive) -> None:
+async def _hanging_up(receive: Receive) -> ClientGone:
     while (await receive())["type"] != "http.disconnect":
         pass
+    return ClientGone()
 
 
 async def _authenticate(
@@ -526,6 +548,18 @@ def _again(body: bytes, receive: Receive) -> Receive:
 async def _preflight(route: Route, headers: Mapping[str, str]) -> HotResponse:
     allowed = await cors.preflight_headers_async(headers.get("origin"), [route.method, "OPTIONS"])
     return HotResponse(204, headers={"Allow": f"{route.method}, OPTIONS"} | allowed)
+
+
+async def _turn_away(send: Send, problem: Problem, path: str, headers: Mapping[str, str]) -> None:
+    """Before anybody has asked who calls. That the site is busy is no secret: any page may read it, and a person is shown it."""
+    is_busy = problem.slug == "overloaded"
+    if is_busy and not path.startswith(API_PREFIXES) and "text/html" in headers.get("accept", ""):
+        of_page = {"Content-Type": "text/html; charset=utf-8"}
+        await _send(
+            send, HotResponse(503, render_to_string("503.html").encode(), render(problem).headers | of_page)
+        )
+    else:
+        await _send_problem(send, problem, path, cors.readable("*") if is_busy else None)
 
 
 async def _send_problem(

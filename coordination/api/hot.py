@@ -115,6 +115,7 @@ class _ToolArguments(Struct):
 
 
 class _ToolCall(Struct):
+    name: str
     arguments: _ToolArguments
 
 
@@ -320,9 +321,10 @@ def routes() -> tuple[Route, ...]:
             AGENTS,
             yields_to_django=False,
             keeps_answers=False,
-            waits=_calls_a_tool_that_waits,
+            waits=lambda body: bool(_tool_call(body).arguments.wait_s),
+            grants=lambda body: _tool_call(body).name == "claim_tasks",
         ),
-        Route("POST", f"{base}/tasks/claim", claim, AGENTS, waits=_asks_to_wait),
+        Route("POST", f"{base}/tasks/claim", claim, AGENTS, waits=_asks_to_wait, grants=lambda _: True),
         Route("POST", f"{base}/tasks/complete", complete_many, AGENTS),
         Route("POST", f"{base}/heartbeats", heartbeats, AGENTS),
         Route("POST", f"{base}/tasks/{{id}}/complete", complete, AGENTS),
@@ -352,11 +354,12 @@ def _asks_to_wait(body: bytes) -> bool:
         return False  # the handler says what is wrong
 
 
-def _calls_a_tool_that_waits(body: bytes) -> bool:
+def _tool_call(body: bytes) -> _ToolCall:
     try:
-        return bool(_exchange.decode(body).params.arguments.wait_s)
+        call: _ToolCall = _exchange.decode(body).params
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return False  # it calls no tool, or the SDK says what is wrong
+        return _ToolCall("", _ToolArguments())  # it calls no tool, or the SDK says what is wrong
+    return call
 
 
 def _validated(request: HotRequest, serializer: type[Serializer]) -> Any:

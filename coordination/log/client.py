@@ -14,7 +14,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 from urllib.parse import quote, unquote
 
@@ -349,10 +349,36 @@ class _Unit(msgspec.Struct):
     owner: str
     answer: "asyncio.Future[Outcomes]"
     arrived_s: float
+    sent_to: str = ""
+    is_withdrawn: bool = False
+
+    def tell(self, outcomes: Outcomes) -> None:
+        if not self.answer.done():
+            self.answer.set_result(outcomes)
 
     def fail(self, failure: Exception) -> None:
         if not self.answer.done():
             self.answer.set_exception(failure)
+
+
+class _Post:
+    """Units that go to a node together."""
+
+    def __init__(self, units: list[_Unit]) -> None:
+        self._fold(units)
+
+    def body_for(self, url: str) -> bytes:
+        """Without what was withdrawn since the last attempt: they go on for seconds while nobody leads."""
+        if any(unit.is_withdrawn for unit in self.units):
+            self._fold([unit for unit in self.units if not unit.is_withdrawn])
+        for unit in self.units:
+            unit.sent_to = url
+        return self.body
+
+    def _fold(self, units: list[_Unit]) -> None:
+        self.units = units
+        commands = [command for unit in units for command in unit.commands]
+        self.body = _body_of(commands, [unit.owner for unit in units for _ in unit.commands], wait_s=0.0)
 
 
 class _Lane:
@@ -370,7 +396,8 @@ class _Lane:
         """
         waiting = self.units
         while waiting and time.monotonic() - waiting[0].arrived_s > self._patience_s:
-            waiting.popleft().fail(NotAvailable("too many were waiting before it"))
+            late = waiting.popleft()
+            late.tell([protocol.HELD_BACK] * len(late.commands))
         if not waiting:
             return []
         units = [waiting.popleft()]
@@ -409,31 +436,40 @@ class AsyncNodeClient:
         wait_s: float = 0.0,
         deadline_s: float = DEADLINE_S,
     ) -> Outcomes:
-        """As `NodeClient.submit`."""
+        """As `NodeClient.submit`. A claim that is cancelled while it waits, here or at a node, is not granted."""
         if not commands:
             return []
         if wait_s > 0:
             body = _body_of(commands, [owner] * len(commands), wait_s)
-            return await self._post(commands, body, wait_s=wait_s, deadline_s=deadline_s)
+            return await self._post(
+                lambda _: body, may_repeat=_may_repeat(commands), wait_s=wait_s, deadline_s=deadline_s
+            )
         lane = self._lane_of(commands)
         if lane.unanswered + len(commands) > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{lane.unanswered} commands wait already")
-        answer: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
-        lane.units.append(_Unit(commands, owner, answer, time.monotonic()))
+        unit = _Unit(commands, owner, asyncio.get_running_loop().create_future(), time.monotonic())
+        lane.units.append(unit)
         lane.unanswered += len(commands)
         try:
-            self._start_post(lane)
-            return await answer
+            if lane.posts < POSTS_IN_FLIGHT_MAX:
+                lane.posts += 1
+                self._start(self._post_waiting(lane))
+            return await unit.answer
+        except asyncio.CancelledError:
+            unit.is_withdrawn = lane is self._claims
+            if unit.is_withdrawn and unit.sent_to:
+                self._start(self._withdraw(unit))
+            raise
         finally:
             lane.unanswered -= len(commands)
 
     async def status(self) -> dict[str, Any]:
         """As `NodeClient.status`."""
-        return protocol.decode_plain(await self._ask("GET", "/status", b"", may_repeat=True))
+        return protocol.decode_plain(await self._ask("GET", "/status", may_repeat=True))
 
     async def read_index(self, deadline_s: float = DEADLINE_S) -> int:
         """As `NodeClient.read_index`."""
-        answer = await self._ask("GET", "/read-index", b"", may_repeat=True, deadline_s=deadline_s)
+        answer = await self._ask("GET", "/read-index", may_repeat=True, deadline_s=deadline_s)
         return protocol.decode_read_index(answer).revision
 
     def _lane_of(self, commands: Sequence[AnyCommand]) -> "_Lane":
@@ -442,12 +478,18 @@ class AsyncNodeClient:
             return self._claims
         return self._heartbeats if all(type(one) is SessionHeartbeat for one in commands) else self._others
 
-    def _start_post(self, lane: "_Lane") -> None:
-        if lane.posts < POSTS_IN_FLIGHT_MAX:
-            lane.posts += 1
-            post = asyncio.get_running_loop().create_task(self._post_waiting(lane))
-            self._posts.add(post)
-            post.add_done_callback(self._posts.discard)
+    def _start(self, posting: Coroutine[None, None, None]) -> None:
+        post = asyncio.get_running_loop().create_task(posting)
+        self._posts.add(post)
+        post.add_done_callback(self._posts.discard)
+
+    async def _withdraw(self, unit: _Unit) -> None:
+        """Where this fails or comes too late, what is granted runs out as every claim does."""
+        with contextlib.suppress(NotAvailable, OutcomeUnknown):
+            for command in unit.commands:
+                await self._ask_one(
+                    unit.sent_to, "POST", "/withdraw", command.request_id, ATTEMPT_TIMEOUT_S, may_leave=True
+                )
 
     async def _post_waiting(self, lane: "_Lane") -> None:
         try:
@@ -458,15 +500,13 @@ class AsyncNodeClient:
             lane.posts -= 1
 
     async def _answer(self, units: "list[_Unit]") -> None:
-        commands = [command for unit in units for command in unit.commands]
-        owners = [unit.owner for unit in units for _ in unit.commands]
         try:
-            body = _body_of(commands, owners, wait_s=0.0)
-            if len(body) > protocol.BODY_BYTES_MAX and (half := len(units) // 2):
+            post = _Post(units)
+            if len(post.body) > protocol.BODY_BYTES_MAX and (half := len(units) // 2):
                 await self._answer(units[:half])
                 await self._answer(units[half:])
                 return
-            outcomes = iter(await self._post(commands, body, wait_s=0.0, deadline_s=DEADLINE_S))
+            outcomes = iter(await self._post(post.body_for, may_repeat=_may_repeat(units[0].commands)))
         except Exception as failure:  # noqa: BLE001  whatever it is: those who wait would wait for ever
             for unit in units:
                 unit.fail(failure)
@@ -475,21 +515,19 @@ class AsyncNodeClient:
             for unit in units:
                 unit.fail(OutcomeUnknown("the client was closed"))
             raise
-        for unit in units:
-            taken = [next(outcomes) for _ in unit.commands]
-            if not unit.answer.done():
-                unit.answer.set_result(taken)
+        for unit in post.units:
+            unit.tell([next(outcomes) for _ in unit.commands])
 
     async def _post(
-        self, commands: Sequence[AnyCommand], body: bytes, *, wait_s: float, deadline_s: float
+        self,
+        body_for: Callable[[str], bytes],
+        *,
+        may_repeat: bool,
+        wait_s: float = 0.0,
+        deadline_s: float = DEADLINE_S,
     ) -> Outcomes:
         answer = await self._ask(
-            "POST",
-            "/commands",
-            body,
-            wait_s=wait_s,
-            deadline_s=deadline_s,
-            may_repeat=_may_repeat(commands),
+            "POST", "/commands", body_for, wait_s=wait_s, deadline_s=deadline_s, may_repeat=may_repeat
         )
         return protocol.decode_submitted(answer).outcomes
 
@@ -497,7 +535,7 @@ class AsyncNodeClient:
         self,
         method: str,
         path: str,
-        body: bytes,
+        body_for: Callable[[str], bytes] = lambda _: b"",
         *,
         may_repeat: bool,
         wait_s: float = 0.0,
@@ -510,6 +548,7 @@ class AsyncNodeClient:
             left_s = ends_s - time.monotonic()
             if left_s <= 0:
                 break
+            body = body_for(url)
             try:
                 answer = await self._ask_one(
                     url, method, path, body, min(left_s, ATTEMPT_TIMEOUT_S + wait_s), may_leave=may_repeat

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from coordination.machine.commands import AnyCommand, TaskAssign, TaskClaim, TasksComplete
+from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Accepted, Rejected
 
 AUTH_SCHEME = "GAIA"
@@ -24,6 +25,13 @@ CLOCK_SKEW_MS_MAX = 300_000
 BODY_BYTES_MAX = 16 * 1024 * 1024
 COMMANDS_MAX = 10_000
 WAIT_MS_MAX = 60_000
+
+HELD_BACK = Rejected(
+    revision=0,
+    code=RejectionCode.OVERLOADED,
+    detail="too many claims were waiting before this one: ask again, with the same Idempotency-Key",
+)
+"""Of a claim whose turn did not come. The log has not decided it, and so does not remember it."""
 
 
 def derive_key(secret: str) -> bytes:

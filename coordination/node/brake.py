@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-from coordination.log.protocol import grants_of
+from coordination.log.protocol import HELD_BACK, grants_of
 from coordination.machine.commands import AnyCommand, TaskAssign
 from coordination.machine.outcomes import Accepted, ClaimAnswer, Outcome
 from coordination.node import meters
@@ -24,9 +24,10 @@ FEW_TASKS = 10
 FEW_SHARE = 0.25
 """Claims of few tasks, and pushes, have a line of their own with so much of a trickle: behind batches they would starve."""
 LOOK_EVERY_S = 0.01
+WAIT_MOST_S = 4.0
+"""Less than web waits for a node, which could not tell afterwards whether anything was granted."""
 
 Submit = Callable[[Sequence[AnyCommand]], Awaitable[list[Outcome]]]
-Choose = Callable[[], Sequence[AnyCommand]]
 
 
 class _Line:
@@ -51,24 +52,50 @@ class Brake:
         self._submit = submit
         self._unwritten = unwritten
         self._on_their_way = 0
+        self._waiting: dict[int, set[bytes]] = {}  # of each post, the request ids that are not withdrawn
         self._few, self._many = _Line(TRICKLE_RATE * FEW_SHARE), _Line(TRICKLE_RATE)
 
-    async def submit(self, commands: Sequence[AnyCommand], choose: Choose | None = None) -> list[Outcome]:
-        """The outcomes, after a wait in order of arrival. Cancelled while they wait, the commands are never proposed.
+    async def submit(self, commands: Sequence[AnyCommand]) -> list[Outcome]:
+        """The outcomes, after a wait in order of arrival; HELD_BACK for what was withdrawn or has waited too long.
 
-        For claims of several callers, `choose` says after the wait what is proposed in their place: some may have left.
+        Cancelled while they wait, the commands are never proposed.
         """
         tasks = grants_of(commands)
-        if not tasks and choose is None:
+        if not tasks:
             return await self._submit(commands)
         line = self._few if tasks <= FEW_TASKS or type(commands[0]) is TaskAssign else self._many
-        async with line.turn:
-            while (is_behind := self._is_behind()) and not line.may_trickle():
-                await asyncio.sleep(LOOK_EVERY_S)
-                meters.BRAKED_SECONDS.inc(LOOK_EVERY_S)
-        if choose is not None and not (commands := choose()):
-            return []
-        charged = min(tasks, CHARGED_MAX) if is_behind else 0
+        if not self._waiting and not self._is_behind():
+            return await self._let_pass(commands, tasks, line)
+        wanted = await self._wanted_in_turn(commands, line)
+        staying = [command for command in commands if command.request_id in wanted]
+        outcomes = iter(await self._let_pass(staying, grants_of(staying), line) if staying else ())
+        return [next(outcomes) if command.request_id in wanted else HELD_BACK for command in commands]
+
+    def withdraw(self, request_id: bytes) -> bool:
+        """Take a command out of a post that it shares with those of other callers; whether it was still waiting."""
+        for wanted in self._waiting.values():
+            if request_id and request_id in wanted:
+                wanted.remove(request_id)
+                return True
+        return False
+
+    async def _wanted_in_turn(self, commands: Sequence[AnyCommand], line: _Line) -> set[bytes]:
+        """Wait for their turn; the request ids of those that are to be proposed then."""
+        wanted = {command.request_id for command in commands}
+        self._waiting[id(wanted)] = wanted
+        try:
+            async with asyncio.timeout(WAIT_MOST_S), line.turn:
+                while wanted and self._is_behind() and not line.may_trickle():
+                    await asyncio.sleep(LOOK_EVERY_S)
+                    meters.BRAKED_SECONDS.inc(LOOK_EVERY_S)
+        except TimeoutError:
+            wanted.clear()
+        finally:
+            del self._waiting[id(wanted)]
+        return wanted
+
+    async def _let_pass(self, commands: Sequence[AnyCommand], tasks: int, line: _Line) -> list[Outcome]:
+        charged = min(tasks, CHARGED_MAX) if self._is_behind() else 0
         line.trickle -= charged
         self._on_their_way += tasks
         outcomes: list[Outcome] = []

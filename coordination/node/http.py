@@ -86,6 +86,7 @@ class NodeInterface:
         # By method, name, and whether something follows the name.
         self._routes: dict[tuple[str, str, bool], Route] = {
             ("POST", "commands", False): self._commands,
+            ("POST", "withdraw", False): self._withdraw,
             ("GET", "status", False): self._status,
             ("GET", "read-index", False): self._read_index,
             ("GET", "explain", True): self._explain,
@@ -159,6 +160,10 @@ class NodeInterface:
             return commands
         await self._committed(self._member.read_index)
         return self._replica.read(question)
+
+    async def _withdraw(self, rest: str, body: bytes) -> Response:
+        """The body is the request id of a claim whose caller has left."""
+        return _packed(self._proposer.withdraw(body))
 
     async def _status(self, rest: str, body: bytes) -> Response:
         seen = self._replica.read(_machine_view)

@@ -19,7 +19,7 @@ from coordination.machine.commands import AnyCommand, Batch, SessionHeartbeat
 from coordination.machine.machine import Applied
 from coordination.machine.outcomes import Accepted, Rejected
 from coordination.node import meters
-from coordination.node.brake import Brake, Choose
+from coordination.node.brake import Brake
 
 ENTRIES_IN_FLIGHT_MAX = 4
 HEARTBEAT_ENTRIES_IN_FLIGHT_MAX = 2
@@ -76,6 +76,7 @@ class Proposer:
         self, member: Member, loop: asyncio.AbstractEventLoop, unwritten: Callable[[], int] = int
     ) -> None:
         self._brake = Brake(self._submit, unwritten)
+        self.withdraw = self._brake.withdraw
         self._member = member
         self._loop = loop
         self._others = _Lane(ENTRIES_IN_FLIGHT_MAX)
@@ -86,9 +87,9 @@ class Proposer:
         self._heartbeat_timer: asyncio.TimerHandle | None = None
         meters.COMMANDS_WAITING.set_function(lambda: self._waiting)
 
-    async def submit(self, commands: Sequence[AnyCommand], choose: Choose | None = None) -> Outcomes:
+    async def submit(self, commands: Sequence[AnyCommand]) -> Outcomes:
         """One outcome a command. Raises NotAvailable (nothing was applied) or OutcomeUnknown."""
-        return await self._brake.submit(commands, choose) if commands else []
+        return await self._brake.submit(commands) if commands else []
 
     async def _submit(self, commands: Sequence[AnyCommand]) -> Outcomes:
         weight = weight_of(commands)

@@ -54,6 +54,7 @@ class _WaitingClaim:
     since_s: float = field(default_factory=time.monotonic)
     asking: "asyncio.Future[None] | None" = None
     turn: int = 1
+    asked_id: bytes = b""
     next_id: bytes = b""
 
     def __post_init__(self) -> None:
@@ -66,9 +67,9 @@ class _WaitingClaim:
             self.next_id = hashlib.blake2b(seed, digest_size=16).digest()
 
     def again(self) -> TaskClaim:
-        command = msgspec.structs.replace(self.command, request_id=self.next_id)
+        self.asked_id = self.next_id
         self._advance()
-        return command
+        return msgspec.structs.replace(self.command, request_id=self.asked_id)
 
     def is_worth_asking(self, state: State) -> bool:
         """Whether there is an answer for it; ids under which it found nothing before it was repeated are passed over."""
@@ -107,10 +108,13 @@ class WaitingClaims:
                 return await asyncio.shield(waiting.answer)
         except TimeoutError:
             self._waiting.pop(waiting, None)
-            if waiting.asking is not None:
+            if waiting.asking is not None and not self._proposer.withdraw(waiting.asked_id):
                 # It is being asked at this moment, and a grant that nobody is told of would be lost to everybody.
                 await asyncio.shield(waiting.asking)
             return waiting.answer.result() if waiting.answer.done() else outcome
+        except asyncio.CancelledError:
+            self._proposer.withdraw(waiting.asked_id)
+            raise
         finally:
             self._waiting.pop(waiting, None)
             of_session.remove(waiting)
@@ -184,13 +188,8 @@ class WaitingClaims:
                 claim.asking = None
 
     async def _ask_live(self, live: list[_WaitingClaim]) -> None:
-        def of_those_still_here() -> list[TaskClaim]:
-            nonlocal live
-            live = [claim for claim in live if claim in self._waiting]
-            return [claim.again() for claim in live]
-
         try:
-            outcomes = await self._proposer.submit([claim.command for claim in live], of_those_still_here)
+            outcomes = await self._proposer.submit([claim.again() for claim in live])
         except CoordinationError as failure:
             # A grant may exist that nobody was told of: the caller hears so and asks again by its request id.
             for claim in live:

@@ -8,7 +8,7 @@ import json
 import socket
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed, wait
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -18,9 +18,12 @@ from urllib.parse import quote, urlencode
 import pytest
 from asgiref.testing import ApplicationCommunicator
 from axes.models import AccessAttempt
-from django.db import connection
+from django.db import connection, transaction
+from urllib3.exceptions import ReadTimeoutError
 
 from coordination.log.client import node_client
+from coordination.machine.commands import TaskClaim, TaskEnqueue, TaskSpec
+from coordination.projection.writer import take_turn
 from gaia_site import hot, throttling
 from gaia_site.bodies import LIMIT_BYTES
 from gaia_site.keys import revoke_key
@@ -105,6 +108,40 @@ def test_a_claim_of_somebody_who_hung_up_takes_no_task(site, name, has_key):
     assert seen["status"] == "pending"
     (again,) = site.agent("POST", "tasks/claim", body, key=key).json()["tasks"]
     assert again["id"] == made["id"]
+
+
+@pytest.mark.parametrize("way", ["plain", "with a key", "mcp"])
+def test_a_claim_of_somebody_who_hung_up_while_the_rows_were_behind_takes_no_task(site, name, way):
+    kind, bulk = name("t"), name("bulk")
+    gone, *busy = (
+        {"session_name": one["session_name"], "lease_token": one["lease_token"]}
+        for one in (site.session(name("s"), max_concurrent_tasks=1000) for _ in range(5))
+    )
+    made, wish = site.task(kind), gone | {"task_types": [kind], "max": 100}
+    path, body = "tasks/claim", wish
+    if way == "mcp":
+        call = {"name": "claim_tasks", "arguments": wish}
+        path, body = "/mcp", {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": call}
+        site.agent("POST", path, {})  # the first call of all takes longer
+    key, accepts = name("key") if way == "with a key" else None, "application/json, text/event-stream"
+
+    with transaction.atomic(), connection.cursor() as cursor, ThreadPoolExecutor(4) as pool:
+        take_turn(cursor)
+        node = site.cluster.client()
+        node.submit([TaskEnqueue(task_id=f"{bulk}{n}", spec=TaskSpec(task_type=bulk)) for n in range(4000)])
+        # Two of these pass at once, then one a second: its turn comes before the brake would refuse it.
+        ahead = [
+            pool.submit(node.submit, [TaskClaim(**one, max_tasks=100, task_types=(bulk,))] * 10)
+            for one in busy
+        ]
+        next(as_completed(ahead))
+        with pytest.raises(ReadTimeoutError):
+            site.agent("POST", path, body, key=key, timeout_s=0.5, Accept=accepts)
+        wait(ahead)
+
+        (again,) = site.agent("POST", "tasks/claim", wish).json()["tasks"]
+
+    assert (again["id"], again["attempt"]) == (made["id"], 1)
 
 
 @pytest.mark.parametrize("has_key", [False, True])
@@ -484,6 +521,34 @@ def one_a_window(settings, monkeypatch, one_window):
 
 async def test_django_is_given_no_body_beyond_the_limit_though_no_length_was_declared():
     assert await statuses("/cold", b"x" * LIMIT_BYTES, b"x" * (LIMIT_BYTES + 1)) == [200, 413]
+
+
+@pytest.mark.parametrize(
+    ("path", "accept", "is_page"),
+    [
+        ("/classes/", b"text/html,*/*", True),
+        ("/classes/", b"*/*", False),
+        ("/api/v1/tasks", b"text/html", False),
+    ],
+)
+async def test_that_the_site_is_busy_is_a_page_for_a_person_and_readable_for_any_script(
+    path, accept, is_page
+):
+    busy = AsyncMock(side_effect=Problem("overloaded", retry_after_s=10))
+    scope = {"method": "GET", "path": path, "headers": [(b"accept", accept)]}
+    call = ApplicationCommunicator(hot.Hot(busy, (), asyncio.Event()), scope)
+
+    head, rest = await call.receive_output(10), await call.receive_output(10)
+
+    headers = dict(head["headers"])
+    assert (head["status"], headers[b"retry-after"]) == (503, b"10")
+    assert int(headers[b"content-length"]) == len(rest["body"])
+    assert (
+        (b"<h1>The server is busy" in rest["body"])
+        is headers[b"content-type"].startswith(b"text/html")
+        is is_page
+    )
+    assert is_page or headers[b"access-control-allow-origin"] == b"*"
 
 
 async def test_hot_calls_beyond_the_limit_are_refused(one_a_window):

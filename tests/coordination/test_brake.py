@@ -8,7 +8,8 @@ import pytest
 from django.db import connection, transaction
 
 from coordination.errors import NotAvailable
-from coordination.log.client import AsyncNodeClient
+from coordination.log.client import ATTEMPT_TIMEOUT_S, AsyncNodeClient
+from coordination.log.protocol import HELD_BACK
 from coordination.machine import commands as c
 from coordination.machine.outcomes import Accepted, ClaimAnswer, Grant
 from coordination.node import brake
@@ -19,7 +20,7 @@ GRANT = Grant(task_id="t", task_type="work", attempt=1, claim_token=1, expires_m
 
 
 def claim(name: str = "ann", max_tasks: int = 100) -> c.TaskClaim:
-    return c.TaskClaim(session_name=name, lease_token=1, max_tasks=max_tasks)
+    return c.TaskClaim(request_id=name.encode(), session_name=name, lease_token=1, max_tasks=max_tasks)
 
 
 class Log:
@@ -103,18 +104,28 @@ async def test_a_small_claim_or_a_push_waits_behind_no_batch(log, command):
     await asyncio.gather(*callers)
 
 
-@pytest.mark.parametrize("staying", ["", "b"])
-async def test_of_long_polls_that_waited_together_those_still_there_are_proposed(log, staying):
+@pytest.mark.parametrize(("leaving", "staying"), [("bc", ""), ("b", "c"), ("c", "b")])
+async def test_of_claims_that_waited_together_those_not_withdrawn_are_proposed(log, leaving, staying):
     await log.asked(claim("a"))
-    there = [claim("b"), claim("c")]
-    polls = asyncio.create_task(log.brake.submit(tuple(there), there.copy))
+    post = asyncio.create_task(log.brake.submit([claim("b"), claim("c")]))
     await asyncio.sleep(0)
 
-    del there[len(staying) :]
+    assert not log.brake.withdraw(b"a")
+    assert all(log.brake.withdraw(name.encode()) for name in leaving)
     log.unwritten = 0
-    await polls
 
+    assert [outcome is HELD_BACK for outcome in await post] == [name in leaving for name in "bc"]
     assert log.proposed == [*map(claim, "a" + staying)]
+
+
+async def test_a_claim_is_refused_before_web_would_give_up_on_the_node(log, monkeypatch):
+    assert brake.WAIT_MOST_S < ATTEMPT_TIMEOUT_S
+    monkeypatch.setattr(brake, "WAIT_MOST_S", 0.01)
+
+    _, *late = await asyncio.gather(*await log.asked(*map(claim, "abc")))
+
+    assert late == [[HELD_BACK]] * 2
+    assert log.proposed == [claim("a")]
 
 
 async def test_claims_on_their_way_count_as_if_they_were_granted(log):
@@ -150,8 +161,29 @@ async def test_the_largest_post_keeps_the_next_waiting_for_a_second_at_most():
 async def test_a_claim_that_has_waited_too_long_in_web_is_refused_and_not_sent(monkeypatch):
     monkeypatch.setattr("coordination.log.client.DEADLINE_S", 0.0)
 
-    with pytest.raises(NotAvailable, match="waiting before it"):
-        await AsyncNodeClient(["http://127.0.0.1:1"], "a secret").submit([claim()])
+    assert await AsyncNodeClient(["http://127.0.0.1:1"], "a secret").submit([claim()]) == [HELD_BACK]
+
+
+@pytest.mark.parametrize("turns", [1, 3], ids=["not yet sent", "sent to a node that is down"])
+async def test_a_claim_whose_caller_left_is_sent_to_no_further_node(live_node, settings, turns):
+    kind = uuid.uuid4().hex
+    session, _ = live_node.client().submit(
+        [
+            c.SessionRegister(session_id=kind, session_name=kind),
+            c.TaskEnqueue(task_id=kind, spec=c.TaskSpec(task_type=kind)),
+        ]
+    )
+    wish = c.TaskClaim(session_name=kind, lease_token=session.value.lease_token, task_types=(kind,))
+    web = AsyncNodeClient(["http://127.0.0.1:1", *live_node.urls], settings.GAIA.cluster_secret)
+    leaving, staying = (asyncio.create_task(web.submit([wish])) for _ in range(2))
+    for _ in range(turns):
+        await asyncio.sleep(0)
+
+    leaving.cancel()
+    (outcome,) = await staying
+    await web.close()
+
+    assert [grant.task_id for grant in outcome.value.grants] == [kind]
 
 
 def test_while_the_rows_stand_still_claims_trickle_and_a_lock_overtakes_them(live_node, settings):

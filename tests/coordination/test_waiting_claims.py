@@ -21,7 +21,7 @@ from coordination.machine.commands import (
 )
 from coordination.machine.kinds import RejectionCode
 from coordination.machine.policy import Policy
-from coordination.node import waiters
+from coordination.node import brake, waiters
 from coordination.node.replica import Replica
 from coordination.node.runner import _Ear
 
@@ -32,8 +32,10 @@ class Node:
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self.replica = Replica(Policy())
-        self.claims = waiters.WaitingClaims(self, self.replica, loop)
-        self.replica.listen(_Ear(loop, self.claims, waiters.WaitingLocks(self, self.replica, loop)))
+        self.unwritten = 0
+        before_log = brake.Brake(self._propose, lambda: self.unwritten)
+        self.claims = waiters.WaitingClaims(before_log, self.replica, loop)
+        self.replica.listen(_Ear(loop, self.claims, waiters.WaitingLocks(before_log, self.replica, loop)))
         self.asked: list[str] = []
         self.entries = 0
         self.is_cut_off = False
@@ -44,8 +46,7 @@ class Node:
     def apply(self, *commands):
         return self.replica.apply(encode_batch(Batch(stamp_ms=1, commands=list(commands)))).outcomes
 
-    async def submit(self, commands, choose=None):
-        commands = choose() if choose else commands
+    async def _propose(self, commands):
         if self.is_cut_off:
             raise NotAvailable("no leader")
         self.entries += 1
@@ -106,6 +107,27 @@ async def test_the_work_of_others_puts_no_idle_agents_claim_into_the_log(node):
     await settled()
 
     assert node.asked == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("hangs_up", [True, False])
+async def test_who_leaves_or_runs_out_of_time_at_the_brake_leaves_the_task_to_others(
+    node, monkeypatch, hangs_up
+):
+    monkeypatch.setattr(brake._Line, "may_trickle", lambda _: False)
+    leaving = asyncio.create_task(node.claims.claim(node.claim_of("a"), 300))
+    staying = await node.wait(node.claim_of("b"))
+    node.unwritten = brake.BEHIND_EVENTS
+    node.apply(task("t1"), task("t2"))
+    await settled()
+
+    if hangs_up:
+        leaving.cancel()
+        await settled()
+    else:
+        assert await granted(leaving) == []
+    node.unwritten = 0
+
+    assert await granted(staying) == ["t1"]
 
 
 async def test_new_tasks_go_to_who_has_waited_longest_and_fits_and_nobody_else_is_asked(node):
