@@ -4,6 +4,7 @@ A read carries the watermark it was made at (`projected_revision`); `wait_until_
 writes, `linearizable_revision` the revision a linearizable read must wait for.
 """
 
+import asyncio
 import time
 import uuid
 from collections.abc import Callable
@@ -58,6 +59,22 @@ def wait_until_projected(revision: int, timeout_s: float = PROJECTION_WAIT_S) ->
         hand_back_connection()
         time.sleep(pause_s)
         pause_s = min(0.05, pause_s * 1.5)
+
+
+async def wait_until_projected_async(revision: int, timeout_s: float) -> None:
+    """As `wait_until_projected`, from an event loop; those who wait together share their queries."""
+    ends_s = time.monotonic() + timeout_s
+    while (projected := await _watermark_together(None)) < revision:
+        if time.monotonic() >= ends_s:
+            raise NotAvailable(f"the rows show revision {projected}, asked for {revision}")
+        await asyncio.sleep(0.02)
+
+
+def _watermarks(askers: list[None]) -> list[int]:
+    return [projected_revision()] * len(askers)
+
+
+_watermark_together = Folded(_watermarks)
 
 
 def linearizable_revision() -> int:

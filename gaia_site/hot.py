@@ -128,7 +128,7 @@ class Route:
     handler knows repetitions itself. `waits`: whether the call with this body can take long; it is then given up when the
     client hangs up, its key ends or the process does. `grants`: whether it hands out what somebody who has left must not
     get; it is then given up when the client hangs up.
-    `only_short`: it takes one JSON object of up to SHORT_BYTES, `without` a value in these fields; Django's view takes the rest.
+    `only_short`: it takes one JSON object of up to SHORT_BYTES; Django's view takes the rest.
     """
 
     method: str
@@ -142,7 +142,6 @@ class Route:
     waits: Callable[[bytes], bool] = lambda _: False
     grants: Callable[[bytes], bool] = lambda _: False
     only_short: bool = False
-    without: tuple[str, ...] = ()
 
     @property
     def pattern(self) -> re.Pattern[str]:
@@ -176,7 +175,7 @@ class Hot:
         try:
             if route is not None and route.only_short:
                 body = await read_body(scope, receive, headers)
-                if not _is_for(route, body):
+                if not _is_object(body):
                     route, receive = None, _again(body, receive)
             if scope["method"] == "OPTIONS" and (asked := self._preflighted(headers, path)) is not None:
                 await _send(send, await _preflight(asked, headers))
@@ -527,12 +526,11 @@ def _media_type(headers: Mapping[str, str]) -> str:
     return headers.get("content-type", "").partition(";")[0].strip().lower()
 
 
-def _is_for(route: Route, body: bytes) -> bool:
+def _is_object(body: bytes) -> bool:
     try:
-        value = decode_json(body)
+        return isinstance(decode_json(body), dict)
     except Problem:
         return False
-    return isinstance(value, dict) and not any(map(value.get, route.without))
 
 
 def _again(body: bytes, receive: Receive) -> Receive:

@@ -336,14 +336,7 @@ def routes() -> tuple[Route, ...]:
         Route("POST", f"{base}/tasks/{{id}}/renew", renew, AGENTS, only_short=True),
         Route("POST", f"{base}/tasks/{{id}}/fail", fail, AGENTS, only_short=True),
         Route("POST", f"{base}/sessions", register, AGENTS, only_short=True),
-        Route(
-            "POST",
-            f"{base}/tasks",
-            enqueue,
-            AGENTS,
-            only_short=True,
-            without=("target_session",),
-        ),
+        Route("POST", f"{base}/tasks", enqueue, AGENTS, only_short=True),
     )
 
 

@@ -3,18 +3,19 @@
 import hashlib
 import uuid
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import accumulate
 from typing import Any
 
+import msgspec
 from django.conf import settings
-from django.db import IntegrityError, OperationalError, connection, transaction
+from django.db import IntegrityError, transaction
 from django.db.models import Func, IntegerField
 from django.utils import timezone
-from psycopg.errors import ForeignKeyViolation, LockNotAvailable
+from psycopg.errors import ForeignKeyViolation
 
 from coordination.access import Caller
 from coordination.errors import (
@@ -26,12 +27,12 @@ from coordination.errors import (
     RejectedError,
     Stored,
 )
-from coordination.log.client import node_client
+from coordination.log.client import async_node_client, node_client
 from coordination.machine.kinds import DependencyPolicy, RejectionCode, TaskStatus, Tier
 from coordination.machine.outcomes import Accepted, Rejected, TaskAnswer
 from coordination.models import TASK_DATA_BYTES_MAX, ClaudeSession, DistributedTask, Lesson, new_id
 from coordination.offers import dependencies_of, offer_of
-from coordination.selectors import wait_until_projected
+from coordination.selectors import wait_until_projected, wait_until_projected_async
 from coordination.services.submitting import (
     accepted,
     as_json_text,
@@ -48,6 +49,8 @@ from gaia_site.statements import Statement
 LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED})
 """Refusals after which the row waits in PostgreSQL and the feeder offers it again."""
 
+CATCH_UP_S = 2.0
+
 LARGE = ("task_data", "result", "error_message")
 KNOWN_BYTES_MOST = 32 * 2**20
 """Where the known tasks of a batch have more in these columns together, their rows are read without them."""
@@ -56,7 +59,7 @@ _LARGE_BYTES = Func(
 )
 
 _COLUMNS = (
-    "id, created_at, updated_at, created_by, idempotency_key, task_type, task_data, priority, lesson_id, target_session_id,"
+    "id, created_at, updated_at, created_by, idempotency_key, task_type, task_data, priority, lesson_id,"
     " required_capabilities, required_tier, on_dependency_failure, run_after, max_retries, claim_ttl_s, timeout_s"
 )
 _DEFAULTS = {column.attname: column.get_default() for column in DistributedTask._meta.concrete_fields}  # noqa: SLF001  Django documents it
@@ -64,23 +67,39 @@ _DEFAULTS = {column.attname: column.get_default() for column in DistributedTask.
 
 _Kept = tuple[DistributedTask, bool] | CoordinationError
 _Dependencies = Sequence[tuple[uuid.UUID, str]]
+_SessionsOf = Callable[[set[str]], dict[str, ClaudeSession]]
+_Wish = tuple[DistributedTask, "NewTask"]
 
 
-def _inserting(where: str) -> Statement:
+def _inserting(lock: str) -> Statement:
+    """Stores, with their dependencies, the tasks of `_given` whose key is new and which name only rows that it finds.
+
+    Of each it returns the id, that of its session or "", and as a JSON object the status of each task it depends on.
+    """
     return Statement(
-        f"INSERT INTO coordination_distributedtask (body_digest, {_COLUMNS})"  # noqa: S608  constants alone
-        f" SELECT decode(one->>0, 'base64'), {_COLUMNS}"
-        f" FROM given, jsonb_populate_record(NULL::coordination_distributedtask, one->1) WHERE {where}"
+        ", wished AS MATERIALIZED (SELECT one, (one->1->>'id')::uuid AS task_id,"  # noqa: S608  constants alone
+        f" (SELECT id FROM coordination_claudesession WHERE session_name = one->>3 {lock}) AS session_id,"
+        " (SELECT coalesce(jsonb_object_agg(named,"
+        f" (SELECT status FROM coordination_distributedtask WHERE id = named::uuid {lock})), '{{}}')"
+        " FROM jsonb_array_elements_text(one->4) AS named) AS statuses FROM given),"
+        f" stored AS (INSERT INTO coordination_distributedtask (body_digest, target_session_id, {_COLUMNS})"
+        f" SELECT decode(one->>0, 'base64'), session_id, {_COLUMNS}"
+        " FROM wished, jsonb_populate_record(NULL::coordination_distributedtask, one->1)"
+        " WHERE (one->>3 IS NULL OR session_id IS NOT NULL) AND statuses = jsonb_strip_nulls(statuses)"
+        f" AND (lesson_id IS NULL OR EXISTS (SELECT FROM coordination_lesson WHERE id = lesson_id {lock}))"
         # In one order everywhere, or two batches with the same keys could wait for each other.
-        " ORDER BY idempotency_key, one->2 ON CONFLICT (idempotency_key) DO NOTHING RETURNING id::text"
+        " ORDER BY idempotency_key, one->2 ON CONFLICT (idempotency_key) DO NOTHING RETURNING id),"
+        # IS TRUE: by a hash, and not by the nested loop that suits the ten rows which the planner expects.
+        " new AS (SELECT * FROM wished WHERE (task_id IN (TABLE stored)) IS TRUE),"
+        " linked AS (INSERT INTO coordination_distributedtask_depends_on (from_distributedtask_id, to_distributedtask_id)"
+        " SELECT task_id, jsonb_array_elements_text(one->4)::uuid FROM new)"
+        " SELECT task_id::text, coalesce(session_id::text, ''), statuses::text FROM new"
     )
 
 
-_INSERT = _inserting("true")
-# A lesson that is being deleted would be waited for by all who share the commit.
-_INSERT_OF_FREE_LESSONS = _inserting(
-    "lesson_id IS NULL OR EXISTS (SELECT FROM coordination_lesson WHERE id = lesson_id FOR KEY SHARE SKIP LOCKED)"
-)
+_INSERT = _inserting("")
+# A row that is being deleted would be waited for by all who share the commit.
+_INSERT_UNLESS_LOCKED = _inserting("FOR KEY SHARE SKIP LOCKED")
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,24 +147,11 @@ def enqueue(task: NewTask, *, by: Caller) -> Enqueued:
 
 
 async def enqueue_async(task: NewTask, *, by: Caller) -> Enqueued:
-    """As `enqueue`, from an event loop, for a task that names no session.
-
-    Those that come together share a commit.
-    """
-    assert not task.target_session, "it may have to be waited for, which `enqueue` does"
-    dependencies: _Dependencies = ()
-    stored: _Kept
-    if task.depends_on:
-        wish = task, by.actor
-        found = await _store_together(wish)
-        stored, dependencies = found or (await in_database_aside(_store_dependents, [wish]))[0]
-    elif await _insert_together(row := _row(task, {}, by.actor)):
-        stored = row, True
-    else:
-        (stored,) = await in_database_aside(_store, [task], [by.actor])
-    if isinstance(stored, CoordinationError):
-        raise stored
-    row, is_new = stored
+    """As `enqueue`, from an event loop. Those that come together share a commit."""
+    row, is_new = _row(task, by.actor), True
+    dependencies = await _insert_together((row, task))
+    if dependencies is None:
+        row, is_new, dependencies = await _store_alone(task, by.actor)
     if not _waits_for_offer(row):
         return Enqueued(row, is_new, row.enqueued_revision or 0)
     offer = offer_of(row, dependencies, request_id=sub_id(id_or_fresh(by.request_id), 0), actor=by.actor)
@@ -165,7 +171,7 @@ def enqueue_many(tasks: Sequence[NewTask], *, by: Caller) -> list[Enqueued | Coo
     Raises Stored where the log does not answer: the rows are there, the leader's feeder queues them, and the same
     call again answers them.
     """
-    stored = _store(tasks, [by.actor] * len(tasks))
+    stored = _store(tasks, by.actor, sessions_named)
     rows = [one[0] for one in stored if not isinstance(one, CoordinationError)]
     revisions = iter(_offered(rows, by))
     answers: list[Enqueued | CoordinationError] = []
@@ -178,21 +184,17 @@ def enqueue_many(tasks: Sequence[NewTask], *, by: Caller) -> list[Enqueued | Coo
     return answers
 
 
-def _store(tasks: Sequence[NewTask], actors: Sequence[str], *, waits: bool = True) -> list[_Kept]:
+def _store(tasks: Sequence[NewTask], actor: str, sessions_of: _SessionsOf) -> list[_Kept]:
     """The stored row and whether it is new, or what is wrong, for each: one INSERT for all.
 
     Two of one batch with the same key come to one row, as two calls would.
     """
-    wishes = _checked(tasks, actors)
+    wishes = _checked(tasks, actor, sessions_of)
     good = {row: task for row, task in zip(wishes, tasks, strict=True) if isinstance(row, DistributedTask)}
     try:
         with transaction.atomic():
-            if not waits:
-                with connection.cursor() as cursor:
-                    cursor.execute("SET LOCAL lock_timeout = '100ms'")
-            inserted = set(_INSERT.run(_given(good)))
-            new = {row.idempotency_key: row for row in good if (str(row.pk),) in inserted}
-            _store_dependencies((row, good[row]) for row in new.values())
+            inserted = {task_id for task_id, *_ in _INSERT.run(_given(good.items()))}
+            new = {row.idempotency_key: row for row in good if str(row.pk) in inserted}
             rows = (
                 _known(Counter(row.idempotency_key for row in good if row.idempotency_key not in new)) | new
             )
@@ -206,7 +208,7 @@ def _store(tasks: Sequence[NewTask], actors: Sequence[str], *, waits: bool = Tru
         if not isinstance(error.__cause__, ForeignKeyViolation):
             raise
     # A lesson, a dependency or the task that had a key was deleted since it was found: a second look tells whose.
-    return _store(tasks, actors, waits=waits)
+    return _store(tasks, actor, sessions_of)
 
 
 def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
@@ -224,23 +226,25 @@ def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
     }
 
 
-def _checked(tasks: Sequence[NewTask], actors: Sequence[str]) -> list[DistributedTask | CoordinationError]:
+def _checked(
+    tasks: Sequence[NewTask], actor: str, sessions_of: _SessionsOf
+) -> list[DistributedTask | CoordinationError]:
     """A row, not yet stored, or what is wrong with it, for each; references by three queries for all."""
     lessons = set(
         Lesson.objects.filter(pk__in={task.lesson_id for task in tasks if task.lesson_id}).values_list(
             "pk", flat=True
         )
     )
-    sessions = sessions_named({task.target_session for task in tasks if task.target_session})
+    sessions = sessions_of({task.target_session for task in tasks if task.target_session})
     wanted = {dependency for task in tasks for dependency in task.depends_on}
     known = (
         set(DistributedTask.objects.filter(pk__in=wanted).values_list("pk", flat=True)) if wanted else set()
     )
     rows: list[DistributedTask | CoordinationError] = []
-    for task, actor in zip(tasks, actors, strict=True):
+    for task in tasks:
         try:
             _check_references(task, lessons, sessions, known)
-            rows.append(_row(task, sessions, actor))
+            rows.append(_row(task, actor, sessions.get(task.target_session or "")))
         except (InvalidError, NotFound) as wrong:
             rows.append(wrong)
     return rows
@@ -248,13 +252,15 @@ def _checked(tasks: Sequence[NewTask], actors: Sequence[str]) -> list[Distribute
 
 def sessions_named(names: set[str]) -> dict[str, ClaudeSession]:
     """Those there are, by name. One registered a moment ago may not have its row yet: then the rows catch up first."""
-    if not names:
-        return {}
-    found = ClaudeSession.objects.in_bulk(names, field_name="session_name")
+    found = _sessions_with_rows(names)
     if len(found) < len(names):
-        wait_until_projected(node_client().status()["revision"], timeout_s=2.0)
-        found = ClaudeSession.objects.in_bulk(names, field_name="session_name")
+        wait_until_projected(node_client().status()["revision"], CATCH_UP_S)
+        found = _sessions_with_rows(names)
     return found
+
+
+def _sessions_with_rows(names: set[str]) -> dict[str, ClaudeSession]:
+    return ClaudeSession.objects.in_bulk(names, field_name="session_name")
 
 
 def _check_references(
@@ -269,7 +275,7 @@ def _check_references(
             raise NotFound("task", dependency)
 
 
-def _row(task: NewTask, sessions: Mapping[str, ClaudeSession], actor: str) -> DistributedTask:
+def _row(task: NewTask, actor: str, session: ClaudeSession | None = None) -> DistributedTask:
     if not 1 <= len(task.idempotency_key) <= 255:
         raise InvalidError("idempotency_key", "must be 1 to 255 characters")
     if not 1 <= len(task.task_type) <= 100:
@@ -300,8 +306,8 @@ def _row(task: NewTask, sessions: Mapping[str, ClaudeSession], actor: str) -> Di
         timeout_s=task.timeout_s,
     )
     row = DistributedTask(*columns.values())  # by their names it takes Django five times as long
-    if task.target_session:
-        row.target_session = sessions[task.target_session]
+    if session:
+        row.target_session = session
     return row
 
 
@@ -331,41 +337,57 @@ def _digest(task: NewTask) -> bytes:
     return hashlib.sha256(f"{as_json_text(rest)}\n{payload}".encode()).digest()
 
 
-def _given(rows: Iterable[DistributedTask]) -> list[tuple[bytes, dict[str, Any], int]]:
+def _given(wishes: Iterable[_Wish]) -> list[tuple[Any, ...]]:
     names = _COLUMNS.split(", ")
     return [
-        (row.body_digest, {name: getattr(row, name) for name in names}, place)
-        for place, row in enumerate(rows)
+        (
+            row.body_digest,
+            {name: getattr(row, name) for name in names},
+            place,
+            task.target_session or None,
+            list(dict.fromkeys(task.depends_on)),
+        )
+        for place, (row, task) in enumerate(wishes)
     ]
 
 
-async def _insert_all(rows: list[DistributedTask]) -> list[bool]:
-    """Whether each was stored now."""
-    inserted = set(await _INSERT_OF_FREE_LESSONS.run_async(_given(rows)))
-    return [(str(row.pk),) in inserted for row in rows]
-
-
-def _store_dependents(
-    wishes: list[tuple[NewTask, str]], *, waits: bool = True
-) -> list[tuple[_Kept, _Dependencies]]:
-    """`_store` for tasks with their actors, and how the tasks stand that each depends on."""
-    stored = _store([task for task, _ in wishes], [actor for _, actor in wishes], waits=waits)
-    found = dependencies_of(one[0].pk for one in stored if isinstance(one, tuple))
-    return [(one, found[one[0].pk] if isinstance(one, tuple) else ()) for one in stored]
-
-
-def _store_unless_locked(wishes: list[tuple[NewTask, str]]) -> Sequence[tuple[_Kept, _Dependencies] | None]:
-    """None for each where one names a row that is being deleted: all later ones would wait for that too."""
-    try:
-        return _store_dependents(wishes, waits=False)
-    except OperationalError as error:
-        if not isinstance(error.__cause__, LockNotAvailable):
-            raise
-        return [None] * len(wishes)
+async def _insert_all(wishes: list[_Wish]) -> list[_Dependencies | None]:
+    """How the tasks stand that each depends on; None for one that was not stored now."""
+    inserted = {task_id: found for task_id, *found in await _INSERT_UNLESS_LOCKED.run_async(_given(wishes))}
+    return [
+        _as_stored(row, task, *found) if (found := inserted.get(str(row.pk))) else None
+        for row, task in wishes
+    ]
 
 
 _insert_together = Folded(_insert_all)
-_store_together = Folded(_store_unless_locked, limit=25)  # so many known tasks are within KNOWN_BYTES_MOST
+
+
+def _as_stored(row: DistributedTask, task: NewTask, session_id: str, statuses: str) -> _Dependencies:
+    """Give the row its session; its dependencies in the order in which they were named."""
+    if session_id:
+        row.target_session = ClaudeSession(id=uuid.UUID(session_id), session_name=task.target_session)
+    status_of = msgspec.json.decode(statuses)
+    return [(one, status_of[str(one)]) for one in dict.fromkeys(task.depends_on)]
+
+
+async def _store_alone(task: NewTask, actor: str) -> tuple[DistributedTask, bool, _Dependencies]:
+    """Its key is known, or what it names is locked or missing. No thread is held while the rows catch up."""
+
+    def store() -> tuple[DistributedTask, bool, _Dependencies]:
+        (stored,) = _store([task], actor, _sessions_with_rows)
+        if isinstance(stored, CoordinationError):
+            raise stored
+        row, is_new = stored
+        return row, is_new, dependencies_of([row.pk])[row.pk] if task.depends_on else ()
+
+    try:
+        return await in_database_aside(store)
+    except NotFound as missing:
+        if missing.kind != "session":
+            raise
+    await wait_until_projected_async((await async_node_client().status())["revision"], CATCH_UP_S)
+    return await in_database_aside(store)
 
 
 def _compared(wish: DistributedTask, found: DistributedTask) -> tuple[DistributedTask, bool] | RejectedError:
@@ -373,17 +395,6 @@ def _compared(wish: DistributedTask, found: DistributedTask) -> tuple[Distribute
         return found, found is wish
     detail = f"idempotency_key {wish.idempotency_key} is known with another body"
     return RejectedError("conflict", detail, {"task_id": str(found.pk)})
-
-
-def _store_dependencies(new: Iterable[tuple[DistributedTask, NewTask]]) -> None:
-    through = DistributedTask.depends_on.through
-    links = [
-        through(from_distributedtask_id=row.pk, to_distributedtask_id=dependency)
-        for row, task in new
-        for dependency in task.depends_on
-    ]
-    if links:
-        through.objects.bulk_create(links, ignore_conflicts=True)
 
 
 def _offered(rows: Sequence[DistributedTask], by: Caller) -> list[int | RejectedError]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import re
 import uuid
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
 
-from coordination.models import Lesson
+from coordination.models import ClaudeSession, DistributedTask, Lesson
+from coordination.projection.writer import take_turn
 from gaia_site.hot import SHORT_BYTES
 from tests.api.live import Caller
 from tests.locks import beside, until_waited_for
@@ -81,6 +82,25 @@ def dependent_life(site, post, own):
     return [201, 400, 201, 200, 409, 200, 201]
 
 
+def targeted_life(site, post, own):
+    wish = {"task_type": own, "target_session": own}
+    post("tasks", **wish, idempotency_key=own)
+    with transaction.atomic(), connection.cursor() as cursor:
+        take_turn(cursor)  # so the session has no row yet
+        session = site.session(own)
+        first = beside(lambda: post("tasks", **wish, idempotency_key=own))
+        assert not wait([first], timeout=0.2).done
+    made = [first.result(10), post("tasks", **wish, idempotency_key=f"{own}-second")]
+    for task in made:
+        assert (
+            site.agent("GET", f"tasks/{task['id']}").json()["target_session"] == task["target_session"] == own
+        )
+    other = {"session_name": f"{own}-other", "lease_token": site.session(f"{own}-other")["lease_token"]}
+    assert site.agent("POST", "tasks/claim", other | {"task_types": [own]}).json()["tasks"] == []
+    assert site.claimed(session, own)["id"] == made[0]["id"]
+    return [400, 201, 201]
+
+
 def lock_life(site, post, own):
     at = f"locks/{own}/renew"  # a key may end as an address does
     held = site.agent("POST", f"{at}/acquire", {"owner_id": own, "ttl_s": 60}).json()
@@ -93,7 +113,7 @@ def lock_life(site, post, own):
     return [400, 200, 400, 200, 412]
 
 
-@pytest.mark.parametrize("life", [session_life, task_life, dependent_life, lock_life])
+@pytest.mark.parametrize("life", [session_life, task_life, dependent_life, targeted_life, lock_life])
 def test_both_ways_give_the_same_answers(site, name, life):
     bodies = []
     for is_hot in (True, False):
@@ -115,20 +135,23 @@ def test_of_equal_tasks_that_come_at_once_by_both_ways_one_is_new(site, name):
     assert {site.claimed(site.session(own), own)["id"]} == ids
 
 
-@pytest.mark.parametrize("depends", [False, True])
-def test_a_task_of_a_locked_lesson_waits_alone(site, name, depends):
-    lesson_id = site.admin("POST", "lessons", {"title": name("lesson")}).json()["id"]
-    before = site.task(name("before"), lesson_id=lesson_id)
-    depends_on = [before["id"]] if depends else []
+@pytest.mark.parametrize("model", [Lesson, ClaudeSession, DistributedTask])
+def test_a_task_that_names_a_locked_row_waits_alone(site, name, model):
+    lesson, session = site.admin("POST", "lessons", {"title": name("lesson")}).json(), site.session(name("s"))
+    named = {"lesson_id": lesson["id"], "target_session": session["session_name"]}
+    before = site.task(name("before"), **named)
+    site.agent(
+        "GET", f"tasks/{before['id']}?consistency=linearizable"
+    )  # the projection shall wait for no lock
 
     with transaction.atomic():
-        Lesson.objects.select_for_update().get(pk=lesson_id)
-        waiting = beside(lambda: site.task(name("during"), lesson_id=lesson_id, depends_on=depends_on))
+        model.objects.select_for_update().get(pk__in=[one["id"] for one in (lesson, session, before)])
+        waiting = beside(lambda: site.task(name("during"), **named, depends_on=[before["id"]]))
         until_waited_for()
-        site.task(name("other"), depends_on=depends_on)
+        site.task(name("other"))
         assert not waiting.done()
 
-    assert waiting.result(10)["lesson_id"] == lesson_id
+    assert waiting.result(10).items() >= named.items()
 
 
 @pytest.mark.parametrize(
