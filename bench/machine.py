@@ -33,7 +33,7 @@ from coordination.machine.commands import (
     Tick,
 )
 from coordination.machine.machine import Applied, Machine
-from coordination.machine.scoring import plan_assignments
+from coordination.machine.planning import plan_assignments
 
 BATCH = 100
 STAMP_MS = 1_700_000_000_000
@@ -101,9 +101,12 @@ def longest_entries(sessions: int, tasks: int) -> None:
     measure("claim_among_types", filled(lambda n: TaskSpec(task_type=str(n))), claims[0])
     machine = filled(lambda n: TaskSpec(task_type="work", required_capabilities=(str(n),)))
     measure("claim_among_capabilities", machine, claims[0])
-    machine = filled(lambda n: TaskSpec(task_type="work", target_session=f"s{n % sessions}"))
+    machine = filled(lambda n: TaskSpec(task_type="work", lesson_id=str(n % 5)))
+    plan: dict[str, str] = {}
+    took_s = seconds(lambda: plan.update(plan_assignments(machine.state, BATCH)))
+    report("machine.plan", 1000 * took_s, "ms", sessions=sessions, tasks=tasks, planned=len(plan))
     measure(
-        "assignments", machine, *(TaskAssign(task_id=one) for one in plan_assignments(machine.state, BATCH))
+        "assignments", machine, *(TaskAssign(task_id=one, session_name=name) for one, name in plan.items())
     )
     measure(
         "chain_fails", filled(lambda _: TaskSpec(task_type="work"), is_chain=True), TaskCancel(task_id="0")

@@ -25,8 +25,8 @@ CAPACITY_SHARE = 200
 RELIABILITY_SHARE = 150
 
 MAX_CANDIDATES = 100
-MAX_JUDGED = 10_000
-"""Sessions that the assignments of one plan score together: some 20 ms in which no member of the cluster is heard."""
+
+Rank = tuple[int, int, str]
 
 
 class Score(msgspec.Struct, frozen=True, kw_only=True):
@@ -161,7 +161,11 @@ def reliability(session: Session) -> int:
 def score(state: State, session: Session, task: Task) -> Score:
     """How well an able session suits a task."""
     lesson_id = task.spec.lesson_id
-    affinity = affinity_for(state, session, lesson_id)
+    return weighed(session, lesson_id, affinity_for(state, session, lesson_id))
+
+
+def weighed(session: Session, lesson_id: str, affinity: int) -> Score:
+    """The score of a session that has this affinity, in thousandths, for the lesson of a task."""
     same_lesson = 1000 if lesson_id and session.lesson_id == lesson_id else 0
     free = session.max_concurrent_tasks - session.current_task_count
     capacity = 1000 * free // session.max_concurrent_tasks
@@ -203,13 +207,18 @@ def tasks_for(state: State, session: Session, task_types: tuple[str, ...] = ()) 
     return in_order(lanes, bonuses(state, session))
 
 
+def rank(session: Session, judged: Score) -> Rank:
+    """The least is the best: by score, ties to the least loaded, then by name."""
+    return -judged.total, session.current_task_count, session.session_name
+
+
 def best_session(state: State, task: Task, sessions: Iterable[Session]) -> tuple[Session, Score] | None:
-    """The session with the best score for a task, ties to the least loaded, then by name."""
+    """The able session of the best rank for a task."""
     able = [session for session in sessions if not why_not(session, task, state.stamp_ms)]
     if not able:
         return None
     scored = [(session, score(state, session, task)) for session in able]
-    return min(scored, key=lambda pair: (-pair[1].total, pair[0].current_task_count, pair[0].session_name))
+    return min(scored, key=lambda pair: rank(*pair))
 
 
 def push_sessions(state: State) -> list[Session]:
@@ -220,25 +229,6 @@ def push_sessions(state: State) -> list[Session]:
         if session.accepts_push and not why_unavailable(session, state.stamp_ms)
     ]
     return sorted(able, key=lambda session: session.session_name)
-
-
-def plan_assignments(state: State, limit: int, planned_before: int = 0) -> list[str]:
-    """The ids of up to `limit` tasks worth a `TaskAssign` now: what each push session would take, one after the other.
-
-    A plan ends early, so each begins further on among the sessions: else the last by name could wait for ever.
-    """
-    planned: list[str] = []
-    sessions = push_sessions(state) if state.queue else []
-    judged = len(sessions) + len(state.sessions) // 10  # to pass over one takes a tenth as long
-    first = planned_before % max(1, len(sessions))
-    with state.queue.on_trial() as take:
-        for session in sessions[first:] + sessions[:first]:
-            if choice := next(tasks_for(state, session), None):
-                planned.append(choice[0])
-                take(choice[0])
-            if not state.queue or len(planned) >= limit or len(planned) * judged >= MAX_JUDGED:
-                break
-    return planned
 
 
 def explain(state: State, task_id: str) -> Explanation | None:

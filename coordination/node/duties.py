@@ -38,9 +38,9 @@ from coordination.machine.events import (
     TaskUpdated,
 )
 from coordination.machine.outcomes import Accepted, Rejected, TickAnswer
+from coordination.machine.planning import plan_assignments
 from coordination.machine.policy import Policy
 from coordination.machine.rules.tasks import QUEUE_IS_FULL
-from coordination.machine.scoring import plan_assignments
 from coordination.machine.state import State, has_outstanding, state_of
 from coordination.models import DistributedTask
 from coordination.node import meters
@@ -94,6 +94,9 @@ FEED_ROWS_MAX = 1_000
 FEED_PAUSE_S = 1.0
 SCHEDULE_MAX = 100
 SCHEDULE_RECHECK_S = 2.0
+SCHEDULE_SHARE = 0.1
+"""Of the time, for planning: tasks that gather meanwhile share the next plan. They wait SCHEDULE_GATHER_S at most for that."""
+SCHEDULE_GATHER_S = 0.04
 PROJECT_HISTORY_MAX = BEHIND_EVENTS // 3
 """Audited events of one transaction: so few that the next is ready while the brake holds claims back."""
 CATCH_UP_EVENTS = 20_000
@@ -375,7 +378,7 @@ class ScheduleDuty:
         self._submit = submit
         self._is_changed = self._has_takers = True
         self._planned = 0
-        self._looked_s = 0.0
+        self._looked_s = self._gather_s = 0.0
         self._bell = threading.Event()
 
     def await_change(self, timeout_s: float) -> None:
@@ -400,19 +403,22 @@ class ScheduleDuty:
             return False
         if not self._is_changed and time.monotonic() - self._looked_s < SCHEDULE_RECHECK_S:
             return False
+        time.sleep(max(0.0, self._looked_s + self._gather_s - time.monotonic()))
         self._is_changed, self._looked_s = False, time.monotonic()
         with self._replica.reading() as state:
             self._has_takers = any(one.accepts_push and one.is_online for one in state.sessions.values())
-            task_ids = plan_assignments(state, SCHEDULE_MAX, self._planned) if state.has_begun else []
-        self._planned += len(task_ids)
-        if not task_ids:
+            plan = plan_assignments(state, SCHEDULE_MAX, self._planned) if state.has_begun else {}
+        self._gather_s = min(SCHEDULE_GATHER_S, (time.monotonic() - self._looked_s) / SCHEDULE_SHARE)
+        self._planned += len(plan)
+        if not plan:
             return False
-        outcomes = self._submit([TaskAssign(task_id=task_id, actor=ACTOR) for task_id in task_ids])
+        self._is_changed = True  # also where it is refused: its session has changed since, and another may do
+        outcomes = self._submit(
+            [TaskAssign(task_id=task_id, session_name=name, actor=ACTOR) for task_id, name in plan.items()]
+        )
         made = sum(isinstance(outcome, Accepted) for outcome in outcomes)
         meters.TASKS_PUSHED.labels("assigned").inc(made)
         meters.TASKS_PUSHED.labels("refused").inc(len(outcomes) - made)
-        if made:
-            self._is_changed = True
         return made > 0
 
 

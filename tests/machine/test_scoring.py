@@ -5,10 +5,13 @@ from __future__ import annotations
 import random
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from coordination.machine import commands, scoring
 from coordination.machine.commands import AffinitySet, SessionTransition, TaskAssign, TaskClaim, TimeWindow
 from coordination.machine.kinds import RejectionCode, SessionStatus
+from coordination.machine.planning import plan_assignments
 from coordination.machine.policy import Policy
 from coordination.machine.queue import Queue, in_order
 from coordination.machine.state import Affinity
@@ -200,8 +203,8 @@ def test_tasks_worth_pushing_are_what_each_push_session_would_take_next():
     wishes.enqueue("chip", required_capabilities=("gpu",), priority=5)
     wishes.ask(SessionTransition(session_name="cay", to=SessionStatus.PAUSED))
 
-    assert scoring.plan_assignments(wishes.machine.state, 10) == ["chip", "plain"]
-    assert scoring.plan_assignments(wishes.machine.state, 1) == ["chip"]
+    assert plan_assignments(wishes.machine.state, 10) == {"chip": "ann", "plain": "ben"}
+    assert plan_assignments(wishes.machine.state, 1) == {"chip": "ann"}
 
 
 def test_sessions_that_are_alike_are_planned_a_task_each_and_the_queue_stays_as_it_was():
@@ -212,10 +215,10 @@ def test_sessions_that_are_alike_are_planned_a_task_each_and_the_queue_stays_as_
     for number in range(5):
         wishes.enqueue(f"t{number}", priority=number % 2, lesson_id="L")
 
-    planned = scoring.plan_assignments(wishes.machine.state, 10)
+    planned = plan_assignments(wishes.machine.state, 10)
     grants = wishes.ask(TaskClaim(session_name="puller", lease_token=token, max_tasks=5)).value.grants
 
-    assert planned == ["t1", "t3", "t0"]
+    assert list(planned) == ["t1", "t3", "t0"]
     assert [grant.task_id for grant in grants] == [*planned, "t2", "t4"]
 
 
@@ -223,7 +226,7 @@ def test_nothing_is_worth_pushing_without_tasks():
     wishes = Wishes()
     wishes.register("ann", accepts_push=True)
 
-    assert scoring.plan_assignments(wishes.machine.state, 10) == []
+    assert plan_assignments(wishes.machine.state, 10) == {}
 
 
 def test_a_push_to_a_session_that_may_not_have_the_task_says_why():
@@ -385,15 +388,52 @@ def test_a_claim_looks_at_one_lane_though_each_task_has_a_type_of_its_own(task_t
     assert len(queue.lanes_for("ann", "", (), task_types)) == 1
 
 
-@pytest.mark.parametrize(("sessions", "planned"), [(50, 50), (1_000, 10)])
-def test_the_more_sessions_each_assignment_must_score_the_fewer_are_planned_at_once(sessions, planned):
+@pytest.mark.parametrize(("sessions", "lessons", "planned"), [(50, 50, 50), (1_000, 1, 50), (1_000, 50, 10)])
+def test_the_more_scores_a_plan_needs_the_sooner_it_ends(sessions, lessons, planned):
     wishes = Wishes()
     for number in range(sessions):
         wishes.register(f"s{number}", accepts_push=True)
     for number in range(50):
-        wishes.enqueue(f"t{number}", target_session=f"s{number}")
+        wishes.enqueue(f"t{number}", lesson_id=f"L{number % lessons}")
 
-    assert len(scoring.plan_assignments(wishes.machine.state, 100)) == planned
+    assert len(plan_assignments(wishes.machine.state, 100)) == planned
+
+
+@given(st.randoms(use_true_random=True))
+def test_a_plan_names_the_sessions_that_the_rule_would_choose_one_after_the_other(chance):
+    wishes, names, lessons, needs = Wishes(), "abcdefgh", ["", "K", "L", "M"], [(), ("gpu",)]
+    for name in names:
+        wishes.register(
+            name,
+            accepts_push=chance.random() < 0.9,
+            max_concurrent_tasks=chance.randint(1, 6),
+            capabilities=chance.choice(needs),
+            lesson_id=chance.choice(lessons[:2]),
+        )
+        wishes.ask(
+            AffinitySet(
+                affinity_id=name,
+                session_name=name,
+                lesson_id=chance.choice(lessons[:3]),
+                score_milli=chance.randrange(1000),
+            )
+        )
+    for number in range(30):
+        target = chance.choice(names) if chance.random() < 0.2 else ""
+        wishes.enqueue(
+            f"t{number}",
+            lesson_id=chance.choice(lessons),
+            required_capabilities=chance.choice(needs),
+            target_session=target,
+        )
+    state = wishes.machine.state
+
+    while plan := plan_assignments(state, 100):
+        for task_id, name in plan.items():
+            wishes.ask(TaskAssign(task_id=task_id))
+            assert state.tasks[task_id].claim.session_name == name
+
+    assert all(wishes.ask(TaskAssign(task_id=one)).code is RejectionCode.CONFLICT for one in state.tasks)
 
 
 def test_short_plans_come_to_every_session_in_turn():
@@ -402,4 +442,6 @@ def test_short_plans_come_to_every_session_in_turn():
         wishes.register(name, accepts_push=True)
         wishes.enqueue(name, target_session=name)
 
-    assert [scoring.plan_assignments(wishes.machine.state, 1, before)[0] for before in range(4)] == [*"abca"]
+    assert [plan_assignments(wishes.machine.state, 1, before) for before in range(4)] == [
+        {name: name} for name in "abca"
+    ]

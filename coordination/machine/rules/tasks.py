@@ -320,7 +320,7 @@ def _pull(
 
 
 def assign(state: State, command: TaskAssign) -> Decision:
-    """Push a task: choice and claim are one command, so two choosers cannot take one place."""
+    """Push a task: check and claim are one command, so two choosers cannot take one place."""
     task = state.tasks.get(command.task_id)
     if task is None:
         return _gone(state, command.task_id)
@@ -330,7 +330,6 @@ def assign(state: State, command: TaskAssign) -> Decision:
             f"task {task.task_id}: {', '.join(obstacles(task))}",
             {"status": task.status.value},
         )
-    sessions = push_sessions(state)
     if command.session_name:
         session = state.session_named(command.session_name)
         if session is None:
@@ -340,6 +339,8 @@ def assign(state: State, command: TaskAssign) -> Decision:
             why = ", ".join(reasons) or "takes no pushed tasks"
             return Refusal(RejectionCode.CONFLICT, f"session {session.session_name}: {why}")
         sessions = [session]
+    else:
+        sessions = push_sessions(state)
     choice = best_session(state, task, sessions)
     if choice is None:
         return Refusal(RejectionCode.CONFLICT, f"no session can be given task {task.task_id} now")

@@ -1,0 +1,83 @@
+"""Which tasks to push, and to whom. The leader alone plans; an assignment names its session, and the rule checks that it fits.
+
+To score a thousand sessions takes a hundred times as long as a command. Left to the rule, every member would do it for every
+task, and again at each start. Nomad's plans and Kubernetes' bindings divide the work in the same way.
+"""
+
+from collections.abc import Hashable
+
+import msgspec
+
+from .rules.counters import FIRST_SCORE
+from .scoring import Rank, affinity_for, push_sessions, rank, tasks_for, weighed, why_not
+from .state import Session, State, Task
+
+MAX_JUDGED = 10_000
+"""Scores of one plan: some 20 ms in which the leader applies nothing."""
+
+
+def plan_assignments(state: State, limit: int, planned_before: int = 0) -> dict[str, str]:
+    """Up to `limit` task ids, each with the name of its best session: what the push sessions would take, one after the other.
+
+    A plan ends early, so each begins further on among the sessions: else the last by name could wait for ever.
+    """
+    planned: dict[str, str] = {}
+    sessions = push_sessions(state) if state.queue else []
+    trial = _Trial(state, sessions)
+    first = planned_before % max(1, len(sessions))
+    with state.queue.on_trial() as take:
+        for session in sessions[first:] + sessions[:first]:
+            if choice := next(tasks_for(state, session), None):
+                task_id, _ = choice
+                take(task_id)
+                if name := trial.assign(state.tasks[task_id]):
+                    planned[task_id] = name
+            if not state.queue or len(planned) >= limit or trial.judged >= MAX_JUDGED:
+                break
+    return planned
+
+
+class _Trial:
+    """The sessions as the plan so far would leave them. Tasks of one kind share their scores."""
+
+    def __init__(self, state: State, sessions: list[Session]) -> None:
+        self.judged = 0
+        self._state = state
+        self._sessions = {session.session_name: session for session in sessions}
+        self._first_affinities: set[tuple[str, str]] = set()  # session name, lesson
+        # By kind: the ranks of the sessions that are able, and the names of those that must be scored anew.
+        self._kinds: dict[Hashable, tuple[dict[str, Rank], set[str]]] = {}
+
+    def assign(self, task: Task) -> str:
+        """The name of the best session, which counts as having the task from now on; "" where none has room left."""
+        ranks = self._ranks_for(task)
+        if not ranks:
+            return ""
+        _, load, name = min(ranks.values())
+        session = self._sessions[name] = msgspec.structs.replace(
+            self._sessions[name], current_task_count=load + 1
+        )
+        lesson_id = task.spec.lesson_id
+        if lesson_id and lesson_id not in self._state.affinities.get(session.session_id, ()):
+            self._first_affinities.add((name, lesson_id))
+        for _, changed in self._kinds.values():
+            changed.add(name)
+        return name
+
+    def _ranks_for(self, task: Task) -> dict[str, Rank]:
+        state, spec = self._state, task.spec
+        kind = spec.lesson_id, spec.target_session, spec.tier, spec.required_capabilities
+        if kind not in self._kinds:
+            self._kinds[kind] = {}, {spec.target_session} if spec.target_session else set(self._sessions)
+        ranks, changed = self._kinds[kind]
+        for name in changed:
+            session = self._sessions[name]
+            if why_not(session, task, state.stamp_ms):
+                ranks.pop(name, None)
+                continue
+            is_first = (name, spec.lesson_id) in self._first_affinities
+            affinity = FIRST_SCORE if is_first else affinity_for(state, session, spec.lesson_id)
+            ranks[name] = rank(session, weighed(session, spec.lesson_id, affinity))
+        self.judged += len(changed) + len(ranks) // 20  # to compare one takes a twentieth as long
+        changed.clear()
+        return ranks
