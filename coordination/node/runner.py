@@ -114,19 +114,19 @@ class _Ear:
 
     def on_events(self, events: list[Recorded]) -> None:
         """What became claimable, while anybody waits for that; and whose turn it is at a lock."""
-        tasks, session_names = freed_by(events) if self._claims.is_anybody_waiting else (0, set())
+        task_ids, session_names = freed_by(events) if self._claims.is_anybody_waiting else ([], set())
         turns = [recorded for recorded in events if type(recorded.event) in _TURNS]
-        if (tasks or session_names or turns) and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._tell, tasks, session_names, turns)
+        if (task_ids or session_names or turns) and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._tell, task_ids, session_names, turns)
 
     def on_restored(self) -> None:
         """Anything may have become claimable."""
         if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._tell, 1, set(), [])
+            self._loop.call_soon_threadsafe(self._claims.note_restored)
 
-    def _tell(self, tasks: int, session_names: set[str], turns: list[Recorded]) -> None:
-        if tasks or session_names:
-            self._claims.note_freed(tasks, session_names)
+    def _tell(self, task_ids: list[str], session_names: set[str], turns: list[Recorded]) -> None:
+        if task_ids or session_names:
+            self._claims.note_freed(task_ids, session_names)
         for recorded in turns:
             self._locks.note(recorded)
 

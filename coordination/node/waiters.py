@@ -87,7 +87,7 @@ class WaitingClaims:
         self._loop = loop
         self._waiting: dict[_WaitingClaim, None] = {}
         self._of_session: dict[str, set[_WaitingClaim]] = {}
-        self._freed_tasks = 0
+        self._freed_tasks: list[str] = []
         self._freed_sessions: set[str] = set()
         self._wake = asyncio.Event()
 
@@ -102,7 +102,7 @@ class WaitingClaims:
         of_session.add(waiting)
         meters.CLAIMS_WAITING.set(len(self._waiting))
         # Something may have become claimable between the empty answer and this line.
-        self.note_freed(0, [command.session_name])
+        self.note_freed([], [command.session_name])
         try:
             async with asyncio.timeout(wait_ms / 1000):
                 return await asyncio.shield(waiting.answer)
@@ -127,13 +127,17 @@ class WaitingClaims:
         """May be asked from any thread: who begins to wait is looked after once anyway."""
         return bool(self._waiting)
 
-    def note_freed(self, tasks: int, session_names: Iterable[str]) -> None:
-        """So many tasks can be claimed now that could not before, and claims of these sessions may have an answer."""
+    def note_freed(self, task_ids: list[str], session_names: Iterable[str]) -> None:
+        """These tasks can be claimed now that could not before, and claims of these sessions may have an answer."""
         names = [name for name in session_names if name in self._of_session]
-        if names or (tasks and self._waiting):
-            self._freed_tasks += tasks
+        if names or (task_ids and self._waiting):
+            self._freed_tasks += task_ids
             self._freed_sessions.update(names)
             self._wake.set()
+
+    def note_restored(self) -> None:
+        """The state is another: any claim may have an answer."""
+        self.note_freed([], self._of_session)
 
     async def run(self) -> None:
         """Ask waiting claims again whenever there may be something for them; ends by cancellation."""
@@ -143,27 +147,45 @@ class WaitingClaims:
                 async with asyncio.timeout_at(recheck_s):
                     await self._wake.wait()
             self._wake.clear()
-            tasks, self._freed_tasks = self._freed_tasks, 0
+            task_ids, self._freed_tasks = self._freed_tasks, []
             names, self._freed_sessions = self._freed_sessions, set()
-            if tasks:
-                await self._offer(list(self._waiting), at_once=tasks, while_queued=True)
-            freed = [claim for name in names for claim in self._of_session.get(name, ())]
-            await self._offer(sorted(freed, key=attrgetter("since_s")))
+            if task_ids:
+                await self._offer(self._asking_for(task_ids), task_ids)
+            await self._offer(self._of_sessions(names))
             if self._loop.time() >= recheck_s:
                 claims = list(self._waiting)
                 for begin in range(0, len(claims), AT_ONCE_MAX):
                     await self._ask(claims[begin : begin + AT_ONCE_MAX])
                 recheck_s = self._loop.time() + RECHECK_S
 
-    async def _offer(
-        self, claims: list[_WaitingClaim], *, at_once: int = AT_ONCE_MAX, while_queued: bool = False
-    ) -> None:
-        """Ask those of these claims for which there is an answer, in order: so many at first, then twice as many each time."""
-        left = iter(claims)
+    def _asking_for(self, task_ids: list[str]) -> list[_WaitingClaim]:
+        """Those whom the types and target sessions of these tasks do not rule out, oldest first."""
+        with self._replica.reading() as state:
+            specs = [state.tasks[task_id].spec for task_id in task_ids if task_id in state.queue]
+        types, targets = {spec.task_type for spec in specs}, {spec.target_session for spec in specs}
+        claims = self._waiting if "" in targets else self._of_sessions(targets)
+        return [
+            one
+            for one in claims
+            if not one.command.task_types or not types.isdisjoint(one.command.task_types)
+        ]
+
+    def _of_sessions(self, names: Iterable[str]) -> list[_WaitingClaim]:
+        claims = [claim for name in names for claim in self._of_session.get(name, ())]
+        return sorted(claims, key=attrgetter("since_s"))
+
+    async def _offer(self, claims: list[_WaitingClaim], task_ids: list[str] | None = None) -> None:
+        """Ask those of these claims for which there is an answer, in order.
+
+        On account of new tasks: as many as these at first, then twice as many each time, until they are all gone.
+        """
+        left, at_once = iter(claims), len(task_ids) if task_ids else AT_ONCE_MAX
         while length_hint(left):
             with self._replica.reading() as state:
-                if while_queued and not state.queue:
-                    return
+                while task_ids and task_ids[-1] not in state.queue:
+                    task_ids.pop()
+                    if not task_ids:
+                        return
                 worth = (claim for claim in islice(left, AT_ONCE_MAX) if claim.is_worth_asking(state))
                 some = list(islice(worth, at_once))
             if some:
@@ -232,17 +254,17 @@ _FREES_SESSION = frozenset(
 )
 
 
-def freed_by(events: list[Recorded]) -> tuple[int, set[str]]:
-    """How many tasks these events may have made claimable, and the names of the sessions whose claim may have an answer now."""
-    tasks, session_names = 0, set()
+def freed_by(events: list[Recorded]) -> tuple[list[str], set[str]]:
+    """The ids of the tasks that these events may have made claimable, and the names of the sessions whose claim may have an answer now."""
+    task_ids, session_names = [], set()
     for recorded in events:
         event = recorded.event
         kind = type(event)
-        if kind in _FREES_TASK:
-            tasks += _FREES_TASK[kind](event)
+        if kind in _FREES_TASK and _FREES_TASK[kind](event):
+            task_ids.append(event.task_id)
         if kind in _FREES_SESSION or (kind is happened.TaskClaimed and event.pushed):
             session_names.add(event.session_name)
-    return tasks, session_names
+    return task_ids, session_names
 
 
 class WaitingLocks:

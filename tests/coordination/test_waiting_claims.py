@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from unittest.mock import Mock
 
 import pytest
 
@@ -128,6 +129,39 @@ async def test_who_leaves_or_runs_out_of_time_at_the_brake_leaves_the_task_to_ot
     node.unwritten = 0
 
     assert await granted(staying) == ["t1"]
+
+
+@pytest.mark.parametrize(
+    ("spec", "looked_at"),
+    [
+        (TaskSpec(task_type="work"), "a"),
+        (TaskSpec(task_type="work", target_session="c"), "c"),
+        (TaskSpec(task_type="other"), ""),
+    ],
+)
+async def test_a_task_that_nobody_takes_does_not_make_each_new_one_a_search_of_the_fleet(
+    node, monkeypatch, spec, looked_at
+):
+    node.apply(TaskEnqueue(task_id="stuck", spec=TaskSpec(task_type="work", required_capabilities=("gpu",))))
+    for name in "abcd":
+        await node.wait(node.claim_of(name, "work"))
+    looks = Mock(wraps=waiters.finds_nothing)
+    monkeypatch.setattr(waiters, "finds_nothing", looks)
+
+    node.apply(TaskEnqueue(task_id="t", spec=spec))
+    await settled()
+
+    assert [call.args[1].session_name for call in looks.call_args_list] == [*looked_at]
+
+
+async def test_a_task_that_came_with_a_snapshot_is_offered(node):
+    waiting, leader = await node.wait(node.claim_of("a")), Replica(Policy())
+    leader.restore(node.replica.encoded())
+    leader.apply(encode_batch(Batch(stamp_ms=1, commands=[task("t")])))
+
+    node.replica.restore(leader.encoded())
+
+    assert await granted(waiting) == ["t"]
 
 
 async def test_new_tasks_go_to_who_has_waited_longest_and_fits_and_nobody_else_is_asked(node):
