@@ -5,8 +5,10 @@ its connections, and its calls but for heartbeats and starts have an Idempotency
 A task's wait is counted from the moment at which it was due to be sent. Each must be a completed row with one attempt in the end, and no
 lease may end, also where `--kill` ends the first web process or node in the middle.
 With `--push` the sessions take pushed tasks, and ask for no others. With `--planned` each task has a prompt of 8 KB and a result
-of 4 KB, belongs to one of 50 lessons, and depends on the task that was completed last.
+of 4 KB, belongs to one of 50 lessons, and depends on the task that was completed last. Beside them so many
+`--sockets` and `--streams` listen to the events.
 Run: python -m bench.fleet [--sessions 1000] [--tasks-a-minute 10000] [--seconds 60] [--nodes 1] [--kill web|node] [--push] [--planned]
+[--sockets 0] [--streams 0]
 """
 
 from __future__ import annotations
@@ -16,13 +18,16 @@ import asyncio
 import json
 import os
 import random
+import re
 import signal
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from typing import Any
 
+import aiohttp
 import psycopg
 import uvloop
 
@@ -136,6 +141,24 @@ def completed_once(database_url: str) -> int:
         ).fetchone()[0]
 
 
+async def listen(url: str, key: str, ages_ms: list[float], *, is_socket: bool) -> None:
+    """Reads events for ever, and notes once a second how old the first one is of what has come."""
+    await asyncio.sleep(random.uniform(0, ARRIVING_S))
+    headers = {"Authorization": f"Bearer {key}", "Accept": "text/event-stream"}
+    async with aiohttp.ClientSession(url, headers=headers, timeout=aiohttp.ClientTimeout()) as http:
+        if is_socket:
+            pieces = (frame.data.encode() async for frame in await http.ws_connect("/ws/coordination/"))
+        else:
+            stream = await http.get("/api/v1/events", raise_for_status=True)
+            pieces = stream.content.iter_any()
+        noted_s = 0.0
+        async for piece in pieces:
+            if time.time() > noted_s + 1 and (found := re.search(rb'"at":"(.+?)"', piece)):
+                noted_s = time.time()
+                ages_ms.append(1000 * (noted_s - datetime.fromisoformat(found[1].decode()).timestamp()))
+    raise ConnectionError("a listener was cut off")
+
+
 def cores(processors: Processors, seconds: float) -> dict[str, float]:
     return {role: round(ms / 1000 / seconds, 2) for role, ms in processors.ms_each(1).items()}
 
@@ -145,16 +168,22 @@ async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
     if options.planned:
         await fleet.plan()
     count = round(options.tasks_a_minute * options.seconds / 60)
+    ages_ms: list[float] = []
     async with asyncio.TaskGroup() as running:
         sessions = [
             running.create_task(fleet.session(f"fleet-{number}", ARRIVING_S * number / options.sessions))
             for number in range(options.sessions)
+        ]
+        listeners = [
+            running.create_task(listen(system.url, key, ages_ms, is_socket=number < options.sockets))
+            for number in range(options.sockets + options.streams)
         ]
         await asyncio.sleep(ARRIVING_S)
         processors.start()
         await asyncio.sleep(LONG_POLL_S)
         spent = {"while all wait": cores(processors, LONG_POLL_S)}
         fleet.took_ms.clear()
+        ages_ms.clear()
         processors.start()
         began_s = time.perf_counter()
         if options.kill:
@@ -166,13 +195,14 @@ async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
         async with asyncio.timeout(FINISH_S):
             while fleet.completed < count or completed_once(system.run_file()["database_url"]) < count:  # noqa: ASYNC110
                 await asyncio.sleep(0.25)
-        for session in sessions:
-            session.cancel()
+        for one in (*sessions, *listeners):
+            one.cancel()
     given = vars(options)
     for name, used in spent.items():
         report(BENCH, f"processor {name}", [sum(used.values()) - used["client"]], "cores", of=used, **given)
     answered = {f"{verb} answered": took for verb, took in fleet.took_ms.items() if verb != "claim"}
-    for name, took in ({"a task waits for its session": fleet.waited_ms} | answered).items():
+    heard = {"an event reaches a listener": ages_ms} if listeners else {}
+    for name, took in ({"a task waits for its session": fleet.waited_ms} | answered | heard).items():
         report(
             BENCH,
             f"{name}, p99",
@@ -193,6 +223,8 @@ def main() -> None:
     parser.add_argument("--kill", choices=("web", "node"))
     parser.add_argument("--push", action="store_true")
     parser.add_argument("--planned", action="store_true")
+    parser.add_argument("--sockets", type=int, default=0)
+    parser.add_argument("--streams", type=int, default=0)
     options = parser.parse_args()
     with running_system(NODES=str(options.nodes)) as (system, demo):
         allow_all_files()  # not before: the system must see to its own

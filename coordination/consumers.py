@@ -12,16 +12,19 @@ import contextlib
 import logging
 from dataclasses import asdict
 
+import msgspec
 from django.db import Error as DatabaseError
 from django.urls import path
 
 from coordination import access, push, selectors
-from coordination.api.events import cursors, news_after, shown
+from coordination.api.events import news_after
 from gaia_site.background import in_database
 from gaia_site.problems import Problem
 from gaia_site.sockets import NOT_ALLOWED, NOT_AUTHENTICATED, TRY_AGAIN_LATER, Socket, close_code
 
 log = logging.getLogger("gaia.push")
+
+FRAMES_A_TURN = 500
 
 
 class CoordinationConsumer(Socket):
@@ -73,10 +76,13 @@ class CoordinationConsumer(Socket):
 
     async def _send_after(self, cursor: int) -> tuple[int, bool]:
         """Sends the next events; the new cursor, and whether more wait."""
-        found, has_more = await news_after(cursor)
-        for reached, line in zip(cursors(cursor, found), shown(found, self._principal), strict=True):
-            await self.say({"type": "event", "cursor": reached, "event": line})
-        return (found[-1].raft_index if found else cursor), has_more
+        news = await news_after(cursor)
+        told = news.to(self._principal)
+        for first in range(0, len(told), FRAMES_A_TURN):
+            async with push.turn():
+                for reached, _, event in told[first : first + FRAMES_A_TURN]:
+                    await self.say({"type": "event", "cursor": reached, "event": msgspec.Raw(event)})
+        return news.cursor, news.has_more
 
     async def _is_still_welcome(self) -> bool:
         """False once the key was revoked or is over, the browser signed out, or its person may no longer operate."""

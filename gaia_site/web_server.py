@@ -52,6 +52,9 @@ uvicorn reads on after each answer, and keeps a hundred times the bytes of a sho
 FRAMES_MOST = 500
 """That a socket's client may send in a second; ours only answer pings. Six bytes of one keep the event loop for 40 µs."""
 
+UNSENT_BYTES_MOST = 32 * 1024
+"""Of frames that are gathered: only what the transport has been given tells it that a client reads too slowly."""
+
 BACKLOG = 1024
 
 ACCEPTS_A_TURN = 16
@@ -260,6 +263,7 @@ class SocketTransport(asyncio.Protocol):
         self._transport: asyncio.Transport
         self._protocol: Any = None
         self._is_lost = False
+        self._unsent = bytearray()
         self.has_room = asyncio.Event()
         self.has_room.set()
 
@@ -300,7 +304,15 @@ class SocketTransport(asyncio.Protocol):
     # what Twisted calls
 
     def write(self, data: bytes) -> None:
-        """Send, or keep until it can be sent; nothing after the end."""
+        """Send at the end of this turn of the loop, with the frames that follow: a system call costs more than a frame."""
+        if not self._unsent:
+            asyncio.get_running_loop().call_soon(self._send)
+        self._unsent += data
+        if len(self._unsent) >= UNSENT_BYTES_MOST:
+            self._send()
+
+    def _send(self) -> None:
+        data, self._unsent = self._unsent, bytearray()
         if not self._is_lost and not self._transport.is_closing():
             self._transport.write(data)
 
@@ -310,10 +322,12 @@ class SocketTransport(asyncio.Protocol):
 
     def loseConnection(self) -> None:  # noqa: N802
         """End when all is sent."""
+        self._send()
         self._transport.close()
 
     def abortConnection(self) -> None:  # noqa: N802
         """End now."""
+        self._send()
         self._transport.abort()
 
     def getPeer(self) -> IAddress:  # noqa: N802

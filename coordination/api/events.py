@@ -18,7 +18,7 @@ from rest_framework.request import Request
 from coordination import access, push, selectors
 from coordination.api.endpoint import AGENTS, CoordinationEndpoint
 from coordination.models import CoordinationEvent
-from gaia_site.background import Folded
+from gaia_site.background import Folded, in_database
 from gaia_site.keys import Principal, bearer, principal_now
 from gaia_site.pagination import LIMIT_DEFAULT, LIMIT_MOST, whole_number
 from gaia_site.problems import Problem, invalid
@@ -50,12 +50,11 @@ class EventSerializer(serializers.Serializer):
 def shown(found: list[CoordinationEvent], asker: access.Asker) -> list[dict[str, Any]]:
     """The events as `asker` may read them: whoever reads the proof of a lease or a claim could act as its holder."""
     lines: list[dict[str, Any]] = EventSerializer(found, many=True).data
-    if access.may_operate(asker):
-        return lines
-    return [
-        line | {"data": {name: value for name, value in line["data"].items() if name not in PROOFS}}
-        for line in lines
-    ]
+    return lines if access.may_operate(asker) else [_without_proofs(line) for line in lines]
+
+
+def _without_proofs(line: dict[str, Any]) -> dict[str, Any]:
+    return line | {"data": {name: value for name, value in line["data"].items() if name not in PROOFS}}
 
 
 class EventPageSerializer(serializers.Serializer):
@@ -92,13 +91,60 @@ def cursors(after: int, found: Sequence[CoordinationEvent]) -> list[int]:
     return reached
 
 
-def _after_each(indexes: Sequence[int]) -> list[tuple[list[CoordinationEvent], bool]]:
-    found = {index: events_after(index, LIMIT_MOST) for index in set(indexes)}
+class _Worded(msgspec.Struct, frozen=True, gc=False):
+    """An event as JSON, for operators and for the others."""
+
+    index: int
+    cursor: int
+    kind: bytes
+    whole: bytes
+    public: bytes
+
+
+class News(msgspec.Struct, frozen=True):
+    """The events that follow the index `after`, worded once for all who listen."""
+
+    after: int
+    events: list[_Worded]
+    has_more: bool
+
+    @property
+    def cursor(self) -> int:
+        """Where to go on after all of them."""
+        return self.events[-1].index if self.events else self.after
+
+    def to(self, asker: access.Asker) -> list[tuple[int, bytes, bytes]]:
+        """Of each the cursor, the kind, and the JSON that `asker` may read."""
+        is_whole = access.may_operate(asker)
+        return [
+            (max(one.cursor, self.after), one.kind, one.whole if is_whole else one.public)
+            for one in self.events
+        ]
+
+
+def _read_news(after: int) -> News:
+    found, has_more = events_after(after, LIMIT_MOST)
+    lines, encode = EventSerializer(found, many=True).data, msgspec.json.encode
+    worded = [
+        _Worded(line["index"], cursor, line["kind"].encode(), encode(line), encode(_without_proofs(line)))
+        for cursor, line in zip(cursors(after, found), lines, strict=True)
+    ]
+    return News(after, worded, has_more)
+
+
+async def _after_each(indexes: Sequence[int]) -> list[News]:
+    found: dict[int, News] = {}
+    read = None
+    for index in sorted(set(indexes)):
+        if read is None or (read.has_more and index >= read.cursor):
+            async with push.turn():
+                read = await in_database(_read_news, index)
+        found[index] = News(index, [one for one in read.events if one.index > index], read.has_more)
     return [found[index] for index in indexes]
 
 
 news_after = Folded(_after_each)
-"""`events_after` for whoever listens. Nearly all know the same, so it is asked once for all, however many they are."""
+"""The News after an index. Listeners who are less than a page apart share one query, and have one cursor from then on."""
 
 
 class Events(CoordinationEndpoint):
@@ -187,14 +233,14 @@ async def _messages(
     said_s = loop.time()
     async with push.hints() as hint:
         while loop.time() < ends_s and not ending.is_set() and (asker := await _listener(who)) is not None:
-            found, has_more = await news_after(after)
-            if found:
-                yield _block(cursors(after, found), shown(found, asker))
-                after, said_s = found[-1].raft_index, loop.time()
+            news = await news_after(after)
+            if news.events:
+                yield b"".join([b"id: %d\nevent: %b\ndata: %b\n\n" % one for one in news.to(asker)])
+                after, said_s = news.cursor, loop.time()
             elif loop.time() - said_s > COMMENT_EVERY_S:
                 yield b": still here\n\n"
                 said_s = loop.time()
-            if not has_more:
+            if not news.has_more:
                 await hint()
 
 
@@ -205,11 +251,3 @@ async def _listener(who: Callable[[], Awaitable[Principal]]) -> Principal | None
     except Problem:
         return None
     return asker if access.may_use(asker) else None
-
-
-def _block(reached: list[int], told: list[dict[str, Any]]) -> bytes:
-    lines = []
-    for cursor, line in zip(reached, told, strict=True):
-        data: Any = msgspec.json.encode(line).decode()
-        lines.append(f"id: {cursor}\nevent: {line['kind']}\ndata: {data}\n\n")
-    return "".join(lines).encode()

@@ -8,6 +8,7 @@ import re
 import time
 from contextlib import closing
 from itertools import chain
+from unittest.mock import patch
 
 import pytest
 import urllib3
@@ -15,13 +16,17 @@ import websockets
 from channels.testing import WebsocketCommunicator
 from django.contrib.auth import SESSION_KEY, get_user_model
 from django.test import Client
+from hypothesis import given
+from hypothesis import strategies as st
 
+from coordination import push
 from coordination.api import events
 from coordination.models import CoordinationEvent
 from gaia_site.background import in_database
 from gaia_site.keys import revoke_key
 from tests.api.live import DAPHNE, OURS, Web
 from tests.cluster import clear
+from tests.ingest.senders import app_key
 from tests.relay import Relay
 from tests.slow_reader import SlowReader
 
@@ -98,7 +103,7 @@ async def test_no_page_of_events_is_read_before_the_client_has_taken_the_last(si
     async def endless(cursor):
         asked.append(cursor)
         await asyncio.sleep(0)
-        return [], True
+        return events.News(cursor, [], has_more=True)
 
     monkeypatch.setattr("coordination.consumers.news_after", endless)
     headers = [(b"host", b"localhost"), (b"authorization", f"Bearer {site.secrets['agent']}".encode())]
@@ -350,11 +355,49 @@ async def test_an_agents_socket_shows_no_proof_of_a_lease(site, name):
     assert "lease_token" not in seen[-1]["event"]["data"]
 
 
-async def test_of_all_who_listen_and_know_the_same_one_asks_the_database(monkeypatch):
+@given(
+    st.lists(st.integers(1, 40), max_size=30).map(sorted),
+    st.lists(st.integers(0, 42), min_size=1, max_size=20),
+)
+def test_listeners_share_queries_and_each_is_told_exactly_what_follows_its_cursor(indexes, beginnings):
+    rows = [
+        CoordinationEvent(raft_index=index, sequence=place, data={}) for place, index in enumerate(indexes)
+    ]
     asked = []
-    monkeypatch.setattr(events, "events_after", lambda index, limit: (asked.append(index) or [], False))
 
-    told = await asyncio.gather(*(events.news_after(index) for index in (7,) * 50 + (3,)))
+    def page(after, _limit):
+        asked.append(after)
+        later = sorted({index for index in indexes if index > after})
+        return [row for row in rows if row.raft_index in later[:5]], len(later) > 5
 
-    assert told == [([], False)] * 51
-    assert sorted(asked) == [3, 7]
+    async def listen(begin):
+        news, told = events.News(begin, [], has_more=True), []
+        while news.has_more:
+            news = await events.news_after(news.cursor)
+            told += news.to(app_key())
+        reached = [begin, *(cursor for cursor, _, _ in told)]
+        assert reached == sorted(reached)
+        assert [json.loads(event)["sequence"] for _, _, event in told] == [
+            row.sequence for row in rows if row.raft_index > begin
+        ]
+
+    async def all_of_them():
+        await asyncio.gather(*map(events.news_after, beginnings))
+        assert len(asked) <= len(set(indexes)) // 5 + 1
+        await asyncio.gather(*map(listen, beginnings))
+
+    with patch.object(events, "events_after", page):
+        asyncio.run(all_of_them())
+
+
+async def test_other_work_is_done_between_the_turns_of_listeners():
+    done = []
+
+    async def listener():
+        async with push.turn():
+            done.append("listener")
+            asyncio.get_running_loop().call_soon(done.append, "heartbeat")
+
+    await asyncio.gather(listener(), listener())
+
+    assert done == ["listener", "heartbeat"] * 2
