@@ -19,8 +19,9 @@ from gaia_site.hot import Application, Receive, Scope, Send
 from gaia_site.problems import Problem
 from gaia_site.telemetry import REQUESTS_SHED, REQUESTS_WAITING
 
-AREAS = ("api", "xapi", "admin", "static", "healthz", "readyz", "metrics")
-"""By how an address begins; all others are the portal's. Each has its own gate: no teacher waits behind agents."""
+AREAS = ("api", "xapi", "admin", "sign-in", "static", "healthz", "readyz", "metrics")
+"""By how an address begins; all others are the portal's. Each has its own gate: no teacher waits behind agents, and no
+dashboard behind passwords."""
 WAIT_MOST_S = 10.0
 SEATED_MOST_S = 2.0
 """A request that takes longer goes on without its seat: it may be waiting for a lock in the database."""

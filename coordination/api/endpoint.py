@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
 from typing import Any, ClassVar, TypeVar
 
 from django.db.models import QuerySet
@@ -128,9 +127,3 @@ def in_order(*parts: Mapping[int, dict[str, Any]]) -> list[dict[str, Any]]:
     """The answers of a batch in the order of its items."""
     merged = {place: one for part in parts for place, one in part.items()}
     return [merged[place] for place in sorted(merged)]
-
-
-@cache
-def the_one(serializer: type[serializers.Serializer]) -> serializers.Serializer:
-    """One for all requests: to make its fields takes several times as long as to use them."""
-    return serializer()

@@ -20,12 +20,13 @@ from rest_framework.serializers import Serializer
 
 from coordination import access, selectors, services
 from coordination.api import locks, sessions, tasks
-from coordination.api.endpoint import AGENTS, the_one
+from coordination.api.endpoint import AGENTS
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
 from coordination.errors import CoordinationError, NotFound
 from coordination.machine.kinds import SessionStatus
 from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site import cors
+from gaia_site.api.endpoint import the_one
 from gaia_site.background import in_database
 from gaia_site.bodies import any_json, check_batch, decode_json, decoder_of, stored_bytes
 from gaia_site.hot import Handler, HotRequest, HotResponse, Route, decode

@@ -13,7 +13,7 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from coordination import access, selectors, services
-from coordination.api.endpoint import AGENTS, CoordinationEndpoint, Step, in_order, the_one
+from coordination.api.endpoint import AGENTS, CoordinationEndpoint, Step, in_order
 from coordination.api.fields import (
     INTEGER_MOST,
     ObjectField,
@@ -30,7 +30,7 @@ from coordination.api.refusals import item
 from coordination.errors import RejectedError
 from coordination.models import ClaudeSession, Health, Lesson, Provider, SessionStatus, Tier
 from coordination.services.sessions import METADATA_BYTES_MAX
-from gaia_site.api.endpoint import StrictSerializer
+from gaia_site.api.endpoint import StrictSerializer, the_one
 from gaia_site.api.fields import Flag, StrictCharField, StrictIntegerField, choices_filter
 from gaia_site.api.rows import RowSerializer
 from gaia_site.bodies import check_batch

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from typing import Any, ClassVar
 
 from django.http import HttpResponse
@@ -237,3 +237,9 @@ def _object(data: Any) -> Any:
     if not isinstance(data, Mapping):
         raise invalid(("body",), "Must be a JSON object.")
     return data
+
+
+@cache
+def the_one(serializer: type[serializers.Serializer]) -> serializers.Serializer:
+    """One for all requests: to make its fields takes several times as long as to use them."""
+    return serializer()

@@ -125,6 +125,23 @@ def test_both_ways_give_the_same_answers(site, name, life):
     assert bodies[0] == bodies[1]
 
 
+@pytest.mark.parametrize(
+    ("more", "status"),
+    [({}, 201), ({"ttl_s": 0}, 400), ({"colour": "red"}, 400), ({"app_name": "other"}, 403)],
+)
+def test_both_ways_make_a_pupils_token_alike(site, name, more, status):
+    server = Caller(site.url, site.passing_key("metrics:write", app_name="maths")[1])
+    wish, told = json.dumps({"student_id": "ada", "app_name": "maths"} | more).encode(), []
+    for size in (SHORT_BYTES, SHORT_BYTES + 1):
+        key = name("key")
+        first, again = (server("POST", "usability/sessions", wish.ljust(size), key=key) for _ in range(2))
+        assert (first.status, first.json()) == (status, again.json())
+        assert ("Allow" in first.headers) is (size > SHORT_BYTES)  # which Django's views say
+        told.append(re.sub(r"\d", "0", json.dumps(first.json() | {"token": ""}, sort_keys=True)))
+
+    assert told[0] == told[1]
+
+
 def test_of_equal_tasks_that_come_at_once_by_both_ways_one_is_new(site, name):
     ways, own = [Way(site, is_hot=number % 4 > 0) for number in range(16)], name("own")
 

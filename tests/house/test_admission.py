@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 
 import pytest
+from django.urls import reverse
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -89,6 +90,15 @@ async def test_a_request_that_takes_long_leaves_its_seat(site, monkeypatch):
     await site.ask("a" * 10)
 
     assert len(site.begun) == 10
+
+
+async def test_a_staff_room_that_signs_in_keeps_no_dashboard_of_its_school_waiting(site):
+    await site.ask("a" * 100, reverse("portal:sign-in"))
+    signing_in = len(site.begun)
+
+    await site.ask("a", "/classes/")
+
+    assert len(site.begun) == signing_in + 1
 
 
 async def test_who_sends_slowly_has_no_seat(site):

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from django.conf import settings
 
+from gaia_site.api.endpoint import the_one
 from gaia_site.background import in_database
+from gaia_site.bodies import decode_json
 from gaia_site.hot import HotRequest, HotResponse, Route
 from gaia_site.models import Scope
-from usability import selectors
-from usability.api.apps import HelpRequestState
+from usability import selectors, services
+from usability.api.apps import HelpRequestState, NewSessionTokenSerializer, SessionTokens
 from usability.ingest import endpoint
 
 
 def routes() -> tuple[Route, ...]:
-    """Taking metrics in and telling how a request for help stands, while that part is switched on.
+    """Taking metrics in, making tokens and telling how a request for help stands, while that part is switched on.
 
     Ingest keeps its own record of repetitions, in the transaction that stores the rows.
     """
@@ -38,7 +40,22 @@ def routes() -> tuple[Route, ...]:
             is_open_to_pages=True,
             keeps_answers=False,
         ),
+        Route(
+            method="POST",
+            path="/api/v1/usability/sessions",
+            handler=_session_token,
+            scopes=SessionTokens.scopes["POST"],
+            policy="default",
+            only_short=True,
+        ),
     )
+
+
+async def _session_token(request: HotRequest) -> HotResponse:
+    """When a lesson begins a whole school asks for one."""
+    request.only()
+    wish = the_one(NewSessionTokenSerializer).run_validation(decode_json(request.body))
+    return HotResponse(201, await in_database(services.issue_session_token, who=request.principal, **wish))
 
 
 async def _help_request_state(request: HotRequest) -> HotResponse:
