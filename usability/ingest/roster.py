@@ -66,8 +66,8 @@ def places_of(student_ids: Collection[str], *, is_of_now: bool = True) -> dict[s
     )
     for student_id, classroom_id, app_names in rows:
         found[student_id] += (Place(classroom_id, frozenset(app_names)),)
-    if is_of_now:
-        now, torn = timezone.now(), [student_id for student_id, places in found.items() if len(places) > 1]
+    if is_of_now and (torn := [student_id for student_id, places in found.items() if len(places) > 1]):
+        now = timezone.now()
         for classroom_id, _, _, learners in Enrollment.objects.filter(student_id__in=torn).lessons(now, now):
             found |= dict.fromkeys(learners, (Place(classroom_id, frozenset()),))
     return found
