@@ -86,10 +86,12 @@ class Watch:
                 await self._joined.wait()
 
     async def stop(self) -> None:
-        """End the polling."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.wait(self._tasks)
+        """End the polling. More than once if need be: redis-py uses `wait_for`, which before Python 3.12 may lose a cancellation."""
+        running = set(self._tasks)
+        while running:
+            for task in running:
+                task.cancel()
+            _, running = await asyncio.wait(running, timeout=push.SEND_TIMEOUT_S)
 
     async def _look_for_broker(self) -> None:
         while True:

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from tests.broker import queues_left_by
-from usability import push
+from usability import push, watching
+from usability.selectors.watch import Known
 
 
 def test_a_broker_that_hangs_holds_up_a_worker_once_and_not_for_each_class(
@@ -36,3 +37,13 @@ async def test_waiting_for_the_broker_costs_no_memory(monkeypatch: pytest.Monkey
     listening = push.listen(uuid.uuid4(), lambda: None, asyncio.Event())
 
     assert await queues_left_by(listening, push, monkeypatch) == 0
+
+
+async def test_a_watch_ends_at_whichever_step_of_its_talk_with_the_broker_it_is_stopped() -> None:
+    for turns in range(40):
+        watch = watching.Watch(Known(uuid.uuid4(), 0))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+
+        async with asyncio.timeout(10):
+            await watch.stop()
