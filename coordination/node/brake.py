@@ -55,10 +55,10 @@ class Brake:
         self._waiting: dict[int, set[bytes]] = {}  # of each post, the request ids that are not withdrawn
         self._few, self._many = _Line(TRICKLE_RATE * FEW_SHARE), _Line(TRICKLE_RATE)
 
-    async def submit(self, commands: Sequence[AnyCommand]) -> list[Outcome]:
+    async def submit(self, commands: Sequence[AnyCommand], wait_s: float = 0.0) -> list[Outcome]:
         """The outcomes, after a wait in order of arrival; HELD_BACK for what was withdrawn or has waited too long.
 
-        Cancelled while they wait, the commands are never proposed.
+        Long polls may wait `wait_s` longer. Cancelled while they wait, the commands are never proposed.
         """
         tasks = grants_of(commands)
         if not tasks:
@@ -66,7 +66,7 @@ class Brake:
         line = self._few if tasks <= FEW_TASKS or type(commands[0]) is TaskAssign else self._many
         if not self._waiting and not self._is_behind():
             return await self._let_pass(commands, tasks, line)
-        wanted = await self._wanted_in_turn(commands, line)
+        wanted = await self._wanted_in_turn(commands, line, WAIT_MOST_S + wait_s)
         staying = [command for command in commands if command.request_id in wanted]
         outcomes = iter(await self._let_pass(staying, grants_of(staying), line) if staying else ())
         return [next(outcomes) if command.request_id in wanted else HELD_BACK for command in commands]
@@ -79,12 +79,14 @@ class Brake:
                 return True
         return False
 
-    async def _wanted_in_turn(self, commands: Sequence[AnyCommand], line: _Line) -> set[bytes]:
+    async def _wanted_in_turn(
+        self, commands: Sequence[AnyCommand], line: _Line, timeout_s: float
+    ) -> set[bytes]:
         """Wait for their turn; the request ids of those that are to be proposed then."""
         wanted = {command.request_id for command in commands}
         self._waiting[id(wanted)] = wanted
         try:
-            async with asyncio.timeout(WAIT_MOST_S), line.turn:
+            async with asyncio.timeout(timeout_s), line.turn:
                 while wanted and self._is_behind() and not line.may_trickle():
                     await asyncio.sleep(LOOK_EVERY_S)
                     meters.BRAKED_SECONDS.inc(LOOK_EVERY_S)

@@ -87,9 +87,9 @@ class Proposer:
         self._heartbeat_timer: asyncio.TimerHandle | None = None
         meters.COMMANDS_WAITING.set_function(lambda: self._waiting)
 
-    async def submit(self, commands: Sequence[AnyCommand]) -> Outcomes:
-        """One outcome a command. Raises NotAvailable (nothing was applied) or OutcomeUnknown."""
-        return await self._brake.submit(commands) if commands else []
+    async def submit(self, commands: Sequence[AnyCommand], wait_s: float = 0.0) -> Outcomes:
+        """One outcome a command, as `Brake.submit`. Raises NotAvailable (nothing was applied) or OutcomeUnknown."""
+        return await self._brake.submit(commands, wait_s) if commands else []
 
     async def _submit(self, commands: Sequence[AnyCommand]) -> Outcomes:
         weight = weight_of(commands)

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from coordination.errors import CoordinationError
+from coordination.log.protocol import WAIT_MS_MAX
 from coordination.machine import events as happened
 from coordination.machine.commands import LockAcquire, LockWaitCancel, TaskClaim
 from coordination.machine.events import Recorded
@@ -71,11 +72,15 @@ class _WaitingClaim:
         self._advance()
         return msgspec.structs.replace(self.command, request_id=self.asked_id)
 
-    def is_worth_asking(self, state: State) -> bool:
-        """Whether there is an answer for it; ids under which it found nothing before it was repeated are passed over."""
+    def answered_before(self, state: State) -> Accepted | Rejected | None:
+        """What it was told before it was repeated, if anything; ids under which it found nothing are passed over."""
         while (known := state.remembers(self.next_id)) is not None and _is_worth_waiting(known):
             self._advance()
-        return known is not None or not finds_nothing(state, self.command)
+        return known
+
+    def is_worth_asking(self, state: State) -> bool:
+        """Whether there is an answer for it."""
+        return self.answered_before(state) is not None or not finds_nothing(state, self.command)
 
 
 class WaitingClaims:
@@ -93,10 +98,14 @@ class WaitingClaims:
 
     async def claim(self, command: TaskClaim, wait_ms: int) -> Accepted | Rejected:
         """The outcome of a claim; an empty one only when `wait_ms` has passed."""
-        (outcome,) = await self._proposer.submit([command])
-        if wait_ms <= 0 or not _is_worth_waiting(outcome) or len(self._waiting) >= CLAIMS_WAITING_MAX:
+        ends_s = self._loop.time() + wait_ms / 1000
+        (outcome,) = await self._proposer.submit([command], wait_ms / 1000)
+        if wait_ms <= 0 or not _is_worth_waiting(outcome):
             return outcome
         waiting = _WaitingClaim(command, self._loop.create_future())
+        known = self._replica.read(waiting.answered_before)  # at once: its time could run out at the brake
+        if known is not None or len(self._waiting) >= CLAIMS_WAITING_MAX:
+            return known or outcome
         self._waiting[waiting] = None
         of_session = self._of_session.setdefault(command.session_name, set())
         of_session.add(waiting)
@@ -104,7 +113,7 @@ class WaitingClaims:
         # Something may have become claimable between the empty answer and this line.
         self.note_freed([], [command.session_name])
         try:
-            async with asyncio.timeout(wait_ms / 1000):
+            async with asyncio.timeout_at(ends_s):
                 return await asyncio.shield(waiting.answer)
         except TimeoutError:
             self._waiting.pop(waiting, None)
@@ -211,7 +220,8 @@ class WaitingClaims:
 
     async def _ask_live(self, live: list[_WaitingClaim]) -> None:
         try:
-            outcomes = await self._proposer.submit([claim.again() for claim in live])
+            # Each withdraws when its own time is over.
+            outcomes = await self._proposer.submit([claim.again() for claim in live], WAIT_MS_MAX / 1000)
         except CoordinationError as failure:
             # A grant may exist that nobody was told of: the caller hears so and asks again by its request id.
             for claim in live:

@@ -164,6 +164,29 @@ async def test_a_task_that_came_with_a_snapshot_is_offered(node):
     assert await granted(waiting) == ["t"]
 
 
+async def test_a_repetition_gets_its_grant_however_little_time_it_has(node):
+    command = node.claim_of("a")
+    first = await node.wait(command)
+    node.apply(task("t"))
+    assert await granted(first) == ["t"]
+    node.running[0].cancel()  # nobody is asked again
+
+    assert await granted(node.claims.claim(command, 1)) == ["t"]
+
+
+async def test_long_polls_wait_at_the_brake_for_as_long_as_they_said(node, monkeypatch):
+    monkeypatch.setattr(brake._Line, "may_trickle", lambda _: False)
+    monkeypatch.setattr(brake, "WAIT_MOST_S", 0.0)
+    earlier = await node.wait(node.claim_of("a"))
+    node.unwritten = brake.BEHIND_EVENTS
+    node.apply(task("t1"), task("t2"))
+    later = await node.wait(node.claim_of("b"))
+
+    node.unwritten = 0
+
+    assert sorted(await granted(earlier) + await granted(later)) == ["t1", "t2"]
+
+
 async def test_new_tasks_go_to_who_has_waited_longest_and_fits_and_nobody_else_is_asked(node):
     await node.wait(node.claim_of("unfit", "other"))
     first, second, _ = [await node.wait(node.claim_of(name)) for name in "abc"]
