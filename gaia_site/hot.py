@@ -53,7 +53,7 @@ from gaia_site.problems import (
 
 BODY_TIMEOUT_S = 30.0
 GIVING_UP_S = 2.0
-WATCHED_AFTER_S = 0.25
+WATCHED_AFTER_S = 0.025
 SHORT_BYTES = 32 * 1024
 HOSTS_REMEMBERED = 256
 _OF_A_BODY = {
@@ -229,6 +229,8 @@ class Hot:
             if is_in_address:
                 _check_fit_for_address(principal)
             principal.demand(*route.scopes)
+            if not route.is_open_to_pages:
+                principal.demand_no_pupil()
             body = body or await read_body(scope, receive, headers)
             if principal.is_pupil:
                 check_pupils(body)
@@ -322,6 +324,7 @@ async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exc
         raise reason from None
     finally:
         watching.cancel()
+        reason = None  # its traceback holds this frame, and so the request, until the collector comes
 
 
 async def _end_of_waiting(receive: Receive, ending: asyncio.Event, key_id: str) -> Exception:

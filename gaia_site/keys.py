@@ -104,6 +104,11 @@ class Principal:
         """Whether one of `scopes` is held, directly or by what `admin` includes."""
         return not self.scopes.isdisjoint(scopes)
 
+    def demand_no_pupil(self) -> None:
+        """Raises permission-denied for a session token, which has the scope of its key and opens less."""
+        if self.is_pupil:
+            raise Problem("permission-denied", "A session token only writes its own student's metrics.")
+
     def demand(self, *scopes: str) -> None:
         """Raises permission-denied unless one of `scopes` is held."""
         if not self.has_any(*scopes):

@@ -126,8 +126,8 @@ class Endpoint(APIView):
             raise
         if self.is_open_to_pages:
             cors.check(self.caller, request.headers.get("Origin"))
-        elif self.caller.is_pupil:
-            raise Problem("permission-denied", "A session token only writes its own student's metrics.")
+        else:
+            self.caller.demand_no_pupil()
         if self.caller.is_pupil:
             self._until_answered.enter_context(throttling.turn_of(self.caller.subject))
         if request.method in UNSAFE and self.is_idempotent:

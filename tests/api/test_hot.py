@@ -498,7 +498,9 @@ async def statuses(path, *bodies, query=b"", headers=(), client="192.0.2.1"):
     async def handler(_request):
         return hot.HotResponse(200)
 
-    route = hot.Route("POST", "/hot", handler, ("metrics:write",), yields_to_django=False)
+    route = hot.Route(
+        "POST", "/hot", handler, ("metrics:write",), is_open_to_pages=True, yields_to_django=False
+    )
     scope = {"method": "POST", "path": path, "query_string": query, "client": (client, 1)}
     scope["headers"] = [(b"host", b"localhost"), *headers]
     found = []

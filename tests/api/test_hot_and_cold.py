@@ -142,6 +142,15 @@ def test_both_ways_make_a_pupils_token_alike(site, name, more, status):
     assert told[0] == told[1]
 
 
+@pytest.mark.parametrize("size", [SHORT_BYTES, SHORT_BYTES + 1])
+def test_by_neither_way_is_a_pupil_heard_who_asks_for_a_token(site, name, size):
+    made = site.writer("POST", "usability/sessions", {"student_id": "ada", "app_name": "maths"}).json()
+
+    answer = Caller(site.url, made["token"])("POST", "usability/sessions", b"{}".ljust(size), key=name("key"))
+
+    assert answer.status == 403
+
+
 def test_of_equal_tasks_that_come_at_once_by_both_ways_one_is_new(site, name):
     ways, own = [Way(site, is_hot=number % 4 > 0) for number in range(16)], name("own")
 
