@@ -137,8 +137,7 @@ async def _after_each(indexes: Sequence[int]) -> list[News]:
     read = None
     for index in sorted(set(indexes)):
         if read is None or (read.has_more and index >= read.cursor):
-            async with push.turn():
-                read = await in_database(_read_news, index)
+            read = await in_database(_read_news, index)
         found[index] = News(index, [one for one in read.events if one.index > index], read.has_more)
     return [found[index] for index in indexes]
 
