@@ -305,10 +305,9 @@ async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exc
     async def watch() -> None:
         nonlocal reason
         reason = await over()
-        patience.reschedule(
-            loop.time() + GIVING_UP_S
-        )  # to free its Idempotency-Key before the client asks again
         wanted.reschedule(0)
+        # So long to free its Idempotency-Key before the client asks again.
+        patience.reschedule(loop.time() + GIVING_UP_S)
 
     def begin_to_watch() -> None:
         nonlocal watching
@@ -335,11 +334,9 @@ async def _end_of_waiting(receive: Receive, ending: asyncio.Event, key_id: str) 
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         if leaving.done():
             return leaving.result()
-        return (
-            Problem("not-authenticated", "The key has expired or was revoked.")
-            if refused.done()
-            else _ending()
-        )
+        if refused.done():
+            return Problem("not-authenticated", "The key has expired or was revoked.")
+        return _ending()
     finally:
         for one in ends:
             one.cancel()

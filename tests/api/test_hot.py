@@ -488,7 +488,7 @@ async def test_a_body_beyond_the_limit_is_refused_while_it_comes():
     assert taken <= LIMIT_BYTES + 1_000_000
 
 
-async def statuses(path, *bodies, query=b"", headers=(), client="192.0.2.1"):
+async def statuses(path, *bodies, query=b"", headers=(), client="192.0.2.1", **how):
     """What each is answered in front of a Django that reads all it is given. `/hot` is a hot route."""
 
     async def django(_scope, receive, send):
@@ -498,9 +498,7 @@ async def statuses(path, *bodies, query=b"", headers=(), client="192.0.2.1"):
     async def handler(_request):
         return hot.HotResponse(200)
 
-    route = hot.Route(
-        "POST", "/hot", handler, ("metrics:write",), is_open_to_pages=True, yields_to_django=False
-    )
+    route = hot.Route("POST", "/hot", handler, ("metrics:write",), yields_to_django=False, **how)
     scope = {"method": "POST", "path": path, "query_string": query, "client": (client, 1)}
     scope["headers"] = [(b"host", b"localhost"), *headers]
     found = []
@@ -570,7 +568,9 @@ async def test_a_refused_body_does_not_wait_for_the_collector(one_a_window, monk
     holders = sys.getrefcount(body)
     gc.disable()
     try:
-        assert await statuses("/hot", body, headers=[(b"authorization", b"Bearer k")]) == [413]
+        assert await statuses(
+            "/hot", body, headers=[(b"authorization", b"Bearer k")], is_open_to_pages=True
+        ) == [413]
         assert sys.getrefcount(body) == holders
     finally:
         gc.enable()
