@@ -23,8 +23,10 @@ from django.http import HttpResponse
 from django.http.request import split_domain_port, validate_host
 from django.template.loader import render_to_string
 from django.urls.converters import UUIDConverter
+from rest_framework.serializers import Serializer
 
 from gaia_site import cors, idempotency, throttling
+from gaia_site.api.endpoint import the_one
 from gaia_site.bodies import (
     LIMIT_BYTES,
     any_json,
@@ -98,6 +100,10 @@ class HotRequest(msgspec.Struct, frozen=True):
             raise validation(
                 [FieldError(("query", name), f"Unknown parameter. Known here: {known}.") for name in unknown]
             )
+
+    def validated(self, serializer: type[Serializer]) -> Any:
+        """The body as the serializer of Django's view judges it. Raises its ValidationError."""
+        return the_one(serializer).run_validation(decode_json(self.body))
 
     @property
     def command_id(self) -> bytes:

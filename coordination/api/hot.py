@@ -16,7 +16,6 @@ from uuid import UUID
 
 import msgspec
 from msgspec import Meta, Struct
-from rest_framework.serializers import Serializer
 
 from coordination import access, selectors, services
 from coordination.api import locks, sessions, tasks
@@ -28,7 +27,7 @@ from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site import cors
 from gaia_site.api.endpoint import the_one
 from gaia_site.background import in_database
-from gaia_site.bodies import any_json, check_batch, decode_json, decoder_of, stored_bytes
+from gaia_site.bodies import any_json, check_batch, decoder_of, stored_bytes
 from gaia_site.hot import Handler, HotRequest, HotResponse, Route, decode
 from gaia_site.problems import FieldError, Problem, invalid, validation
 
@@ -159,7 +158,7 @@ async def _answer(body: Any, revision: int, status: int = 200) -> HotResponse:
 @_translated
 async def register(request: HotRequest) -> HotResponse:
     """`POST sessions`."""
-    wish = _validated(request, sessions.NewSessionSerializer)
+    wish = request.validated(sessions.NewSessionSerializer)
     if wish.get("lesson_id") and not await selectors.is_lesson(wish["lesson_id"]):
         raise sessions.no_such_lesson(("body", "lesson_id"))
     grant = await services.register_session_async(
@@ -171,7 +170,7 @@ async def register(request: HotRequest) -> HotResponse:
 @_translated
 async def enqueue(request: HotRequest) -> HotResponse:
     """`POST tasks`."""
-    wish = _validated(request, tasks.NewTaskSerializer)
+    wish = request.validated(tasks.NewTaskSerializer)
     try:
         done = await services.enqueue_async(tasks.new_task(wish), by=_caller(request))
     except NotFound as error:
@@ -198,7 +197,7 @@ async def claim(request: HotRequest) -> HotResponse:
 @_translated
 async def start(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/start`."""
-    task_id, wish = _task_id(request), _validated(request, tasks.TokenSerializer)
+    task_id, wish = _task_id(request), request.validated(tasks.TokenSerializer)
     done = await services.start.from_loop(task_id, **wish, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
@@ -206,7 +205,7 @@ async def start(request: HotRequest) -> HotResponse:
 @_translated
 async def renew(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/renew`."""
-    task_id, wish = _task_id(request), _validated(request, tasks.RenewTaskSerializer)
+    task_id, wish = _task_id(request), request.validated(tasks.RenewTaskSerializer)
     progress = wish.get("progress") or {}
     done = await services.renew.from_loop(task_id, wish["claim_token"], **progress, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
@@ -215,7 +214,7 @@ async def renew(request: HotRequest) -> HotResponse:
 @_translated
 async def fail(request: HotRequest) -> HotResponse:
     """`POST tasks/{id}/fail`."""
-    task_id, wish = _task_id(request), _validated(request, tasks.FailSerializer)
+    task_id, wish = _task_id(request), request.validated(tasks.FailSerializer)
     done = await services.fail.from_loop(task_id, **wish, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
@@ -287,7 +286,7 @@ async def acquire(request: HotRequest) -> HotResponse:
 @_translated
 async def renew_lock(request: HotRequest) -> HotResponse:
     """`POST locks/{key}/renew`."""
-    key, wish = _lock_key(request), _validated(request, locks.RenewLockSerializer)
+    key, wish = _lock_key(request), request.validated(locks.RenewLockSerializer)
     held = await services.renew_lock.from_loop(
         key, wish["owner_id"], wish["fencing_token"], ttl_s=wish.get("ttl_s") or 0.0, by=_caller(request)
     )
@@ -297,7 +296,7 @@ async def renew_lock(request: HotRequest) -> HotResponse:
 @_translated
 async def release(request: HotRequest) -> HotResponse:
     """`POST locks/{key}/release`."""
-    key, wish = _lock_key(request), _validated(request, locks.HolderSerializer)
+    key, wish = _lock_key(request), request.validated(locks.HolderSerializer)
     revision = await services.release_lock.from_loop(key, **wish, by=_caller(request))
     return await _answer({"lock_key": key, "released": True}, revision)
 
@@ -354,10 +353,6 @@ def _tool_call(body: bytes) -> _ToolCall:
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return _ToolCall("", _ToolArguments())  # it calls no tool, or the SDK says what is wrong
     return call
-
-
-def _validated(request: HotRequest, serializer: type[Serializer]) -> Any:
-    return the_one(serializer).run_validation(decode_json(request.body))
 
 
 def _decoded(request: HotRequest, decoder: msgspec.json.Decoder) -> Any:

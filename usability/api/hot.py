@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from django.conf import settings
 
-from gaia_site.api.endpoint import the_one
 from gaia_site.background import in_database
-from gaia_site.bodies import decode_json
 from gaia_site.hot import HotRequest, HotResponse, Route
 from gaia_site.models import Scope
 from usability import selectors, services
@@ -54,7 +52,7 @@ def routes() -> tuple[Route, ...]:
 async def _session_token(request: HotRequest) -> HotResponse:
     """When a lesson begins a whole school asks for one."""
     request.only()
-    wish = the_one(NewSessionTokenSerializer).run_validation(decode_json(request.body))
+    wish = request.validated(NewSessionTokenSerializer)
     return HotResponse(201, await in_database(services.issue_session_token, who=request.principal, **wish))
 
 
