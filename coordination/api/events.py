@@ -18,7 +18,7 @@ from rest_framework.request import Request
 from coordination import access, push, selectors
 from coordination.api.endpoint import AGENTS, CoordinationEndpoint
 from coordination.models import CoordinationEvent
-from gaia_site.background import Folded, in_database
+from gaia_site.background import Folded
 from gaia_site.keys import Principal, bearer, principal_now
 from gaia_site.pagination import LIMIT_DEFAULT, LIMIT_MOST, whole_number
 from gaia_site.problems import Problem, invalid
@@ -132,12 +132,12 @@ def _read_news(after: int) -> News:
     return News(after, worded, has_more)
 
 
-async def _after_each(indexes: Sequence[int]) -> list[News]:
+def _after_each(indexes: Sequence[int]) -> list[News]:
     found: dict[int, News] = {}
     read = None
     for index in sorted(set(indexes)):
         if read is None or (read.has_more and index >= read.cursor):
-            read = await in_database(_read_news, index)
+            read = _read_news(index)
         found[index] = News(index, [one for one in read.events if one.index > index], read.has_more)
     return [found[index] for index in indexes]
 
