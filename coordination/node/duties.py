@@ -403,6 +403,7 @@ class ScheduleDuty:
             return False
         if not self._is_changed and time.monotonic() - self._looked_s < SCHEDULE_RECHECK_S:
             return False
+        # In this duty's own thread, with no lock held: else a large fleet is scored anew for each single task.
         time.sleep(max(0.0, self._looked_s + self._gather_s - time.monotonic()))
         self._is_changed, self._looked_s = False, time.monotonic()
         with self._replica.reading() as state:

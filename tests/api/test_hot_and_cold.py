@@ -166,9 +166,8 @@ def test_a_task_that_names_a_locked_row_waits_alone(site, name, model):
     lesson, session = site.admin("POST", "lessons", {"title": name("lesson")}).json(), site.session(name("s"))
     named = {"lesson_id": lesson["id"], "target_session": session["session_name"]}
     before = site.task(name("before"), **named)
-    site.agent(
-        "GET", f"tasks/{before['id']}?consistency=linearizable"
-    )  # the projection shall wait for no lock
+    # The projection shall wait for no lock.
+    site.agent("GET", f"tasks/{before['id']}?consistency=linearizable")
 
     with transaction.atomic():
         model.objects.select_for_update().get(pk__in=[one["id"] for one in (lesson, session, before)])
