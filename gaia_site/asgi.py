@@ -7,9 +7,9 @@ import os
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "gaia_site.settings")
 
-from django.core.asgi import get_asgi_application
+import django
 
-django_application = get_asgi_application()  # must come before anything that imports models
+django.setup(set_prefix=False)  # must come before anything that imports models
 
 from collections.abc import Callable
 from typing import Any
@@ -25,15 +25,14 @@ from coordination import consumers as coordination_consumers
 from gaia_site import hot, web_server
 from gaia_site.admission import Admission
 from gaia_site.api.routes import hot_routes
-from gaia_site.bodies import PlainRequest
 from gaia_site.database.watched import WatchedConnection
 from gaia_site.drain import Drain
+from gaia_site.handler import Handler
 from gaia_site.runtime import spare_the_collector
 from usability import consumers as usability_consumers
 
 settings.GAIA.require("SECRET_KEY", "DATABASE_URL", "CLUSTER_SECRET")
 WatchedConnection.patience_s = 0.0  # here somebody waits for each answer, and can ask again
-django_application.request_class = PlainRequest
 
 
 def _checked_host(application: Callable[..., Any]) -> Callable[..., Any]:
@@ -78,7 +77,7 @@ if settings.GAIA.teacher_dashboard_enabled:
 websocket_urlpatterns.append(re_path("", _no_such_socket))
 
 ending = asyncio.Event()
-http: hot.Application = hot.Hot(Admission(django_application), hot_routes(), ending)
+http: hot.Application = hot.Hot(Admission(Handler()), hot_routes(), ending)
 if settings.GAIA.otlp_endpoint:
     from gaia_site.tracing import traced
 

@@ -22,10 +22,6 @@ from typing import Any, Generic, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
 from django.db import connection, connections
-from django.http import HttpRequest
-from django.http.response import HttpResponseBase
-from django.utils.decorators import sync_only_middleware
-from django.utils.deprecation import MiddlewareMixin
 from psycopg_pool import ConnectionPool, PoolTimeout
 
 from gaia_site.database.watched import Silence
@@ -55,24 +51,6 @@ def hand_back_connection() -> None:
     if not connection.in_atomic_block:
         connection.close()
         BEFORE_WAITING.get()()
-
-
-class ConnectionBeforeAnswer(MiddlewareMixin):
-    """An answer leaves without the connection it was made with: its client may read it as slowly as it likes."""
-
-    def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
-        """The answer as it is."""
-        hand_back_connection()
-        return response
-
-
-@sync_only_middleware
-def in_one_thread(get_response: Callable[P, R]) -> Callable[P, R]:
-    """A middleware that does nothing, and cannot be awaited: so all before it stay in the request's thread.
-
-    Else Django runs them in the event loop, and each goes to that thread and back, before the view and after it.
-    """
-    return get_response
 
 
 def returning_connection(work: Callable[[], R]) -> R:

@@ -1,6 +1,6 @@
 """The few calls that come thousands of times a second, answered in front of Django.
 
-Django starts and joins a thread for each request, which costs more than these calls themselves. Here an
+The way to a thread and through Django's middleware costs more than these calls themselves. Here an
 exact method and address leads to a coroutine; authentication, limits, errors and page origins are the same
 functions that the rest of the API uses. Everything else goes on to Django, with the size of its body
 checked on the way: Django writes a long one to the disk before it asks who sends it.

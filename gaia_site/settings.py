@@ -40,7 +40,6 @@ INSTALLED_APPS = [
 ]
 
 MIDDLEWARE = [
-    "gaia_site.background.ConnectionBeforeAnswer",  # must be the first: after it nobody asks the database
     "django.middleware.security.SecurityMiddleware",
     "whitenoise.middleware.WhiteNoiseMiddleware",
     "csp.middleware.CSPMiddleware",
@@ -55,7 +54,6 @@ MIDDLEWARE = [
     "django_htmx.middleware.HtmxMiddleware",
     "gaia_site.account.required.confine",
     "axes.middleware.AxesMiddleware",  # after all that act: it sees the sign-in's outcome
-    "gaia_site.background.in_one_thread",  # must be the last
 ]
 
 ROOT_URLCONF = "gaia_site.urls"
@@ -78,8 +76,8 @@ TEMPLATES = [
     }
 ]
 
-# Storage. Under ASGI each request has a thread of its own, so a connection kept by a thread is never used
-# again: psycopg's pool does it, with CONN_MAX_AGE 0. Our backend checks each, and so notices a restarted PostgreSQL.
+# Storage. There may be hundreds of threads, so none keeps a connection: psycopg's pool does, with CONN_MAX_AGE 0.
+# Our backend checks each, and so notices a restarted PostgreSQL.
 
 # A PostgreSQL whose host has vanished says nothing any more. TCP alone waits for it for 15 minutes where something was
 # sent, for two hours where an answer is awaited; each of these can be set in DATABASE_URL.

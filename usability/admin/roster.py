@@ -308,7 +308,7 @@ class StudentAdmin(OfLearner, RosterAdmin):
 
 
 async def _read_aside(lines: Generator[bytes, None, None]) -> AsyncIterator[bytes]:
-    """The lines, some at a time in the request's own thread. Django would read a plain iterator to its end first."""
+    """The lines, some at a time in the answer's own thread. Django would read a plain iterator to its end first."""
     take = sync_to_async(lambda: b"".join(islice(lines, LINES_A_READ)))
     try:
         while some := await take():
