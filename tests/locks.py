@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 from django.db import connection, connections
 
+from gaia_site import together
 from tests.cluster import eventually
 
 
@@ -55,3 +58,25 @@ def overtaken(other: Callable[[], Any], *, after: str) -> Iterator[None]:
     with connection.execute_wrapper(meeting):
         yield
     assert ended, f"no statement had {after!r}"
+
+
+def in_one_group(call: Callable[[Any], Any], items: Iterable[Any]) -> list[Future[Any]]:
+    """What came of `call` for each item, where all have reached a `Together`, in that order, before it writes."""
+    arrived, all_there, lead = threading.Semaphore(0), threading.Event(), together.Together._lead
+
+    def lead_later(*told: Any) -> None:
+        arrived.release()
+        all_there.wait(20)
+        lead(*told)
+
+    called = []
+    with (
+        patch.object(together.Together, "_lead", lead_later),
+        patch.object(together, "hand_back_connection", lambda: (connection.close(), arrived.release())),
+    ):
+        for item in items:
+            called.append(beside(call, item))
+            assert arrived.acquire(timeout=20)
+        all_there.set()
+        assert not wait(called, 20).not_done
+    return called

@@ -206,7 +206,7 @@ def test_a_pupils_request_waits_for_her_earlier_one_and_for_nobody_elses(
     asked = partial(Store(ada), "POST", resource, body, headers={"Authorization": f"Bearer {ada}"})
 
     with transaction.atomic():
-        pupils.check_day(app_name="maths", student_id="ada")
+        pupils.check_day(app_name="maths", student_ids=["ada"])
         first = beside(Store(ada), "POST", "statements", statement())
         until_waited_for()
         second = asked()

@@ -9,6 +9,7 @@ import datetime as dt
 from collections.abc import Mapping
 from typing import IO, Any, ClassVar
 
+from django.db import transaction
 from drf_spectacular.types import OpenApiTypes
 from drf_spectacular.utils import OpenApiParameter
 from rest_framework import serializers
@@ -156,8 +157,12 @@ class Metrics(UsabilityEndpoint):
         rules = Rules(self.caller.app_name, self.caller.student_id, own_types)
         media_type = (request.content_type or "").partition(";")[0].strip().lower()
         decoded = judged(media_type, request.data, received_at=received_at, rules=rules)
-        key = (f"b:{owner_of(self.caller)}", decoded.batch_id) if decoded.batch_id else None
-        is_known = False if is_trial else direct.store(decoded, received_at=received_at, batch_key=key)
+        is_known = False
+        if decoded.metrics and not is_trial:
+            with transaction.atomic():
+                is_known = not all(direct.claim(f"b:{owner_of(self.caller)}", [decoded.batch_id]))
+                if not is_known:
+                    direct.store(decoded, received_at=received_at)
         if not is_trial and not is_known:
             health.count(decoded, {}, app_name=self.caller.app_name, received_at=received_at)
         answer = {

@@ -11,7 +11,7 @@ from __future__ import annotations
 import datetime as dt
 import json
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Annotated, Any
@@ -167,6 +167,17 @@ class Decoded:
     at_us: list[int]
     rejected: list[Rejection] = field(default_factory=list)
     batch_id: str | None = None
+
+    @classmethod
+    def joined(cls, batches: Iterable[Decoded]) -> Decoded:
+        """One after the other, to be stored and counted at once."""
+        whole = cls([], [], [])
+        for one in batches:
+            whole.metrics += one.metrics
+            whole.sittings += one.sittings
+            whole.at_us += one.at_us
+            whole.rejected += one.rejected
+        return whole
 
     def clear(self) -> None:
         """Let go of the metrics."""

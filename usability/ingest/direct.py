@@ -18,6 +18,9 @@ from usability.ingest.copy import COPY_STATEMENT, Encoded, Encoder, HelpCall, co
 from usability.ingest.decode import Decoded, Metric, Rejection
 from usability.models import HelpRequest
 
+Committed = Callable[[Encoded], None]
+"""Told, after the commit, which rows of metrics it holds."""
+
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
@@ -28,43 +31,33 @@ class Recorded:
     duplicate: bool = False
 
 
-def store(
-    decoded: Decoded,
-    *,
-    received_at: dt.datetime,
-    batch_key: tuple[str, str] | None = None,
-    committed: Callable[[Encoded], None] | None = None,
-) -> bool:
-    """Store a judged batch in one transaction; whether its id had been stored before.
+def store(decoded: Decoded, *, received_at: dt.datetime, committed: Committed | None = None) -> None:
+    """Store a judged batch in one transaction.
 
-    Durable when the surrounding transaction has committed; then `committed` is told what was stored. Without it detection finds the rows by reading the table.
+    Durable when the surrounding transaction has committed; then `committed` is told what was stored. Without it detection
+    finds the rows by reading the table.
     """
     if not decoded.metrics:
-        return False
+        return
     encoder = Encoder(_classrooms(decoded.metrics).classroom_of)
     received_us = round(received_at.timestamp() * 1e6)
     ids = ids_from(received_us, len(decoded.metrics))
     encoded = encoder.encode(decoded, ids, received_us)
     try:
-        return _store(encoded, batch_key, committed)
+        _store(encoded, committed)
     except IntegrityError as error:
         if not (isinstance(error.__cause__, CheckViolation) and partitions.is_day_missing(error.__cause__)):
             raise
         partitions.ensure_partitions(received_at.astimezone(dt.UTC).date())
-        return _store(encoded, batch_key, committed)
+        _store(encoded, committed)
 
 
-def _store(
-    encoded: Encoded, batch_key: tuple[str, str] | None, committed: Callable[[Encoded], None] | None
-) -> bool:
+def _store(encoded: Encoded, committed: Committed | None) -> None:
     with transaction.atomic():
-        if batch_key is not None and not _claim(batch_key):
-            return True
         copy_rows([encoded])
         _keep_help_calls(encoded.help_calls)
         if committed is not None:
             transaction.on_commit(lambda: committed(encoded))
-    return False
 
 
 def copy_rows(encoded: Sequence[Encoded]) -> None:
@@ -77,15 +70,20 @@ def _classrooms(metrics: Sequence[Metric]) -> roster.Roster:
     return roster.Roster(roster.look_up({metric.student_id: metric.app_name for metric in metrics}))
 
 
-def _claim(batch_key: tuple[str, str]) -> bool:
-    scope, batch_id = batch_key
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "INSERT INTO usability_ingestbatch (scope, batch_id, fingerprint) VALUES (%s, %s, '')"
-            " ON CONFLICT (scope, batch_id) DO NOTHING",
-            [scope, batch_id],
-        )
-        return cursor.rowcount == 1
+def claim(scope: str, batch_ids: Sequence[str | None]) -> list[bool]:
+    """Note the ids, in the transaction that stores their batches; whether each is new. One without an id always is."""
+    # In one order everywhere, or two writers could wait for each other.
+    named = sorted({batch_id for batch_id in batch_ids if batch_id is not None})
+    new: dict[str, bool] = {}
+    if named:
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "INSERT INTO usability_ingestbatch (scope, batch_id, fingerprint) SELECT %s, unnest(%s::text[]), ''"
+                " ON CONFLICT (scope, batch_id) DO NOTHING RETURNING batch_id, true",
+                [scope, named],
+            )
+            new = dict(cursor.fetchall())
+    return [batch_id is None or new.pop(batch_id, False) for batch_id in batch_ids]
 
 
 def _keep_help_calls(calls: list[HelpCall]) -> None:

@@ -72,14 +72,12 @@ def counts_of(decoded: Decoded, caller_app: str, received_at: dt.datetime) -> Co
     return counts
 
 
-def count(
-    decoded: Decoded | None, left_out: Mapping[str, int], *, app_name: str, received_at: dt.datetime
-) -> None:
+def count(decoded: Decoded, left_out: Mapping[str, int], *, app_name: str, received_at: dt.datetime) -> None:
     """Add what a request of this app brought, and what of it meant no metric, by reason.
 
     What it brought may be committed: then the counts are given up rather than its answer, for it would be sent again.
     """
-    counts = Counter() if decoded is None else counts_of(decoded, app_name, received_at)
+    counts = counts_of(decoded, app_name, received_at)
     if app_name:
         hour = hour_of(received_at)
         counts.update({(app_name, hour, HealthMeasure.REJECTED, reason): n for reason, n in left_out.items()})

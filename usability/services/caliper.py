@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
+from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from django.db import transaction
+from django.utils import timezone
 
+from gaia_site.together import Together
 from usability.ingest import direct, health
 from usability.ingest.adapters import caliper as adapter
 from usability.ingest.adapters.caliper import Rating
 from usability.ingest.adapters.xapi import LeftOut
-from usability.ingest.decode import Rejection, Rules, judge_values
+from usability.ingest.decode import Decoded, Rejection, Rules, judge_values
 from usability.ingest.direct import Recorded
 from usability.models import SatisfactionRating, Student
 from usability.querysets import TIMESTAMP_AFTER_RECEIPT, TIMESTAMP_BEFORE_RECEIPT
@@ -25,7 +27,15 @@ from usability.services.ratings import record_ratings
 if TYPE_CHECKING:
     import datetime as dt
 
-    from usability.ingest.copy import Encoded
+
+@dataclass(frozen=True, slots=True)
+class _Envelope:
+    """One that was read. `name` is the digest of its events; `metrics` are yet to be judged, each with its event's index."""
+
+    name: str
+    metrics: list[tuple[int, dict[str, Any]]]
+    ratings: list[Rating]
+    left_out: list[Rejection]
 
 
 def record_envelope(
@@ -34,34 +44,50 @@ def record_envelope(
     app_name: str,
     owner: str,
     received_at: dt.datetime,
-    committed: Callable[[Encoded], None] | None = None,
+    committed: direct.Committed | None = None,
 ) -> Recorded:
-    """Take an envelope's events in, all in one transaction; the same events again are acknowledged and left.
+    """Take an envelope's events in, all or none; the same events again are acknowledged and left.
 
     `owner` tells whose events these are, for the record of repetitions. Raises values.Wrong for what is no envelope.
     """
     envelope = adapter.envelope(value)
-    skew = received_at - envelope.sent_at
-    metrics, ratings, rejected = _sorted_out(envelope.data, app_name, skew, received_at)
-    decoded = judge_values(
-        [made for _, made in metrics], received_at=received_at, rules=Rules(app_name, "", own_types)
-    )
-    wrong = [_of_event(one, metrics[one.index][0]) for one in decoded.rejected]
-    name = hashlib.sha256(msgspec.json.encode(envelope.data)).hexdigest()
+    meant = _sorted_out(envelope.data, app_name, received_at - envelope.sent_at, received_at)
+    events = msgspec.json.encode(envelope.data)
+    read = _Envelope(hashlib.sha256(events).hexdigest(), *meant)
+    return _record(read, app_name, owner, committed, size_bytes=len(events))
+
+
+@Together
+def _record(
+    envelopes: list[_Envelope], app_name: str, owner: str, committed: direct.Committed | None
+) -> list[Recorded]:
+    received_at, rules = timezone.now(), Rules(app_name, "", own_types)
+    judged = [
+        judge_values([made for _, made in one.metrics], received_at=received_at, rules=rules)
+        for one in envelopes
+    ]
     with transaction.atomic():
-        # Pupils first, then ratings, each in one order: another envelope may be about the same ones.
-        Student.objects.ensure({one.student_id: one.app_name for one in (*decoded.metrics, *ratings)})
-        is_known = direct.store(
-            decoded, received_at=received_at, batch_key=(f"c:{owner}", name), committed=committed
-        )
-        if not is_known and ratings:
-            told = [SatisfactionRating(**asdict(rating)) for rating in ratings]
-            record_ratings(told, now=received_at, committed=committed)
-    if not is_known:
-        left_out = Counter(one.reason for one in rejected)
-        health.count(decoded, left_out, app_name=app_name, received_at=received_at)
-    everything = sorted([*rejected, *wrong], key=lambda one: one.index)
-    return Recorded(len(decoded.metrics) + len(ratings), everything, is_known)
+        names = [one.name if made.metrics else None for one, made in zip(envelopes, judged, strict=True)]
+        are_new = direct.claim(f"c:{owner}", names)
+        new, decoded = list(compress(envelopes, are_new)), Decoded.joined(compress(judged, are_new))
+        ratings = [SatisfactionRating(**asdict(rating)) for one in new for rating in one.ratings]
+        if ratings:
+            # All pupils first, and in one order: another transaction may be about the same ones.
+            Student.objects.ensure({one.student_id: one.app_name for one in (*decoded.metrics, *ratings)})
+        direct.store(decoded, received_at=received_at, committed=committed)
+        if ratings:
+            record_ratings(ratings, now=received_at, committed=committed)
+    left_out = Counter(event.reason for one in new for event in one.left_out)
+    health.count(decoded, left_out, app_name=app_name, received_at=received_at)
+    return [
+        Recorded(len(made.metrics) + len(one.ratings), _rejected(one, made), duplicate=not is_new)
+        for one, made, is_new in zip(envelopes, judged, are_new, strict=True)
+    ]
+
+
+def _rejected(envelope: _Envelope, judged: Decoded) -> list[Rejection]:
+    wrong = [_of_event(one, envelope.metrics[one.index][0]) for one in judged.rejected]
+    return sorted([*envelope.left_out, *wrong], key=lambda one: one.index)
 
 
 def _sorted_out(

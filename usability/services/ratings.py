@@ -19,9 +19,8 @@ from usability.models import SatisfactionRating
 
 if TYPE_CHECKING:
     import datetime as dt
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
-    from usability.ingest.copy import Encoded
 
 FEEDBACK_LIMIT = 1000
 
@@ -34,7 +33,7 @@ def record_rating(
     rating: int,
     feedback_text: str = "",
     now: dt.datetime | None = None,
-    committed: Callable[[Encoded], None] | None = None,
+    committed: direct.Committed | None = None,
 ) -> SatisfactionRating:
     """The pupil's rating of this sitting; a second one of the same sitting replaces the first.
 
@@ -63,7 +62,7 @@ def record_ratings(
     told: Sequence[SatisfactionRating],
     *,
     now: dt.datetime,
-    committed: Callable[[Encoded], None] | None = None,
+    committed: direct.Committed | None = None,
 ) -> list[SatisfactionRating]:
     """`record_rating` for many at once, in a handful of queries whatever their number; what is stored of each now.
 
@@ -105,7 +104,7 @@ def _sitting(rating: SatisfactionRating) -> tuple[str, str, str]:
 
 
 def _tell_detection(
-    changed: list[SatisfactionRating], now: dt.datetime, committed: Callable[[Encoded], None] | None
+    changed: list[SatisfactionRating], now: dt.datetime, committed: direct.Committed | None
 ) -> None:
     """Store ratings as metrics. They name no sitting: one given on leaving must not look like a new beginning."""
     if not settings.GAIA.usability_metrics_enabled:

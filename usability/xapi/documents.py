@@ -92,10 +92,17 @@ def _of(owner: Owner) -> dict[str, object]:
 
 def find(owner: Owner, document_id: str) -> XapiDocument | None:
     """The document of that id."""
-    registration = owner.registration or NO_REGISTRATION
-    return XapiDocument.objects.filter(
-        **_of(owner), registration=registration, document_id=document_id
-    ).first()
+    # Not by the ORM, here and in `_write`: content saves its state at every step, and to word the SQL took longer than to run it.
+    found = XapiDocument.objects.raw(
+        "SELECT id, content_type, content, etag, updated_at FROM xapi_document"
+        " WHERE (app_name, kind, owner_key, registration, document_id) = (%s, %s, %s, %s, %s)",
+        _name(owner, document_id),
+    )
+    return next(iter(found), None)
+
+
+def _name(owner: Owner, document_id: str) -> tuple[object, ...]:
+    return owner.app_name, str(owner.kind), owner.key, owner.registration or NO_REGISTRATION, document_id
 
 
 def ids(owner: Owner, since: dt.datetime | None) -> tuple[list[str], dt.datetime | None]:
@@ -116,7 +123,7 @@ def replace(
     with transaction.atomic():
         known = _locked(owner, document_id)
         conditions.check(known.etag if known else None, is_replacing=True)
-        _write(owner, document_id, content_type, content, known)
+        _write(owner, document_id, content_type, content)
 
 
 def merge(owner: Owner, document_id: str, content_type: str, content: bytes, conditions: Conditions) -> None:
@@ -137,7 +144,7 @@ def merge(owner: Owner, document_id: str, content_type: str, content: bytes, con
             content = msgspec.json.encode(before | told)
             if len(content) > LIMIT_BYTES:
                 raise too_large("The document with what is there")
-        _write(owner, document_id, content_type, content, known)
+        _write(owner, document_id, content_type, content)
 
 
 def delete(owner: Owner, document_id: str | None, conditions: Conditions) -> None:
@@ -161,20 +168,17 @@ def _locked(owner: Owner, document_id: str) -> XapiDocument | None:
     return find(owner, document_id)
 
 
-def _write(
-    owner: Owner, document_id: str, content_type: str, content: bytes, known: XapiDocument | None
-) -> None:
-    row = known or XapiDocument(
-        **_of(owner),
-        registration=owner.registration or NO_REGISTRATION,
-        document_id=document_id,
-        activity=owner.activity,
-        student_id=owner.student_id,
-    )
-    row.content_type, row.content = content_type, content
-    row.etag = hashlib.sha1(content, usedforsecurity=False).hexdigest()
-    row.updated_at = timezone.now()
-    row.save()
+def _write(owner: Owner, document_id: str, content_type: str, content: bytes) -> None:
+    etag = hashlib.sha1(content, usedforsecurity=False).hexdigest()
+    told = owner.activity, owner.student_id, content_type, content, etag, timezone.now()
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO xapi_document (app_name, kind, owner_key, registration, document_id, activity, student_id,"
+            " content_type, content, etag, updated_at) VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s)"
+            " ON CONFLICT ON CONSTRAINT document_stored_once DO UPDATE SET content_type = excluded.content_type,"
+            " content = excluded.content, etag = excluded.etag, updated_at = excluded.updated_at",
+            [*_name(owner, document_id), *told],
+        )
 
 
 def _is_json(content_type: str) -> bool:

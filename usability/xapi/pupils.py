@@ -11,13 +11,11 @@ In the scopes of xAPI 1.0.3, part three, section 4.2: `statements/write`, `state
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 from django.db import connection, transaction
-from django.db.models import Count, Max, Sum
-from django.db.models.functions import Length
 from django.utils import timezone
 
 from gaia_site.bodies import too_large, values_in
@@ -27,7 +25,6 @@ from gaia_site.problems import FieldError, Problem
 from gaia_site.throttling import Portion
 from usability.xapi.actors import pseudonym_of
 from usability.xapi.documents import JSON, Owner
-from usability.xapi.models import XapiDocument, XapiStatement
 from usability.xapi.values import Place
 
 METHODS = {
@@ -90,13 +87,17 @@ def check_statements(
             raise _refused(reason, (*place(index), *loc))
 
 
-def check_day(*, app_name: str, student_id: str) -> None:
-    """Raises rate-limited after a full day. In the transaction that stores: the pupil's next request waits for it."""
-    _take_turn(app_name, student_id)
-    day = XapiStatement.objects.filter(
-        student_id=student_id, app_name=app_name, stored__gt=timezone.now() - dt.timedelta(days=1)
-    ).aggregate(count=Count("id"), size_bytes=Sum("size_bytes", default=0))
-    if day["count"] >= DAY_LIMIT or day["size_bytes"] >= DAY_LIMIT_BYTES:
+def check_day(*, app_name: str, student_ids: Collection[str]) -> None:
+    """Raises rate-limited where one had a full day. In the transaction that stores: their next requests wait for it."""
+    _take_turns(app_name, student_ids)
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT FROM xapi_statement WHERE student_id = ANY(%s) AND student_id <> '' AND app_name = %s"
+            " AND stored > %s GROUP BY student_id HAVING count(*) >= %s OR sum(size_bytes) >= %s",
+            [list(student_ids), app_name, timezone.now() - dt.timedelta(days=1), DAY_LIMIT, DAY_LIMIT_BYTES],
+        )
+        is_full = cursor.rowcount > 0
+    if is_full:
         raise Problem(
             "rate-limited",
             f"A pupil sends at most {DAY_LIMIT:,} statements or {DAY_LIMIT_BYTES // 1024**2} MiB in 24 hours.",
@@ -135,7 +136,7 @@ def within_room(pupil: Principal) -> Iterator[None]:
     """
     limits = (DOCUMENTS_LIMIT, DOCUMENTS_LIMIT_BYTES, BODY_LIMIT_BYTES)
     with transaction.atomic():
-        _take_turn(pupil.app_name, pupil.student_id)
+        _take_turns(pupil.app_name, [pupil.student_id])
         before = _room_taken(pupil)
         yield
         if any(
@@ -149,18 +150,20 @@ def within_room(pupil: Principal) -> Iterator[None]:
 
 def _room_taken(pupil: Principal) -> tuple[int, int, int]:
     """How many documents, their bytes, and those of the largest."""
-    size = Length("content")
-    found = XapiDocument.objects.filter(student_id=pupil.student_id, app_name=pupil.app_name).aggregate(
-        count=Count("id"), total=Sum(size, default=0), largest=Max(size, default=0)
-    )
-    return found["count"], found["total"], found["largest"]
-
-
-def _take_turn(app_name: str, student_id: str) -> None:
-    """Until the transaction ends no other request of this pupil writes."""
-    name = f"xapi student:{app_name} {student_id}"
     with connection.cursor() as cursor:
-        cursor.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", [name])
+        cursor.execute(
+            "SELECT count(*), coalesce(sum(length(content)), 0), coalesce(max(length(content)), 0)"
+            " FROM xapi_document WHERE student_id = %s AND student_id <> '' AND app_name = %s",
+            [pupil.student_id, pupil.app_name],
+        )
+        return cursor.fetchone()
+
+
+def _take_turns(app_name: str, student_ids: Collection[str]) -> None:
+    """Until the transaction ends no other request of these pupils writes. In one order, or two could wait for each other."""
+    names = [f"xapi student:{app_name} {student_id}" for student_id in sorted(student_ids)]
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_xact_lock(hashtextextended(unnest(%s::text[]), 0))", [names])
 
 
 def _refused(reason: str, loc: Place = ()) -> Problem:

@@ -9,9 +9,10 @@ from django.http import HttpRequest
 from gaia_site.keys import Principal
 from gaia_site.problems import FieldError, Problem, validation
 from usability.ingest.copy import Encoded
+from usability.ingest.direct import Committed
 from usability.ingest.endpoint import hand_over
 from usability.xapi import pupils, store, taking
-from usability.xapi.taking import Body, Committed, Sender, SeveralWrong, Taken
+from usability.xapi.taking import Body, Sender, SeveralWrong, Taken
 from usability.xapi.values import Wrong
 from usability.xapi.versions import Version
 
@@ -20,8 +21,8 @@ METRICS = "X-Gaia-Metrics"
 
 def sender_of(caller: Principal, base_url: str, version: Version) -> Sender:
     """Who sends with this key; the authority of its statements is the key, and tells where a token of it spoke."""
-    account = {"homePage": base_url, "name": f"{'token' if caller.is_pupil else 'key'}:{caller.key_id}"}
-    return Sender(caller.app_name, {"objectType": "Agent", "account": account}, version, caller.student_id)
+    account = f"{'token' if caller.is_pupil else 'key'}:{caller.key_id}"
+    return Sender(caller.app_name, base_url, account, version, caller.student_id)
 
 
 def receive(body: Body, sender: Sender, request: HttpRequest) -> Taken:
@@ -48,13 +49,11 @@ def receive(body: Body, sender: Sender, request: HttpRequest) -> Taken:
 
 def handing_over(request: HttpRequest) -> Committed | None:
     """How detection learns at once of metrics that were stored; without an event loop it finds them as rows."""
-    if not isinstance(request, ASGIRequest):
-        return None
+    return _hand_over if isinstance(request, ASGIRequest) else None
 
-    def told(encoded: Encoded) -> None:
-        async_to_sync(hand_over)(encoded)
 
-    return told
+def _hand_over(encoded: Encoded) -> None:
+    async_to_sync(hand_over)(encoded)
 
 
 def headers_of(found: Taken) -> dict[str, str]:

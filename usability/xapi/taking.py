@@ -1,7 +1,8 @@
 """A request's statements from bytes to rows: read, judged, stored, and what they mean for detection derived.
 
 The metrics of a statement are stored in the transaction that stores it, hence once, whoever sends it how often; the
-door is that of every metric: the same judgement, encoding and COPY (`usability.ingest.direct`).
+door is that of every metric: the same judgement, encoding and COPY (`usability.ingest.direct`). Content sends one
+statement a request, so short requests of one key, or of its tokens, share a transaction.
 """
 
 from __future__ import annotations
@@ -10,18 +11,21 @@ import datetime as dt
 import hashlib
 import uuid
 from collections import Counter
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from django.conf import settings
+from django.db import Error as DatabaseError
 from django.db import transaction
 
 from gaia_site.bodies import decode_json
+from gaia_site.together import Together
 from usability.ingest import direct, health
 from usability.ingest.adapters import xapi as adapter
-from usability.ingest.copy import Encoded
 from usability.ingest.decode import Decoded, Rules, judge_values
+from usability.ingest.direct import Committed
 from usability.xapi import multipart, pupils, signatures, statement, store
 from usability.xapi.statement import attachments_of
 from usability.xapi.store import Arrival
@@ -45,15 +49,21 @@ class SeveralWrong(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """Who sends: the app whose store it is, the agent that answers for it, the version it speaks.
+    """Who sends: the app whose store it is, the account that answers for it, the version it speaks.
 
     `student_id`: the pupil whose token it is; empty for a key.
     """
 
     app_name: str
-    authority: dict[str, Any]
+    home_page: str
+    account: str
     version: Version
     student_id: str = ""
+
+    @property
+    def authority(self) -> dict[str, Any]:
+        """The agent of that account."""
+        return {"objectType": "Agent", "account": {"homePage": self.home_page, "name": self.account}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +73,7 @@ class Body:
     statements: list[Any]
     contents: dict[str, bytes] = field(default_factory=dict)
     is_list: bool = False
+    size_bytes: int = 0
 
     def place(self, index: int) -> Place:
         """Where the statement of that index stands."""
@@ -71,22 +82,39 @@ class Body:
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """What became of a request: ids in its order, how many metrics were made, and why others were not."""
+    """What became of a request: ids in its order, how many metrics were made, and why others were not.
+
+    `consistent_through` is the store's after the commit; None where that is not known.
+    """
 
     ids: list[str]
-    metrics: int = 0
-    left_out: Counter[str] = field(default_factory=Counter)
+    metrics: int
+    left_out: Counter[str]
+    consistent_through: dt.datetime | None
 
 
-Committed = Callable[[Encoded], None]
-"""Told, after the commit, which rows of metrics it holds."""
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """One that was found right, and waits for its transaction."""
+
+    arrivals: list[Arrival]
+    contents: dict[str, bytes]
+    student_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Meaning:
+    """What a request's new statements mean for detection, judged as every metric is; and why the others mean nothing."""
+
+    decoded: Decoded
+    left_out: Counter[str]
 
 
 def body_of(content_type: str, content: bytes) -> Body:
     """Read a body of that Content-Type. Raises Wrong."""
     media_type = content_type.partition(";")[0].strip().lower()
     if media_type == JSON:
-        return _body(decode_json(content), {})
+        return _body(decode_json(content), {}, len(content))
     if media_type != MIXED:
         raise Wrong(("header", "content-type"), f"must be {JSON} or {MIXED}")
     first, *rest = multipart.taken_apart(content, multipart.boundary_of(content_type))
@@ -103,15 +131,15 @@ def body_of(content_type: str, content: bytes) -> Body:
         if algorithm is None or algorithm(part.content).hexdigest() != digest:
             raise Wrong(("body", index), "X-Experience-API-Hash is not the SHA-2 of the attachment")
         contents[digest] = part.content
-    return _body(decode_json(first.content), contents)
+    return _body(decode_json(first.content), contents, len(content))
 
 
-def _body(value: Any, contents: dict[str, bytes]) -> Body:
+def _body(value: Any, contents: dict[str, bytes], size_bytes: int) -> Body:
     if isinstance(value, list):
         if len(value) > store.BATCH_LIMIT:
             raise Wrong(("body",), f"at most {store.BATCH_LIMIT} statements at a time")
-        return Body(value, contents, is_list=True)
-    return Body([value], contents)
+        return Body(value, contents, is_list=True, size_bytes=size_bytes)
+    return Body([value], contents, size_bytes=size_bytes)
 
 
 def judged(body: Body, version: Version) -> list[Arrival]:
@@ -174,64 +202,78 @@ def _check_attachments(
 
 def take(arrivals: list[Arrival], body: Body, sender: Sender, committed: Committed | None = None) -> Taken:
     """Store the statements and their metrics, all or nothing. Raises store.Conflict; rate-limited for a pupil."""
-    received_at = dt.datetime.now(tz=dt.UTC)
+    request = _Request(arrivals, body.contents, sender.student_id)
+    return _take(request, replace(sender, student_id=""), committed, size_bytes=body.size_bytes)
+
+
+@Together
+def _take(requests: list[_Request], sender: Sender, committed: Committed | None) -> list[Taken]:
+    received_at, app_name = dt.datetime.now(tz=dt.UTC), sender.app_name
+    has_store = settings.GAIA.xapi_lrs_enabled
     with transaction.atomic():
-        if sender.student_id:
-            pupils.check_day(app_name=sender.app_name, student_id=sender.student_id)
-        new = arrivals
-        if settings.GAIA.xapi_lrs_enabled:
-            new = store.store(
-                arrivals,
-                body.contents,
-                app_name=sender.app_name,
-                authority=sender.authority,
-                version=sender.version,
-                is_defining=not sender.student_id,
-            )
-        made, left_out = _metrics_of(new, sender.app_name, received_at)
-        is_known = _keep_metrics(made, new, sender, received_at, committed)
-    ids = [str(one.id) for one in arrivals]
-    if is_known or not new:
-        return Taken(ids)
+        new = _stored(requests, sender) if has_store else _noted(requests, app_name)
+        meanings = [_meaning_of(some, app_name, received_at) for some in new]
+        decoded = Decoded.joined(one.decoded for one in meanings)
+        direct.store(decoded, received_at=received_at, committed=committed)
     # After the commit: the counts of an app are one row for all its requests, which none shall hold for long.
-    health.count(made, left_out, app_name=sender.app_name, received_at=received_at)
-    if made is not None:
-        left_out = left_out + Counter(rejection.reason for rejection in made.rejected)
-    return Taken(ids, len(made.metrics) if made is not None else 0, left_out)
+    left_out = sum((one.left_out for one in meanings), Counter())
+    health.count(decoded, left_out, app_name=app_name, received_at=received_at)
+    through = None
+    if has_store:
+        with suppress(DatabaseError):  # who is not told of the commit would send again
+            through = store.consistent_through(app_name)
+    return [
+        Taken(
+            [str(one.id) for one in request.arrivals],
+            len(meaning.decoded.metrics),
+            meaning.left_out + Counter(rejection.reason for rejection in meaning.decoded.rejected),
+            through,
+        )
+        for request, meaning in zip(requests, meanings, strict=True)
+    ]
 
 
-def _metrics_of(
-    new: Sequence[Arrival], app_name: str, received_at: dt.datetime
-) -> tuple[Decoded | None, Counter[str]]:
-    """What statements mean for detection, judged as every metric is; and why the others mean nothing."""
+def _stored(requests: Sequence[_Request], sender: Sender) -> list[list[Arrival]]:
+    """Into the store, as one batch; of each request those that are new."""
+    student_ids = {request.student_id for request in requests if request.student_id}
+    if student_ids:
+        pupils.check_day(app_name=sender.app_name, student_ids=student_ids)
+    arrivals = [one for request in requests for one in request.arrivals]
+    if len({one.id for one in arrivals}) < len(arrivals):
+        raise ValueError("two requests have one id: the later is to be judged by what the earlier stored")
+    new = store.store(
+        arrivals,
+        {sha2: content for request in requests for sha2, content in request.contents.items()},
+        app_name=sender.app_name,
+        authority=sender.authority,
+        version=sender.version,
+        is_defining=not student_ids,
+    )
+    new_ids = {one.id for one in new}
+    return [[one for one in request.arrivals if one.id in new_ids] for request in requests]
+
+
+def _noted(requests: Sequence[_Request], app_name: str) -> list[list[Arrival]]:
+    """The same without a store of statements: a request is known by its ids, where the client gave all."""
+    names = [
+        hashlib.sha256(b"".join(sorted(one.id.bytes for one in request.arrivals))).hexdigest()
+        if all("id" in one.statement for one in request.arrivals)
+        else None
+        for request in requests
+    ]
+    are_new = direct.claim(f"x:{app_name}", names)
+    return [request.arrivals if is_new else [] for request, is_new in zip(requests, are_new, strict=True)]
+
+
+def _meaning_of(new: Sequence[Arrival], app_name: str, received_at: dt.datetime) -> _Meaning:
     items, left_out = [], Counter()
     for one in new:
         found = adapter.metric_of(one.statement, app_name=app_name)
         if isinstance(found, adapter.LeftOut):
             left_out[found.reason] += 1
-        else:
+        elif settings.GAIA.usability_metrics_enabled:
             items.append(found)
-    if not items or not settings.GAIA.usability_metrics_enabled:
-        return None, left_out
-    decoded = judge_values(items, received_at=received_at, rules=Rules(app_name=app_name))
-    return decoded, left_out
-
-
-def _keep_metrics(
-    decoded: Decoded | None,
-    new: Sequence[Arrival],
-    sender: Sender,
-    received_at: dt.datetime,
-    committed: Committed | None,
-) -> bool:
-    """Store them; whether they had been before: without a store of statements their ids keep a repetition out."""
-    if decoded is None or not decoded.metrics:
-        return False
-    batch_key = None
-    if not settings.GAIA.xapi_lrs_enabled and all("id" in one.statement for one in new):
-        ids = hashlib.sha256(b"".join(sorted(one.id.bytes for one in new))).hexdigest()
-        batch_key = (f"x:{sender.app_name}", ids)
-    return direct.store(decoded, received_at=received_at, batch_key=batch_key, committed=committed)
+    return _Meaning(judge_values(items, received_at=received_at, rules=Rules(app_name=app_name)), left_out)
 
 
 def one_statement(body: Body) -> Any:

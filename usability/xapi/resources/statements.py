@@ -72,13 +72,13 @@ class Statements(Resource):
             told = value.setdefault("id", str(statement_id))
             if isinstance(told, str) and told.lower() != str(statement_id):
                 raise Wrong(("body", "id"), "not the statementId of the address")
-        return done(receiving.headers_of(_received(call, body)))
+        return done(_headers_of(_received(call, body)))
 
     def do_post(self, call: Call) -> HttpResponse:
         """Store one or many; the answer is their ids."""
         body = taking.body_of(call.headers.get("content-type", ""), call.body)
         found = _received(call, body)
-        return json_answer(found.ids, headers=receiving.headers_of(found))
+        return json_answer(found.ids, headers=_headers_of(found))
 
     def do_get(self, call: Call) -> HttpResponse:
         """One statement, or a page of those that pass the filters."""
@@ -92,6 +92,13 @@ class Statements(Resource):
 def _received(call: Call, body: taking.Body) -> taking.Taken:
     sender = receiving.sender_of(call.caller, call.base_url, call.version)
     return receiving.receive(body, sender, call.request)
+
+
+def _headers_of(found: taking.Taken) -> dict[str, str]:
+    headers = receiving.headers_of(found)
+    if found.consistent_through is not None:
+        headers[CONSISTENT_THROUGH] = values.moment_text(found.consistent_through)
+    return headers
 
 
 # ---------------------------------------------------------------- asking

@@ -1,0 +1,90 @@
+"""Threads that write at the same time share a call, and nobody's failure."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+from django.db import OperationalError, transaction
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gaia_site import together
+from gaia_site.together import SHORT_BYTES, Together
+from tests.locks import beside, in_one_group
+
+
+class Doubler:
+    """Refuses a list with a negative number, and has an outage at zero."""
+
+    def __init__(self) -> None:
+        self.calls: list[list[int]] = []
+        self.written: list[int] = []
+        self._together = Together(self._write)
+
+    def __call__(self, number: int, app_name: str = "maths", size_bytes: int = 1) -> int:
+        return self._together(number, app_name, size_bytes=size_bytes)
+
+    def _write(self, numbers: list[int], app_name: str) -> list[int]:
+        self.calls.append(numbers)
+        if 0 in numbers:
+            raise OperationalError
+        if min(numbers) < 0:
+            raise ValueError(min(numbers))
+        self.written += numbers
+        return [2 * number for number in numbers]
+
+
+@given(st.lists(st.integers(-2, 9).filter(bool), min_size=1, max_size=8))
+def test_each_is_written_once_and_in_order_or_hears_of_its_own_fault(numbers: list[int]) -> None:
+    double = Doubler()
+
+    results = in_one_group(double, numbers)
+
+    assert double.calls[0] == numbers
+    assert double.written == [number for number in numbers if number > 0]
+    for number, result in zip(numbers, results, strict=True):
+        assert result.result() == 2 * number if number > 0 else result.exception().args == (number,)
+
+
+def test_after_an_outage_nothing_is_written_again() -> None:
+    double = Doubler()
+
+    results = in_one_group(double, [1, 0, 2])
+
+    assert [type(one.exception()) for one in results] == [OperationalError] * 3
+    assert double.calls == [[1, 0, 2]]
+
+
+def test_a_group_is_of_one_kind_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(together, "GROUP_MOST", 2)
+    double = Doubler()
+
+    in_one_group(lambda number: double(number, "piano" if number == 2 else "maths"), [1, 2, 3, 4])
+
+    assert sorted(double.calls) == [[1, 3], [2], [4]]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_nobody_waits_long_behind_a_write_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    hangs, may_end = threading.Event(), threading.Event()
+
+    @Together
+    def write(names: list[str]) -> list[bool]:
+        if names == ["hanging"]:
+            hangs.set()
+            may_end.wait(20)
+            may_end.set()
+        return [may_end.is_set()]
+
+    monkeypatch.setattr(together, "PATIENCE_S", 60)
+    beside(write, "hanging", size_bytes=1)
+    assert hangs.wait(20)
+    waited = [write("long", size_bytes=SHORT_BYTES + 1)]
+    with transaction.atomic():
+        waited.append(write("in a transaction", size_bytes=1))
+    monkeypatch.setattr(together, "PATIENCE_S", 0.01)
+    waited.append(write("impatient", size_bytes=1))
+    may_end.set()
+
+    assert waited == [False] * 3

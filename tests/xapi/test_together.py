@@ -1,0 +1,90 @@
+"""Requests that share a transaction are answered as if each had come after the other."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+from django.db import connection
+
+from gaia_site.keys import issue_session_token, principal_of
+from tests.locks import in_one_group
+from tests.xapi.conftest import Store, statement
+from tests.xapi.test_meaning import envelope, graded
+from usability.models import AppHealthCount, UsabilityMetric
+from usability.xapi import pupils
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def answers(call: Callable[[Any], Any], items: list[Any]) -> list[Any]:
+    return [one.result() for one in in_one_group(call, items)]
+
+
+def metrics_and_transactions() -> tuple[int, int]:
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT count(*), count(DISTINCT received_at) FROM usability_metrics")
+        return cursor.fetchone()
+
+
+def test_each_hears_of_its_own_statements_and_metrics(store: Store) -> None:
+    sent = [statement("ada"), statement("ben", "liked", result=None), [statement("cem"), statement("dan")]]
+
+    told = answers(partial(store, "POST", "statements"), sent)
+
+    assert [one for answer in told for one in answer.json()] == store.ids(ascending="true")
+    assert [one.headers["X-Gaia-Metrics"][:9] for one in told] == ["stored=1", "stored=0,", "stored=2"]
+    assert metrics_and_transactions() == (3, 1)
+    assert dict(AppHealthCount.objects.values_list("measure", "count")) == {"accepted": 3, "rejected": 1}
+
+
+def test_a_repetition_is_stored_once_and_a_conflict_refused_alone(store: Store) -> None:
+    first = statement("ada", id=str(uuid.uuid4()))
+    sent = [first, first, [statement("ben"), statement("cem", id=first["id"])], statement("dan")]
+
+    told = answers(partial(store, "POST", "statements"), sent)
+
+    assert [one.status_code for one in told] == [200, 200, 409, 200]
+    assert told[2].json()["errors"][0]["loc"] == ["body", 1, "id"]
+    assert sorted(UsabilityMetric.objects.values_list("student_id", flat=True)) == ["ada", "dan"]
+
+
+def test_a_repetition_counts_once_without_a_store(store: Store, settings: Any) -> None:
+    settings.GAIA = replace(settings.GAIA, xapi_lrs_enabled=False)
+    first = statement(id=str(uuid.uuid4()))
+
+    answers(partial(store, "POST", "statements"), [first, first, statement(), statement()])
+
+    assert metrics_and_transactions() == (3, 1)
+
+
+def test_a_pupils_full_day_is_hers_alone(key: Callable[..., str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pupils, "DAY_LIMIT", 1)
+    issuer = principal_of(key())
+
+    def send(name: str) -> int:
+        token, _ = issue_session_token(issuer, student_id=name, app_name="maths", ttl_s=60)
+        return Store(token)("POST", "statements", statement(name)).status_code
+
+    send("ben")
+
+    assert answers(send, ["ada", "ben", "cem"]) == [200, 429, 200]
+
+
+def test_each_envelope_hears_of_its_own_events(key: Callable[..., str]) -> None:
+    bearer = {"Authorization": f"Bearer {key()}"}
+    send = partial(Store(""), "POST", "/api/v1/usability/caliper", headers=bearer)
+    first = envelope(graded())
+
+    told = [one.json() for one in answers(send, [first, envelope(graded(), {}, graded()), first])]
+
+    assert [(one["accepted"], len(one["rejected"]), one["duplicate"]) for one in told] == [
+        (1, 0, False),
+        (2, 1, False),
+        (1, 0, True),
+    ]
+    assert metrics_and_transactions() == (3, 1)
