@@ -56,16 +56,18 @@ def places_of(student_ids: Collection[str], *, is_of_now: bool = True) -> dict[s
 
     What is not `is_of_now` is asked for reports of the past, which a lesson that runs now says nothing of.
     """
-    known = Student.objects.filter(student_id__in=student_ids).values_list("student_id", flat=True)
-    found: dict[str, tuple[Place, ...]] = dict.fromkeys(known, ())
+    found: dict[str, tuple[Place, ...]] = {}
     rows = (
         Enrollment.objects.current()
-        .filter(student_id__in=list(found))
+        .filter(student_id__in=student_ids)
         .order_by("-created_at", "-id")
         .values_list("student_id", "classroom_id", "classroom__app_names")
     )
     for student_id, classroom_id, app_names in rows:
-        found[student_id] += (Place(classroom_id, frozenset(app_names)),)
+        found[student_id] = (*found.get(student_id, ()), Place(classroom_id, frozenset(app_names)))
+    if classless := [student_id for student_id in student_ids if student_id not in found]:
+        known = Student.objects.filter(student_id__in=classless).values_list("student_id", flat=True)
+        found |= dict.fromkeys(known, ())
     if is_of_now and (torn := [student_id for student_id, places in found.items() if len(places) > 1]):
         now = timezone.now()
         for classroom_id, _, _, learners in Enrollment.objects.filter(student_id__in=torn).lessons(now, now):

@@ -3,8 +3,8 @@
 Forty pictures at once would have all connections to the database, and would share the interpreter with the one thread that
 takes in metrics and tells of alerts. Who waits here has neither.
 
-That thread goes first. It lets go of the interpreter for each answer that it writes, and has it back from a drawing thread after
-5 ms: while one picture followed the other it answered nearly nobody, and requests for help stood for seconds among the rest.
+That thread goes first. It lets go of the interpreter for each answer that it writes, and has it back from a drawing thread only after
+the switch interval: while one picture followed the other it answered nearly nobody, and requests for help stood for seconds among the rest.
 """
 
 from __future__ import annotations

@@ -122,8 +122,7 @@ def _begin(app_name: str, *, is_alone: bool) -> dt.datetime:
     """Take the lock; the moment after that, which is when this request's first statement is stored."""
     lock = "pg_advisory_xact_lock" if is_alone else "pg_advisory_xact_lock_shared"
     with connection.cursor() as cursor:
-        cursor.execute(f"SELECT {lock}(%s, %s)", [LOCK, _lock_of(app_name)])
-        cursor.execute("SELECT clock_timestamp()")
+        cursor.execute(f"SELECT clock_timestamp() FROM {lock}(%s, %s)", [LOCK, _lock_of(app_name)])  # noqa: S608 - constants
         return cursor.fetchone()[0]
 
 
