@@ -33,6 +33,7 @@ from usability.detection.classroom import (
     EpisodeOpened,
     open_episodes,
 )
+from usability.detection.engine import Plan
 from usability.detection.kinds import SEVERITY_RANK, AlertSeverity, SignalFamily
 from usability.detection.observations import Observation, from_metric
 from usability.detection.policy import DEFAULT, REFERENCE, Profile, from_dict, only
@@ -115,6 +116,24 @@ def speed(runs: int) -> None:
     )
 
 
+def size_in_memory(state: ClassroomState) -> int:
+    """The bytes of all its objects, each once; without the plan, which all classes share."""
+    sizes: dict[int, int] = {}
+    left: list[object] = [state]
+    while left:
+        one = left.pop()
+        if id(one) in sizes or isinstance(one, Plan):
+            continue
+        sizes[id(one)] = sys.getsizeof(one)
+        if isinstance(one, msgspec.Struct):
+            left += msgspec.structs.astuple(one)
+        elif isinstance(one, dict):
+            left += [*one, *one.values()]
+        elif isinstance(one, list | tuple | frozenset):
+            left += one
+    return sum(sizes.values())
+
+
 def state_size(name_chars: int | None = None) -> None:
     """Looks every ten seconds: a pupil's state is largest while episodes are open, for they hold their evidence.
 
@@ -125,10 +144,11 @@ def state_size(name_chars: int | None = None) -> None:
     for each in observations:
         item, skill = (name and name.rjust(name_chars or 0, "x") for name in (each.item, each.skill))
         by_look[math.ceil(each.received_ms / LOOK_MS) * LOOK_MS].append(replace(each, item=item, skill=skill))
-    state, class_bytes, pupil_bytes = classroom.start("bench"), 0, 0
+    state, class_bytes, pupil_bytes, heap_bytes = classroom.start("bench"), 0, 0, 0
     for now_ms, received in sorted(by_look.items()):
         state, _ = classroom.step(state, received, now_ms=now_ms)
         class_bytes = max(class_bytes, len(classroom.encode(state)))
+        heap_bytes = max(heap_bytes, size_in_memory(state))
         pupils = [len(msgspec.msgpack.encode(desk.student.kept())) for desk in state.desks.values()]
         pupil_bytes = max(pupil_bytes, *pupils)
     report(
@@ -136,6 +156,7 @@ def state_size(name_chars: int | None = None) -> None:
         class_bytes / len(PUPILS),
         "bytes a pupil, encoded, when the class's is largest",
         largest_pupil=pupil_bytes,
+        in_memory=heap_bytes // len(PUPILS),
         name_chars=name_chars,
     )
 

@@ -1,4 +1,4 @@
-"""The record store: statements taken in batches of 500 and one by one, and pages of 50 by each filter.
+"""The record store: statements taken in batches of 500, and pages of 50 by each filter.
 
 The peer is PostgreSQL itself: COPY of the same bodies into a bare table of one jsonb column, in the same run. What
 the store does beyond it: the rules of the data, ids, keys to find by, definitions, sameness, and the metrics for
@@ -13,7 +13,6 @@ import random
 import time
 import uuid
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import urllib3
@@ -24,7 +23,6 @@ from bench.system import running_system
 RUNS = 3
 BATCHES = 20
 BATCH = 500
-CLIENTS = 8
 PAGES = 60
 LEARNERS = 1_200
 ITEMS = 300
@@ -68,13 +66,6 @@ def per_second(send: Callable[[bytes], None], bodies: list[bytes]) -> float:
     return BATCH * len(bodies) / (time.monotonic() - started)
 
 
-def one_by_one_per_second(send: Callable[[bytes], None]) -> float:
-    bodies = [json.dumps(statement(number)).encode() for number in range(BATCH)]
-    with ThreadPoolExecutor(CLIENTS) as clients:
-        started = time.monotonic()
-        return len(list(clients.map(send, bodies))) / (time.monotonic() - started)
-
-
 def copied_per_second(database_url: str, told: list[list[dict[str, object]]]) -> float:
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute("CREATE TABLE IF NOT EXISTS bench_xapi (body jsonb)")
@@ -90,7 +81,7 @@ def copied_per_second(database_url: str, told: list[list[dict[str, object]]]) ->
 
 def main() -> None:
     with running_system() as (system, facts):
-        pool = urllib3.PoolManager(maxsize=CLIENTS, retries=False)
+        pool = urllib3.PoolManager(retries=False)
         headers = {
             **urllib3.make_headers(basic_auth=f"bench:{facts['keys']['metrics']}"),
             "X-Experience-API-Version": "1.0.3",
@@ -109,8 +100,6 @@ def main() -> None:
             copied.append(copied_per_second(system.run_file()["database_url"], told))
         report("xapi", "statements taken, one client, batches of 500", taken, "1/s")
         report("xapi", "peer: COPY of the bodies alone", copied, "1/s")
-        singly = [one_by_one_per_second(send) for _ in range(RUNS)]
-        report("xapi", f"statements taken, {CLIENTS} clients, one a request", singly, "1/s")
         agent = json.dumps({"account": {"homePage": "https://school.example", "name": "learner-3"}})
         filters = {
             "newest": {},
