@@ -27,6 +27,10 @@ SEATED_MOST_S = 2.0
 """A request that takes longer goes on without its seat: it may be waiting for a lock in the database."""
 FLOWS_OF_ADDRESS = 8
 """At one time; further callers there share one. Credentials are not checked yet, and may be made up for each request."""
+PLACES = 4_000
+SHARE_OF_FLOW = 1 / 4
+"""Of the places that the other flows leave. So long queues stop growing while there is room for a newcomer, and nobody has to be
+pushed out (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998)."""
 PLACE_BYTES = 64 * 1024
 """A request that waits takes one place, and one more for each so many bytes of its body."""
 
@@ -40,8 +44,8 @@ class _Room:
     places: int
 
 
-_room_of_gate = partial(_Room, seats=6, threads=256, places=4_000)
-_room_of_flow = partial(_Room, seats=3, threads=32, places=1_000)
+_room_of_gate = partial(_Room, seats=6, threads=256, places=PLACES)
+_room_of_flow = partial(_Room, seats=3, threads=32, places=PLACES)
 
 
 @dataclass(slots=True)
@@ -76,7 +80,8 @@ class Gate:
         if ticket.flow not in self._flows and self._flows_at[address] >= FLOWS_OF_ADDRESS:
             ticket.flow = address, None
         flow = self._flows.get(ticket.flow) or _Flow()
-        if places > min(self._room.places, flow.room.places):
+        taken = PLACES - flow.room.places
+        if taken + places > SHARE_OF_FLOW * (taken + self._room.places):
             return False
         self._flows_at[address] += ticket.flow not in self._flows
         self._flows[ticket.flow] = self._turns[ticket.flow] = flow

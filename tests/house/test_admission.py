@@ -138,6 +138,15 @@ async def test_credentials_that_are_made_up_for_each_request_leave_room_for_othe
     assert gate.enter(Ticket(("here", 0), asyncio.Future()), 1)
 
 
+@pytest.mark.parametrize("order", [list, sorted], ids=["together", "one after the other"])
+async def test_callers_who_take_every_place_they_get_leave_room_for_a_newcomer(order):
+    gate = Gate()
+    for number in order([*range(12)] * 1_000):
+        gate.enter(Ticket(("there", number), asyncio.Future()), 1)
+
+    assert all(gate.enter(Ticket(("here", 0), asyncio.Future()), 1) for _ in range(50))
+
+
 @given(
     st.lists(
         st.tuples(st.sampled_from(["enter", "enter", "stand", "leave"]), st.integers(0, 99)), min_size=30
