@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Hashable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -23,6 +24,8 @@ AREAS = ("api", "xapi", "admin", "sign-in", "static", "healthz", "readyz", "metr
 """By how an address begins; all others are the portal's. Each has its own gate: no teacher waits behind agents, and no
 dashboard behind passwords."""
 WAIT_MOST_S = 10.0
+REFUSED_AFTER_S = 5.0
+"""Where there is no room. A client that asks again as soon as it is refused would keep the event loop busy with refusing."""
 SEATED_MOST_S = 2.0
 """A request that takes longer goes on without its seat: it may be waiting for a lock in the database."""
 FLOWS_OF_ADDRESS = 8
@@ -133,6 +136,10 @@ class Gate:
         ticket.held = _Room(seats, threads, places)
 
 
+class _NoRoom(Exception):
+    """A request has found no place to wait."""
+
+
 class Admission:
     """The ASGI application in front of `django`. Raises the Problem `overloaded` for a request that was not begun."""
 
@@ -158,7 +165,7 @@ class Admission:
             if message["type"] != "http.request" or message.get("more_body") or ticket.admitted.done():
                 return message
             if not gate.enter(ticket, 1 + size_bytes // PLACE_BYTES):
-                raise _shed(area)
+                raise _NoRoom
             if not ticket.admitted.done() and await _hangs_up_waiting(ticket, receive, area):
                 return {"type": "http.disconnect"}
             loop.call_later(SEATED_MOST_S, gate.stand, ticket)
@@ -170,10 +177,14 @@ class Admission:
 
         before = BEFORE_WAITING.set(partial(loop.call_soon_threadsafe, gate.stand, ticket))
         try:
-            await self._django(scope, receive_in_turn, leave_and_send)
+            with suppress(_NoRoom):
+                await self._django(scope, receive_in_turn, leave_and_send)
+                return
         finally:
             gate.leave(ticket)
             BEFORE_WAITING.reset(before)
+        await asyncio.sleep(REFUSED_AFTER_S)  # not before Django has let go of the body
+        raise _shed(area)
 
 
 async def _hangs_up_waiting(ticket: Ticket, receive: Receive, area: str) -> bool:

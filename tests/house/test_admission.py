@@ -1,6 +1,7 @@
 """Who is let in to Django when more ask than it can answer."""
 
 import asyncio
+import weakref
 from collections import Counter
 
 import pytest
@@ -122,12 +123,27 @@ async def test_nothing_is_begun_for_who_has_hung_up(site):
 )
 async def test_waiting_is_bounded_in_time_number_and_bytes(site, monkeypatch, requests, size_bytes, wait_s):
     monkeypatch.setattr(admission, "WAIT_MOST_S", wait_s)
+    monkeypatch.setattr(admission, "REFUSED_AFTER_S", 0)
 
     await site.ask("a" * requests, body=bytes(size_bytes))
 
     (refusal,) = [call.exception() for call in site.calls if call.done()]
     assert isinstance(refusal, Problem)
     assert (refusal.slug, len(site.begun)) == ("overloaded", 3)
+
+
+async def test_who_finds_no_room_is_not_told_at_once_and_its_body_is_not_kept_meanwhile(site):
+    class Body(bytearray):
+        """One that can be referred to weakly."""
+
+    body = Body(1_000 * admission.PLACE_BYTES)
+    kept = weakref.ref(body)
+
+    await site.ask("a", body=body)
+    del body
+
+    assert not site.calls[0].done()
+    assert kept() is None
 
 
 async def test_credentials_that_are_made_up_for_each_request_leave_room_for_other_addresses():
