@@ -11,20 +11,28 @@ import asyncio
 import contextlib
 import logging
 from dataclasses import asdict
+from typing import Any
 
-import msgspec
 from django.db import Error as DatabaseError
 from django.urls import path
 
 from coordination import access, push, selectors
 from coordination.api.events import news_after
-from gaia_site.background import in_database
+from gaia_site.background import Folded
 from gaia_site.problems import Problem
 from gaia_site.sockets import NOT_ALLOWED, NOT_AUTHENTICATED, TRY_AGAIN_LATER, Socket, close_code
 
 log = logging.getLogger("gaia.push")
 
-FRAMES_A_TURN = 500
+EVENT = b'{"type":"event","cursor":%(cursor)d,"event":%(event)b}'
+
+
+def _greetings(sockets: list[None]) -> list[tuple[int, dict[str, Any]]]:
+    return [(selectors.projected_revision(), asdict(selectors.fleet()))] * len(sockets)
+
+
+_greeting = Folded(_greetings)
+"""The revision of the rows and the state of the fleet. After a restart all sockets come back at once."""
 
 
 class CoordinationConsumer(Socket):
@@ -62,8 +70,8 @@ class CoordinationConsumer(Socket):
 
     async def _send_from(self, after: int | None) -> None:
         async with push.hints() as hint:
-            cursor = await in_database(selectors.projected_revision) if after is None else after
-            state = asdict(await in_database(selectors.fleet))
+            revision, state = await _greeting(None)
+            cursor = revision if after is None else after
             await self.say({"type": "hello", "cursor": cursor, "state": state})
             while True:
                 cursor, has_more = await self._send_after(cursor)
@@ -77,11 +85,7 @@ class CoordinationConsumer(Socket):
     async def _send_after(self, cursor: int) -> tuple[int, bool]:
         """Sends the next events; the new cursor, and whether more wait."""
         news = await news_after(cursor)
-        told = news.to(self._principal)
-        for first in range(0, len(told), FRAMES_A_TURN):
-            async with push.turn():
-                for reached, _, event in told[first : first + FRAMES_A_TURN]:
-                    await self.say({"type": "event", "cursor": reached, "event": msgspec.Raw(event)})
+        await self.say_all(news.to(self._principal, EVENT))
         return news.cursor, news.has_more
 
     async def _is_still_welcome(self) -> bool:

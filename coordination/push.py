@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -29,7 +28,6 @@ log = logging.getLogger("gaia.push")
 
 WATCH_EVERY_S = 0.25
 LOOK_ANYWAY_S = 1.0
-REST_MOST_S = 0.05
 GIVEN_UP = "coordination.given_up"
 BROKER_TIMEOUT_S = 1.0
 BROKER_REST_S = 10.0
@@ -41,7 +39,6 @@ class _Watch:
 
     listeners: set[asyncio.Event] = field(default_factory=set)
     task: asyncio.Task[None] | None = None
-    turns: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 _watches: WeakKeyDictionary[asyncio.AbstractEventLoop, _Watch] = WeakKeyDictionary()
@@ -69,15 +66,6 @@ async def hints(look_anyway_s: float = LOOK_ANYWAY_S) -> AsyncIterator[Callable[
         yield hint
     finally:
         watch.listeners.discard(changed)
-
-
-@asynccontextmanager
-async def turn() -> AsyncIterator[None]:
-    """Work for listeners, one at a time and with as long a rest after it: they can catch up, a heartbeat cannot."""
-    async with _watches.setdefault(asyncio.get_running_loop(), _Watch()).turns:
-        began_s = time.monotonic()
-        yield
-        await asyncio.sleep(min(REST_MOST_S, time.monotonic() - began_s))
 
 
 async def _watch(watch: _Watch) -> None:

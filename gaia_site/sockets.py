@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 from urllib.parse import parse_qs
 
@@ -64,10 +65,19 @@ class Socket(AsyncWebsocketConsumer):
         """A parameter of the address."""
         return parse_qs(self.scope["query_string"].decode("latin-1")).get(name, [None])[-1]
 
-    async def say(self, message: dict[str, Any]) -> None:
+    async def say(self, message: dict[str, Any] | msgspec.Raw) -> None:
         """Send one message; none after the socket was closed."""
         if not self._is_closed:
             await self.send(text_data=msgspec.json.encode(message).decode())
+
+    async def say_all(self, messages: tuple[bytes, ...]) -> None:
+        """Send messages that are JSON already: in one write, or under daphne by itself with other work between them."""
+        if "send_texts" in self.scope:
+            self.scope["send_texts"](messages)
+            return
+        for message in messages:
+            await self.say(msgspec.Raw(message))
+            await asyncio.sleep(0)
 
     async def wait_for_room(self) -> None:
         """Until the client has read most of what was said, or has gone. daphne by itself does not tell."""

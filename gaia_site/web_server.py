@@ -8,8 +8,10 @@ a transport that Twisted's protocols accept. Both call the same ASGI application
 from __future__ import annotations
 
 import asyncio
+import struct
 import time
 from email.utils import formatdate
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from daphne import http_protocol, server, ws_protocol
@@ -54,6 +56,9 @@ FRAMES_MOST = 500
 
 UNSENT_BYTES_MOST = 32 * 1024
 """Of frames that are gathered: only what the transport has been given tells it that a client reads too slowly."""
+
+FRAMED_REMEMBERED = 16
+"""Runs of messages whose frames are kept: many sockets are sent the same, one after the other."""
 
 BACKLOG = 1024
 
@@ -369,8 +374,9 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
         self._state = ServerState()
 
     def create_application(self, protocol: Any, scope: dict[str, Any]) -> Any:
-        """That of a socket. daphne's `send` never waits, so who has much to send is told when to."""
-        return super().create_application(protocol, scope | {"has_room": protocol.transport.has_room})
+        """That of a socket. daphne's `send` never waits, so who has much to send is told when to, and how."""
+        ours = {"has_room": protocol.transport.has_room, "send_texts": protocol.send_texts}
+        return super().create_application(protocol, scope | ours)
 
     def _arrange(self) -> None:
         # A client that breaks the protocol is told by a close code (RFC 6455, 7.1.7) before its connection ends.
@@ -464,9 +470,28 @@ class _Socket(ws_protocol.WebSocketProtocol):  # type: ignore[misc]
         if self._frames > FRAMES_MOST:
             self.dropConnection(abort=True)
 
+    def send_texts(self, texts: tuple[bytes, ...]) -> None:
+        """A message for each, while the socket is open. One by one, through channels, daphne and autobahn, they cost far more."""
+        if texts and self.state == self.STATE_OPEN:
+            self.sendData(_text_frames(texts))
+
     def serverClose(self, code: int | None = None) -> None:  # noqa: N802  daphne's name
         """Begin the closing handshake."""
         self.sendCloseFrame(code=code or self.CLOSE_STATUS_CODE_NORMAL)
+
+
+@lru_cache(FRAMED_REMEMBERED)
+def _text_frames(texts: tuple[bytes, ...]) -> bytes:
+    return b"".join(map(_text_frame, texts))
+
+
+def _text_frame(text: bytes) -> bytes:
+    """A whole message of UTF-8 from a server, its length in the shortest of three forms (RFC 6455, 5.2)."""
+    if len(text) < 126:
+        return struct.pack("!BB", 0x81, len(text)) + text
+    if len(text) < 2**16:
+        return struct.pack("!BBH", 0x81, 126, len(text)) + text
+    return struct.pack("!BBQ", 0x81, 127, len(text)) + text
 
 
 def arrange() -> None:

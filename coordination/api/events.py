@@ -25,6 +25,7 @@ from gaia_site.problems import Problem, invalid
 from gaia_site.schema import READ_PARAMETERS, describes
 
 EVENT_STREAM = "text/event-stream"
+SERVER_SENT = b"id: %(cursor)d\nevent: %(kind)b\ndata: %(event)b\n\n"
 COMMENT_EVERY_S = 15.0
 STREAM_LIFE_S = 3_600.0
 PROOFS = frozenset({"lease_token", "claim_token"})
@@ -107,19 +108,25 @@ class News(msgspec.Struct, frozen=True):
     after: int
     events: list[_Worded]
     has_more: bool
+    _told: dict[tuple[bytes, bool], tuple[bytes, ...]] = {}
 
     @property
     def cursor(self) -> int:
         """Where to go on after all of them."""
         return self.events[-1].index if self.events else self.after
 
-    def to(self, asker: access.Asker) -> list[tuple[int, bytes, bytes]]:
-        """Of each the cursor, the kind, and the JSON that `asker` may read."""
+    def to(self, asker: access.Asker, form: bytes) -> tuple[bytes, ...]:
+        """A message for each: `form` with its `cursor`, its `kind`, and the `event` as JSON that `asker` may read."""
         is_whole = access.may_operate(asker)
-        return [
-            (max(one.cursor, self.after), one.kind, one.whole if is_whole else one.public)
-            for one in self.events
-        ]
+        if (form, is_whole) not in self._told:
+            self._told[form, is_whole] = tuple(
+                form % self._parts(one, is_whole=is_whole) for one in self.events
+            )
+        return self._told[form, is_whole]
+
+    def _parts(self, one: _Worded, *, is_whole: bool) -> dict[bytes, int | bytes]:
+        event = one.whole if is_whole else one.public
+        return {b"cursor": max(one.cursor, self.after), b"kind": one.kind, b"event": event}
 
 
 def _read_news(after: int) -> News:
@@ -234,7 +241,7 @@ async def _messages(
         while loop.time() < ends_s and not ending.is_set() and (asker := await _listener(who)) is not None:
             news = await news_after(after)
             if news.events:
-                yield b"".join([b"id: %d\nevent: %b\ndata: %b\n\n" % one for one in news.to(asker)])
+                yield b"".join(news.to(asker, SERVER_SENT))
                 after, said_s = news.cursor, loop.time()
             elif loop.time() - said_s > COMMENT_EVERY_S:
                 yield b": still here\n\n"

@@ -8,6 +8,7 @@ import re
 import time
 from contextlib import closing
 from itertools import chain
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -19,11 +20,12 @@ from django.test import Client
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordination import push
+from coordination import consumers, selectors
 from coordination.api import events
 from coordination.models import CoordinationEvent
 from gaia_site.background import in_database
 from gaia_site.keys import revoke_key
+from gaia_site.sockets import Socket
 from tests.api.live import DAPHNE, OURS, Web
 from tests.cluster import clear
 from tests.ingest.senders import app_key
@@ -374,10 +376,10 @@ def test_listeners_share_queries_and_each_is_told_exactly_what_follows_its_curso
         news, told = events.News(begin, [], has_more=True), []
         while news.has_more:
             news = await events.news_after(news.cursor)
-            told += news.to(app_key())
-        reached = [begin, *(cursor for cursor, _, _ in told)]
+            told += map(json.loads, news.to(app_key(), consumers.EVENT))
+        reached = [begin, *(one["cursor"] for one in told)]
         assert reached == sorted(reached)
-        assert [json.loads(event)["sequence"] for _, _, event in told] == [
+        assert [one["event"]["sequence"] for one in told] == [
             row.sequence for row in rows if row.raft_index > begin
         ]
 
@@ -390,14 +392,45 @@ def test_listeners_share_queries_and_each_is_told_exactly_what_follows_its_curso
         asyncio.run(all_of_them())
 
 
-async def test_other_work_is_done_between_the_turns_of_listeners():
+def test_listeners_with_the_same_rights_share_their_messages_and_no_others():
+    row = CoordinationEvent(raft_index=1, sequence=0, data={"lease_token": 7})
+    with patch.object(events, "events_after", return_value=([row], False)):
+        news = events._read_news(0)
+    admin = SimpleNamespace(scopes={"admin"})
+
+    whole, first, second = (news.to(one, consumers.EVENT) for one in (admin, app_key(), app_key()))
+
+    assert first is second
+    assert b"lease_token" in whole[0]
+    assert b"lease_token" not in first[0]
+    assert news.to(admin, events.SERVER_SENT)[0].startswith(b"id: 1\n")
+
+
+async def test_sockets_that_come_together_are_greeted_from_few_readings(site):
+    from gaia_site.asgi import application
+
+    headers = [(b"host", b"localhost"), (b"authorization", f"Bearer {site.secrets['agent']}".encode())]
+    sockets = [WebsocketCommunicator(application, "/ws/coordination/", headers=headers) for _ in range(30)]
+
+    with patch.object(selectors, "fleet", wraps=selectors.fleet) as fleet:
+        await asyncio.gather(*(socket.connect(timeout=10) for socket in sockets))
+        for socket in sockets:
+            assert (await socket.receive_json_from(timeout=10))["type"] == "hello"
+            await socket.disconnect(timeout=10)
+
+    assert fleet.call_count < 10
+
+
+async def test_under_daphne_by_itself_other_work_is_done_between_two_messages():
     done = []
 
-    async def listener():
-        async with push.turn():
-            done.append("listener")
-            asyncio.get_running_loop().call_soon(done.append, "heartbeat")
+    async def send(message):
+        done.append(message["text"])
+        asyncio.get_running_loop().call_soon(done.append, "heartbeat")
 
-    await asyncio.gather(listener(), listener())
+    socket = Socket()
+    socket.scope, socket.base_send = {}, send
 
-    assert done == ["listener", "heartbeat"] * 2
+    await socket.say_all((b"1", b"2"))
+
+    assert done == ["1", "heartbeat", "2", "heartbeat"]

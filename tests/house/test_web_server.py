@@ -18,6 +18,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 import urllib3
+from websockets.frames import Frame, Opcode
 
 from gaia_site.runtime import allow_all_files
 from tests.running import free_port, status_of, wait_for
@@ -103,6 +104,10 @@ SERVER = """
             return
         await send({"type": "websocket.accept"})
         await send({"type": "websocket.send", "text": scope["query_string"].decode() + " " + scope["client"][0]})
+        if scope["path"] == "/many":
+            scope["send_texts"](tuple(b"x" * int(size) for size in scope["query_string"].split(b",")))
+            await send({"type": "websocket.close"})
+            scope["send_texts"]((b"too late",))
         if scope["query_string"] == b"flood":
             while scope["has_room"].is_set():
                 await send({"type": "websocket.send", "text": "x" * 100_000})
@@ -361,6 +366,15 @@ async def test_a_socket_carries_messages_both_ways(port: int, size: int) -> None
         await link.send_str("end")
         message = await link.receive(timeout=5)
         assert (message.type, link.close_code) == (aiohttp.WSMsgType.CLOSE, 4403)
+
+
+def test_messages_sent_together_are_a_frame_each_and_none_follows_the_close(port: int) -> None:
+    sizes = (0, 125, 126, 65_535, 65_536)
+    frames = [*(Frame(Opcode.TEXT, b"x" * size) for size in sizes), Frame(Opcode.CLOSE, (1000).to_bytes(2))]
+
+    answer = said(port, UPGRADE.replace(b"GET /", b"GET /many?%d,%d,%d,%d,%d" % sizes))
+
+    assert answer.endswith(b"".join(frame.serialize(mask=False) for frame in frames))
 
 
 async def test_a_message_beyond_the_bound_ends_the_socket(port: int) -> None:
