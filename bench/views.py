@@ -64,6 +64,11 @@ class Callers:
         name = {"agent": json.dumps(agent_of(pupil)), "activityId": "urn:course", "stateId": "resume"}
         await self._ask("PUT", "/xapi/activities/state", self._tokens[pupil], params=name, data="x" * 1000)
 
+    async def rating_by_token(self) -> None:
+        pupil = random.choice(self._pupils)
+        told = {"student_id": pupil, "app_name": APP, "session_id": uuid.uuid4().hex, "rating": 4}
+        await self._ask("POST", "/api/v1/usability/ratings", self._tokens[pupil], json=told)
+
     async def caliper_event(self) -> None:
         told = envelope_of(random.choice(self._pupils))
         taken = await self._ask("POST", "/api/v1/usability/caliper", self._keys["metrics"], json=told)
@@ -116,7 +121,15 @@ async def measure(demo: dict[str, Any], pupils: list[str], options: argparse.Nam
     async with aiohttp.ClientSession(demo["url"], timeout=timeout, connector=connector) as http:
         callers = Callers(http, demo["keys"], pupils)
         await callers.prepare()
-        names = ("about", "task", "statement_by_key", "statement_by_token", "state_by_token", "caliper_event")
+        names = (
+            "about",
+            "task",
+            "statement_by_key",
+            "statement_by_token",
+            "state_by_token",
+            "rating_by_token",
+            "caliper_event",
+        )
         rates: dict[str, list[float]] = {name: [] for name in names}
         for name in names * options.runs:
             rates[name].append(await per_second(getattr(callers, name), options.connections, options.seconds))

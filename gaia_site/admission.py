@@ -1,6 +1,6 @@
 """Admission control in front of Django: asked for more than it can answer, a web process still answers all that it can.
 
-Django starts a thread for each request. Thousands of them take the interpreter from each other and from the event loop, until
+In Django each request takes a thread. Thousands of them take the interpreter from each other and from the event loop, until
 not even a heartbeat is read. So a few requests have a *seat*, and the others wait without a thread, each *flow* in its turn.
 The terms are those of Kubernetes' API Priority and Fairness (KEP-1040).
 """
@@ -151,7 +151,7 @@ class Admission:
             REQUESTS_SHED.labels(area)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """A request counts from the end of its body, before which Django starts no thread, to the head of its answer: a
+        """A request counts from the end of its body, before which Django takes no thread, to the head of its answer: a
         slow client holds nothing.
         """
         loop, area = asyncio.get_running_loop(), _area_of(scope["path"])

@@ -88,3 +88,15 @@ def test_each_envelope_hears_of_its_own_events(key: Callable[..., str]) -> None:
         (1, 0, True),
     ]
     assert metrics_and_transactions() == (3, 1)
+
+
+def test_of_two_ratings_of_a_sitting_the_later_stands(key: Callable[..., str]) -> None:
+    bearer = {"Authorization": f"Bearer {key()}"}
+    send = partial(Store(""), "POST", "/api/v1/usability/ratings", headers=bearer)
+    given = [("ada", 1), ("ben", 2), ("ada", 3)]
+    sitting = {"app_name": "maths", "session_id": "s"}
+
+    told = answers(send, [sitting | {"student_id": name, "rating": rating} for name, rating in given])
+
+    assert [one.json()["rating"] for one in told] == [3, 2, 3]
+    assert metrics_and_transactions() == (2, 1)

@@ -11,6 +11,7 @@ from django.utils import timezone
 
 from gaia_site import keys
 from gaia_site.models import Scope
+from gaia_site.together import Together
 from usability.detection.kinds import MetricType
 from usability.errors import Invalid, NotPermitted
 from usability.ingest import direct, roster
@@ -45,17 +46,28 @@ def record_rating(
         raise Invalid("rating", f"a whole number from 1 to 5, not {rating!r}")
     if len(feedback_text) > FEEDBACK_LIMIT or "\0" in feedback_text:
         raise Invalid("feedback_text", f"a text of at most {FEEDBACK_LIMIT} characters")
-    now = now or timezone.now()
     told = SatisfactionRating(
         student_id=student_id,
         app_name=app_name,
         session_id=session_id,
         rating=rating,
         feedback_text=feedback_text,
-        created_at=now,
     )
-    (kept,) = record_ratings([told], now=now, committed=committed)
-    return kept
+    return _record_now(told, app_name, now, committed, size_bytes=len(feedback_text))
+
+
+@Together
+def _record_now(
+    told: list[SatisfactionRating],
+    _app_name: str,
+    now: dt.datetime | None,
+    committed: direct.Committed | None,
+) -> list[SatisfactionRating]:
+    """At the bell a whole school rates. Those of one app share a transaction."""
+    now = now or timezone.now()
+    for one in told:
+        one.created_at = now
+    return record_ratings(told, now=now, committed=committed)
 
 
 def record_ratings(
