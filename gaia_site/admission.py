@@ -183,7 +183,10 @@ class Admission:
         finally:
             gate.leave(ticket)
             BEFORE_WAITING.reset(before)
-        await asyncio.sleep(REFUSED_AFTER_S)  # not before Django has let go of the body
+        # Not before Django has let go of the body, and no longer than the client stays: its connection is the only bound.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REFUSED_AFTER_S):
+                await receive()
         raise _shed(area)
 
 

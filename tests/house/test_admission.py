@@ -146,6 +146,15 @@ async def test_who_finds_no_room_is_not_told_at_once_and_its_body_is_not_kept_me
     assert kept() is None
 
 
+async def test_who_finds_no_room_and_hangs_up_is_forgotten_at_once(site):
+    messages = await site.ask("a", body=bytes(1_000 * admission.PLACE_BYTES))
+
+    messages.put_nowait({"type": "http.disconnect"})
+    await site.end(0)
+
+    assert isinstance(site.calls[0].exception(), Problem)
+
+
 async def test_credentials_that_are_made_up_for_each_request_leave_room_for_other_addresses():
     gate = Gate()
     for number in range(5_000):
