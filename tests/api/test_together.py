@@ -10,12 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gaia_site import together
-from gaia_site.together import SHORT_BYTES, Together
+from gaia_site.together import SHORT_BYTES, Together, transaction_of
 from tests.locks import beside, in_one_group
+
+pytestmark = pytest.mark.django_db(transaction=True)
 
 
 class Doubler:
-    """Refuses a list with a negative number, and has an outage at zero."""
+    """Refuses a list with a negative number, has an outage at 0, and fails after the commit at 13."""
 
     def __init__(self) -> None:
         self.calls: list[list[int]] = []
@@ -27,33 +29,38 @@ class Doubler:
 
     def _write(self, numbers: list[int], app_name: str) -> list[int]:
         self.calls.append(numbers)
-        if 0 in numbers:
-            raise OperationalError
-        if min(numbers) < 0:
-            raise ValueError(min(numbers))
+        with transaction_of(numbers):
+            if 0 in numbers:
+                raise OperationalError
+            if min(numbers) < 0:
+                raise ValueError(min(numbers))
+            if 13 in numbers:
+                transaction.on_commit(lambda: 1 / 0)
         self.written += numbers
         return [2 * number for number in numbers]
 
 
 @given(st.lists(st.integers(-2, 9).filter(bool), min_size=1, max_size=8))
-def test_each_is_written_once_and_in_order_or_hears_of_its_own_fault(numbers: list[int]) -> None:
+def test_each_is_written_once_or_hears_of_its_own_fault(numbers: list[int]) -> None:
     double = Doubler()
 
     results = in_one_group(double, numbers)
 
     assert double.calls[0] == numbers
-    assert double.written == [number for number in numbers if number > 0]
+    assert sorted(double.written) == sorted(number for number in numbers if number > 0)
     for number, result in zip(numbers, results, strict=True):
         assert result.result() == 2 * number if number > 0 else result.exception().args == (number,)
 
 
-def test_after_an_outage_nothing_is_written_again() -> None:
+@pytest.mark.parametrize(("number", "error"), [(0, OperationalError), (13, ZeroDivisionError)])
+def test_what_may_be_committed_is_not_written_again(number: int, error: type[Exception]) -> None:
     double = Doubler()
 
-    results = in_one_group(double, [1, 0, 2])
+    results = in_one_group(double, [1, number, 2])
 
-    assert [type(one.exception()) for one in results] == [OperationalError] * 3
-    assert double.calls == [[1, 0, 2]]
+    assert [type(one.exception()) for one in results] == [error] * 3
+    assert len({one.exception() for one in results}) == 3
+    assert double.calls == [[1, number, 2]]
 
 
 def test_a_group_is_of_one_kind_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,7 +72,6 @@ def test_a_group_is_of_one_kind_and_bounded(monkeypatch: pytest.MonkeyPatch) -> 
     assert sorted(double.calls) == [[1, 3], [2], [4]]
 
 
-@pytest.mark.django_db(transaction=True)
 def test_nobody_waits_long_behind_a_write_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     hangs, may_end = threading.Event(), threading.Event()
 

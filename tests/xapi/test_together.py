@@ -1,4 +1,4 @@
-"""Requests that share a transaction are answered as if each had come after the other."""
+"""Requests that share a transaction each get their own answer, and harm no other."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from functools import partial
 from typing import Any
 
 import pytest
-from django.db import connection
+from django.db import connection, transaction
 
 from gaia_site.keys import issue_session_token, principal_of
-from tests.locks import in_one_group
+from tests.cluster import eventually
+from tests.locks import beside, in_one_group, until_waited_for
 from tests.xapi.conftest import Store, statement
 from tests.xapi.test_meaning import envelope, graded
-from usability.models import AppHealthCount, UsabilityMetric
+from usability.models import AppHealthCount, Student, UsabilityMetric
 from usability.xapi import pupils
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -43,14 +44,31 @@ def test_each_hears_of_its_own_statements_and_metrics(store: Store) -> None:
 
 
 def test_a_repetition_is_stored_once_and_a_conflict_refused_alone(store: Store) -> None:
+    (taken,) = store.put(statement("eva"))
     first = statement("ada", id=str(uuid.uuid4()))
-    sent = [first, first, [statement("ben"), statement("cem", id=first["id"])], statement("dan")]
+    sent = [first, first, [statement("ben"), statement("cem", id=taken)], statement("dan")]
 
     told = answers(partial(store, "POST", "statements"), sent)
 
     assert [one.status_code for one in told] == [200, 200, 409, 200]
     assert told[2].json()["errors"][0]["loc"] == ["body", 1, "id"]
-    assert sorted(UsabilityMetric.objects.values_list("student_id", flat=True)) == ["ada", "dan"]
+    assert sorted(UsabilityMetric.objects.values_list("student_id", flat=True)) == ["ada", "dan", "eva"]
+
+
+def test_who_waits_for_an_import_holds_up_nobody_of_the_group_or_at_the_same_item(store: Store) -> None:
+    item = {"id": "https://maths.example/items/7", "definition": {"name": {"en": "Seven"}}}
+    ada, ben = statement("ada", object=item), statement("ben", object=item)
+    store.put(ben)
+
+    with transaction.atomic():
+        Student.objects.create(student_id="ada")
+        group = beside(answers, store.put, [ada, ben])
+        eventually(lambda: UsabilityMetric.objects.count() == 2, what="ben's second metric")
+        until_waited_for()
+        beside(store.put, ben).result(10)
+
+    assert len(group.result()) == 2
+    assert UsabilityMetric.objects.count() == 4
 
 
 def test_a_repetition_counts_once_without_a_store(store: Store, settings: Any) -> None:

@@ -9,10 +9,9 @@ from itertools import compress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from django.db import transaction
 from django.utils import timezone
 
-from gaia_site.together import Together
+from gaia_site.together import Together, transaction_of
 from usability.ingest import direct, health
 from usability.ingest.adapters import caliper as adapter
 from usability.ingest.adapters.caliper import Rating
@@ -62,11 +61,11 @@ def _record(
     envelopes: list[_Envelope], app_name: str, owner: str, committed: direct.Committed | None
 ) -> list[Recorded]:
     received_at, rules = timezone.now(), Rules(app_name, "", own_types)
-    judged = [
-        judge_values([made for _, made in one.metrics], received_at=received_at, rules=rules)
-        for one in envelopes
-    ]
-    with transaction.atomic():
+    with transaction_of(envelopes):
+        judged = [
+            judge_values([made for _, made in one.metrics], received_at=received_at, rules=rules)
+            for one in envelopes
+        ]
         names = [one.name if made.metrics else None for one, made in zip(envelopes, judged, strict=True)]
         are_new = direct.claim(f"c:{owner}", names)
         new, decoded = list(compress(envelopes, are_new)), Decoded.joined(compress(judged, are_new))

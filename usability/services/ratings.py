@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from gaia_site import keys
 from gaia_site.models import Scope
-from gaia_site.together import Together
+from gaia_site.together import Together, transaction_of
 from usability.detection.kinds import MetricType
 from usability.errors import Invalid, NotPermitted
 from usability.ingest import direct, roster
@@ -63,11 +63,12 @@ def _record_now(
     now: dt.datetime | None,
     committed: direct.Committed | None,
 ) -> list[SatisfactionRating]:
-    """At the bell a whole school rates. Those of one app share a transaction."""
+    """At the bell a whole school rates. Those of one app share a transaction; of two for one sitting the later counts."""
     now = now or timezone.now()
     for one in told:
         one.created_at = now
-    return record_ratings(told, now=now, committed=committed)
+    with transaction_of(told):
+        return record_ratings(told, now=now, committed=committed)
 
 
 def record_ratings(

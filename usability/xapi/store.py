@@ -300,12 +300,15 @@ def _keep_definitions(new: Sequence[Arrival], app_name: str) -> None:
             "INSERT INTO xapi_activity AS a (app_name, key, iri, definition, updated_at)"  # noqa: S608 - constants
             " SELECT %s, u.key, u.iri, u.definition::jsonb, now()"
             " FROM unnest(%s::uuid[], %s::text[], %s::text[]) AS u (key, iri, definition)"
+            # A conflict locks the row, changed or not: a class at one item would write one after the other.
+            " WHERE (SELECT k.definition @> u.definition::jsonb FROM xapi_activity k"
+            " WHERE k.app_name = %s AND k.key = u.key) IS NOT TRUE"
             " ON CONFLICT (app_name, key) DO UPDATE"
             f" SET definition = a.definition || excluded.definition || {deeper}, updated_at = now()"
             " WHERE NOT a.definition @> excluded.definition"
             # One that was told something new again and again would end larger than any answer.
             " AND octet_length(a.definition::text) + octet_length(excluded.definition::text) <= %s",
-            [app_name, *(list(column) for column in zip(*ordered, strict=True)), PAGE_BYTES],
+            [app_name, *(list(column) for column in zip(*ordered, strict=True)), app_name, PAGE_BYTES],
         )
 
 

@@ -18,10 +18,9 @@ from typing import Any
 
 from django.conf import settings
 from django.db import Error as DatabaseError
-from django.db import transaction
 
 from gaia_site.bodies import decode_json
-from gaia_site.together import Together
+from gaia_site.together import Together, transaction_of
 from usability.ingest import direct, health
 from usability.ingest.adapters import xapi as adapter
 from usability.ingest.decode import Decoded, Rules, judge_values
@@ -210,7 +209,7 @@ def take(arrivals: list[Arrival], body: Body, sender: Sender, committed: Committ
 def _take(requests: list[_Request], sender: Sender, committed: Committed | None) -> list[Taken]:
     received_at, app_name = dt.datetime.now(tz=dt.UTC), sender.app_name
     has_store = settings.GAIA.xapi_lrs_enabled
-    with transaction.atomic():
+    with transaction_of(requests):
         new = _stored(requests, sender) if has_store else _noted(requests, app_name)
         meanings = [_meaning_of(some, app_name, received_at) for some in new]
         decoded = Decoded.joined(one.decoded for one in meanings)
@@ -235,12 +234,12 @@ def _take(requests: list[_Request], sender: Sender, committed: Committed | None)
 
 def _stored(requests: Sequence[_Request], sender: Sender) -> list[list[Arrival]]:
     """Into the store, as one batch; of each request those that are new."""
-    student_ids = {request.student_id for request in requests if request.student_id}
-    if student_ids:
-        pupils.check_day(app_name=sender.app_name, student_ids=student_ids)
     arrivals = [one for request in requests for one in request.arrivals]
     if len({one.id for one in arrivals}) < len(arrivals):
         raise ValueError("two requests have one id: the later is to be judged by what the earlier stored")
+    student_ids = {request.student_id for request in requests if request.student_id}
+    if student_ids:
+        pupils.check_day(app_name=sender.app_name, student_ids=student_ids)
     new = store.store(
         arrivals,
         {sha2: content for request in requests for sha2, content in request.contents.items()},
