@@ -53,6 +53,7 @@ def handing_over(request: HttpRequest) -> Committed | None:
 
 
 def _hand_over(encoded: Encoded) -> None:
+    """The same function for all requests: only those with equal arguments share a transaction."""
     async_to_sync(hand_over)(encoded)
 
 
