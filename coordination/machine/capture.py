@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from .codec import SNAPSHOT_VERSION
+from .ring import Ring
 from .state import Lock, Remembered, Session, Snapshot, State, Task
 
 PIECE_RECORDS = 256
@@ -44,11 +45,11 @@ class Capture:
             "tasks": dict(state.tasks),
             "locks": dict(state.locks),
         }
-        self._lists: dict[str, list[Any]] = {
+        self._lists: dict[str, list[Any] | Ring] = {
             "finals": list(state.finals.values()),
             "lessons": list(state.lessons.values()),
             "affinities": [row for rows in state.affinities.values() for row in rows.values()],
-            "ring": list(state.ring),
+            "ring": state.ring.copy(),
         }
         self._memories = {
             "remembered": list(state.remembered.items()),

@@ -33,7 +33,7 @@ class Due(NamedTuple):
     key: str
 
 
-class _Kind:
+class Schedule:
     """The lower bounds of one kind of records, at most one that counts for each, and by how much all were postponed."""
 
     __slots__ = ("heap", "kind", "postponed_ms", "scheduled")
@@ -44,7 +44,24 @@ class _Kind:
         self.scheduled: dict[str, int] = {}
         self.postponed_ms = 0
 
-    def compact(self) -> None:
+    def touch(self, key: str, due_ms: int | None) -> None:
+        """Note that a record is due then, or never (None)."""
+        if due_ms is None:
+            self.scheduled.pop(key, None)
+            return
+        due_ms -= self.postponed_ms
+        known = self.scheduled.get(key)
+        if known is None or due_ms < known:
+            self.scheduled[key] = due_ms
+            heappush(self.heap, (due_ms, key))
+            if len(self.heap) > 2 * len(self.scheduled) + 64:
+                self._compact()
+
+    def postpone(self, by_ms: int) -> None:
+        """Note that every record is due so much later: at once, for there may be a hundred thousand."""
+        self.postponed_ms += by_ms
+
+    def _compact(self) -> None:
         """Keep the entries that count."""
         self.scheduled = dict(self.scheduled)  # a dict that was large once stays slow to go through
         self.heap = [(due_ms, key) for key, due_ms in self.scheduled.items()]
@@ -54,31 +71,16 @@ class _Kind:
 class Deadlines:
     """A heap of lower bounds for each kind."""
 
-    __slots__ = ("_kinds",)
+    __slots__ = ("_kinds", "locks", "sessions", "tasks")
 
     def __init__(self) -> None:
-        self._kinds = {kind: _Kind(kind) for kind in DueKind}
+        self.sessions = Schedule(DueKind.SESSION)
+        self.tasks = Schedule(DueKind.TASK)
+        self.locks = Schedule(DueKind.LOCK)
+        self._kinds = self.sessions, self.tasks, self.locks
 
     def __len__(self) -> int:
-        return sum(len(of.scheduled) for of in self._kinds.values())
-
-    def touch(self, kind: DueKind, key: str, due_ms: int | None) -> None:
-        """Note that a record is due then, or never (None)."""
-        of = self._kinds[kind]
-        if due_ms is None:
-            of.scheduled.pop(key, None)
-            return
-        due_ms -= of.postponed_ms
-        known = of.scheduled.get(key)
-        if known is None or due_ms < known:
-            of.scheduled[key] = due_ms
-            heappush(of.heap, (due_ms, key))
-            if len(of.heap) > 2 * len(of.scheduled) + 64:
-                of.compact()
-
-    def postpone(self, kind: DueKind, by_ms: int) -> None:
-        """Note that every record of a kind is due so much later: at once, for there may be a hundred thousand."""
-        self._kinds[kind].postponed_ms += by_ms
+        return sum(len(of.scheduled) for of in self._kinds)
 
     def head(self, actual_ms: Callable[[DueKind, str], int | None], by_ms: int) -> Due | None:
         """The first record that is really due by then, and when; entries up to then that are out of date are put right."""
@@ -95,10 +97,10 @@ class Deadlines:
             heapreplace(of.heap, (actual, key))
         return None
 
-    def _first(self, by_ms: int) -> _Kind | None:
+    def _first(self, by_ms: int) -> Schedule | None:
         """That with the least lower bound, if that is not later; of equal ones the first kind."""
         first, least_ms = None, by_ms + 1
-        for of in self._kinds.values():
+        for of in self._kinds:
             if of.heap and (bound_ms := of.heap[0][0] + of.postponed_ms) < least_ms:
                 first, least_ms = of, bound_ms
         return first

@@ -3,14 +3,12 @@
 The only code that changes a state; it knows no rules and cannot fail.
 """
 
-from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from . import events as e
-from .deadlines import DueKind
 from .events import ClockMoved
 from .kinds import Health, SessionStatus, TaskStatus
 from .outcomes import Accepted, LockAnswer
@@ -86,7 +84,7 @@ def _session_renewed(state: State, event: e.SessionRenewed) -> None:
     session.last_heartbeat_stamp_ms = state.stamp_ms
     if event.delivered:
         session.directives = session.directives[event.delivered :]
-    state.deadlines.touch(DueKind.SESSION, session.session_id, session.next_due_ms(state.policy))
+    state.deadlines.sessions.touch(session.session_id, session.next_due_ms(state.policy))
 
 
 def _session_updated(state: State, event: e.SessionUpdated) -> None:
@@ -109,7 +107,7 @@ def _session_health_changed(state: State, event: e.SessionHealthChanged) -> None
     session = state.changing_session(event.session_id)
     session.health = event.health
     session.consecutive_failures = event.consecutive_failures
-    state.deadlines.touch(DueKind.SESSION, session.session_id, session.next_due_ms(state.policy))
+    state.deadlines.sessions.touch(session.session_id, session.next_due_ms(state.policy))
 
 
 def _session_failed(state: State, event: e.SessionFailed) -> None:
@@ -230,7 +228,7 @@ def _task_renewed(state: State, event: e.TaskRenewed) -> None:
     claim.expires_ms = event.expires_ms
     claim.percent = event.percent
     claim.note = event.note
-    state.deadlines.touch(DueKind.TASK, task.task_id, task.next_due_ms())
+    state.deadlines.tasks.touch(task.task_id, task.next_due_ms())
 
 
 def _mark_delivered(state: State, task: Task) -> Claim:
@@ -394,7 +392,7 @@ def _lock_renewed(state: State, event: e.LockRenewed) -> None:
     lock.ttl_ms = event.ttl_ms
     lock.renewed_count = event.renewed_count
     lock.metadata = event.metadata
-    state.deadlines.touch(DueKind.LOCK, lock.lock_key, lock.expires_ms)
+    state.deadlines.locks.touch(lock.lock_key, lock.expires_ms)
 
 
 def _lock_freed(state: State, event: e.LockReleased | e.LockExpired) -> None:
@@ -426,17 +424,20 @@ def _leave_queue(state: State, lock: Lock, owner_id: str) -> tuple[Waiter, ...]:
 def _keep_if_wanted(state: State, lock: Lock) -> None:
     if not lock.owner_id and not lock.waiters:
         del state.locks[lock.lock_key]
-        state.deadlines.touch(DueKind.LOCK, lock.lock_key, None)
+        state.deadlines.locks.touch(lock.lock_key, None)
 
 
 # Affinity
 
 
 def _affinity_changed(state: State, event: e.AffinityEvent) -> None:
-    state.affinities.setdefault(event.session_id, {})[event.lesson_id] = Affinity(
+    # The lesson's own string for all sessions: a claim reads dozens of these keys, and then finds them in the cache.
+    lesson = state.lessons.get(event.lesson_id)
+    lesson_id = event.lesson_id if lesson is None else lesson.lesson_id
+    state.affinities.setdefault(event.session_id, {})[lesson_id] = Affinity(
         affinity_id=event.affinity_id,
         session_id=event.session_id,
-        lesson_id=event.lesson_id,
+        lesson_id=lesson_id,
         score_milli=event.score_milli,
         window_start_ms=event.window_start_ms,
         window_end_ms=event.window_end_ms,
@@ -479,16 +480,16 @@ def _term_started(state: State, event: e.TermStarted) -> None:
                 msgspec.structs.replace(waiter, wait_expires_ms=waiter.wait_expires_ms + event.extended_ms)
                 for waiter in lock.waiters
             )
-    state.deadlines.postpone(DueKind.SESSION, event.extended_ms)
-    state.deadlines.postpone(DueKind.LOCK, event.extended_ms)
+    state.deadlines.sessions.postpone(event.extended_ms)
+    state.deadlines.locks.postpone(event.extended_ms)
 
 
 def _policy_changed(state: State, event: e.PolicyChanged) -> None:
     """Deadlines already granted stay; shorter limits and other thresholds hold from now."""
     state.policy = event.policy
-    state.ring = deque(state.ring, event.policy.event_ring)
+    state.ring.resize(event.policy.event_ring)
     for session in state.sessions.values():
-        state.deadlines.touch(DueKind.SESSION, session.session_id, session.next_due_ms(state.policy))
+        state.deadlines.sessions.touch(session.session_id, session.next_due_ms(state.policy))
 
 
 def _revision_raised(state: State, event: e.RevisionRaised) -> None:

@@ -21,7 +21,7 @@ from .commands import AnyCommand
 from .events import AnyEvent, ClockMoved, Recorded
 from .evolve import EVOLVE
 from .kinds import RejectionCode
-from .outcomes import Accepted, Outcome, Rejected, Value
+from .outcomes import Accepted, Outcome, Rejected
 from .policy import Policy
 from .rules import lessons, locks, sessions, tasks, time
 from .rules.decision import Decision, Refusal, StepEnds
@@ -84,28 +84,31 @@ class Machine:
         return self._state
 
     def apply(self, payload: bytes) -> Applied:
-        """Decide every command of a payload, in order."""
+        """Decide every command of a payload, in order; each event is evolved before its rule goes on.
+
+        The kinds of steps are final and compared by `is`: `isinstance` takes five times as long with msgspec's classes.
+        """
         state = self._state
-        before = state.revision
-        outcomes: list[Outcome] = []
-        events: list[Recorded] = []
+        first_revision = state.at
         try:
             stamp_ms, commands = codec.decode_commands(payload)
         except codec.Undecodable as error:
-            return Applied(
-                first_revision=before + 1,
-                last_revision=before,
-                outcomes=[_undecodable(state, error)],
-                events=[],
-            )
+            stamp_ms, commands = state.stamp_ms, [error]
         state.stamp_ms = max(state.stamp_ms, stamp_ms)
-        for command in commands:
-            if isinstance(command, codec.Undecodable):
-                outcomes.append(_undecodable(state, command))
-            else:
-                outcomes.append(self._answer(command, events))
+        made: list[AnyEvent] = []
+        outcomes: list[Outcome] = []
+        for step in _steps(state, commands, made, outcomes):
+            if type(step) is StepEnds:
+                _record(state, made, step.actor)
+                continue
+            EVOLVE[type(step)](state, step)
+            if type(step) is not ClockMoved:
+                made.append(step)
         return Applied(
-            first_revision=before + 1, last_revision=state.revision, outcomes=outcomes, events=events
+            first_revision=first_revision,
+            last_revision=state.revision,
+            outcomes=outcomes,
+            events=state.ring.pack(),
         )
 
     def snapshot(self) -> bytes:
@@ -122,71 +125,61 @@ class Machine:
 
     def events_after(self, revision: int) -> list[Recorded] | None:
         """The recorded events after this revision; None where the ring no longer reaches back to it."""
-        ring = self._state.ring
-        if revision >= self._state.revision:
-            return []
-        if not ring or (ring[0].revision, ring[0].sequence) > (revision + 1, 0):
-            return None
-        return [recorded for recorded in ring if recorded.revision > revision]
+        return [] if revision >= self._state.revision else self._state.ring.after(revision)
 
-    def _answer(self, command: AnyCommand, events: list[Recorded]) -> Outcome:
-        """The remembered outcome of a request that was decided before, else a decision.
 
-        What changed nothing is remembered apart, so that many empty claims crowd out no grant; it is remembered at all
-        because a repetition that overtakes its answer must not act after all.
-        """
-        state, request_id = self._state, command.request_id
-        if not request_id:
-            return self._decide(command, events)
-        outcome = state.remembers(request_id)
-        if outcome is not None:
-            return outcome
-        before = state.revision
-        outcome = self._decide(command, events)
-        if state.revision > before:
-            remembered, bound = state.remembered, state.policy.remembered_outcomes
-        else:
-            remembered, bound = state.remembered_idle, state.policy.remembered_idle
-        remembered[request_id] = outcome
-        if len(remembered) > bound:
-            forget_oldest(remembered, bound)
-        return outcome
+def _steps(
+    state: State,
+    commands: list[AnyCommand | codec.Undecodable],
+    made: list[AnyEvent],
+    outcomes: list[Outcome],
+) -> Iterator[AnyEvent | ClockMoved | StepEnds]:
+    """The steps of one rule after the other. Where a rule ends, what it has `made` is recorded, and its outcome appended.
 
-    def _decide(self, command: AnyCommand, events: list[Recorded]) -> Outcome:
-        """Run the rule to its end; each event is evolved before the rule goes on.
+    A request that was decided before has no steps, but the outcome that is remembered.
+    """
+    for command in commands:
+        outcome: Outcome | None
+        if isinstance(command, codec.Undecodable):
+            outcome = Rejected(revision=state.revision, code=RejectionCode.UNDECODABLE, detail=str(command))
+        elif (outcome := state.remembers(command.request_id)) is None:
+            before = state.revision
+            result = yield from _RULES[type(command)](state, command)
+            _record(state, made, command.actor)
+            if isinstance(result, Refusal):
+                assert state.revision == before, (
+                    f"{type(command).__name__} was refused after it changed something"
+                )
+                outcome = Rejected(revision=before, code=result.code, detail=result.detail, data=result.data)
+            else:
+                outcome = Accepted(revision=state.revision, value=result)
+            if command.request_id:
+                _remember(state, command.request_id, outcome, before)
+        outcomes.append(outcome)
 
-        The kinds of steps are final and compared by `is`: `isinstance` takes five times as long with msgspec's classes.
-        """
-        state = self._state
-        made: list[AnyEvent] = []
-        ends: list[Value | Refusal] = []
-        before = state.revision
-        for step in _to_its_end(_RULES[type(command)](state, command), ends):
-            if type(step) is StepEnds:
-                self._record(made, command.actor, events)
-                made = []
-                continue
-            EVOLVE[type(step)](state, step)
-            if type(step) is not ClockMoved:
-                made.append(step)
-        self._record(made, command.actor, events)
-        result = ends[0]
-        if isinstance(result, Refusal):
-            assert state.revision == before, (
-                f"{type(command).__name__} was refused after it changed something"
-            )
-            return Rejected(revision=state.revision, code=result.code, detail=result.detail, data=result.data)
-        return Accepted(revision=state.revision, value=result)
 
-    def _record(self, made: list[AnyEvent], actor: str, events: list[Recorded]) -> None:
-        """Give these events, if there are any, the next revision."""
-        if not made:
-            return
-        state = self._state
-        revision, stamp_ms, clock_ms = state.revision + 1, state.stamp_ms, state.clock_ms
-        state.revision = revision
-        for sequence, event in enumerate(made):
-            recorded = Recorded(
+def _remember(state: State, request_id: bytes, outcome: Outcome, revision_before: int) -> None:
+    """What changed nothing is remembered apart, so that many empty claims crowd out no grant; it is remembered at all
+    because a repetition that overtakes its answer must not act after all.
+    """
+    if state.revision > revision_before:
+        remembered, bound = state.remembered, state.policy.remembered_outcomes
+    else:
+        remembered, bound = state.remembered_idle, state.policy.remembered_idle
+    remembered[request_id] = outcome
+    if len(remembered) > bound:
+        forget_oldest(remembered, bound)
+
+
+def _record(state: State, made: list[AnyEvent], actor: str) -> None:
+    """Move these events, if there are any, into the ring, under the next revision."""
+    if not made:
+        return
+    revision = state.revision = state.revision + 1
+    stamp_ms, clock_ms, fresh = state.stamp_ms, state.clock_ms, state.ring.fresh
+    for sequence, event in enumerate(made):
+        fresh.append(
+            Recorded(
                 revision=revision,
                 sequence=sequence,
                 stamp_ms=stamp_ms,
@@ -194,19 +187,5 @@ class Machine:
                 event=event,
                 actor=actor,
             )
-            events.append(recorded)
-            state.ring.append(recorded)
-
-
-def _to_its_end(
-    decision: Decision, ends: list[Value | Refusal]
-) -> Iterator[AnyEvent | ClockMoved | StepEnds]:
-    """The steps of a decision; then `ends` holds what it returned.
-
-    To catch that as the value of a StopIteration takes longer than the steps of most commands.
-    """
-    ends.append((yield from decision))
-
-
-def _undecodable(state: State, error: codec.Undecodable) -> Rejected:
-    return Rejected(revision=state.revision, code=RejectionCode.UNDECODABLE, detail=str(error))
+        )
+    made.clear()

@@ -3,8 +3,8 @@
 A task's place is `order_ms = enqueued_ms - priority * priority_step_ms`: the effective priority of all
 pending tasks rises with age at the same rate, so their order among each other is fixed at enqueue and
 every task is at the head in the end. Tasks that ask the same of a session share a lane, and those of one type
-among them a second: types are free text, and may be as many as tasks. A claim looks at the head of each lane
-that fits, and in it at the heads of the few lessons the session has a bonus for.
+among them a second, once there are two types: these are free text, and may be as many as tasks. A claim looks at
+the head of each lane that fits, and in it at the heads of the few lessons the session has a bonus for.
 """
 
 from collections import deque
@@ -45,42 +45,60 @@ class Lane:
         self.size = 0
         self.first: _Place | None = None
 
+    def copy(self) -> "Lane":
+        """Another with the same places."""
+        other = Lane()
+        other.run, other.sorted_in = self.run.copy(), self.sorted_in.copy()
+        other.lessons = {lesson_id: heap.copy() for lesson_id, heap in self.lessons.items()}
+        other.size, other.first = self.size, self.first
+        return other
+
     def enter(self, place: _Place, lesson_id: str) -> None:
         """Add a place."""
         self.size += 1
-        if self.first is None or place < self.first:
-            self.first = place
-        if not self.run or place > self.run[-1]:
-            self.run.append(place)
+        run = self.run
+        if not run or place > run[-1]:
+            run.append(place)
         else:
             heappush(self.sorted_in, place)
-        if lesson_id:
-            heappush(self.lessons.setdefault(lesson_id, []), place)
+        if self.first is None or place < self.first:
+            self.first = place
+        if lesson_id in self.lessons:
+            heappush(self.lessons[lesson_id], place)
+        elif lesson_id:
+            self.lessons[lesson_id] = [place]
 
-    def leave(self, lesson_id: str, lesson_size: int) -> None:
-        """One of its places is no longer current; its lesson has so many left in all lanes."""
-        self.size -= 1
+    def leave(self, place: _Place, lesson_id: str, lesson_size: int) -> None:
+        """This place is no longer current; its lesson has so many left in all lanes."""
+        size = self.size = self.size - 1
         run, sorted_in = self.run, self.sorted_in
-        while run and not run[0].is_current:
-            run.popleft()
-        if len(run) > 2 * self.size + 64:
+        if len(run) + len(sorted_in) > 2 * size + 64:
             run = self.run = deque(filter(_is_current, run))
-        if sorted_in and _tidied(sorted_in, self.size) and (not run or sorted_in[0] < run[0]):
-            self.first = sorted_in[0]
-        else:
-            self.first = run[0] if run else None
-        if lesson_id and not _tidied(self.lessons[lesson_id], min(self.size, lesson_size)):
+            _compact(sorted_in)
+        if place is self.first:
+            while run and not run[0].is_current:
+                run.popleft()
+            while sorted_in and not sorted_in[0].is_current:
+                heappop(sorted_in)
+            if sorted_in and (not run or sorted_in[0] < run[0]):
+                self.first = sorted_in[0]
+            else:
+                self.first = run[0] if run else None
+        if not lesson_id:
+            return
+        heap = self.lessons[lesson_id]
+        if len(heap) > 64 and len(heap) > 2 * min(size, lesson_size) + 64:
+            _compact(heap)
+        while heap and not heap[0].is_current:
+            heappop(heap)
+        if not heap:
             del self.lessons[lesson_id]
 
 
-def _tidied(heap: list[_Place], most_current: int) -> list[_Place]:
-    """The heap, rid of the places that were left: of those that would be first, and of all once they are the most."""
-    if len(heap) > 2 * most_current + 64:
-        heap[:] = filter(_is_current, heap)
-        heapify(heap)
-    while heap and not heap[0].is_current:
-        heappop(heap)
-    return heap
+def _compact(heap: list[_Place]) -> None:
+    """Rid a heap of the places that were left."""
+    heap[:] = filter(_is_current, heap)
+    heapify(heap)
 
 
 _Demand = tuple[str, tuple[str, ...]]
@@ -112,10 +130,12 @@ class Queue:
             self.lessons[lesson_id] = self.lessons.get(lesson_id, 0) + 1
         demands = self._lanes.setdefault(spec.target_session, {})
         lanes = demands.setdefault((spec.tier, spec.required_capabilities), {})
-        for task_type in (None, spec.task_type):
-            if task_type not in lanes:
-                lanes[task_type] = Lane()
-            lanes[task_type].enter(place, lesson_id)
+        if spec.task_type not in lanes:
+            _open_lane(lanes, spec.task_type)
+        of_all, of_type = lanes[None], lanes[spec.task_type]
+        of_all.enter(place, lesson_id)
+        if of_type is not of_all:
+            of_type.enter(place, lesson_id)
 
     def discard(self, task_id: str) -> None:
         """Take a task out, if it is in."""
@@ -125,16 +145,20 @@ class Queue:
         place, spec = entry
         place.is_current = False
         lesson_id = spec.lesson_id
-        if lesson_size := self.lessons.pop(lesson_id, 1) - 1:
-            self.lessons[lesson_id] = lesson_size
+        lesson_size = 0
+        if lesson_id:
+            lesson_size = self.lessons[lesson_id] = self.lessons[lesson_id] - 1
+            if not lesson_size:
+                del self.lessons[lesson_id]
         demands, demand = self._lanes[spec.target_session], (spec.tier, spec.required_capabilities)
         lanes = demands[demand]
-        for task_type in (None, spec.task_type):
-            lane = lanes[task_type]
-            lane.leave(lesson_id, lesson_size)
-            if not lane.size:
-                del lanes[task_type]
-        if not lanes:
+        of_all, of_type = lanes[None], lanes[spec.task_type]
+        of_all.leave(place, lesson_id, lesson_size)
+        if of_type is not of_all:
+            of_type.leave(place, lesson_id, lesson_size)
+        if not of_type.size:
+            del lanes[spec.task_type]
+        if not of_all.size:
             del demands[demand]
             if not demands:
                 del self._lanes[spec.target_session]
@@ -170,11 +194,28 @@ class Queue:
         ]
 
 
+def _open_lane(lanes: dict[str | None, Lane], task_type: str) -> None:
+    """The first type shares its lane with all, until there is a second."""
+    if not lanes:
+        lanes[None] = lanes[task_type] = Lane()
+        return
+    if len(lanes) == 2:
+        of_all, of_first = lanes.values()
+        if of_first is of_all:
+            lanes[None] = of_all.copy()
+    lanes[task_type] = Lane()
+
+
 def in_order(lanes: list[Lane], bonus_ms: dict[str, int]) -> Iterator[tuple[str, int]]:
     """The ids of these lanes' tasks by their place less the bonus of their lesson, each with that bonus.
 
     Discard each before the next is asked for: only its lane is looked at again.
     """
+    if len(lanes) == 1 and not bonus_ms:  # the common case, which needs no comparing
+        (lane,) = lanes
+        while lane.first is not None:
+            yield lane.first.task_id, 0
+        return
     heads = [head for number, lane in enumerate(lanes) if (head := _head(lane, number, bonus_ms))]
     heapify(heads)
     while heads:
@@ -191,10 +232,11 @@ def _head(lane: Lane, number: int, bonus_ms: dict[str, int]) -> tuple[int, _Plac
     if best is None:
         return None
     best_ms = best.order_ms
+    lessons = lane.lessons
     for lesson_id, bonus in bonus_ms.items():
-        if lesson_id in lane.lessons:
-            first = lane.lessons[lesson_id][0]
+        if lesson_id in lessons:
+            first = lessons[lesson_id][0]
             order_ms = first.order_ms - bonus
-            if order_ms < best_ms or (order_ms == best_ms and first < best):
+            if order_ms <= best_ms and (order_ms < best_ms or first < best):
                 best, best_ms = first, order_ms
     return best_ms, best, number

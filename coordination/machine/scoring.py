@@ -141,14 +141,13 @@ def affinity_for(state: State, session: Session, lesson_id: str) -> int:
     """
     rows = state.affinities.get(session.session_id, {})
     affinity = rows.get(lesson_id) or rows.get("")
-    return 0 if affinity is None else _affinity_in_window(state, affinity)
-
-
-def _affinity_in_window(state: State, affinity: Affinity) -> int:
-    start_ms, end_ms = affinity.window_start_ms, affinity.window_end_ms
-    if (start_ms and state.stamp_ms < start_ms) or (end_ms and state.stamp_ms >= end_ms):
+    if affinity is None or not _is_in_window(affinity, state.stamp_ms):
         return 0
     return affinity_now(affinity, state.clock_ms, state.policy)
+
+
+def _is_in_window(affinity: Affinity, stamp_ms: int) -> bool:
+    return affinity.window_start_ms <= stamp_ms and not 0 < affinity.window_end_ms <= stamp_ms
 
 
 def reliability(session: Session) -> int:
@@ -191,9 +190,12 @@ def bonuses(state: State, session: Session) -> dict[str, int]:
     """
     policy, lessons = state.policy, state.queue.lessons
     found = {}
-    if rows := state.affinities.get(session.session_id):
+    if lessons and (rows := state.affinities.get(session.session_id)):
+        clock_ms, full_ms = state.clock_ms, policy.affinity_bonus_ms
         for lesson_id in filter(lessons.__contains__, rows):
-            found[lesson_id] = _affinity_in_window(state, rows[lesson_id]) * policy.affinity_bonus_ms // 1000
+            row = rows[lesson_id]
+            if not (row.window_start_ms or row.window_end_ms) or _is_in_window(row, state.stamp_ms):
+                found[lesson_id] = affinity_now(row, clock_ms, policy) * full_ms // 1000
     if session.lesson_id:
         found[session.lesson_id] = found.get(session.lesson_id, 0) + policy.lesson_bonus_ms
     return found

@@ -5,7 +5,6 @@ queue and the deadlines) is rebuilt from the records by `State.reindex`, holds n
 is never asked for an order that its history could influence. Only `evolve` changes either.
 """
 
-from collections import deque
 from collections.abc import Hashable
 from heapq import heappop, heappush
 from itertools import islice
@@ -20,6 +19,7 @@ from .kinds import Health, LessonStatus, Provider, SessionStatus, TaskStatus, Ti
 from .outcomes import Directive, Outcome
 from .policy import Policy
 from .queue import Queue
+from .ring import Ring
 
 Key = TypeVar("Key", bound=Hashable)
 Record = TypeVar("Record")
@@ -146,12 +146,17 @@ class Lesson(msgspec.Struct, gc=False, array_like=True, kw_only=True):
     @property
     def status(self) -> LessonStatus:
         """What the counters say."""
-        if self.archived:
-            return LessonStatus.ARCHIVED
         done = self.tasks_completed + self.tasks_failed
-        if self.tasks_total and done == self.tasks_total:
-            return LessonStatus.COMPLETED
-        return LessonStatus.IN_PROGRESS if self.started or done else LessonStatus.PENDING
+        return lesson_status(self.tasks_total, done, started=self.started, archived=self.archived)
+
+
+def lesson_status(total: int, done: int, *, started: bool, archived: bool) -> LessonStatus:
+    """Of a lesson with so many tasks, so many of them completed or failed."""
+    if archived:
+        return LessonStatus.ARCHIVED
+    if total and done == total:
+        return LessonStatus.COMPLETED
+    return LessonStatus.IN_PROGRESS if started or done else LessonStatus.PENDING
 
 
 class Waiter(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
@@ -263,7 +268,7 @@ class State:
         self.remembered: dict[bytes, Outcome] = {}  # of what changed something, oldest first
         # Of what changed nothing: fewer, so they crowd nobody out.
         self.remembered_idle: dict[bytes, Outcome] = {}
-        self.ring: deque[Recorded] = deque(maxlen=policy.event_ring)
+        self.ring = Ring(policy.event_ring)
         self.captures: list[Captured] = []  # being encoded: they must hear of a record before it changes
         self._reset_indices()
 
@@ -371,7 +376,7 @@ class State:
     def index_session(self, session: Session) -> None:
         """Enter a session by its status; call it after every change of that."""
         self.names_index[session.session_name] = session.session_id
-        self.deadlines.touch(DueKind.SESSION, session.session_id, session.next_due_ms(self.policy))
+        self.deadlines.sessions.touch(session.session_id, session.next_due_ms(self.policy))
         if session.is_online:
             self.offline_index.pop(session.session_id, None)
         else:
@@ -389,7 +394,7 @@ class State:
         if task.claim is not None:
             self.index_claim(task.task_id, task.claim)
         elif task.run_after_ms:
-            self.deadlines.touch(DueKind.TASK, task.task_id, task.run_after_ms)
+            self.deadlines.tasks.touch(task.task_id, task.run_after_ms)
 
     def index_claim(self, task_id: str, claim: Claim) -> None:
         """Enter a new claim of a task that is indexed."""
@@ -400,11 +405,11 @@ class State:
             claims.add(task_id)
         if not claim.is_delivered:
             self.undelivered_index.setdefault(claim.session_id, set()).add(task_id)
-        self.deadlines.touch(DueKind.TASK, task_id, claim.expires_ms)
+        self.deadlines.tasks.touch(task_id, claim.expires_ms)
 
     def unindex_task(self, task: Task) -> None:
         """Take a task out of every index, as it stands; call it before a change that moves it."""
-        self.deadlines.touch(DueKind.TASK, task.task_id, None)
+        self.deadlines.tasks.touch(task.task_id, None)
         claim = task.claim
         if claim is None:
             self.queue.discard(task.task_id)
@@ -418,12 +423,12 @@ class State:
     def index_holder(self, lock: Lock) -> None:
         """Enter who holds a lock, and until when."""
         self.owned_locks_index.setdefault(lock.owner_id, set()).add(lock.lock_key)
-        self.deadlines.touch(DueKind.LOCK, lock.lock_key, lock.expires_ms)
+        self.deadlines.locks.touch(lock.lock_key, lock.expires_ms)
 
     def index_waiter(self, lock_key: str, waiter: Waiter) -> None:
         """Enter one who waits for a lock, and until when."""
         self.waited_locks_index.setdefault(waiter.owner_id, set()).add(lock_key)
-        self.deadlines.touch(DueKind.LOCK, lock_key, waiter.wait_expires_ms)
+        self.deadlines.locks.touch(lock_key, waiter.wait_expires_ms)
 
     def reindex(self) -> None:
         """Build every index anew from the records."""
@@ -530,7 +535,8 @@ def state_of(snapshot: Snapshot) -> State:
         state.affinities.setdefault(affinity.session_id, {})[affinity.lesson_id] = affinity
     state.remembered = {remembered.request_id: remembered.outcome for remembered in snapshot.remembered}
     state.remembered_idle = {idle.request_id: idle.outcome for idle in snapshot.remembered_idle}
-    state.ring.extend(snapshot.ring)
+    state.ring.fresh += snapshot.ring
+    state.ring.pack()
     state.reindex()
     return state
 

@@ -888,22 +888,22 @@ def test_only_failures_in_a_row_stop_a_session():
 
 def test_a_deadline_that_moved_by_a_moment_is_not_due_before_it():
     deadlines = Deadlines()
-    deadlines.touch(DueKind.LOCK, "k", 10)
-    deadlines.touch(DueKind.LOCK, "k", 11)
+    deadlines.locks.touch("k", 10)
+    deadlines.locks.touch("k", 11)
 
     assert deadlines.head(lambda kind, key: 11, 10) is None
     assert deadlines.head(lambda kind, key: 11, 11) == (11, DueKind.LOCK, "k")
-    deadlines.touch(DueKind.LOCK, "k", None)
+    deadlines.locks.touch("k", None)
     assert deadlines.head(lambda kind, key: 11, 11) is None
 
 
 def test_deadlines_keep_their_order_when_what_is_over_is_dropped():
     deadlines, held = Deadlines(), {"late": 900, "early": 5}
     for key, due_ms in held.items():
-        deadlines.touch(DueKind.LOCK, key, due_ms)
+        deadlines.locks.touch(key, due_ms)
     for number in range(200):
-        deadlines.touch(DueKind.LOCK, f"k{number}", 1_000)
-        deadlines.touch(DueKind.LOCK, f"k{number}", None)
+        deadlines.locks.touch(f"k{number}", 1_000)
+        deadlines.locks.touch(f"k{number}", None)
 
     assert deadlines.head(lambda kind, key: held.get(key), 5) == (5, DueKind.LOCK, "early")
 
@@ -912,7 +912,7 @@ def test_a_tick_looks_at_no_record_whose_time_has_not_come():
     """Else one tick puts right the deadlines of all that was ever renewed, and the member says nothing meanwhile."""
     deadlines = Deadlines()
     for number in range(1_000):
-        deadlines.touch(DueKind.LOCK, f"k{number}", number)
+        deadlines.locks.touch(f"k{number}", number)
     asked = []
 
     def renewed(kind, key):

@@ -357,15 +357,18 @@ def test_a_claim_is_given_what_fits_as_it_was_last_changed():
 
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("task_types", [(), ("a",), ("a", "b", "a", "none")])
-def test_the_queue_gives_what_sorting_would_whatever_its_history(seed, task_types):
-    """A restored member has another history, and must grant the same."""
-    chance, queue, expected, bonus_ms = random.Random(seed), Queue(), {}, {"L": 3, "M": 1}
+@pytest.mark.parametrize("bonus_ms", [{}, {"L": 3, "M": 1}])
+def test_the_queue_gives_what_sorting_would_whatever_its_history(seed, task_types, bonus_ms):
+    """A restored member has another history, and must grant the same. The second type comes late, or never."""
+    chance, queue, expected = random.Random(seed), Queue(), {}
     queue.add("anchor", commands.TaskSpec(task_type="a"), -9, 0)
     for number in range(1, 700):
         task_id, order_ms = f"t{chance.randrange(60)}", chance.randrange(9)
         lesson_id = chance.choice(["", "L", "M"])
         queue.discard(task_id)
-        spec = commands.TaskSpec(task_type=chance.choice("ab"), lesson_id=lesson_id)
+        spec = commands.TaskSpec(
+            task_type=chance.choice("ab" if number > 80 * seed else "a"), lesson_id=lesson_id
+        )
         queue.add(task_id, spec, order_ms, number)
         expected[task_id] = (order_ms - bonus_ms.get(lesson_id, 0), order_ms, number)
         if task_types and spec.task_type not in task_types:

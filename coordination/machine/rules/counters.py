@@ -6,7 +6,7 @@ They are absolute and taken from the indices, so they cannot drift from what the
 from coordination.machine.events import AffinityDeleted, AffinityUsed, LessonProgressed, SessionCounted
 from coordination.machine.kinds import WORKING, SessionStatus, TaskStatus
 from coordination.machine.scoring import affinity_now
-from coordination.machine.state import Lesson, Session, State
+from coordination.machine.state import Lesson, Session, State, lesson_status
 
 from .decision import Consequences
 
@@ -61,15 +61,7 @@ def count_lesson(
         before = Lesson(lesson_id=lesson_id)
     if not (total or completed or failed or (started and not before.started)):
         return ()
-    after = Lesson(
-        lesson_id=lesson_id,
-        tasks_total=before.tasks_total + total,
-        tasks_completed=before.tasks_completed + completed,
-        tasks_failed=before.tasks_failed + failed,
-        started=before.started or started,
-        archived=before.archived,
-    )
-    return (lesson_progressed(after),)
+    return (lesson_progressed(before, total, completed, failed, started=started),)
 
 
 def uncount_final(state: State, lesson_id: str, status: TaskStatus) -> Consequences:
@@ -83,16 +75,22 @@ def uncount_final(state: State, lesson_id: str, status: TaskStatus) -> Consequen
         yield from count_lesson(state, lesson_id, total=-1, failed=-1)
 
 
-def lesson_progressed(lesson: Lesson) -> LessonProgressed:
-    """The event that tells a lesson's counters."""
+def lesson_progressed(
+    lesson: Lesson, total: int = 0, completed: int = 0, failed: int = 0, *, started: bool = False
+) -> LessonProgressed:
+    """The event that tells a lesson's counters, moved by so much."""
+    total += lesson.tasks_total
+    completed += lesson.tasks_completed
+    failed += lesson.tasks_failed
+    started = started or lesson.started
     return LessonProgressed(
         lesson_id=lesson.lesson_id,
-        tasks_total=lesson.tasks_total,
-        tasks_completed=lesson.tasks_completed,
-        tasks_failed=lesson.tasks_failed,
-        started=lesson.started,
+        tasks_total=total,
+        tasks_completed=completed,
+        tasks_failed=failed,
+        started=started,
         archived=lesson.archived,
-        status=lesson.status,
+        status=lesson_status(total, completed + failed, started=started, archived=lesson.archived),
     )
 
 

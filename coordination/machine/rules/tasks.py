@@ -1,8 +1,5 @@
 """Rules of tasks: each is pending, claimed by one live session, or final, and never lost."""
 
-from collections.abc import Generator
-from itertools import islice
-
 import msgspec
 
 from coordination.machine.commands import (
@@ -22,7 +19,6 @@ from coordination.machine.commands import (
     TaskUpdate,
 )
 from coordination.machine.events import (
-    AnyEvent,
     AssignmentsDelivered,
     TaskDeleted,
     TaskEnqueued,
@@ -49,6 +45,7 @@ from .decision import (
     MAX_PRIORITY,
     MAX_RETRIES,
     MAX_TEXT,
+    Consequences,
     Decision,
     Refusal,
     are_ids,
@@ -77,40 +74,34 @@ QUEUE_IS_FULL = "live tasks are all there can be"
 
 def enqueue(state: State, command: TaskEnqueue) -> Decision:
     """Queue a new task; one that is known is answered as it stands."""
-    known = _known(state, command.task_id)
-    if known is not None:
-        return known
+    task_id, spec = command.task_id, command.spec
+    if task_id in state.tasks:
+        return _answer(state, state.tasks[task_id], known=True)
+    if task_id in state.finals:
+        return _final_answer(state.finals[task_id])
     refusal = _why_not_enqueue(state, command)
     if refusal is not None:
         return refusal
-    waiting_on, failed = _sort_dependencies(state, command)
+    waiting_on, failed = _sort_dependencies(state, command) if command.depends_on else ((), ())
     yield TaskEnqueued(
-        task_id=command.task_id,
-        spec=command.spec,
+        task_id=task_id,
+        spec=spec,
         waiting_on=waiting_on,
         run_after_ms=state.clock_ms + command.delay_ms if command.delay_ms else 0,
-        order_ms=order_ms(state, command.spec.priority, state.clock_ms),
+        order_ms=order_ms(state, spec.priority, state.clock_ms),
         order_seq=state.at,
     )
-    yield from count_lesson(state, command.spec.lesson_id, total=1)
-    if failed and command.spec.on_dependency_failure is DependencyPolicy.FAIL:
-        task = state.tasks[command.task_id]
+    yield from count_lesson(state, spec.lesson_id, total=1)
+    if failed and spec.on_dependency_failure is DependencyPolicy.FAIL:
+        task = state.tasks[task_id]
         yield from fail_task(state, task, AttemptOutcome.NONE, f"dependency {failed[0]} did not complete")
-        return TaskAnswer(task_id=command.task_id, status=TaskStatus.FAILED)
-    return _answer(state, state.tasks[command.task_id])
+        return TaskAnswer(task_id=task_id, status=TaskStatus.FAILED)
+    return TaskAnswer(task_id=task_id, status=TaskStatus.PENDING, run_after_ms=command.delay_ms)
 
 
 def order_ms(state: State, priority: int, enqueued_ms: int) -> int:
     """The place in the queue, smaller first: one priority more is worth one step of age."""
     return enqueued_ms - priority * state.policy.priority_step_ms
-
-
-def _known(state: State, task_id: str) -> TaskAnswer | None:
-    task = state.tasks.get(task_id)
-    if task is not None:
-        return _answer(state, task, known=True)
-    final = state.finals.get(task_id)
-    return None if final is None else _final_answer(final)
 
 
 def _why_not_enqueue(state: State, command: TaskEnqueue) -> Refusal | None:
@@ -273,16 +264,22 @@ def claim(state: State, command: TaskClaim) -> Decision:
     if not are_ids(command.task_types):
         return invalid("task_types must be at most 100 names")
     grants: list[Grant] = []
-    pushed = state.undelivered_tasks(session.session_id)[: command.max_tasks]
-    if pushed:
+    if session.session_id in state.undelivered_index:
+        pushed = state.undelivered_tasks(session.session_id)[: command.max_tasks]
         yield AssignmentsDelivered(
             session_id=session.session_id,
             session_name=session.session_name,
             task_ids=tuple(task.task_id for task in pushed),
         )
         grants.extend(grant_of(state, task) for task in pushed)
-    reason = yield from _pull(state, session, command, grants)
-    return ClaimAnswer(session_id=session.session_id, grants=tuple(grants), reason="" if grants else reason)
+    reason = why_session_unavailable(session, state.stamp_ms)
+    if not reason and len(grants) < command.max_tasks:
+        yield from _pull(state, session, command, grants)
+    return ClaimAnswer(
+        session_id=session.session_id,
+        grants=tuple(grants),
+        reason="" if grants else reason or "nothing_pending",
+    )
 
 
 def finds_nothing(state: State, command: TaskClaim) -> bool:
@@ -295,16 +292,11 @@ def finds_nothing(state: State, command: TaskClaim) -> bool:
     return next(tasks_for(state, session, command.task_types), None) is None
 
 
-def _pull(
-    state: State, session: Session, command: TaskClaim, grants: list[Grant]
-) -> Generator[AnyEvent, None, str]:
-    """Claim until the wish is met or something stands in the way; answer what it was."""
-    reason = why_session_unavailable(session, state.stamp_ms)
-    if reason:
-        return reason
-    wanted = min(command.max_tasks - len(grants), session.max_concurrent_tasks - session.current_task_count)
+def _pull(state: State, session: Session, command: TaskClaim, grants: list[Grant]) -> Consequences:
+    """Claim for a session that has room, until the wish is met, it is full, or nothing fits."""
+    room = session.max_concurrent_tasks - session.current_task_count
     lessons: dict[str, None] = {}
-    for task_id, bonus_ms in islice(tasks_for(state, session, command.task_types), max(0, wanted)):
+    for task_id, bonus_ms in tasks_for(state, session, command.task_types):
         task = state.tasks[task_id]
         yield claimed(state, session, task, pushed=False, score=bonus_ms)
         lesson_id = task.spec.lesson_id
@@ -312,11 +304,13 @@ def _pull(
             lessons[lesson_id] = None
             yield from count_lesson(state, lesson_id, started=True)
         grants.append(grant_of(state, task))
+        room -= 1
+        if not room or len(grants) == command.max_tasks:
+            break
     if lessons:
         for lesson_id in lessons:
             yield from use_affinity(state, session, lesson_id)
         yield count_session(state, session)
-    return "nothing_pending"
 
 
 def assign(state: State, command: TaskAssign) -> Decision:
@@ -387,12 +381,10 @@ def renew(state: State, command: TaskRenew) -> Decision:
 
 def complete(state: State, command: TaskComplete) -> Decision:
     """The holder's word that the work is done. The same word again is answered as the first time."""
-    final = _completed_before(state, command.task_id, command.claim_token)
-    if final is not None:
-        return _final_answer(final)
     task = _held(state, command.task_id, command.claim_token)
     if isinstance(task, Refusal):
-        return task
+        final = _completed_before(state, command.task_id, command.claim_token)
+        return task if final is None else _final_answer(final)
     done = completion(state, task)
     yield done
     session = state.sessions[done.session_id]
@@ -581,7 +573,7 @@ def _why_invalid(task_id: str, spec: TaskSpec) -> str:
         return f"priority must be -{MAX_PRIORITY} to {MAX_PRIORITY}"
     if not 0 <= spec.max_retries <= MAX_RETRIES:
         return f"max_retries must be 0 to {MAX_RETRIES}"
-    if max(len(spec.lesson_id), len(spec.target_session), len(spec.tier)) > MAX_ID:
+    if len(spec.lesson_id) > MAX_ID or len(spec.target_session) > MAX_ID or len(spec.tier) > MAX_ID:
         return f"lesson_id, target_session and tier must be at most {MAX_ID} characters"
     if not are_ids(spec.required_capabilities):
         return "required_capabilities must be at most 100 names"

@@ -1,0 +1,86 @@
+"""The latest recorded events, for a projection that has missed some.
+
+They are kept encoded. Nearly all are never read, and as objects they would take more memory, and be freed only
+when the processor's caches have long forgotten them, which costs more than to encode them.
+"""
+
+from collections import deque
+from collections.abc import Iterator
+from copy import copy
+from itertools import chain, dropwhile, islice
+from typing import Self
+
+import msgspec
+
+from .events import Recorded
+
+CHUNK_EVENTS = 256
+"""Decoded in well under a millisecond."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(list[Recorded]).decode
+
+
+class _Chunk(msgspec.Struct, frozen=True, gc=False):
+    count: int
+    last_revision: int
+    encoded: bytes
+
+
+class Ring:
+    """At most `size` events, oldest first. New ones are appended to `fresh`; it is read only after they are packed."""
+
+    __slots__ = ("_chunks", "_gone", "_packed", "_size", "fresh")
+
+    def __init__(self, size: int) -> None:
+        self.fresh: list[Recorded] = []
+        self._size = size
+        self._chunks: deque[_Chunk] = deque()
+        self._packed = 0  # events in the chunks
+        self._gone = 0  # so many of the oldest count no more, and go with the rest of their chunk
+
+    def __len__(self) -> int:
+        return self._packed - self._gone
+
+    def __iter__(self) -> Iterator[Recorded]:
+        return islice(_events_of(iter(self._chunks)), self._gone, None)
+
+    def after(self, revision: int) -> list[Recorded] | None:
+        """The events after this revision; None where the first of them may be gone."""
+        oldest = next(iter(self), None)
+        if oldest is None or (oldest.revision, oldest.sequence) > (revision + 1, 0):
+            return None
+        chunks = dropwhile(lambda chunk: chunk.last_revision <= revision, self._chunks)
+        return [recorded for recorded in _events_of(chunks) if recorded.revision > revision]
+
+    def copy(self) -> Self:
+        """One that stays as this is now."""
+        other = copy(self)
+        other._chunks = self._chunks.copy()  # noqa: SLF001  of this very class
+        return other
+
+    def resize(self, size: int) -> None:
+        """Hold so many from now on. What the former size had no room for is gone, packed or not."""
+        self._make_room()
+        self._size = size
+
+    def pack(self) -> list[Recorded]:
+        """Take the fresh events in, and return them."""
+        self._make_room()
+        events, self.fresh = self.fresh, []
+        for at in range(0, len(events), CHUNK_EVENTS):
+            some = events[at : at + CHUNK_EVENTS]
+            self._chunks.append(_Chunk(len(some), some[-1].revision, _encode(some)))
+        self._packed += len(events)
+        while self._chunks and self._chunks[0].count <= self._gone:
+            count = self._chunks.popleft().count
+            self._packed -= count
+            self._gone -= count
+        return events
+
+    def _make_room(self) -> None:
+        self._gone = max(self._gone, self._packed + len(self.fresh) - self._size)
+
+
+def _events_of(chunks: Iterator[_Chunk]) -> Iterator[Recorded]:
+    return chain.from_iterable(_decode(chunk.encoded) for chunk in chunks)
