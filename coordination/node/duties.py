@@ -66,6 +66,7 @@ from coordination.projection import (
     uncounted_ms,
 )
 from gaia_site.clock import is_believed
+from gaia_site.database.plans import planned_anew
 
 log = logging.getLogger("gaia.node")
 
@@ -325,7 +326,12 @@ class FeedDuty:
         seen_revision = read_watermark().revision  # before the rows are read
         self._take_back(seen_revision)
         unknown = DistributedTask.objects.unknown_to_machine(FEED_ROWS_MAX, after=self._last)
-        rows = list(unknown.select_related("target_session"))
+        with (
+            planned_anew()
+        ):  # a kept plan cannot know that they are in their own index, and reads all that are pending
+            rows = list(
+                unknown.select_related("target_session").defer("task_data", "target_session__metadata")
+            )
         self._last = None
         if not rows:
             return False

@@ -20,8 +20,9 @@ import msgspec
 import pytest
 import urllib3
 from django.core.management import CommandError, call_command
-from django.db import OperationalError
+from django.db import OperationalError, connection
 from django.db.models.functions import Now
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -90,6 +91,7 @@ from gaia_site import env
 from tests.cluster import ROOT, eventually
 from tests.coordination import rows
 from tests.log.net import free_ports
+from tests.plans import execute, most_read
 
 SECRET = "a secret of at least thirty-two characters"
 KEY = protocol.derive_key(SECRET)
@@ -693,6 +695,33 @@ def test_rows_that_the_machine_refuses_keep_no_later_one_from_it(monkeypatch):
         duty.step()
 
     assert log.replica.read(lambda state: len(state.tasks)) == 5
+
+
+@pytest.mark.django_db
+def test_the_feeder_reads_no_payload():
+    """While the queue is full it reads the same thousand rows each second, and each may have 256 KiB."""
+    stored("waits")
+
+    with CaptureQueriesContext(connection) as queries:
+        FeedDuty(status, Log().submit).step()
+
+    assert not [query for query in queries if "task_data" in query["sql"]]
+
+
+@pytest.mark.django_db
+def test_the_feeder_does_not_read_a_queue_that_grew_after_its_first_looks():
+    table, duty = DistributedTask._meta.db_table, FeedDuty(status, Log().submit)
+    DistributedTask.objects.create(
+        idempotency_key="done", task_type="x", status="completed", enqueued_revision=1
+    )
+    execute(f"ANALYZE {table}")  # whatever other tests have left in the statistics
+    most_read(table, duty.step)
+    DistributedTask.objects.bulk_create(
+        DistributedTask(idempotency_key=f"{number}", task_type="x", enqueued_revision=1)
+        for number in range(2_000)
+    )
+
+    assert most_read(table, duty.step) < 10
 
 
 def stored(key: str, *needs: DistributedTask) -> DistributedTask:
