@@ -18,7 +18,7 @@ def spec_of(task: DistributedTask) -> TaskSpec:
         task_type=task.task_type,
         priority=task.priority,
         lesson_id=str(task.lesson_id or ""),
-        target_session=task.target_session.session_name if task.target_session else "",
+        target_session=task.target_session.session_name if task.target_session_id else "",
         tier=task.required_tier,
         required_capabilities=tuple(task.required_capabilities),
         max_retries=task.max_retries,

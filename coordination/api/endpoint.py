@@ -17,7 +17,7 @@ from rest_framework.response import Response
 from coordination import access, selectors
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
 from coordination.errors import NotAvailable, OutcomeUnknown
-from gaia_site.api.endpoint import Endpoint
+from gaia_site.api.endpoint import Endpoint, the_one
 from gaia_site.pagination import READ_PARAMETERS, filtered, page, whole_number
 from gaia_site.problems import Problem, field_errors, invalid, validation
 
@@ -97,13 +97,12 @@ class CoordinationEndpoint(Endpoint):
         """The items of a batch that are valid by their place, and the refusals of the others."""
         good: dict[int, Any] = {}
         bad: dict[int, dict[str, Any]] = {}
-        each = serializer()  # one for all: to make its fields takes several times as long as to use them
         for place, one in enumerate(items):
             if not isinstance(one, Mapping):
                 bad[place] = item(invalid(("body", place), "Must be a JSON object."))
                 continue
             try:
-                good[place] = each.run_validation(one)
+                good[place] = the_one(serializer).run_validation(one)
             except serializers.ValidationError as error:
                 bad[place] = item(validation(list(field_errors(error.detail, ("body", place)))))
         return good, bad

@@ -84,10 +84,20 @@ class SessionSerializer(RowSerializer):
         read_only_fields = fields
 
 
+class NewSessionNameField(SessionNameField):
+    """A name that has an address: `sessions/web/` is the session `web`, and clients resolve dots."""
+
+    def run_validators(self, value: str) -> None:
+        """After what is asked of every name."""
+        super().run_validators(value)
+        if value.endswith("/") or value in (".", ".."):
+            raise serializers.ValidationError("Must not end with a slash, nor be . or ..")
+
+
 class NewSessionSerializer(StrictSerializer):
     """What a session says of itself."""
 
-    session_name = SessionNameField(help_text="Without a slash at its end, and neither `.` nor `..`.")
+    session_name = NewSessionNameField(help_text="Without a slash at its end, and neither `.` nor `..`.")
     tier = OneOfField(choices=Tier.choices, help_text="For a task's required_tier; it gives no rights.")
     provider = OneOfField(choices=Provider.choices, help_text="A label: no task can ask for it.")
     max_concurrent_tasks = StrictIntegerField(min_value=1, max_value=TASKS_MOST, default=5)
@@ -115,12 +125,6 @@ class NewSessionSerializer(StrictSerializer):
         help_text="How long the lease lasts without a heartbeat, for a session that is seldom heard; a third of it "
         "is then its heartbeat_interval_s. Left out: as the site is set, 30 unless it says otherwise.",
     )
-
-    def validate_session_name(self, name: str) -> str:
-        """Refuses a name without an address: `sessions/web/` is the session `web`, and clients resolve dots."""
-        if name.endswith("/") or name in (".", ".."):
-            raise serializers.ValidationError("Must not end with a slash, nor be . or ..")
-        return name
 
 
 class GrantedSessionSerializer(serializers.Serializer):

@@ -64,6 +64,7 @@ _COLUMNS = (
 )
 _DEFAULTS = {column.attname: column.get_default() for column in DistributedTask._meta.concrete_fields}  # noqa: SLF001  Django documents it
 """Every column, in the model's order. Those whose default is made anew for each row are among `_COLUMNS`."""
+_TIERS, _POLICIES = frozenset(Tier), frozenset(DependencyPolicy)
 
 _Kept = tuple[DistributedTask, bool] | CoordinationError
 _Dependencies = Sequence[tuple[uuid.UUID, str]]
@@ -280,9 +281,9 @@ def _row(task: NewTask, actor: str, session: ClaudeSession | None = None) -> Dis
         raise InvalidError("idempotency_key", "must be 1 to 255 characters")
     if not 1 <= len(task.task_type) <= 100:
         raise InvalidError("task_type", "must be 1 to 100 characters")
-    if task.required_tier and task.required_tier not in list(Tier):
+    if task.required_tier and task.required_tier not in _TIERS:
         raise InvalidError("required_tier", f"must be one of {', '.join(Tier)}")
-    if task.on_dependency_failure not in list(DependencyPolicy):
+    if task.on_dependency_failure not in _POLICIES:
         raise InvalidError("on_dependency_failure", f"must be one of {', '.join(DependencyPolicy)}")
     now = timezone.now()
     columns = dict(

@@ -15,6 +15,7 @@ from typing import Any, ClassVar
 from django.http import HttpResponse
 from django.http.response import HttpResponseBase
 from rest_framework import serializers
+from rest_framework.fields import empty
 from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.views import APIView
@@ -38,21 +39,46 @@ class _Replay(Exception):
 
 
 class StrictSerializer(serializers.Serializer):
-    """A serializer that refuses fields it does not know, so that a misspelt option never passes silently."""
+    """A JSON object of a request. It refuses fields it does not know, so that a misspelt option never passes silently.
+
+    Each field judges its own value, under its own name; `validate` judges them together.
+    """
 
     def to_internal_value(self, data: Any) -> Any:
-        """Tells everything that is wrong at once, unknown names first: they explain what is missing."""
-        names = [name for name in data if name not in self.fields] if isinstance(data, Mapping) else []
-        unknown = {str(name): "Unknown field." for name in names[:UNKNOWN_NAMED_MOST]}
-        if names:
-            unknown[str(names[0])] += f" Known here: {', '.join(self.fields)}."
-        try:
-            value = super().to_internal_value(data)
-        except serializers.ValidationError as error:
-            raise serializers.ValidationError({**unknown, **error.detail}) from error
-        if unknown:
-            raise serializers.ValidationError(unknown)
+        """Tells everything that is wrong at once, unknown names first: they explain what is missing.
+
+        A field that was left out is not asked: most are, and DRF's way to their defaults was a fifth of a whole enqueue.
+        """
+        if not isinstance(data, Mapping):
+            return super().to_internal_value(data)  # which refuses it
+        value: dict[str, Any] = {}
+        errors: dict[str, Any] = {} if data.keys() <= self._known.keys() else self._unknown(data)
+        for name, field in self._known.items():
+            if name in data or field.required:
+                try:
+                    value[name] = field.run_validation(data.get(name, empty))
+                except serializers.ValidationError as error:
+                    errors[name] = error.detail
+            elif (default := field.default) is not empty:
+                value[name] = default() if callable(default) else default
+        if errors:
+            raise serializers.ValidationError(errors)
         return value
+
+    def run_validators(self, value: Any) -> None:
+        """DRF goes through all fields for these, also where there are none."""
+        if self.validators:
+            super().run_validators(value)
+
+    @cached_property
+    def _known(self) -> dict[str, serializers.Field]:
+        return dict(self.fields)
+
+    def _unknown(self, data: Mapping[str, Any]) -> dict[str, str]:
+        names = [str(name) for name in data if name not in self._known][:UNKNOWN_NAMED_MOST]
+        errors = dict.fromkeys(names, "Unknown field.")
+        errors[names[0]] += f" Known here: {', '.join(self._known)}."
+        return errors
 
 
 class Endpoint(APIView):
@@ -91,11 +117,9 @@ class Endpoint(APIView):
         """Refuses query parameters other than these."""
         check_parameters(self.request.query_params, parameters)
 
-    def body(self, serializer: type[serializers.Serializer], **context: Any) -> Any:
-        """The validated body: an object."""
-        bound = serializer(data=_object(self.request.data), context=context)
-        bound.is_valid(raise_exception=True)
-        return bound.validated_data
+    def body(self, serializer: type[serializers.Serializer]) -> Any:
+        """The validated body: an object. One left out counts as empty."""
+        return the_one(serializer).run_validation(_object(self.request.data))
 
     def items(self) -> list[Any] | None:
         """The body as a batch; None where it is a single object. Raises payload-too-large."""

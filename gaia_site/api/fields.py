@@ -8,6 +8,15 @@ from django import forms
 from django.db.models import TextChoices
 from django_filters import ChoiceFilter, NumberFilter, TypedChoiceFilter
 from rest_framework import serializers
+from rest_framework.validators import ProhibitSurrogateCharactersValidator
+
+
+class _NoSurrogates(ProhibitSurrogateCharactersValidator):
+    """DRF's looks at each letter in Python."""
+
+    def __call__(self, value: str) -> None:
+        if not value.isascii():
+            super().__call__(value)
 
 
 class StrictCharField(serializers.CharField):
@@ -15,6 +24,7 @@ class StrictCharField(serializers.CharField):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(trim_whitespace=False, **options)
+        self.validators[self.validators.index(ProhibitSurrogateCharactersValidator())] = _NoSurrogates()
 
     def to_internal_value(self, data: Any) -> str:
         """The text as it came."""

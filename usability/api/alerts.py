@@ -138,7 +138,7 @@ class AlertStep(UsabilityEndpoint):
     def done(self, step: Callable[..., Any], alert_id: uuid.UUID) -> Response:
         """The alert after the step."""
         self.only()
-        given = self.body_if_any(self.remark)
+        given = self.body(self.remark)
         return Response(AlertSerializer(step(alert_id, who=self.caller, **given)).data)
 
 
@@ -258,7 +258,7 @@ class Interventions(UsabilityEndpoint):
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """201 with what was stored."""
         self.only()
-        given = self.body_if_any(NewInterventionSerializer)
+        given = self.body(NewInterventionSerializer)
         kept = services.record_intervention(
             alert_id, who=self.caller, kind=given["kind"], note=given["intervention_note"]
         )

@@ -9,7 +9,6 @@ from typing import Any
 from django.utils import timezone
 from drf_spectacular.types import OpenApiTypes
 from drf_spectacular.utils import OpenApiParameter
-from rest_framework import serializers
 
 from gaia_site.api.endpoint import Endpoint, StrictSerializer
 from gaia_site.pagination import moment, whole_number
@@ -71,14 +70,6 @@ class UsabilityEndpoint(Endpoint):
     def number(self, name: str, *, least: int, most: int) -> int | None:
         """A whole number of the query, None where it is not given."""
         return whole_number(self.request.query_params, name, least=least, most=most)
-
-    def body_if_any(self, serializer: type[serializers.Serializer]) -> Any:
-        """The validated body; one left out counts as an empty object."""
-        if self.request.data != {}:
-            return self.body(serializer)
-        bound = serializer(data={})
-        bound.is_valid(raise_exception=True)
-        return bound.validated_data
 
     def looked_at(self, action: str, *student_ids: str) -> None:
         """Note that the caller has seen these learners' records."""

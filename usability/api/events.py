@@ -82,7 +82,7 @@ class AcknowledgeEvent(UsabilityEndpoint):
     def post(self, request: Request, event_id: uuid.UUID) -> Response:
         """The event as it is now."""
         self.only()
-        self.body_if_any(EmptySerializer)
+        self.body(EmptySerializer)
         return Response(
             FrustrationEventSerializer(services.acknowledge_event(event_id, who=self.caller)).data
         )
@@ -104,5 +104,5 @@ class ResolveEvent(UsabilityEndpoint):
     def post(self, request: Request, event_id: uuid.UUID) -> Response:
         """The event as it is now."""
         self.only()
-        self.body_if_any(EmptySerializer)
+        self.body(EmptySerializer)
         return Response(FrustrationEventSerializer(services.resolve_event(event_id, who=self.caller)).data)

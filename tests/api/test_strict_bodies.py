@@ -1,0 +1,81 @@
+"""Bodies of requests: the short way through a serializer judges as that of Django REST framework does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from django.urls import get_resolver
+from hypothesis import given
+from hypothesis import strategies as st
+from rest_framework.serializers import CharField, Serializer, ValidationError
+
+from gaia_site.api.endpoint import StrictSerializer, the_one
+from gaia_site.api.fields import StrictCharField
+
+VALUES = st.sampled_from(
+    [
+        None,
+        True,
+        0,
+        1,
+        2.5,
+        "",
+        "a",
+        "a/",
+        "worker",
+        "claude",
+        "2030-01-01T00:00:00Z",
+        [],
+        ["a"],
+        [{}],
+        {},
+        {"a": 1},
+    ]
+)
+
+
+def all_of(parent: type) -> Iterator[type[StrictSerializer]]:
+    for child in parent.__subclasses__():
+        yield child
+        yield from all_of(child)
+
+
+def serializers() -> list[type[StrictSerializer]]:
+    assert get_resolver().url_patterns  # which imports them
+    return sorted(all_of(StrictSerializer), key=lambda one: one.__name__)
+
+
+def verdict(judge: Callable[[Any], Any], data: Any) -> tuple[bool, Any]:
+    try:
+        return True, judge(data)
+    except ValidationError as error:
+        return False, error.get_full_details()
+
+
+@pytest.mark.parametrize("serializer", serializers())
+@given(chance=st.data())
+def test_known_fields_come_to_the_same_values_and_errors(serializer, chance):
+    one = the_one(serializer)
+    body = chance.draw(st.fixed_dictionaries({}, optional=dict.fromkeys(one.fields, VALUES)))
+
+    assert verdict(one.to_internal_value, body) == verdict(
+        lambda data: Serializer.to_internal_value(one, data), body
+    )
+
+
+@pytest.mark.parametrize("serializer", serializers())
+def test_no_serializer_counts_on_what_the_short_way_leaves_out_or_shares(serializer):
+    for name, field in serializer().fields.items():
+        assert (field.source, field.read_only, hasattr(serializer, f"validate_{name}")) == (
+            name,
+            False,
+            False,
+        )
+        assert not isinstance(field.default, list | dict), "one request could change it for the next"
+
+
+@pytest.mark.parametrize("text", ["plain", "grün", "half of a pair: \ud83d"])
+def test_text_is_refused_for_a_surrogate_alone(text):
+    assert verdict(StrictCharField().run_validation, text) == verdict(CharField().run_validation, text)
