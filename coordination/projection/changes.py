@@ -23,7 +23,8 @@ _ATTEMPT_IDS = UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a01")
 _ROW_IDS = UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a02")
 _INT_MAX = 2**31 - 1
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, default=str).encode
+_encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
+"""For a client's own JSON, whose escapes may spell half of a surrogate pair."""
 _SCALARS = (str, int)
 NO_CLAIM: Patch = {
     "claimed_by_id": None,
@@ -98,16 +99,20 @@ def text(value: str, most: int = 0) -> str:
 
 
 def json_text(value: object) -> str:
-    """JSON that a jsonb column can hold."""
+    """JSON that a jsonb column can hold, of values that came through the log: its texts are whole Unicode."""
+    return _without_nul(msgspec.json.encode(value).decode())
+
+
+def _without_nul(encoded: str) -> str:
     # Backslashes of the text itself are spelled another way first: what follows one is no escape.
-    return text(_encode(value)).replace("\\\\", "\\u005c").replace("\\u0000", "\\ufffd")
+    return encoded.replace("\\\\", "\\u005c").replace("\\u0000", "\\ufffd")
 
 
 def json_of(opaque: str) -> str:
     """JSON text that came through the log, made storable; `{}` where it is no object, or cannot be stored."""
     try:
         parsed = json.loads(opaque, parse_constant=str)
-        return json_text(parsed) if isinstance(parsed, dict) else "{}"
+        return _without_nul(text(_encode(parsed))) if isinstance(parsed, dict) else "{}"
     except (ValueError, RecursionError):  # also a number beyond every float, and endless nesting
         return "{}"
 
