@@ -17,6 +17,8 @@ import statistics
 import time
 from typing import Any
 
+import uvloop
+
 from bench.connection import Connection
 from bench.figures import percentile, report
 from bench.idle import used_s
@@ -170,7 +172,7 @@ def main() -> None:
     parser.add_argument("--keyed", action="store_true")
     options = parser.parse_args()
     with running_system() as (system, demo):
-        asyncio.run(measure(system, demo["url"], demo["keys"]["agent"], is_keyed=options.keyed))
+        uvloop.run(measure(system, demo["url"], demo["keys"]["agent"], is_keyed=options.keyed))
 
 
 if __name__ == "__main__":

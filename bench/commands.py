@@ -14,6 +14,8 @@ import uuid
 from collections import defaultdict
 from typing import Any
 
+import uvloop
+
 from bench.claims import Agent, as_fast_as_they_can, keep_alive
 from bench.connection import Connection
 from bench.figures import report
@@ -98,7 +100,7 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=3)
     options = parser.parse_args()
     with running_system() as (_, demo):
-        asyncio.run(measure(demo["url"], demo["keys"]["agent"], options))
+        uvloop.run(measure(demo["url"], demo["keys"]["agent"], options))
 
 
 if __name__ == "__main__":

@@ -14,6 +14,7 @@ import uuid
 from collections import defaultdict
 
 import psycopg
+import uvloop
 
 from bench.claims import Agent, Processors, enqueue, keep_alive
 from bench.connection import Connection
@@ -106,7 +107,7 @@ def main() -> None:
     parser.add_argument("--nodes", default="1")
     options = parser.parse_args()
     with running_system(NODES=options.nodes) as (system, demo):
-        asyncio.run(measure(system, demo["url"], demo["keys"]["agent"], options.tasks // HELD, options.runs))
+        uvloop.run(measure(system, demo["url"], demo["keys"]["agent"], options.tasks // HELD, options.runs))
 
 
 if __name__ == "__main__":
