@@ -9,7 +9,7 @@ Its contract with the log, as in hashicorp/raft's FSM:
 4. `restore` replaces the state by a snapshot's, and raises `codec.Undecodable` before it changes anything.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -84,10 +84,7 @@ class Machine:
         return self._state
 
     def apply(self, payload: bytes) -> Applied:
-        """Decide every command of a payload, in order; each event is evolved before its rule goes on.
-
-        The kinds of steps are final and compared by `is`: `isinstance` takes five times as long with msgspec's classes.
-        """
+        """Decide every command of a payload, in order."""
         state = self._state
         first_revision = state.at
         try:
@@ -95,15 +92,7 @@ class Machine:
         except codec.Undecodable as error:
             stamp_ms, commands = state.stamp_ms, [error]
         state.stamp_ms = max(state.stamp_ms, stamp_ms)
-        made: list[AnyEvent] = []
-        outcomes: list[Outcome] = []
-        for step in _steps(state, commands, made, outcomes):
-            if type(step) is StepEnds:
-                _record(state, made, step.actor)
-                continue
-            EVOLVE[type(step)](state, step)
-            if type(step) is not ClockMoved:
-                made.append(step)
+        outcomes = _Deciding(state).run(commands)
         return Applied(
             first_revision=first_revision,
             last_revision=state.revision,
@@ -123,69 +112,97 @@ class Machine:
         """Replace the state by a snapshot's."""
         self._state = state_of(codec.decode_snapshot(snapshot))
 
-    def events_after(self, revision: int) -> list[Recorded] | None:
-        """The recorded events after this revision; None where the ring no longer reaches back to it."""
+    def events_after(self, revision: int) -> Iterable[Recorded] | None:
+        """The recorded events after this revision; None where the ring no longer reaches back to it.
+
+        They are those of now, and may be read while further payloads are applied.
+        """
         return [] if revision >= self._state.revision else self._state.ring.after(revision)
 
 
-def _steps(
-    state: State,
-    commands: list[AnyCommand | codec.Undecodable],
-    made: list[AnyEvent],
-    outcomes: list[Outcome],
-) -> Iterator[AnyEvent | ClockMoved | StepEnds]:
-    """The steps of one rule after the other. Where a rule ends, what it has `made` is recorded, and its outcome appended.
+class _Deciding:
+    """The commands of one payload on their way through the rules."""
 
-    A request that was decided before has no steps, but the outcome that is remembered.
-    """
-    for command in commands:
-        outcome: Outcome | None
-        if isinstance(command, codec.Undecodable):
-            outcome = Rejected(revision=state.revision, code=RejectionCode.UNDECODABLE, detail=str(command))
-        elif (outcome := state.remembers(command.request_id)) is None:
-            before = state.revision
-            result = yield from _RULES[type(command)](state, command)
-            _record(state, made, command.actor)
-            if isinstance(result, Refusal):
-                assert state.revision == before, (
-                    f"{type(command).__name__} was refused after it changed something"
+    __slots__ = ("_actor", "_made", "_outcomes", "_state")
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._outcomes: list[Outcome] = []
+        self._made: list[AnyEvent] = []  # evolved, and still without a revision
+        self._actor = ""  # who wished them
+
+    def run(self, commands: list[AnyCommand | codec.Undecodable]) -> list[Outcome]:
+        """One outcome for each. Each event is evolved before its rule goes on.
+
+        The kinds of steps are final and compared by `is`: `isinstance` takes five times as long with msgspec's classes.
+        """
+        state, made = self._state, self._made
+        for step in self._steps(commands):
+            if type(step) is StepEnds:
+                self._record()
+                continue
+            EVOLVE[type(step)](state, step)
+            if type(step) is not ClockMoved:
+                made.append(step)
+        return self._outcomes
+
+    def _steps(
+        self, commands: list[AnyCommand | codec.Undecodable]
+    ) -> Iterator[AnyEvent | ClockMoved | StepEnds]:
+        """Those of one rule after the other. A request that was decided before has none, but its remembered outcome."""
+        state = self._state
+        for command in commands:
+            outcome: Outcome | None
+            if isinstance(command, codec.Undecodable):
+                outcome = Rejected(
+                    revision=state.revision, code=RejectionCode.UNDECODABLE, detail=str(command)
                 )
-                outcome = Rejected(revision=before, code=result.code, detail=result.detail, data=result.data)
-            else:
-                outcome = Accepted(revision=state.revision, value=result)
-            if command.request_id:
-                _remember(state, command.request_id, outcome, before)
-        outcomes.append(outcome)
+            elif (outcome := state.remembers(command.request_id)) is None:
+                before, self._actor = state.revision, command.actor
+                result = yield from _RULES[type(command)](state, command)
+                self._record()
+                if isinstance(result, Refusal):
+                    assert state.revision == before, (
+                        f"{type(command).__name__} was refused after it changed something"
+                    )
+                    outcome = Rejected(
+                        revision=before, code=result.code, detail=result.detail, data=result.data
+                    )
+                else:
+                    outcome = Accepted(revision=state.revision, value=result)
+                if command.request_id:
+                    self._remember(command.request_id, outcome, before)
+            self._outcomes.append(outcome)
 
+    def _remember(self, request_id: bytes, outcome: Outcome, revision_before: int) -> None:
+        """What changed nothing is remembered apart, so that many empty claims crowd out no grant; it is remembered at all
+        because a repetition that overtakes its answer must not act after all.
+        """
+        state = self._state
+        if state.revision > revision_before:
+            remembered, bound = state.remembered, state.policy.remembered_outcomes
+        else:
+            remembered, bound = state.remembered_idle, state.policy.remembered_idle
+        remembered[request_id] = outcome
+        if len(remembered) > bound:
+            forget_oldest(remembered, bound)
 
-def _remember(state: State, request_id: bytes, outcome: Outcome, revision_before: int) -> None:
-    """What changed nothing is remembered apart, so that many empty claims crowd out no grant; it is remembered at all
-    because a repetition that overtakes its answer must not act after all.
-    """
-    if state.revision > revision_before:
-        remembered, bound = state.remembered, state.policy.remembered_outcomes
-    else:
-        remembered, bound = state.remembered_idle, state.policy.remembered_idle
-    remembered[request_id] = outcome
-    if len(remembered) > bound:
-        forget_oldest(remembered, bound)
-
-
-def _record(state: State, made: list[AnyEvent], actor: str) -> None:
-    """Move these events, if there are any, into the ring, under the next revision."""
-    if not made:
-        return
-    revision = state.revision = state.revision + 1
-    stamp_ms, clock_ms, fresh = state.stamp_ms, state.clock_ms, state.ring.fresh
-    for sequence, event in enumerate(made):
-        fresh.append(
-            Recorded(
-                revision=revision,
-                sequence=sequence,
-                stamp_ms=stamp_ms,
-                clock_ms=clock_ms,
-                event=event,
-                actor=actor,
+    def _record(self) -> None:
+        """Give the events that were made, if there are any, the next revision."""
+        if not self._made:
+            return
+        state, actor = self._state, self._actor
+        revision = state.revision = state.revision + 1
+        stamp_ms, clock_ms, fresh = state.stamp_ms, state.clock_ms, state.ring.fresh
+        for sequence, event in enumerate(self._made):
+            fresh.append(
+                Recorded(
+                    revision=revision,
+                    sequence=sequence,
+                    stamp_ms=stamp_ms,
+                    clock_ms=clock_ms,
+                    event=event,
+                    actor=actor,
+                )
             )
-        )
-    made.clear()
+        self._made.clear()

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
+from itertools import islice
 from operator import attrgetter
 
 import msgspec
@@ -199,10 +200,9 @@ def _open_lane(lanes: dict[str | None, Lane], task_type: str) -> None:
     if not lanes:
         lanes[None] = lanes[task_type] = Lane()
         return
-    if len(lanes) == 2:
-        of_all, of_first = lanes.values()
-        if of_first is of_all:
-            lanes[None] = of_all.copy()
+    of_all, of_first = islice(lanes.values(), 2)
+    if of_first is of_all:
+        lanes[None] = of_all.copy()
     lanes[task_type] = Lane()
 
 

@@ -1,7 +1,8 @@
 """The latest recorded events, for a projection that has missed some.
 
 They are kept encoded. Nearly all are never read, and as objects they would take more memory, and be freed only
-when the processor's caches have long forgotten them, which costs more than to encode them.
+when the processor's caches have long forgotten them, which costs more than to encode them. So no rule may make an event
+that cannot be encoded: its integers have 64 bits.
 """
 
 from collections import deque
@@ -45,17 +46,18 @@ class Ring:
     def __iter__(self) -> Iterator[Recorded]:
         return islice(_events_of(iter(self._chunks)), self._gone, None)
 
-    def after(self, revision: int) -> list[Recorded] | None:
-        """The events after this revision; None where the first of them may be gone."""
+    def after(self, revision: int) -> Iterator[Recorded] | None:
+        """The events after this revision as they are now, decoded as they are read; None where the first may be gone."""
         oldest = next(iter(self), None)
         if oldest is None or (oldest.revision, oldest.sequence) > (revision + 1, 0):
             return None
-        chunks = dropwhile(lambda chunk: chunk.last_revision <= revision, self._chunks)
-        return [recorded for recorded in _events_of(chunks) if recorded.revision > revision]
+        chunks = dropwhile(lambda chunk: chunk.last_revision <= revision, self._chunks.copy())
+        return (recorded for recorded in _events_of(chunks) if recorded.revision > revision)
 
     def copy(self) -> Self:
         """One that stays as this is now."""
         other = copy(self)
+        other.fresh = []
         other._chunks = self._chunks.copy()  # noqa: SLF001  of this very class
         return other
 

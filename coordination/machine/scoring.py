@@ -194,6 +194,7 @@ def bonuses(state: State, session: Session) -> dict[str, int]:
         clock_ms, full_ms = state.clock_ms, policy.affinity_bonus_ms
         for lesson_id in filter(lessons.__contains__, rows):
             row = rows[lesson_id]
+            # Few have a window, and a call for each would be felt.
             if not (row.window_start_ms or row.window_end_ms) or _is_in_window(row, state.stamp_ms):
                 found[lesson_id] = affinity_now(row, clock_ms, policy) * full_ms // 1000
     if session.lesson_id:

@@ -106,7 +106,10 @@ class Replica:
     def events_after(self, revision: int) -> list[Recorded] | None:
         """The recorded events after this revision; None where the state no longer has them all."""
         with self._lock:
-            return self._machine.events_after(revision)
+            events = self._machine.events_after(revision)
+        return (
+            None if events is None else list(events)
+        )  # not under the lock: a whole ring takes 30 ms to decode
 
     @contextmanager
     def reading(self) -> Iterator[State]:

@@ -41,6 +41,7 @@ def test_it_holds_what_a_deque_would_though_its_size_changes_amid_a_payload(size
         assert list(before) == earlier
         for after in range(revision):
             has_all = any((one.revision, one.sequence) == (after + 1, 0) for one in expected)
-            assert ring.after(after) == (
+            found = ring.after(after)
+            assert (found and list(found)) == (
                 [one for one in expected if one.revision > after] if has_all else None
             )

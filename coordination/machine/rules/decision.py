@@ -27,15 +27,12 @@ class Refusal:
 
 
 @final
-@dataclass(frozen=True, slots=True)
 class StepEnds:
     """The events so far have a revision of their own; what follows has the next.
 
     A tick ends many things, one after the other: were they one revision, a lock that goes from a dead
     session to one that is found dead next would be granted twice with one token.
     """
-
-    actor: str
 
 
 Decision = Generator[AnyEvent | ClockMoved | StepEnds, None, Value | Refusal]

@@ -18,6 +18,8 @@ from .counters import lesson_progressed
 from .decision import MAX_ID, Decision, Refusal, invalid, is_id
 from .sessions import no_session
 
+ENCODED_MOST = 2**64 - 1
+
 
 def archive(state: State, command: LessonArchive) -> Decision:
     """Archive a lesson, or open it again; its tasks go on."""
@@ -69,7 +71,7 @@ def set_affinity(state: State, command: AffinitySet) -> Decision:
         score_milli=command.score_milli,
         window_start_ms=start_ms,
         window_end_ms=end_ms,
-        last_used_ms=state.clock_ms + ahead_ms,
+        last_used_ms=min(state.clock_ms + ahead_ms, ENCODED_MOST),
     )
     return Done()
 

@@ -305,7 +305,7 @@ def _pull(state: State, session: Session, command: TaskClaim, grants: list[Grant
             yield from count_lesson(state, lesson_id, started=True)
         grants.append(grant_of(state, task))
         room -= 1
-        if not room or len(grants) == command.max_tasks:
+        if room <= 0 or len(grants) >= command.max_tasks:
             break
     if lessons:
         for lesson_id in lessons:

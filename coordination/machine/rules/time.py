@@ -33,7 +33,7 @@ def tick(state: State, command: Tick) -> Decision:
         return Refusal(RejectionCode.CONFLICT, f"a tick of term {command.term}; the term is {state.term}")
     if command.term > state.term:
         yield TermStarted(term=command.term, extended_ms=state.policy.lease_ms)
-        yield StepEnds(command.actor)
+        yield StepEnds()
     elapsed_ms = min(command.elapsed_ms, state.policy.max_elapsed_ms)
     if elapsed_ms:
         yield ClockMoved(clock_ms=state.clock_ms + elapsed_ms)
@@ -42,7 +42,7 @@ def tick(state: State, command: Tick) -> Decision:
         if expired == state.policy.max_expiries_per_tick:
             return TickAnswer(clock_ms=state.clock_ms, expired=expired, more=True)
         yield from _END[due.kind](state, due.key)
-        yield StepEnds(command.actor)
+        yield StepEnds()
         expired += 1
         assert state.next_due(state.clock_ms) != due, f"{due} is due again after it was dealt with"
     return TickAnswer(clock_ms=state.clock_ms, expired=expired)
