@@ -326,9 +326,8 @@ class FeedDuty:
         seen_revision = read_watermark().revision  # before the rows are read
         self._take_back(seen_revision)
         unknown = DistributedTask.objects.unknown_to_machine(FEED_ROWS_MAX, after=self._last)
-        with (
-            planned_anew()
-        ):  # a kept plan cannot know that they are in their own index, and reads all that are pending
+        # A kept plan cannot know that these have an index of their own, and reads all that are pending.
+        with planned_anew():
             rows = list(
                 unknown.select_related("target_session").defer("task_data", "target_session__metadata")
             )

@@ -41,7 +41,8 @@ class _Replay(Exception):
 class StrictSerializer(serializers.Serializer):
     """A JSON object of a request. It refuses fields it does not know, so that a misspelt option never passes silently.
 
-    Each field judges its own value, under its own name; `validate` judges them together.
+    Each field judges its own value and raises DRF's ValidationError; `validate` judges them together. Neither a field's
+    `source` nor a method `validate_<field>` counts.
     """
 
     def to_internal_value(self, data: Any) -> Any:
@@ -265,5 +266,8 @@ def _object(data: Any) -> Any:
 
 @cache
 def the_one(serializer: type[serializers.Serializer]) -> serializers.Serializer:
-    """One for all requests: to make its fields takes several times as long as to use them."""
+    """One for all requests: to make its fields takes several times as long as to use them.
+
+    So it knows no request, and its messages stay in the language of the first.
+    """
     return serializer()

@@ -70,6 +70,7 @@ def _layout_of(serializer: type[RowSerializer]) -> _Layout:
         for name, column in columns.items()
         if fields[name].source == column and type(fields[name]) in _PLAIN
     ]
+    assert len(columns) > 1, "of one name attrgetter makes no tuple"
     return _Layout(
         blank=dict.fromkeys(fields),
         columns=columns,

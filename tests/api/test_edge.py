@@ -11,7 +11,7 @@ from django.utils.deprecation import MiddlewareMixin
 from coordination import selectors, services
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log.client import NodeClient
-from coordination.models import DistributedTask
+from coordination.models import DistributedTask, Lesson
 from gaia_site.api import docs
 from gaia_site.api.docs import schema
 from gaia_site.bodies import LIMIT_BYTES
@@ -80,6 +80,20 @@ def test_a_lesson_is_not_written_while_the_log_is_asked(api, monkeypatch):
     assert refused.json()["errors"][0]["loc"] == ["body", "project"]
     assert titles == ["A"], "and what is refused is not archived"
     assert (answer["title"], answer["status"]) == ("B", "archived")
+
+
+def test_a_form_without_content_does_not_open_an_archived_lesson(secret_of, client):
+    """`curl -X PATCH -d ''` sends one, and DRF takes a flag that a form lacks for false."""
+    lesson = services.create_lesson("A")
+    Lesson.objects.update(status="archived")
+
+    answer = client.patch(
+        f"/api/v1/lessons/{lesson.pk}",
+        headers={"Authorization": f"Bearer {secret_of('agent')}"},
+        CONTENT_TYPE="application/x-www-form-urlencoded",
+    )
+
+    assert answer.json()["status"] == "archived"
 
 
 def test_a_wrong_method_is_405_and_names_the_right_ones(api):
