@@ -11,13 +11,14 @@ Run: python bench/detection.py [--lessons 6] [--runs 3]
 import argparse
 import json
 import math
+import random
 import statistics
 import sys
 import time
 from collections import defaultdict
 from datetime import datetime
 from pathlib import Path
-from uuid import UUID
+from uuid import NAMESPACE_URL, UUID, uuid5
 
 import msgspec
 from msgspec.structs import replace
@@ -31,6 +32,7 @@ from usability.detection.classroom import (
     Decision,
     EpisodeEscalated,
     EpisodeOpened,
+    PackedDesk,
     open_episodes,
 )
 from usability.detection.engine import Plan
@@ -45,6 +47,8 @@ PUPILS = [f"pupil-{index:02d}" for index in range(28)]
 DELAY_MS = 500  # from the event to its receipt
 FOUND_WITHIN_S = 60.0
 LOOK_MS = 10_000  # between two looks at the size of the state
+STEP_MS = 100  # between two steps of a worker
+ADDRESS = "learning.example.org/courses/mathematics/fractions/activities/exercises/"
 
 # When each kind of struggle has become one by its own rule, in seconds from its beginning, and the family that
 # should say so. "stuck" has three wrong answers after about 65 s, "wheel" its tenth try after about 150 s.
@@ -98,15 +102,26 @@ def report(name: str, value: float, unit: str, **more: object) -> None:
     )
 
 
-def speed(runs: int) -> None:
+def by_step(observations: list[Observation], step_ms: int) -> list[tuple[int, list[Observation]]]:
+    """The moments at which something has been received, in order, each with what that was."""
+    received = defaultdict(list)
+    for each in observations:
+        received[math.ceil(each.received_ms / step_ms) * step_ms].append(each)
+    return sorted(received.items())
+
+
+def speed(name: str, runs: int, *, step_ms: int | None = None) -> None:
+    """A lesson at once, or in steps: each of them unpacks and packs the desks it needs."""
     observations, _ = lesson(seed=1, struggles=len(KINDS))
+    steps = by_step(observations, step_ms) if step_ms else [(START_MS + LESSON_MS, observations)]
     rates = []
     for _ in range(runs):
-        begin = time.process_time()
-        judged(observations)
+        state, begin = classroom.start("bench"), time.process_time()
+        for now_ms, received in steps:
+            state, _ = classroom.step(state, received, now_ms=now_ms)
         rates.append(len(observations) / (time.process_time() - begin))
     report(
-        "observations",
+        name,
         statistics.median(rates),
         "1/s of CPU time",
         low=round(min(rates)),
@@ -116,7 +131,7 @@ def speed(runs: int) -> None:
     )
 
 
-def size_in_memory(state: ClassroomState) -> int:
+def size_in_memory(state: ClassroomState | PackedDesk) -> int:
     """The bytes of all its objects, each once; without the plan, which all classes share."""
     sizes: dict[int, int] = {}
     left: list[object] = [state]
@@ -134,29 +149,52 @@ def size_in_memory(state: ClassroomState) -> int:
     return sum(sizes.values())
 
 
-def state_size(name_chars: int | None = None) -> None:
-    """Looks every ten seconds: a pupil's state is largest while episodes are open, for they hold their evidence.
+def as_stored(observations: list[Observation], name_chars: int | None) -> list[Observation]:
+    """With ids as ingest makes them, a receipt and chance: the state is compressed, and counting up would flatter it.
 
-    With `name_chars` items and skills have names of that length, as the addresses of xAPI do.
+    With `name_chars` items and skills are addresses of that length which end with a UUID, as those of xAPI do.
     """
+    chance = random.Random(1)
+
+    def named(name: str) -> str:
+        return f"{ADDRESS}{uuid5(NAMESPACE_URL, name)}"[-name_chars:] if name and name_chars else name
+
+    return [
+        replace(
+            each,
+            id=str(UUID(int=each.received_ms << 80 | chance.getrandbits(80))),
+            item=named(each.item),
+            skill=named(each.skill),
+        )
+        for each in observations
+    ]
+
+
+def largest_sizes(observations: list[Observation]) -> tuple[int, int, int]:
+    """The most bytes that the class took in memory, the class encoded, and one desk in memory.
+
+    Looks every ten seconds: a pupil's state is largest while episodes are open, for they hold their evidence.
+    """
+    state, in_memory, encoded, one_desk = classroom.start("bench"), 0, 0, 0
+    for now_ms, received in by_step(observations, LOOK_MS):
+        # As a worker gets them, no two observations share a string.
+        fresh = msgspec.msgpack.decode(msgspec.msgpack.encode(received), type=list[Observation])
+        state, _ = classroom.step(state, fresh, now_ms=now_ms)
+        in_memory = max(in_memory, size_in_memory(state))
+        encoded = max(encoded, len(classroom.encode(state)))
+        one_desk = max(one_desk, *map(size_in_memory, state.desks.values()))
+    return in_memory, encoded, one_desk
+
+
+def state_size(name_chars: int | None = None) -> None:
     observations, _ = lesson(seed=1, struggles=len(KINDS))
-    by_look = defaultdict(list)
-    for each in observations:
-        item, skill = (name and name.rjust(name_chars or 0, "x") for name in (each.item, each.skill))
-        by_look[math.ceil(each.received_ms / LOOK_MS) * LOOK_MS].append(replace(each, item=item, skill=skill))
-    state, class_bytes, pupil_bytes, heap_bytes = classroom.start("bench"), 0, 0, 0
-    for now_ms, received in sorted(by_look.items()):
-        state, _ = classroom.step(state, received, now_ms=now_ms)
-        class_bytes = max(class_bytes, len(classroom.encode(state)))
-        heap_bytes = max(heap_bytes, size_in_memory(state))
-        pupils = [len(msgspec.msgpack.encode(desk.student.kept())) for desk in state.desks.values()]
-        pupil_bytes = max(pupil_bytes, *pupils)
+    in_memory, encoded, one_desk = largest_sizes(as_stored(observations, name_chars))
     report(
         "state",
-        class_bytes / len(PUPILS),
-        "bytes a pupil, encoded, when the class's is largest",
-        largest_pupil=pupil_bytes,
-        in_memory=heap_bytes // len(PUPILS),
+        in_memory / len(PUPILS),
+        "bytes a pupil in memory, when the class's is largest",
+        encoded=encoded // len(PUPILS),
+        largest_pupil=one_desk,
         name_chars=name_chars,
     )
 
@@ -282,8 +320,8 @@ def by_episodes(state: ClassroomState) -> list[str]:
 
 def by_idleness(state: ClassroomState) -> list[str]:
     """All pupils, the longest idle first."""
-    desks = sorted(state.desks.values(), key=lambda desk: desk.student.last_activity_ms)
-    return [desk.student.student_id for desk in desks]
+    students = [desk.unpacked().student for desk in state.desks.values()]
+    return [student.student_id for student in sorted(students, key=lambda each: each.last_activity_ms)]
 
 
 def ranking(seeds: range) -> None:
@@ -321,7 +359,8 @@ def main() -> None:
     parser.add_argument("--lessons", type=int, default=6, help="lessons, each with its own seed")
     parser.add_argument("--runs", type=int, default=3, help="runs of the speed measurement")
     options = parser.parse_args()
-    speed(options.runs)
+    speed("observations", options.runs)
+    speed("observations_in_steps", options.runs, step_ms=STEP_MS)
     state_size()
     state_size(name_chars=100)
     volume(range(100, 100 + options.lessons))

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from tests.detection.lesson import START_MS, Pupil, observed, run, story
 from usability.detection import class_stuck, classroom, engine
+from usability.detection.answer_times import times_of
 from usability.detection.classroom import (
     AppHealth,
     ClassStuckClosed,
@@ -24,6 +25,7 @@ from usability.detection.observations import Observation
 from usability.detection.policy import DEFAULT, REFERENCE, from_dict
 from usability.detection.practice import SkillNorm
 from usability.detection.signals import Signal
+from usability.detection.student import StudentState
 
 ACCURACY = SignalFamily.ACCURACY
 
@@ -132,7 +134,7 @@ def test_a_pupil_who_sends_more_than_may_wait_is_folded_early(monkeypatch):
 
     state, _ = run(pupil, until_s=10.05)
 
-    assert len(state.desks["pupil-1", "maths"].pending) == 5
+    assert len(state.desks["pupil-1", "maths"].unpacked().pending) == 5
 
 
 def test_an_observation_waits_for_its_batch():
@@ -223,8 +225,8 @@ def test_a_pupil_who_comes_back_the_next_day_is_known_anew_in_one_step():
     state, _ = run(two_days, until_s=86_500)
 
     first_day, _ = run(Pupil().answers("+"), until_s=100)
-    assert [desk.student.practice for desk in state.desks.values()] == [
-        desk.student.practice for desk in first_day.desks.values()
+    assert [desk.unpacked().student.record.practice for desk in state.desks.values()] == [
+        desk.unpacked().student.record.practice for desk in first_day.desks.values()
     ]
 
 
@@ -342,7 +344,7 @@ def test_a_signal_of_more_than_five_minutes_ago_makes_no_card(earlier_s, cards):
 def test_only_families_that_speak_of_the_work_count_towards_a_card():
     """Asked directly: so far no detector of another family names an item."""
     (desk,) = run(*stuck(1), until_s=150)[0].desks.values()
-    signal = engine.raised_signals(desk.student)[0]
+    signal = engine.raised_signals(desk.unpacked().student)[0]
 
     left_out = {
         one for one in SignalFamily if not class_stuck.counts(msgspec.structs.replace(signal, family=one))
@@ -428,12 +430,12 @@ def test_app_health_is_told_as_such_and_a_rating_joins_what_is_open(monkeypatch)
 
     pupil = Pupil().answers("---")
     state, _ = run(pupil, until_s=60)
-    student = state.desks["pupil-1", "maths"].student
+    student = state.desks["pupil-1", "maths"].unpacked().student
     ready = engine.plan(DEFAULT)
 
     joined = engine._heard(student, [heard(SignalFamily.RATING, 60)], ready)
     health = engine._heard(student, [heard(SignalFamily.APP_HEALTH, 60)], ready)
-    nobody = engine.new_student("x", "y")
+    nobody = StudentState("x", "y")
     engine.run_timers(nobody, 0, ready, lambda *_: "lesson")
     alone = engine._heard(nobody, [heard(SignalFamily.RATING, 60)], ready)
 
@@ -441,7 +443,7 @@ def test_app_health_is_told_as_such_and_a_rating_joins_what_is_open(monkeypatch)
     assert health[0].family == SignalFamily.APP_HEALTH
     assert alone == []
     room = classroom._Room(state, frozenset(), DEFAULT, {}, classroom.Controls())
-    room._tell(state.desks["pupil-1", "maths"], health)
+    room._tell(state.desks["pupil-1", "maths"].unpacked(), health)
     assert [type(each) for each in room.decisions] == [AppHealth]
 
 
@@ -450,9 +452,10 @@ def test_app_health_is_told_as_such_and_a_rating_joins_what_is_open(monkeypatch)
 
 def kept(state):
     """The state without the times of timers, which are found again from the rest."""
-    desks = {
-        key: msgspec.structs.replace(desk, student=desk.student.kept()) for key, desk in state.desks.items()
-    }
+    desks = {key: desk.unpacked() for key, desk in state.desks.items()}
+    for desk in desks.values():
+        desk.student.take_out()
+        desk.student.dues, desk.student.plan = {}, None
     return msgspec.structs.replace(state, desks=desks)
 
 
@@ -528,7 +531,8 @@ def test_what_right_answers_to_an_item_take_is_remembered_without_their_pupils()
 
     state, _ = run(*pupils, until_s=100)
 
-    assert state.item_times == {"maths 8": tuple(range(3000, 12_000, 1000))}
+    assert len(state.item_times) == 1
+    assert times_of(state.item_times, "maths", "8") == tuple(range(3000, 12_000, 1000))
     assert classroom.decode(classroom.encode(state)).item_times == state.item_times
 
 
@@ -757,7 +761,7 @@ def test_a_random_class_hour_keeps_its_bounds():
 
     state, decisions = run(pupil, until_s=3100)
 
-    desk = state.desks["pupil-1", "maths"]
+    desk = state.desks["pupil-1", "maths"].unpacked()
     assert len(classroom.encode(state)) < 40_000
     assert len(desk.at_once_ids) <= classroom.AT_ONCE_IDS
     closed = {each.episode.id for each in decisions if isinstance(each, EpisodeClosed)}

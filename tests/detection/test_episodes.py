@@ -302,7 +302,7 @@ def test_an_episode_ends_when_nothing_is_received_for_a_quarter_of_an_hour():
     assert [(each.family, each.closed_by, each.closed_ms) for each in closed] == [
         (SignalFamily.AWAY, "left", START_MS + 910_000)
     ]
-    assert state.desks["pupil-1", "maths"].student.has_left
+    assert state.desks["pupil-1", "maths"].unpacked().student.has_left
 
 
 def test_leaving_ends_what_was_open_but_not_a_request_for_help():

@@ -187,7 +187,7 @@ def test_the_tap_that_handed_something_in_is_no_new_work_though_it_is_told_after
         for at_s in counted_s:
             pupil.does(at_s, count)
         state, decisions = run(pupil, until_s=400)
-        return story(decisions), state.desks["pupil-1", "maths"].student.has_own_reason
+        return story(decisions), state.desks["pupil-1", "maths"].unpacked().student.has_own_reason
 
     assert lesson(10.9) == lesson() != lesson(10.9, 11.9)
 

@@ -6,6 +6,7 @@ import msgspec
 
 from usability.detection.kinds import MetricType
 from usability.detection.observations import Observation
+from usability.detection.packing import digest, encoded
 
 TOGETHER_MS = 200  # nobody answers so fast: a quiz that is handed in whole tells its answers one by one
 SHORTEST_MS = 500
@@ -36,6 +37,29 @@ class AnswerClock(msgspec.Struct, frozen=True, array_like=True, gc=False):
         if took_ms is None or took_ms > LONGEST_MS:
             return None
         return max(SHORTEST_MS, took_ms)
+
+
+ItemTimes = dict[int, bytes]
+"""What the latest right answers to items took, the item answered longest ago first.
+
+By the digest of app and item, and encoded: with its name and as a tuple an item takes four times the memory.
+"""
+
+
+def times_of(times: ItemTimes, app_name: str, item: str) -> tuple[int, ...]:
+    """What the latest right answers to an item took in ms, the oldest first."""
+    known = times.get(digest(app_name, item))
+    return msgspec.msgpack.decode(known, type=tuple[int, ...]) if known else ()
+
+
+def with_time(times: ItemTimes, app_name: str, item: str, took_ms: int) -> ItemTimes:
+    """The times after one more right answer; beyond `ITEMS_KEPT` the item answered longest ago is forgotten."""
+    key, after = digest(app_name, item), dict(times)
+    after.pop(key, None)
+    if len(after) >= ITEMS_KEPT:
+        del after[next(iter(after))]
+    after[key] = encoded((*times_of(times, app_name, item), took_ms)[-TIMES_KEPT:])
+    return after
 
 
 def usual_ms(times_ms: tuple[int, ...]) -> float | None:

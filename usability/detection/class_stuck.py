@@ -6,9 +6,10 @@ closes when fewer than half of that number are left.
 Source: the report protocol of MATHia's live view asks first whether the whole class needs re-teaching.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from math import ceil
+from operator import attrgetter
 from typing import Literal
 from uuid import UUID
 
@@ -16,6 +17,7 @@ import msgspec
 
 from usability.detection.detectors.hesitation import Hesitation
 from usability.detection.kinds import STRUGGLE_FAMILIES
+from usability.detection.packing import digest
 from usability.detection.policy import ClassStuckPolicy
 from usability.detection.signals import Reason, Signal, Strength
 from usability.detection.words import named_item, named_skill, say
@@ -57,19 +59,23 @@ def counts(signal: Signal) -> bool:
     return signal.family in STRUGGLE_FAMILIES and not is_one_pause
 
 
+def topics_seen(raised: Iterable[Signal]) -> dict[int, int]:
+    """When a pupil's latest signal that counts was raised about each topic, by the digest of its kind and name."""
+    return {
+        digest(kind, name): signal.at_ms
+        for signal in sorted(filter(counts, raised), key=attrgetter("at_ms"))
+        for kind, name in (("item", signal.item), ("skill", signal.skill))
+        if name
+    }
+
+
 def stuck_on(
-    topic: Topic, signals: Iterable[tuple[str, Signal]], now_ms: int, policy: ClassStuckPolicy
+    topic: Topic, seen_by_pupil: Mapping[str, dict[int, int]], now_ms: int, policy: ClassStuckPolicy
 ) -> tuple[str, ...]:
-    """The pupils with a recent struggle signal on the topic; `signals` are (student id, raised signal) of its app."""
-    from_ms = now_ms - policy.window_s * 1000
+    """The pupils with a recent struggle signal on the topic, from the `topics_seen` of each in its app."""
+    from_ms, key = now_ms - policy.window_s * 1000, digest(topic.kind, topic.name)
     return tuple(
-        sorted(
-            {
-                student_id
-                for student_id, signal in signals
-                if signal.at_ms >= from_ms and getattr(signal, topic.kind) == topic.name
-            }
-        )
+        sorted(pupil for pupil, seen in seen_by_pupil.items() if key in seen and seen[key] >= from_ms)
     )
 
 

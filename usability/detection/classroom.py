@@ -11,24 +11,28 @@ Time. `step` moves a clock from receipt to receipt and then to `now_ms`, and doe
 was due. So the decisions depend on the observations and their receipt stamps alone, not on how they were cut
 into steps, and `rebuild` from stored rows gives the undisturbed state. A worker that is behind its stream
 passes the receipt stamp of the last entry it has read as `now_ms`.
+
+Size. Between steps a desk is one string of bytes: as Python's objects it is five times as large. A step unpacks
+the desks it needs, and packs those it has changed.
 """
 
 import math
+import zlib
 from binascii import crc_hqx
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping
 from functools import partial
-from heapq import heapify, heappop, heappush
 from operator import attrgetter
+from typing import Any
 
 import msgspec
 
 from usability.detection import class_stuck, engine, lull
-from usability.detection.answer_times import ITEMS_A_PUPIL, ITEMS_KEPT, TIMES_KEPT, usual_ms
+from usability.detection.answer_times import ITEMS_A_PUPIL, ItemTimes, times_of, usual_ms, with_time
 from usability.detection.budget import Budget, Controls, HeldBack, Stretch, Verdict, decide, full
 from usability.detection.class_stuck import ClassCard, Topic
 from usability.detection.detector import is_activity
-from usability.detection.engine import Happening, Plan, StudentState
+from usability.detection.engine import Happening, Plan
 from usability.detection.episodes import Episode, EpisodeChange
 from usability.detection.kinds import (
     ALERT_RANK,
@@ -39,12 +43,14 @@ from usability.detection.kinds import (
     SignalFamily,
 )
 from usability.detection.observations import Observation
+from usability.detection.packing import encoded
 from usability.detection.policy import DEFAULT, EpisodePolicy, Profile
 from usability.detection.practice import NO_NORMS, Norms, learned
 from usability.detection.registry import DETECTORS
 from usability.detection.signals import Evidence, Reason, Signal
+from usability.detection.student import NEVER, StudentState
 
-FORMAT = 7  # of a snapshot; one of another format is not read
+FORMAT = 8  # of a snapshot; one of another format is not read
 REORDER_MS = 1000
 GATHER_MS = 250
 BACKLOG_MS = 30_000  # who sends what is so old catches up after a time without network or server
@@ -154,7 +160,7 @@ Decision = (
 )
 
 
-class Desk(msgspec.Struct, array_like=True):
+class Desk(msgspec.Struct, array_like=True, gc=False):
     """One pupil in one app, with the observations that wait for their turn."""
 
     student: StudentState
@@ -164,11 +170,31 @@ class Desk(msgspec.Struct, array_like=True):
     due_ms: int = 0  # clock time of what comes next
     timed: tuple[int, ...] = ()  # items whose times have one of this pupil's, each by 16 bits
 
-    def copied(self) -> "Desk":
-        """A copy whose lists may be changed."""
-        return Desk(
-            self.student.copied(), list(self.pending), self.at_once_ids, self.seen_ms, self.due_ms, self.timed
-        )
+    def packed(self, key: Key) -> "PackedDesk":
+        """The desk as it is kept between steps."""
+        student, plan = self.student, self.student.plan
+        student.put_away()
+        student.plan = None  # all classes share it, so it stays an object
+        payload = encoded(self)
+        student.plan = plan
+        return PackedDesk(key, payload, plan)
+
+
+class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A desk between steps."""
+
+    key: Key  # the one object that stands for it everywhere; each observation brings strings of its own
+    payload: bytes
+    plan: Any = None  # its timers were found by; None in a snapshot, so that they are found again
+
+    def unpacked(self) -> Desk:
+        """A desk of the caller's own, which may be changed."""
+        desk = _DESK.decode(self.payload)
+        desk.student.plan = self.plan
+        return desk
+
+
+_DESK = msgspec.msgpack.Decoder(Desk)
 
 
 class ClassroomState(msgspec.Struct):
@@ -176,15 +202,16 @@ class ClassroomState(msgspec.Struct):
 
     classroom_id: str
     clock_ms: int = 0
-    desks: dict[Key, Desk] = {}
+    desks: dict[Key, PackedDesk] = {}
+    apps_of: dict[str, tuple[str, ...]] = {}  # by pupil, in order: where they have a desk
+    agenda: list[tuple[int, Key]] = []  # each desk by its `due_ms`, in order
     budget: Budget | None = None
     told: dict[str, AlertSeverity] = {}  # open episodes that have interrupted, and how severe they were then
     cards: dict[Topic, ClassCard] = {}
     cards_closed_ms: dict[Topic, int] = {}
     late: int = 0  # observations that came too late to be folded, and repeated ones
     norms: dict[str, Norms] = {}  # by app, what pupils whose day is over have found hard
-    # By app and item, what the latest right answers took in ms. Nobody's name is with them.
-    item_times: dict[str, tuple[int, ...]] = {}
+    item_times: ItemTimes = {}  # nobody's name is with them
 
 
 def start(classroom_id: str) -> ClassroomState:
@@ -239,7 +266,7 @@ def rebuild(
 
 def next_due_ms(state: ClassroomState) -> float:
     """Until then a `step` without observations moves the clock and nothing else, whatever it is told; may be infinite."""
-    return min((desk.due_ms for desk in state.desks.values()), default=math.inf)
+    return state.agenda[0][0] if state.agenda else math.inf
 
 
 def open_episodes(state: ClassroomState) -> list[Episode]:
@@ -247,7 +274,7 @@ def open_episodes(state: ClassroomState) -> list[Episode]:
     found = [
         family.episode
         for desk in state.desks.values()
-        for family in desk.student.families.values()
+        for family in desk.unpacked().student.record.families.values()
         if family.episode is not None
     ]
     return sorted(found, key=lambda episode: (episode.onset_ms, episode.id))
@@ -259,10 +286,10 @@ def encode(state: ClassroomState) -> bytes:
         {
             "format": FORMAT,
             "detectors": [(detector.name, detector.version) for detector in DETECTORS],
-            "room": msgspec.structs.replace(state, desks={}, cards={}, cards_closed_ms={}),
-            "desks": [
-                msgspec.structs.replace(desk, student=desk.student.kept()) for desk in state.desks.values()
-            ],
+            "room": msgspec.structs.replace(
+                state, desks={}, apps_of={}, agenda=[], cards={}, cards_closed_ms={}
+            ),
+            "desks": [msgspec.structs.replace(desk, plan=None) for desk in state.desks.values()],
             "cards": list(state.cards.values()),
             "cards_closed": list(state.cards_closed_ms.items()),
         }
@@ -276,25 +303,31 @@ def decode(payload: bytes) -> ClassroomState | None:
         detectors = [(detector.name, detector.version) for detector in DETECTORS]
         if stored.format != FORMAT or stored.detectors != detectors:
             return None
+        state = stored.room
         for desk in stored.desks:
-            desk.student.states = [
-                msgspec.convert(raw, detector.State)
-                for raw, detector in zip(desk.student.states, DETECTORS, strict=True)
-            ]
-    except msgspec.DecodeError:
+            desk.unpacked().student.take_out()  # what cannot be read is refused now, and breaks no step later
+            _add(state, desk)
+    except (msgspec.DecodeError, zlib.error):
         return None
-    state = stored.room
-    state.desks = {(desk.student.student_id, desk.student.app_name): desk for desk in stored.desks}
     state.cards = {card.topic: card for card in stored.cards}
     state.cards_closed_ms = dict(stored.cards_closed)
     return state
+
+
+def _add(state: ClassroomState, desk: PackedDesk) -> None:
+    """Put a desk into the class, on its agenda and among its pupil's."""
+    student_id, app_name = desk.key
+    state.desks[desk.key] = desk
+    insort(state.agenda, (desk.unpacked().due_ms, desk.key))
+    own = sorted((*state.apps_of.get(student_id, ()), app_name))
+    state.apps_of = state.apps_of | {student_id: tuple(own)}
 
 
 class _Stored(msgspec.Struct):
     format: int
     detectors: list[tuple[str, int]]
     room: ClassroomState
-    desks: list[Desk]
+    desks: list[PackedDesk]
     cards: list[ClassCard]
     cards_closed: list[tuple[Topic, int]]
 
@@ -309,8 +342,19 @@ def _is_waiting(pending: list[Observation], turn: tuple[int, str]) -> bool:
     return place < len(pending) and _turn(pending[place]) == turn
 
 
+class _Plans(dict[str, Plan]):
+    """The plans of one step by app, each found when first asked for."""
+
+    def __init__(self, profile: Profile, app_profiles: Mapping[str, Profile]) -> None:
+        self._profile, self._app_profiles = profile, app_profiles
+
+    def __missing__(self, app_name: str) -> Plan:
+        plan = self[app_name] = engine.plan(self._app_profiles.get(app_name, self._profile))
+        return plan
+
+
 class _Room:
-    """The working copy of one `step`. Desks are copied when first touched."""
+    """The working copy of one `step`. Desks are unpacked when first needed."""
 
     def __init__(
         self,
@@ -324,44 +368,39 @@ class _Room:
             state.classroom_id,
             state.clock_ms,
             dict(state.desks),
+            state.apps_of,  # this and the times of items seldom change, and are copied then
+            list(state.agenda),
             state.budget or full(profile.budget),
             dict(state.told),
             dict(state.cards),
             dict(state.cards_closed_ms),
             state.late,
             dict(state.norms),
-            dict(state.item_times),
+            state.item_times,
         )
         self.budget = state.budget or full(profile.budget)
         self.roster = roster
         self.profile = profile
-        self.app_profiles = app_profiles
         self.controls = controls
         self.decisions: list[Decision] = []
-        self.plans: dict[str, Plan] = {}
-        self.copied: set[Key] = set()
+        self.plans = _Plans(profile, app_profiles)
+        self.unpacked: dict[Key, Desk] = {}
+        self.changed: dict[Key, Desk] = {}  # those of them that are packed anew
         # Made when first asked for, and then anew of those alone whose desks were touched since.
         self.classmates: dict[str, lull.Classmate] = {}
         self.touched: set[str] = set()
-        self.apps_of: dict[str, list[str]] = {}  # by pupil, in order: where they have a desk
-        for student_id, app_name in self.state.desks:
-            insort(self.apps_of.setdefault(student_id, []), app_name)
-        # (clock ms, key); an entry that is no longer a desk's next moment is skipped when it comes up.
-        self.agenda: list[tuple[int, Key]] = [(desk.due_ms, key) for key, desk in self.state.desks.items()]
-        heapify(self.agenda)
 
     def finished(self) -> ClassroomState:
+        for key, desk in self.changed.items():
+            self.state.desks[key] = desk.packed(key)
         self.state.budget = self.budget
         return self.state
 
     def pass_time(self, clock_ms: int) -> None:
         """Do everything due up to `clock_ms`, in order."""
-        agenda, state = self.agenda, self.state
+        agenda, state = self.state.agenda, self.state
         while agenda and agenda[0][0] <= clock_ms:
-            due, key = heappop(agenda)
-            desk = state.desks.get(key)
-            if desk is None or due != desk.due_ms:
-                continue
+            due, key = agenda[0]
             if due > state.clock_ms:
                 state.clock_ms = due
             self._catch_up(key, due)
@@ -370,13 +409,17 @@ class _Room:
 
     def receive(self, observation: Observation) -> None:
         """Put an observation in its place among those waiting."""
-        plan = self._plan(observation.app_name)
+        plan = self.plans[observation.app_name]
         late_ms = plan.profile.late_s * 1000
         if observation.late or observation.received_ms - observation.at_ms > late_ms:
             self.state.late += 1
             return
         key = (observation.student_id, observation.app_name)
-        if key not in self.state.desks and not self._make_room(observation.student_id):
+        if known := self.state.desks.get(key):
+            key = known.key
+        elif self._make_room(observation.student_id):
+            _add(self.state, Desk(StudentState(*key)).packed(key))
+        else:
             return
         desk = self._desk(key)
         if observation.received_ms > desk.seen_ms:
@@ -385,17 +428,15 @@ class _Room:
             self._receive_at_once(desk, observation, plan)
         if self._put(desk, observation) and len(desk.pending) > PENDING_LIMIT:
             self._fold_next(desk, plan)
-        due = _due(desk)
-        if due != desk.due_ms:
-            self._schedule(key, desk, due)
+        self._schedule(key, desk)
 
     def _make_room(self, student_id: str) -> bool:
         """For one more app of the pupil, in place of the one heard longest ago; False where all have an open episode."""
-        own = [(student_id, app_name) for app_name in self.apps_of.get(student_id, ())]
+        own = [(student_id, app_name) for app_name in self.state.apps_of.get(student_id, ())]
         if len(own) < APPS_A_PUPIL:
             return True
-        for key in sorted(own, key=lambda key: self.state.desks[key].seen_ms):
-            if not any(family.episode for family in self.state.desks[key].student.families.values()):
+        for key in sorted(own, key=lambda key: self._read(key).seen_ms):
+            if not any(family.episode for family in self._read(key).student.record.families.values()):
                 self._clear_away(key)
                 return True
         return False
@@ -421,7 +462,7 @@ class _Room:
 
     def _catch_up(self, key: Key, clock_ms: int) -> None:
         """Bring one desk to the clock: fold what has its turn, run its timers, or clear it away."""
-        desk, plan = self._desk(key), self._plan(key[1])
+        desk, plan = self._desk(key), self.plans[key[1]]
         while desk.pending and _settles_at(desk.pending[0]) <= clock_ms:
             self._fold_next(desk, plan)
         student, horizon_ms = desk.student, clock_ms - REORDER_MS
@@ -432,22 +473,26 @@ class _Room:
         if _forget_at(desk) <= clock_ms:
             self._forget(key, desk)
             return
-        self._schedule(key, desk, _due(desk))
+        self._schedule(key, desk)
 
     def _forget(self, key: Key, desk: Desk) -> None:
         """A pupil's day is over: what it says about skills stays, without saying whose it was."""
         self._clear_away(key)
         app_name = key[1]
-        if desk.student.practice.skills:
+        if desk.student.record.practice.skills:
             norms = self.state.norms
-            norms[app_name] = learned(norms.pop(app_name, NO_NORMS), desk.student.practice)
+            norms[app_name] = learned(norms.pop(app_name, NO_NORMS), desk.student.record.practice)
             while len(norms) > APPS_WITH_NORMS:
                 del norms[next(iter(norms))]
 
     def _clear_away(self, key: Key) -> None:
-        del self.state.desks[key]
-        self.apps_of[key[0]].remove(key[1])
-        self.copied.discard(key)  # the pupil may come back within this very step
+        (student_id, app_name), state = key, self.state
+        state.agenda.remove((self.unpacked.pop(key).due_ms, key))
+        del state.desks[key]
+        self.changed.pop(key, None)
+        state.apps_of = dict(state.apps_of)
+        if others := tuple(name for name in state.apps_of.pop(student_id) if name != app_name):
+            state.apps_of[student_id] = others
 
     def _fold_next(self, desk: Desk, plan: Plan) -> None:
         observation, student = desk.pending.pop(0), desk.student
@@ -471,7 +516,7 @@ class _Room:
             )
         if happenings:
             self._tell(desk, happenings)
-        if len(self.apps_of[student.student_id]) > 1 and is_activity(observation):
+        if len(self.state.apps_of[student.student_id]) > 1 and is_activity(observation):
             self._end_absence_elsewhere(observation)
 
     def _beside_others(self, desk: Desk, observation: Observation) -> Observation:
@@ -479,31 +524,29 @@ class _Room:
         took_ms = observation.duration_ms
         if took_ms is None or not observation.item:
             return observation
-        times, name = self.state.item_times, f"{observation.app_name} {observation.item}"
-        known = times.get(name, ())
+        times, app_name = self.state.item_times, observation.app_name
+        known = times_of(times, app_name, observation.item)
         mark = crc_hqx(observation.item.encode(), 0)  # of two items with one mark the second gets no time
         if observation.correct and mark not in desk.timed and len(desk.timed) < ITEMS_A_PUPIL:
             desk.timed += (mark,)
-            times.pop(name, None)
-            if len(times) >= ITEMS_KEPT:
-                del times[next(iter(times))]
-            times[name] = (*known, took_ms)[-TIMES_KEPT:]
+            self.state.item_times = with_time(times, app_name, observation.item, took_ms)
         return msgspec.structs.replace(observation, item_usual_ms=usual_ms(known))
 
     def _end_absence_elsewhere(self, observation: Observation) -> None:
         """A pupil who works in one app is not missing in the others."""
-        for app_name in self.apps_of[observation.student_id]:
+        for app_name in self.state.apps_of[observation.student_id]:
             key = (observation.student_id, app_name)
-            there = self.state.desks[key]
+            there = self._read(key)
             if (
                 app_name == observation.app_name
                 or there.student.watermark_ms > observation.at_ms
                 or not engine.is_waited_for(there.student)
             ):
                 continue
+            key = self.state.desks[key].key
             there = self._desk(key)
-            self._tell(there, engine.end_absence(there.student, observation.at_ms, self._plan(app_name)))
-            self._schedule(key, there, _due(there))
+            self._tell(there, engine.end_absence(there.student, observation.at_ms, self.plans[app_name]))
+            self._schedule(key, there)
 
     def _run_timers(self, student: StudentState, until_ms: int, plan: Plan) -> list[Happening]:
         """Who has sent nothing since going to another lesson, or since this one's end, leaves at the next timer."""
@@ -518,11 +561,11 @@ class _Room:
 
     def _ways_out(self, student_id: str) -> list[Stretch]:
         ends_ms = self.controls.lesson_ends_ms
-        after_own = [Stretch(ends_ms, engine.NEVER)] if ends_ms else []
+        after_own = [Stretch(ends_ms, NEVER)] if ends_ms else []
         return sorted((*self.controls.elsewhere.get(student_id, ()), *after_own), key=attrgetter("since_ms"))
 
     def _setting_of(self, absent_id: str, signal: Signal, policy: EpisodePolicy) -> lull.Setting:
-        for student_id in self.touched if self.classmates else {one for one, _ in self.state.desks}:
+        for student_id in self.touched if self.classmates else self.state.apps_of:
             self._look_at(student_id)
         self.touched = {absent_id}  # this pupil's turn is not over
         return lull.setting_of(signal, self.classmates.values(), len(self.roster), policy)
@@ -530,35 +573,35 @@ class _Room:
     def _look_at(self, student_id: str) -> None:
         """Each pupil of the class counts once, by the app in which they last did something."""
         in_apps = [
-            engine.as_classmate(self.state.desks[student_id, app_name].student, self._plan(app_name))
-            for app_name in self.apps_of[student_id]
+            engine.as_classmate(self._read((student_id, app_name)).student, self.plans[app_name])
+            for app_name in self.state.apps_of.get(student_id, ())
         ]
         if in_apps and (not self.roster or student_id in self.roster):
             self.classmates[student_id] = max(in_apps)
         else:
             self.classmates.pop(student_id, None)
 
-    def _desk(self, key: Key) -> Desk:
-        self.touched.add(key[0])
-        if key in self.copied:
-            return self.state.desks[key]
-        desk = self.state.desks.get(key)
+    def _read(self, key: Key) -> Desk:
+        """The desk as it is now, to be left as it is."""
+        desk = self.unpacked.get(key)
         if desk is None:
-            insort(self.apps_of.setdefault(key[0], []), key[1])
-        desk = desk.copied() if desk else Desk(engine.new_student(*key))
-        self.state.desks[key] = desk
-        self.copied.add(key)
+            desk = self.unpacked[key] = self.state.desks[key].unpacked()
         return desk
 
-    def _schedule(self, key: Key, desk: Desk, due_ms: int) -> None:
-        desk.due_ms = due_ms
-        heappush(self.agenda, (due_ms, key))
+    def _desk(self, key: Key) -> Desk:
+        """The desk, to be changed."""
+        self.touched.add(key[0])
+        desk = self.changed.get(key)
+        if desk is None:
+            desk = self.changed[key] = self._read(key)
+        return desk
 
-    def _plan(self, app_name: str) -> Plan:
-        plan = self.plans.get(app_name)
-        if plan is None:
-            plan = self.plans[app_name] = engine.plan(self.app_profiles.get(app_name, self.profile))
-        return plan
+    def _schedule(self, key: Key, desk: Desk) -> None:
+        due_ms, agenda = _due(desk), self.state.agenda
+        if due_ms != desk.due_ms:
+            del agenda[bisect_left(agenda, (desk.due_ms, key))]
+            insort(agenda, (due_ms, key))
+            desk.due_ms = due_ms
 
     def _tell(self, desk: Desk, happenings: list[Happening]) -> None:
         for happening in happenings:
@@ -572,7 +615,8 @@ class _Room:
             self._review_cards()
 
     def _tell_recovery(self, student: StudentState, signal: Signal) -> None:
-        if student.last_episode_ms and signal.at_ms - student.last_episode_ms <= RECOVERY_MS:
+        last_episode_ms = student.record.last_episode_ms
+        if last_episode_ms and signal.at_ms - last_episode_ms <= RECOVERY_MS:
             self.decisions.append(
                 Recovered(student.student_id, student.app_name, signal.at_ms, signal.reason, signal.evidence)
             )
@@ -672,24 +716,16 @@ class _Room:
         }
 
     def _stuck_on(self, topic: Topic) -> tuple[str, ...]:
-        signals = (
-            (desk.student.student_id, signal)
-            for desk in self.state.desks.values()
-            if desk.student.app_name == topic.app_name
-            for signal in engine.raised_signals(desk.student)
-            if class_stuck.counts(signal)
-        )
-        return class_stuck.stuck_on(
-            topic, signals, self.state.clock_ms - REORDER_MS, self.profile.class_stuck
-        )
+        seen = {
+            key[0]: self._read(key).student.topics_seen_ms
+            for key in self.state.desks
+            if key[1] == topic.app_name
+        }
+        return class_stuck.stuck_on(topic, seen, self.state.clock_ms - REORDER_MS, self.profile.class_stuck)
 
     def _active_pupils(self) -> set[str]:
         from_ms = self.state.clock_ms - ACTIVE_MS
-        active = {
-            desk.student.student_id
-            for desk in self.state.desks.values()
-            if desk.student.last_activity_ms >= from_ms
-        }
+        active = {key[0] for key in self.state.desks if self._read(key).student.last_activity_ms >= from_ms}
         return active & self.roster if self.roster else active
 
 

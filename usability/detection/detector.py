@@ -69,6 +69,7 @@ class Detector(Generic[S, P]):
     types. `on_time` is called at `due_ms` and later; when it was called for a time beyond a late-coming
     observation, that observation is still seen, in its turn.
     A raised signal must be cleared by evidence or by time: nothing stays raised for ever.
+    States are encoded between steps and decoded as `State`, so each field holds just the type it names.
     """
 
     name: ClassVar[str]

@@ -5,27 +5,28 @@ depend on how often a worker looks.
 """
 
 from collections.abc import Callable, Container
-from copy import copy
 from functools import lru_cache
-from typing import Any, cast
+from typing import cast
 
 import msgspec
 
-from usability.detection import episodes, lull
+from usability.detection import class_stuck, episodes, lull, strip
 from usability.detection.detector import ACTIVITY, COUNTS, OUTCOMES, Detector, Params
 from usability.detection.episodes import ClosedBy, EpisodeChange, FamilyState, Subject
 from usability.detection.kinds import ANSWER, COMPLETION, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.policy import EpisodePolicy, Profile
-from usability.detection.practice import NO_PRACTICE, Norms, Practice
+from usability.detection.practice import Norms
 from usability.detection.registry import DETECTORS, AnyDetector
 from usability.detection.signals import Signal, Strength
 from usability.detection.skill_detector import AnySkillDetector, Standing
-from usability.detection.strip import StripPoint, extended
+from usability.detection.strip import StripPoint
+from usability.detection.student import NEVER, OF_COUNTS, StudentState
 
-NEVER = 1 << 62
 FORGET_MS = 7_200_000  # silent for so long: the pupil's state is dropped
 SESSIONS_KEPT = 3  # side by side: the page's, its server's, another tab's
+FAMILIES = ""  # among the timers, which go by the names of detectors: the next of any family
+MARKS_NOTED = 8  # of the strip, before they go into the record without an answer
 TRAILING_MS = 1500  # counts so soon after a wrong answer or a completion are of the work that led to it
 
 # Signals of these make no episode: recovery makes a positive card, app health speaks of the app, a rating
@@ -33,54 +34,17 @@ TRAILING_MS = 1500  # counts so soon after a wrong answer or a completion are of
 WITHOUT_EPISODES = frozenset({SignalFamily.RECOVERY, SignalFamily.APP_HEALTH, SignalFamily.RATING})
 # What says that nothing is done in an app: over once the pupil does something in another.
 ABSENCE = (SignalFamily.PAUSE, SignalFamily.AWAY)
-ABSENCE_SLOTS = tuple(slot for slot, detector in enumerate(DETECTORS) if detector.family in ABSENCE)
+ABSENCE_STARTS = {detector.name: detector.start() for detector in DETECTORS if detector.family in ABSENCE}
 
 Happening = EpisodeChange | Signal
 SettingOf = Callable[[Signal, EpisodePolicy], lull.Setting]
 """Asks the class what it does while a pupil is absent."""
 
 
-class StudentState(msgspec.Struct, array_like=True):
-    """Everything known of one pupil in one app. `step` copies it before it changes it."""
-
-    student_id: str
-    app_name: str
-    states: list[Any]  # one a detector, in the order of the registry
-    families: dict[SignalFamily, FamilyState]
-    session_ids: tuple[str, ...] = ()  # those that began last
-    watermark_ms: int = 0  # (watermark_ms, watermark_id): the latest observation folded
-    watermark_id: str = ""
-    last_activity_ms: int = 0
-    has_left: bool = False
-    strip: tuple[StripPoint, ...] = ()
-    last_episode_ms: int = 0  # when an episode was last open
-    due_ms: int = NEVER  # event time of the next timer
-    practice: Practice = NO_PRACTICE
-    # When each detector's timer is due, and in the last place the families'; they hold for the plan below only.
-    dues: list[int] = []
-    plan: Any = None
-    lull_ms: int = 0  # when the class was last seen to share this pupil's absence
-    has_own_reason: bool = False  # to stop: the last activity was a completion or a wrong answer
-    outcome_watermarks: dict[str, tuple[int, str]] = {}  # by metric type
-    elsewhere_ms: int = 0  # when the pupil was last found at another app or in another session
-
-    def copied(self) -> "StudentState":
-        """A copy whose lists may be changed."""
-        other = copy(self)
-        other.states = list(self.states)
-        other.families = dict(self.families)
-        other.dues = list(self.dues)
-        return other
-
-    def kept(self) -> "StudentState":
-        """What a snapshot needs of it: without the times of timers, which follow from the rest."""
-        return msgspec.structs.replace(self, dues=[], plan=None)
-
-
 class Listener(msgspec.Struct, frozen=True):
-    """An enabled detector with its parameters; `slot` is the place of its state."""
+    """An enabled detector with its parameters."""
 
-    slot: int
+    name: str
     detector: AnyDetector
     params: Params
     has_timer: bool
@@ -117,8 +81,8 @@ class Plan(msgspec.Struct, frozen=True):
 def plan(profile: Profile) -> Plan:
     """The plan of a profile: its enabled detectors by what they listen to."""
     enabled = tuple(
-        Listener(slot, detector, params, _has_timer(detector))
-        for slot, (detector, params) in enumerate(zip(DETECTORS, profile.detectors, strict=True))
+        Listener(detector.name, detector, params, _has_timer(detector))
+        for detector, params in zip(DETECTORS, profile.detectors, strict=True)
         if params.enabled
     )
     types = {name for listener in enabled for name in listener.detector.listens} | ACTIVITY
@@ -149,17 +113,12 @@ def _audience(name: str, enabled: tuple[Listener, ...]) -> Audience:
     )
 
 
-def new_student(student_id: str, app_name: str) -> StudentState:
-    """A pupil of whom nothing is known yet."""
-    return StudentState(student_id, app_name, [detector.start() for detector in DETECTORS], {})
-
-
 def is_new(student: StudentState, observation: Observation) -> bool:
     """Whether it comes after all that was folded; an outcome, after all of its type. A repeated one never does."""
     turn, kind = (observation.at_ms, observation.id), observation.metric_type
     if turn > (student.watermark_ms, student.watermark_id):
         return True
-    return kind in OUTCOMES and turn > student.outcome_watermarks.get(kind, (0, ""))
+    return kind in OUTCOMES and turn > student.notes.outcome_watermarks.get(kind, (0, ""))
 
 
 def fold(student: StudentState, observation: Observation, ready: Plan, norms: Norms) -> list[Happening]:
@@ -178,16 +137,16 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
     if turn > (student.watermark_ms, student.watermark_id):
         student.watermark_ms, student.watermark_id = turn
     if kind in OUTCOMES:
-        student.outcome_watermarks = student.outcome_watermarks | {kind: turn}
+        student.notes.outcome_watermarks[kind] = turn
     is_activity = audience.is_activity and (observation.value > 0 or kind == ANSWER)
     is_trailing = student.has_own_reason and kind in COUNTS and at_ms < student.last_activity_ms + TRAILING_MS
     if is_activity and at_ms >= student.last_activity_ms and not is_trailing:
         student.last_activity_ms = at_ms
         student.has_own_reason = not observation.correct if kind == ANSWER else kind == COMPLETION
-    student.strip = extended(student.strip, observation)
+    _mark(student, observation)
     listeners = audience.in_turn
     if is_trailing or at_ms < student.elsewhere_ms:  # it would begin a silence that is known to be none
-        listeners = tuple(each for each in listeners if each.slot not in ABSENCE_SLOTS)
+        listeners = tuple(each for each in listeners if each.name not in ABSENCE_STARTS)
     signals = _told(student, listeners, observation)
     if kind == ANSWER and observation.skill:
         signals += _told_practice(student, audience.of_practice, observation, norms)
@@ -210,15 +169,15 @@ def fold_at_once(student: StudentState, observation: Observation, ready: Plan) -
 
 def is_waited_for(student: StudentState) -> bool:
     """Whether the app still looks for what the pupil does next."""
-    return any(student.states[slot] != DETECTORS[slot].start() for slot in ABSENCE_SLOTS)
+    return any(student.state_of(name) != start for name, start in ABSENCE_STARTS.items())
 
 
 def as_classmate(student: StudentState, ready: Plan) -> lull.Classmate:
     """What a lull is judged by: work is unfinished where silence leads to a signal, or has led to leaving."""
     is_unfinished = student.has_left or any(
-        each.detector.due_ms(student.states[each.slot], each.params) is not None
+        each.detector.due_ms(student.state_of(each.name), each.params) is not None
         for each in ready.timers
-        if each.slot in ABSENCE_SLOTS
+        if each.name in ABSENCE_STARTS
     )
     return lull.Classmate(student.last_activity_ms, is_unfinished, student.has_own_reason)
 
@@ -228,8 +187,8 @@ def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happenin
     if student.plan is not ready:
         _plan_timers(student, ready)
     student.elsewhere_ms = at_ms
-    for slot in ABSENCE_SLOTS:
-        student.states[slot] = DETECTORS[slot].start()
+    for name, start in ABSENCE_STARTS.items():
+        student.set_state(name, start)
     over = [
         msgspec.structs.replace(signal, raised=False, at_ms=at_ms, since_ms=at_ms)
         for signal in raised_signals(student)
@@ -253,13 +212,33 @@ def run_timers(student: StudentState, until_ms: int, ready: Plan, setting_of: Se
 
 def raised_signals(student: StudentState) -> list[Signal]:
     """All that is raised now, shown or not yet."""
-    return [signal for family in student.families.values() for signal in family.active]
+    return [signal for family in student.record.families.values() for signal in family.active]
+
+
+def _mark(student: StudentState, observation: Observation) -> None:
+    """Add to the strip. A bin gathers strokes until the next mark follows it."""
+    before = student.typing
+    if observation.metric_type in strip.STROKES:
+        student.typing = strip.typed(before, observation)
+        if before is not None and before.at_ms != student.typing.at_ms:
+            _note(student, observation, before)
+    elif mark := strip.mark_of(observation):
+        student.typing = None
+        _note(student, observation, before, mark)
+
+
+def _note(student: StudentState, observation: Observation, *marks: StripPoint | None) -> None:
+    """Marks wait in the notes for an answer, which needs the record anyway."""
+    notes = student.notes
+    notes.marks = strip.extended(notes.marks, *marks)
+    if observation.metric_type == ANSWER or len(notes.marks) >= MARKS_NOTED:
+        student.record.strip, notes.marks = strip.extended(student.record.strip, *notes.marks), ()
 
 
 def _plan_timers(student: StudentState, ready: Plan) -> None:
     """Find when everything is due under a plan that is new to this pupil."""
     student.plan = ready
-    student.dues = [NEVER] * (len(DETECTORS) + 1)
+    student.dues = {}
     for listener in ready.timers:
         _plan_timer(student, listener)
     _plan_families(student, ready)
@@ -267,29 +246,31 @@ def _plan_timers(student: StudentState, ready: Plan) -> None:
 
 
 def _next_due(student: StudentState, ready: Plan) -> int:
-    due, left_ms = min(student.dues), _left_at(student, ready)
+    due, left_ms = min(student.dues.values()), _left_at(student, ready)
     return due if due < left_ms else left_ms
 
 
 def _plan_timer(student: StudentState, listener: Listener) -> None:
-    due = listener.detector.due_ms(student.states[listener.slot], listener.params)
-    student.dues[listener.slot] = NEVER if due is None else due
+    due = listener.detector.due_ms(student.state_of(listener.name), listener.params)
+    if due is None:
+        student.dues.pop(listener.name, None)
+    else:
+        student.dues[listener.name] = due
 
 
 def _plan_families(student: StudentState, ready: Plan) -> None:
     policy = ready.profile.episodes
-    dues = [episodes.due_ms(state, policy, family) for family, state in student.families.items()]
-    student.dues[-1] = min((due for due in dues if due is not None), default=NEVER)
+    dues = [episodes.due_ms(state, policy, family) for family, state in student.record.families.items()]
+    student.dues[FAMILIES] = min((due for due in dues if due is not None), default=NEVER)
 
 
 def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: SettingOf) -> list[Happening]:
     signals: list[Signal] = []
     for listener in ready.timers:
-        slot = listener.slot
-        if student.dues[slot] <= now_ms:
-            student.states[slot], found = listener.detector.on_time(
-                student.states[slot], now_ms, listener.params
-            )
+        name = listener.name
+        if student.dues.get(name, NEVER) <= now_ms:
+            after, found = listener.detector.on_time(student.state_of(name), now_ms, listener.params)
+            student.set_state(name, after)
             _plan_timer(student, listener)
             signals += found
     happenings: list[Happening] = []
@@ -303,8 +284,8 @@ def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: Settin
             signals[place] = msgspec.structs.replace(signal, strength=Strength.WEAK)
     if signals:
         happenings += _heard(student, signals, ready)
-    if student.dues[-1] <= now_ms:
-        for family, state in list(student.families.items()):
+    if student.dues[FAMILIES] <= now_ms:
+        for family, state in list(student.record.families.items()):
             due = episodes.due_ms(state, policy, family)
             if due is not None and due <= now_ms:
                 after, changes = episodes.on_time(state, now_ms, policy, _subject(student, family, ready))
@@ -316,18 +297,23 @@ def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: Settin
 
 
 def _told(student: StudentState, listeners: tuple[Listener, ...], observation: Observation) -> list[Signal]:
-    """Hand an observation to detectors; the signals they give."""
+    """Hand an observation to detectors; the signals they give.
+
+    Its loop does the work of `state_of`, `set_state` and `_plan_timer` itself: it is the hottest of the fold.
+    """
     signals: list[Signal] = []
-    states, dues = student.states, student.dues
+    dues = student.dues
     for listener in listeners:
-        slot, detector, params = listener.slot, listener.detector, listener.params
-        before = states[slot]
+        name, detector, params = listener.name, listener.detector, listener.params
+        states = student.states if name in OF_COUNTS else student.states_with(name)
+        before = getattr(states, name)
         after, found = detector.advance(before, observation, params)
         if after is not before:
-            states[slot] = after
-            if listener.has_timer:
-                due = detector.due_ms(after, params)
-                dues[slot] = NEVER if due is None else due
+            setattr(states, name, after)
+            if listener.has_timer and (due := detector.due_ms(after, params)) is not None:
+                dues[name] = due
+            elif name in dues:
+                del dues[name]
         if found:
             signals += found
     return signals
@@ -338,15 +324,14 @@ def _told_practice(
 ) -> list[Signal]:
     """Count an answer at a skill, and hand it to the detectors of practice."""
     signals: list[Signal] = []
-    student.practice = student.practice.after(
-        observation.skill, correct=bool(observation.correct), norms=norms
-    )
-    standing = Standing(observation.skill, student.practice, norms)
+    record = student.record
+    record.practice = record.practice.after(observation.skill, correct=bool(observation.correct), norms=norms)
+    standing = Standing(observation.skill, record.practice, norms)
     for listener in listeners:
         detector = cast("AnySkillDetector", listener.detector)
-        student.states[listener.slot], found = detector.advance_practice(
-            student.states[listener.slot], observation, listener.params, standing
-        )
+        before = student.state_of(listener.name)
+        after, found = detector.advance_practice(before, observation, listener.params, standing)
+        student.set_state(listener.name, after)
         _plan_timer(student, listener)
         signals += found
     return signals
@@ -367,7 +352,7 @@ def _heard(student: StudentState, signals: list[Signal], ready: Plan) -> list[Ha
     if student.lull_ms:
         signals = _since_lull(signals, student.lull_ms)
     for family, heard in _by_family(student, signals).items():
-        state = student.families.get(family, FamilyState())
+        state = student.record.families.get(family, FamilyState())
         after, changes = episodes.hear(state, heard, policy, _subject(student, family, ready))
         happenings += _changed(student, family, after, changes)
     _plan_families(student, ready)
@@ -394,7 +379,7 @@ def _by_family(student: StudentState, signals: list[Signal]) -> dict[SignalFamil
     heard: dict[SignalFamily, list[Signal]] = {}
     for signal in signals:
         if signal.family == SignalFamily.RATING:
-            for family, state in student.families.items():
+            for family, state in student.record.families.items():
                 if state.episode is not None and state.active:
                     heard.setdefault(family, []).append(msgspec.structs.replace(signal, family=family))
         elif signal.family not in WITHOUT_EPISODES:
@@ -405,15 +390,18 @@ def _by_family(student: StudentState, signals: list[Signal]) -> dict[SignalFamil
 def _changed(
     student: StudentState, family: SignalFamily, after: FamilyState, changes: episodes.Changes
 ) -> list[Happening]:
-    student.families[family] = after
+    record = student.record
+    record.families[family] = after
+    student.topics_seen_ms = class_stuck.topics_seen(raised_signals(student))
     if family != SignalFamily.REFERENCE:  # a comparison is nothing to recover from
         for change in changes:
-            student.last_episode_ms = max(student.last_episode_ms, change.episode.changed_ms)
+            record.last_episode_ms = max(record.last_episode_ms, change.episode.changed_ms)
     return list(changes)
 
 
 def _subject(student: StudentState, family: SignalFamily, ready: Plan) -> Subject:
-    return Subject(student.student_id, student.app_name, family, student.strip, ready.profile.version)
+    marks = strip.extended(student.record.strip, *student.notes.marks, student.typing)
+    return Subject(student.student_id, student.app_name, family, marks, ready.profile.version)
 
 
 def _left_at(student: StudentState, ready: Plan) -> int:
@@ -439,10 +427,10 @@ def _begin_session(student: StudentState, observation: Observation, ready: Plan)
 
 def _close_all(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
     """End what is open and let every detector begin a new session. A request for help stays."""
-    for slot, detector in enumerate(DETECTORS):
+    for detector in DETECTORS:
         if not detector.at_once:
-            student.states[slot] = detector.new_session(student.states[slot])
-    happenings = _close(student, student.families.keys() - {SignalFamily.HELP}, at_ms, "left", ready)
+            student.set_state(detector.name, detector.new_session(student.state_of(detector.name)))
+    happenings = _close(student, student.record.families.keys() - {SignalFamily.HELP}, at_ms, "left", ready)
     _plan_timers(student, ready)
     return happenings
 
@@ -451,7 +439,7 @@ def _close(
     student: StudentState, families: Container[SignalFamily], at_ms: int, closed_by: ClosedBy, ready: Plan
 ) -> list[Happening]:
     happenings: list[Happening] = []
-    for family, state in list(student.families.items()):
+    for family, state in list(student.record.families.items()):
         if family in families:
             after, changes = episodes.close(state, at_ms, closed_by, _subject(student, family, ready))
             happenings += _changed(student, family, after, changes)

@@ -61,7 +61,7 @@ def explain(
     for (student, app_name), desk in sorted(state.desks.items()):
         if student == student_id:
             own = (app_profiles or {}).get(app_name, profile)
-            found += _of_desk(state, desk, now_ms, profile, own, controls or Controls())
+            found += _of_desk(state, desk.unpacked(), now_ms, profile, own, controls or Controls())
     return found or [Explanation("unknown")]
 
 
@@ -71,7 +71,7 @@ def _of_desk(
     student = desk.student
     found = [
         _of_family(state, desk, family, known, now_ms, room, own, controls)
-        for family, known in sorted(student.families.items())
+        for family, known in sorted(student.record.families.items())
         if known.active or known.episode is not None
     ]
     lessons = [
@@ -167,9 +167,9 @@ def _of_family(
 def _near(desk: Desk, listener: Listener, now_ms: int, norms: Norms) -> Evidence:
     detector, student = listener.detector, desk.student
     if not detector.follows_practice:
-        return detector.near(student.states[listener.slot], now_ms, listener.params)
-    skill = next(reversed(student.practice.skills), None)
+        return detector.near(student.state_of(listener.name), now_ms, listener.params)
+    skill = next(reversed(student.record.practice.skills), None)
     if skill is None:
         return Evidence()
-    standing = Standing(skill, student.practice, norms)
+    standing = Standing(skill, student.record.practice, norms)
     return cast("AnySkillDetector", detector).near_practice(standing, listener.params)

@@ -75,8 +75,11 @@ class QuietHours(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     days: tuple[Annotated[int, msgspec.Meta(ge=0, le=6)], ...] = (0, 1, 2, 3, 4, 5, 6)
 
 
-class Profile(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything detection is told. `detectors` holds parameters in the order of the registry."""
+class Profile(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
+    """Everything detection is told. `detectors` holds parameters in the order of the registry.
+
+    Each step finds its plan by the hash.
+    """
 
     name: str = "default"
     version: int = 1

@@ -29,8 +29,8 @@ class Reason(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Evidence(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What was found: numbers, the thresholds they were held against, ids of observations (oldest first)."""
 
-    numbers: dict[str, float] = {}
-    thresholds: dict[str, float] = {}
+    numbers: dict[str, int | float] = {}  # a count that was encoded is still a whole number
+    thresholds: dict[str, int | float] = {}
     observations: tuple[str, ...] = ()
 
 

@@ -33,35 +33,31 @@ _KINDS: dict[str, StripKind] = {
     MetricType.COMPLETION: "completion",
 }
 
-_TYPING = frozenset({MetricType.KEYPRESS, MetricType.BACKSPACE})
+STROKES = frozenset({MetricType.KEYPRESS, MetricType.BACKSPACE})
 
 
-def extended(strip: tuple[StripPoint, ...], observation: Observation) -> tuple[StripPoint, ...]:
-    """The strip after one more observation; strokes gather in bins of 30 s."""
+def typed(typing: StripPoint | None, strokes: Observation) -> StripPoint:
+    """The bin of 30 s that holds these strokes: `typing` with them, or a new one where that is over or None."""
+    corrections = strokes.value if strokes.metric_type == BACKSPACE else 0
+    if typing is None or strokes.at_ms >= typing.at_ms + TYPING_BIN_MS:
+        return StripPoint(strokes.at_ms, "typing", strokes.value, corrections)
+    return StripPoint(typing.at_ms, "typing", typing.value + strokes.value, typing.corrections + corrections)
+
+
+def mark_of(observation: Observation) -> StripPoint | None:
+    """The mark of what is no stroke; None where it leaves none."""
     kind = observation.metric_type
-    if kind in _TYPING:
-        return _typed(strip, observation)
     if kind == ANSWER:
-        point = StripPoint(observation.at_ms, "right" if observation.correct else "wrong")
-    elif kind in _KINDS:
-        point = StripPoint(observation.at_ms, _KINDS[kind], observation.value)
-    else:
-        return strip
-    return (*strip, point)[-STRIP_POINTS:]
+        return StripPoint(observation.at_ms, "right" if observation.correct else "wrong")
+    return StripPoint(observation.at_ms, _KINDS[kind], observation.value) if kind in _KINDS else None
+
+
+def extended(strip: tuple[StripPoint, ...], *marks: StripPoint | None) -> tuple[StripPoint, ...]:
+    """The strip with those of the marks that are not None."""
+    return (*strip, *filter(None, marks))[-STRIP_POINTS:]
 
 
 def shown(strip: tuple[StripPoint, ...], now_ms: int) -> tuple[StripPoint, ...]:
     """The part of the strip that is not older than ten minutes, in the order of time."""
     recent = (point for point in strip if point.at_ms > now_ms - STRIP_MS)
     return tuple(sorted(recent, key=attrgetter("at_ms")))
-
-
-def _typed(strip: tuple[StripPoint, ...], observation: Observation) -> tuple[StripPoint, ...]:
-    corrections = observation.value if observation.metric_type == BACKSPACE else 0
-    last = strip[-1] if strip else None
-    if last is None or last.kind != "typing" or observation.at_ms >= last.at_ms + TYPING_BIN_MS:
-        return (*strip, StripPoint(observation.at_ms, "typing", observation.value, corrections))[
-            -STRIP_POINTS:
-        ]
-    merged = StripPoint(last.at_ms, "typing", last.value + observation.value, last.corrections + corrections)
-    return strip[:-1] + (merged,)  # noqa: RUF005  unpacking would copy it twice more, for every stroke

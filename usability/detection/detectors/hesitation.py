@@ -101,7 +101,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
             return self._calm(state, observation.at_ms) if has_succeeded else (state, NOTHING)
         gap_ms = observation.at_ms - state.last_ms if state.is_open and not state.has_reports else 0
         signals: tuple[Signal, ...] = NOTHING
-        if kind not in LEAVING and not is_done and gap_ms <= LONGEST_PAUSE_S * 1000:
+        if params.pause_s * 1000 <= gap_ms <= LONGEST_PAUSE_S * 1000 and kind not in LEAVING and not is_done:
             state, signals = self._paused(state, observation, gap_ms, params)
         typed = state.typed
         if kind in STROKES:
