@@ -18,6 +18,7 @@ import time
 from collections import defaultdict
 from datetime import datetime
 from pathlib import Path
+from typing import Any
 from uuid import NAMESPACE_URL, UUID, uuid5
 
 import msgspec
@@ -186,8 +187,18 @@ def largest_sizes(observations: list[Observation]) -> tuple[int, int, int]:
     return in_memory, encoded, one_desk
 
 
-def state_size(name_chars: int | None = None) -> None:
-    observations, _ = lesson(seed=1, struggles=len(KINDS))
+ANSWERS: dict[str, dict[str, Any]] = {
+    "as simulated": {},
+    "with their duration": {"duration_ms": 20_000},
+    "all wrong": {"correct": False, "value": 0.0},
+}
+
+
+def state_size(answers: str, name_chars: int | None) -> None:
+    simulated, _ = lesson(seed=1, struggles=len(KINDS))
+    observations = [
+        replace(one, **ANSWERS[answers]) if one.metric_type == "answer" else one for one in simulated
+    ]
     in_memory, encoded, one_desk = largest_sizes(as_stored(observations, name_chars))
     report(
         "state",
@@ -195,6 +206,7 @@ def state_size(name_chars: int | None = None) -> None:
         "bytes a pupil in memory, when the class's is largest",
         encoded=encoded // len(PUPILS),
         largest_pupil=one_desk,
+        answers=answers,
         name_chars=name_chars,
     )
 
@@ -361,8 +373,9 @@ def main() -> None:
     options = parser.parse_args()
     speed("observations", options.runs)
     speed("observations_in_steps", options.runs, step_ms=STEP_MS)
-    state_size()
-    state_size(name_chars=100)
+    for answers in ANSWERS:
+        for name_chars in (None, 100):
+            state_size(answers, name_chars)
     volume(range(100, 100 + options.lessons))
     bell(range(100, 100 + options.lessons))
     recall(range(200, 200 + options.lessons))
