@@ -3,6 +3,8 @@
 from collections.abc import Iterable
 from typing import Any
 
+import msgspec
+
 from usability.detection import classroom
 from usability.detection.classroom import ClassroomState, Decision
 from usability.detection.detector import Detector
@@ -70,9 +72,16 @@ def signals_of(
         else:
             state, signals = detector.advance(state, observation, chosen)
         found = [*found, *signals]
+        _must_come_back(state, detector.State)
     if until_s is not None:
         state, found = _until(detector, state, found, START_MS + round(until_s * 1000), chosen)
+    _must_come_back((state, found), tuple[detector.State, list[Signal]])
     return found
+
+
+def _must_come_back(value: object, kind: Any) -> None:
+    """States and signals are encoded between the steps of a class. By `repr`, to which 3 and 3.0 are not equal."""
+    assert repr(msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=kind)) == repr(value)
 
 
 def _until(

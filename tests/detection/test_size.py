@@ -71,6 +71,20 @@ def test_strokes_leave_the_record_compressed(monkeypatch):
     assert after.desks["pupil-1", "maths"].unpacked().student.watermark_ms == START_MS + 102_000
 
 
+def test_an_app_too_many_is_refused_without_opening_the_records_of_the_others(monkeypatch):
+    pupil = Pupil()
+    for number in range(classroom.APPS_A_PUPIL):
+        pupil.app_name = f"activity-{number}"
+        pupil.does(1, "help_request")
+    state, _ = run(pupil, until_s=10)
+    pupil.app_name = "one-more"
+    monkeypatch.delattr(zlib, "decompress")
+
+    after, _ = classroom.step(state, pupil.does(10, "keypress").observations[-1:], now_ms=START_MS + 12_000)
+
+    assert after.desks == state.desks
+
+
 @pytest.mark.parametrize("part", ["kept_notes", "kept_record"])
 def test_a_snapshot_with_a_part_that_cannot_be_read_is_refused(part):
     state, _ = run(Pupil().answers("---"), until_s=60)

@@ -171,7 +171,7 @@ class Desk(msgspec.Struct, array_like=True, gc=False):
     timed: tuple[int, ...] = ()  # items whose times have one of this pupil's, each by 16 bits
 
     def packed(self, key: Key) -> "PackedDesk":
-        """The desk as it is kept between steps."""
+        """The desk as it is kept between steps. Its notes and record are put away for that, and stay so."""
         student, plan = self.student, self.student.plan
         student.put_away()
         student.plan = None  # all classes share it, so it stays an object
@@ -315,7 +315,7 @@ def decode(payload: bytes) -> ClassroomState | None:
 
 
 def _add(state: ClassroomState, desk: PackedDesk) -> None:
-    """Put a desk into the class, on its agenda and among its pupil's."""
+    """Put a desk into the class, on its agenda and among its pupil's. `apps_of` is shared with earlier states."""
     student_id, app_name = desk.key
     state.desks[desk.key] = desk
     insort(state.agenda, (desk.unpacked().due_ms, desk.key))
@@ -436,7 +436,7 @@ class _Room:
         if len(own) < APPS_A_PUPIL:
             return True
         for key in sorted(own, key=lambda key: self._read(key).seen_ms):
-            if not any(family.episode for family in self._read(key).student.record.families.values()):
+            if not self._read(key).student.has_episode:
                 self._clear_away(key)
                 return True
         return False

@@ -21,11 +21,10 @@ from usability.detection.registry import DETECTORS, AnyDetector
 from usability.detection.signals import Signal, Strength
 from usability.detection.skill_detector import AnySkillDetector, Standing
 from usability.detection.strip import StripPoint
-from usability.detection.student import NEVER, OF_COUNTS, StudentState
+from usability.detection.student import FAMILIES, NEVER, OF_COUNTS, StudentState
 
 FORGET_MS = 7_200_000  # silent for so long: the pupil's state is dropped
 SESSIONS_KEPT = 3  # side by side: the page's, its server's, another tab's
-FAMILIES = ""  # among the timers, which go by the names of detectors: the next of any family
 MARKS_NOTED = 8  # of the strip, before they go into the record without an answer
 TRAILING_MS = 1500  # counts so soon after a wrong answer or a completion are of the work that led to it
 
@@ -392,6 +391,7 @@ def _changed(
 ) -> list[Happening]:
     record = student.record
     record.families[family] = after
+    student.has_episode = any(state.episode for state in record.families.values())
     student.topics_seen_ms = class_stuck.topics_seen(raised_signals(student))
     if family != SignalFamily.REFERENCE:  # a comparison is nothing to recover from
         for change in changes:

@@ -2,8 +2,9 @@
 
 Five of six observations are counts of strokes and movement, and need `StudentState` alone. The others need its
 `Notes`. Most of the state is the `Record`, which only answers and signals need. Between steps all three are encoded,
-and the two inner ones stay so until they are asked for. So each field has to come back as it was: a whole number in
-a field typed `float` does not, and a value of another type than its field's breaks the room.
+and the two inner ones stay so until they are asked for. So each field holds just the type it names. A whole
+number in a field typed `float` comes back as a fraction; any other wrong type, also a bool for a number, is not decoded and
+breaks the room.
 """
 
 import zlib
@@ -20,6 +21,7 @@ from usability.detection.registry import DETECTORS
 from usability.detection.strip import StripPoint
 
 NEVER = 1 << 62
+FAMILIES = ""  # among the timers, which go by the names of detectors: the next of any family
 # The names of the detectors, by the part that holds their states.
 OF_COUNTS = frozenset(detector.name for detector in DETECTORS if detector.listens & COUNTS)
 OF_ANSWERS = frozenset(detector.name for detector in DETECTORS if detector.listens == {ANSWER})
@@ -75,11 +77,12 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
     watermark_id: str = ""
     last_activity_ms: int = 0
     has_left: bool = False
-    # Of `class_stuck.topics_seen`. While a card is open the class asks each pupil, whose record stays compressed.
-    topics_seen_ms: dict[int, int] = {}
+    # Two things of the record that the class may ask at each step, while that stays compressed.
+    has_episode: bool = False  # one that is open
+    topics_seen_ms: dict[int, int] = {}  # of `class_stuck.topics_seen`
     typing: StripPoint | None = None  # the strip's last mark, while that gathers strokes
     due_ms: int = NEVER  # event time of the next timer
-    # When the timers that run are due, by detector, and the families' next; they hold for the plan below only.
+    # When the timers that run are due, by detector and FAMILIES; they hold for the plan below only.
     dues: dict[str, int] = {}
     plan: Any = None
     lull_ms: int = 0  # when the class was last seen to share this pupil's absence
