@@ -88,7 +88,7 @@ class Lane:
         if not lesson_id:
             return
         heap = self.lessons[lesson_id]
-        if len(heap) > 64 and len(heap) > 2 * min(size, lesson_size) + 64:
+        if len(heap) > 2 * min(size, lesson_size) + 64:
             _compact(heap)
         while heap and not heap[0].is_current:
             heappop(heap)

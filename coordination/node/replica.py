@@ -107,9 +107,8 @@ class Replica:
         """The recorded events after this revision; None where the state no longer has them all."""
         with self._lock:
             events = self._machine.events_after(revision)
-        return (
-            None if events is None else list(events)
-        )  # not under the lock: a whole ring takes 30 ms to decode
+        # Not under the lock: a whole ring takes 30 ms to decode.
+        return None if events is None else list(events)
 
     @contextmanager
     def reading(self) -> Iterator[State]:
