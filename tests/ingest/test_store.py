@@ -234,6 +234,9 @@ def test_a_store_with_two_btrees_becomes_one_with_one_and_keeps_its_rows(native_
 @pytest.mark.django_db(transaction=True)
 def test_pages_no_vacuum_has_seen_are_made_known_to_the_indexes_once() -> None:
     partitions.ensure_partitions(TODAY)
+    # Where other tests' rows were rolled back and vacuumed, the indexes know the pages already that these would fill.
+    with connection.cursor() as cursor:
+        cursor.execute(f"TRUNCATE {partitions.TABLE}")
     # More than the 32 pages of a range, in one hour, so that its day's table is grown by all of them.
     UsabilityMetric.objects.bulk_create(
         [
