@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import os
 import statistics
 import time
 from typing import Any
 
+import msgspec
 import uvloop
 
 from bench.connection import Connection
@@ -44,10 +44,10 @@ class Agent:
 
     async def post(self, path: str, body: Any) -> Any:
         started = time.perf_counter()
-        status, answer = await self.http.post(f"/api/v1/{path}", json.dumps(body).encode())
+        status, answer = await self.http.post(f"/api/v1/{path}", msgspec.json.encode(body))
         self.latencies_ms.append((time.perf_counter() - started) * 1000)
         assert status < 300, answer
-        return json.loads(answer)
+        return msgspec.json.decode(answer)
 
     async def register(self) -> None:
         body = {
@@ -111,7 +111,7 @@ async def keep_alive(http: Connection, agents: list[Agent]) -> None:
     """One heartbeat for all, as a host of several agents sends it."""
     while True:
         beats = [{"session_name": agent.name, "lease_token": agent.lease_token} for agent in agents]
-        status, answer = await http.post("/api/v1/heartbeats", json.dumps({"heartbeats": beats}).encode())
+        status, answer = await http.post("/api/v1/heartbeats", msgspec.json.encode({"heartbeats": beats}))
         assert status == 200, answer
         await asyncio.sleep(HEARTBEAT_S)
 

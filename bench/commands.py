@@ -10,11 +10,11 @@ from __future__ import annotations
 import argparse
 import asyncio
 import itertools
-import uuid
 from collections import defaultdict
 from typing import Any
 
 import uvloop
+from uuid_utils import uuid4
 
 from bench.claims import Agent, as_fast_as_they_can, keep_alive
 from bench.connection import Connection
@@ -34,7 +34,7 @@ class Worker(Agent):
         self._turns = itertools.count()
 
     async def register_another(self) -> None:
-        await Agent(self.http, uuid.uuid4().hex).register()
+        await Agent(self.http, uuid4().hex).register()
 
     async def heartbeat(self) -> None:
         await self.post(f"sessions/{self.name}/heartbeat", {"lease_token": self.lease_token})
@@ -42,7 +42,7 @@ class Worker(Agent):
     async def enqueue(self) -> None:
         await self.post(
             "tasks",
-            {"idempotency_key": uuid.uuid4().hex, "task_type": "bench", "task_data": {"by": self.name}},
+            {"idempotency_key": uuid4().hex, "task_type": "bench", "task_data": {"by": self.name}},
         )
 
     async def start(self) -> None:
@@ -53,7 +53,7 @@ class Worker(Agent):
 
     async def acquire_lock(self) -> None:
         self.locks.append(
-            await self.post(f"locks/{uuid.uuid4().hex}/acquire", {"owner_id": self.name, "ttl_s": 600})
+            await self.post(f"locks/{uuid4().hex}/acquire", {"owner_id": self.name, "ttl_s": 600})
         )
 
     async def renew_lock(self) -> None:

@@ -7,6 +7,8 @@ import os
 import time
 from urllib.parse import urlsplit
 
+import httptools
+
 TIMEOUT_S = 60.0
 """Twice the longest long poll."""
 
@@ -27,23 +29,51 @@ class Connection:
         )
 
     async def open(self) -> Connection:
-        self._reader, self._writer = await asyncio.open_connection(self._host, self._port)
+        self._loop = asyncio.get_running_loop()
+        self._transport, self._answers = await self._loop.create_connection(_Answers, self._host, self._port)
         self._used_s = time.monotonic()
         return self
 
     def close(self) -> None:
-        self._writer.close()
+        self._transport.close()
 
     async def post(self, path: str, body: bytes, *, key: str | None = None) -> tuple[int, bytes]:
-        """Status and body of the answer; `key` is an Idempotency-Key of the caller's choice."""
-        async with asyncio.timeout(TIMEOUT_S):
-            if self._reader.at_eof() or time.monotonic() - self._used_s > KEPT_S:
-                self.close()
-                await self.open()
-            self._used_s = time.monotonic()
-            key = key or (os.urandom(16).hex() if self._is_keyed else None)
-            more = f"\r\nIdempotency-Key: {key}" if key else ""
-            self._writer.write(f"POST {path}{self._head}{len(body)}{more}\r\n\r\n".encode() + body)
-            head = await self._reader.readuntil(b"\r\n\r\n")
-            length = next(line for line in head.lower().split(b"\r\n") if line.startswith(b"content-length:"))
-            return int(head[9:12]), await self._reader.readexactly(int(length.partition(b":")[2]))
+        """Status and body of the answer; `key` is an Idempotency-Key of the caller's choice.
+
+        Raises ConnectionError where the connection ends before it, as it does after TIMEOUT_S.
+        """
+        if self._transport.is_closing() or time.monotonic() - self._used_s > KEPT_S:
+            self.close()
+            await self.open()
+        self._used_s = time.monotonic()
+        key = key or (os.urandom(16).hex() if self._is_keyed else None)
+        more = f"\r\nIdempotency-Key: {key}" if key else ""
+        self._answers.next = answer = self._loop.create_future()
+        deadline = self._loop.call_later(TIMEOUT_S, self._transport.abort)
+        self._transport.write(f"POST {path}{self._head}{len(body)}{more}\r\n\r\n".encode() + body)
+        try:
+            return await answer
+        finally:
+            deadline.cancel()
+
+
+class _Answers(asyncio.Protocol):
+    """Gives `next` the status and the body of what arrives."""
+
+    def __init__(self) -> None:
+        self.next: asyncio.Future[tuple[int, bytes]] | None = None
+        self._parts: list[bytes] = []
+        self.on_body = self._parts.append
+        self._parser = httptools.HttpResponseParser(self)
+
+    def data_received(self, data: bytes) -> None:
+        self._parser.feed_data(data)
+
+    def on_message_complete(self) -> None:
+        if self.next is not None and not self.next.done():
+            self.next.set_result((self._parser.get_status_code(), b"".join(self._parts)))
+        self._parts.clear()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self.next is not None and not self.next.done():
+            self.next.set_exception(ConnectionResetError("no answer"))

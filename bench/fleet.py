@@ -64,7 +64,7 @@ class Fleet:
         verb, began_s = path.rpartition("/")[2], time.perf_counter()
         key = None if path.endswith(REPEATABLE) else self._chance.randbytes(16).hex()
         while True:
-            with suppress(ConnectionError, EOFError):
+            with suppress(ConnectionError):
                 http = idle.pop() if idle else await Connection(self._url, self._key).open()
                 status, answer = await http.post(f"/api/v1/{path}", json.dumps(body).encode(), key=key)
                 idle.append(http)
