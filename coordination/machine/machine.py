@@ -24,7 +24,7 @@ from .kinds import RejectionCode
 from .outcomes import Accepted, Outcome, Rejected
 from .policy import Policy
 from .rules import lessons, locks, sessions, tasks, time
-from .rules.decision import Decision, Refusal, StepEnds
+from .rules.decision import MAX_UNIX_MS, Decision, Refusal, StepEnds
 from .state import State, forget_oldest, snapshot_of, state_of
 
 _RULES: dict[type, Callable[[State, Any], Decision]] = {
@@ -91,7 +91,7 @@ class Machine:
             stamp_ms, commands = codec.decode_commands(payload)
         except codec.Undecodable as error:
             stamp_ms, commands = state.stamp_ms, [error]
-        state.stamp_ms = max(state.stamp_ms, stamp_ms)
+        state.stamp_ms = max(state.stamp_ms, min(stamp_ms, MAX_UNIX_MS))
         outcomes = _Deciding(state).run(commands)
         return Applied(
             first_revision=first_revision,

@@ -361,27 +361,6 @@ def test_events_after_a_revision_are_those_of_the_moment_they_were_asked_for():
     assert [one.event.task_id for one in asked] == ["first"]
 
 
-def test_an_affinity_whose_window_opens_at_the_end_of_all_integers_can_be_encoded():
-    wishes = Wishes()
-    wishes.stamp_ms = 0
-    wishes.register("ann")
-    wishes.wait(1)
-
-    outcome = wishes.ask(
-        commands.AffinitySet(
-            affinity_id="a",
-            session_name="ann",
-            lesson_id="L",
-            score_milli=1,
-            window_start_ms=2**64 - 1,
-            waits_for_window=True,
-        )
-    )
-
-    assert isinstance(outcome, Accepted)
-    Machine().restore(wishes.machine.snapshot())
-
-
 def test_a_ring_that_lost_part_of_a_revision_does_not_give_the_rest_of_it():
     wishes = Wishes(event_ring=2)
     token = wishes.register("ann")

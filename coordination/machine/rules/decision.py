@@ -48,6 +48,7 @@ MAX_PRIORITY = 1_000
 MAX_RETRIES = 100
 MAX_ATTEMPTS = 1_000_000
 MAX_MS = 10 * 366 * 86_400_000  # ten years
+MAX_UNIX_MS = 2**48  # beyond the year 9999 of callers, and within what PostgreSQL stores
 
 
 def invalid(detail: str) -> Refusal:
@@ -68,3 +69,8 @@ def are_ids(texts: tuple[str, ...], limit: int = MAX_LIST) -> bool:
 def is_duration(value: int) -> bool:
     """Whether this is a possible duration in milliseconds, 0 included."""
     return 0 <= value <= MAX_MS
+
+
+def is_span(start_ms: int, end_ms: int) -> bool:
+    """Whether these unix milliseconds are a start before an end; an end of 0 is open."""
+    return 0 <= start_ms < (end_ms or MAX_UNIX_MS) <= MAX_UNIX_MS

@@ -15,10 +15,8 @@ from coordination.machine.outcomes import Done, LessonAnswer
 from coordination.machine.state import Affinity, Lesson, State
 
 from .counters import lesson_progressed
-from .decision import MAX_ID, Decision, Refusal, invalid, is_id
+from .decision import MAX_ID, Decision, Refusal, invalid, is_id, is_span
 from .sessions import no_session
-
-ENCODED_MOST = 2**64 - 1
 
 
 def archive(state: State, command: LessonArchive) -> Decision:
@@ -56,7 +54,7 @@ def set_affinity(state: State, command: AffinitySet) -> Decision:
     if not 0 <= command.score_milli <= 1000:
         return invalid("affinity_score must be 0 to 1")
     start_ms, end_ms = command.window_start_ms, command.window_end_ms
-    if start_ms < 0 or end_ms < 0 or (end_ms and start_ms >= end_ms):
+    if not is_span(start_ms, end_ms):
         return invalid("the time window must start before it ends")
     rows = state.affinities.get(session.session_id, {})
     known = rows.get(command.lesson_id)
@@ -71,7 +69,7 @@ def set_affinity(state: State, command: AffinitySet) -> Decision:
         score_milli=command.score_milli,
         window_start_ms=start_ms,
         window_end_ms=end_ms,
-        last_used_ms=min(state.clock_ms + ahead_ms, ENCODED_MOST),
+        last_used_ms=state.clock_ms + ahead_ms,
     )
     return Done()
 

@@ -34,6 +34,7 @@ from .decision import (
     are_ids,
     invalid,
     is_id,
+    is_span,
 )
 from .endings import direct, dismiss_session, expire_session, fail_session
 from .grants import grant_of, renewal
@@ -414,8 +415,7 @@ def _why_invalid(state: State, command: SessionRegister | SessionUpdate) -> str:
 def _is_possible(window: TimeWindow) -> bool:
     """Whether there is a moment at which the window can be open."""
     return (
-        window.start_ms >= 0
-        and (window.end_ms == 0 or window.start_ms < window.end_ms)
+        is_span(window.start_ms, window.end_ms)
         and 0 <= window.days < 128
         and 0 <= window.from_minute < window.to_minute <= 1440
     )

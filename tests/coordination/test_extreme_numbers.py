@@ -1,0 +1,78 @@
+"""No number that an entry can carry stops a member or the projection: either would fail again at every start.
+
+The golden logs have every command, so a new one is tried here as well.
+"""
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+import pytest
+from django.db import transaction
+
+from coordination.machine.commands import AnyCommand, Batch, RevisionRaise, Tick
+from coordination.machine.machine import Machine
+from coordination.models import ProjectionState
+from coordination.projection import project, read_watermark, reconcile
+from tests.coordination.histories import BASE_MS, LESSONS, TASKS
+from tests.coordination.test_projection import US, base_rows
+from tests.machine.test_codec import GOLDEN
+
+EXTREMES = (-(2**63), 2**31, 2**48, 2**63 - 1, 2**64 - 1)
+AFTERWARDS = [Tick(elapsed_ms=2_000, term=1), Tick(elapsed_ms=2_000, term=2)]
+IDS_OF_ROWS = {"t-1": TASKS[0], "t-2": TASKS[1], "L": LESSONS[0]}
+
+
+def entries_of(log: list[AnyCommand]) -> list[Any]:
+    """One for each command, as plain lists, about tasks and a lesson that have rows."""
+
+    def of_rows(value: Any) -> Any:
+        return [of_rows(part) for part in value] if isinstance(value, list) else IDS_OF_ROWS.get(value, value)
+
+    batches = [Batch(stamp_ms=BASE_MS, commands=[command]) for command in [*log, *AFTERWARDS]]
+    return of_rows(msgspec.msgpack.decode(msgspec.msgpack.encode(batches)))
+
+
+def with_each_number(value: Any, extreme: int) -> Iterator[Any]:
+    """Copies of a value, in each of which another number, or a field that was left out, is the extreme."""
+    if value is None or type(value) is int:
+        yield extreme
+    elif isinstance(value, list):
+        for place, part in enumerate(value):
+            for changed in with_each_number(part, extreme):
+                yield [*value[:place], changed, *value[place + 1 :]]
+
+
+@pytest.mark.parametrize("extreme", EXTREMES)
+@pytest.mark.parametrize("name", GOLDEN)
+def test_whatever_comes_of_it_can_be_encoded(name, extreme):
+    for entries in with_each_number(entries_of(GOLDEN[name]), extreme):
+        machine, restored = Machine(), Machine()
+
+        outcomes = [machine.apply(msgspec.msgpack.encode(entry)).outcomes for entry in entries]
+
+        assert msgspec.msgpack.encode(outcomes)
+        restored.restore(machine.snapshot())
+        assert restored.snapshot() == machine.snapshot()
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("extreme", EXTREMES)
+@pytest.mark.parametrize("name", GOLDEN)
+def test_what_is_accepted_reaches_the_rows_by_its_events_and_by_the_state(name, extreme):
+    ProjectionState.objects.all().delete()
+    base_rows()
+    entries = entries_of([command for command in GOLDEN[name] if not isinstance(command, RevisionRaise)])
+    for place, entry in enumerate(entries):
+        for changed in with_each_number(entry, extreme):
+            machine = Machine()
+            applied = [machine.apply(msgspec.msgpack.encode(one)) for one in [*entries[:place], changed]]
+            if not applied[-1].events:
+                continue
+            with transaction.atomic():
+                project([recorded for one in applied for recorded in one.events], US)
+                assert read_watermark().revision == machine.state.revision
+                transaction.set_rollback(True)
+            with transaction.atomic():
+                assert reconcile(machine.state, US) == machine.state.revision
+                transaction.set_rollback(True)
