@@ -21,10 +21,10 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
 """Raised with each new kind of entry: earlier versions would pass over it, so they do not talk.
 
-2: memberships. 3: `TasksComplete`. 4: `AffinityUpdate`.
+2: memberships. 3: `TasksComplete`. 4: `AffinityUpdate`. 5: `StampCorrect`.
 """
 MAGIC = b"GAIAPEER"
 FIXED = struct.Struct("<8sH16s16s32sBB")

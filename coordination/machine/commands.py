@@ -385,6 +385,14 @@ class RevisionRaise(Command, frozen=True, array_like=True, kw_only=True, tag=72)
     revision: int
 
 
+class StampCorrect(Command, frozen=True, array_like=True, kw_only=True, tag=73):
+    """Take the stamp back to these unix milliseconds. Otherwise it is the latest of all entries, and would stand still
+    for as long as one node's clock once was ahead.
+    """
+
+    stamp_ms: int
+
+
 AnyCommand = (
     SessionRegister
     | SessionHeartbeat
@@ -416,6 +424,7 @@ AnyCommand = (
     | Tick
     | PolicySet
     | RevisionRaise
+    | StampCorrect
 )
 
 

@@ -479,6 +479,13 @@ class RevisionRaised(Event, frozen=True, array_like=True, kw_only=True, tag=82):
     revision: int
 
 
+class StampCorrected(Event, frozen=True, array_like=True, kw_only=True, tag=83):
+    """The stamp goes back to `stamp_ms`, by `ahead_ms`: earlier events may have later stamps than this."""
+
+    stamp_ms: int
+    ahead_ms: int
+
+
 @final
 class ClockMoved(Event, frozen=True, array_like=True, kw_only=True, tag=90):
     """The logical clock shows this. It changes no row: it is evolved, but neither recorded nor a change
@@ -528,6 +535,7 @@ AnyEvent = (
     | TermStarted
     | PolicyChanged
     | RevisionRaised
+    | StampCorrected
 )
 
 

@@ -496,6 +496,10 @@ def _revision_raised(state: State, event: e.RevisionRaised) -> None:
     state.revision = event.revision - 1
 
 
+def _stamp_corrected(state: State, event: e.StampCorrected) -> None:
+    state.stamp_ms = event.stamp_ms
+
+
 def _clock_moved(state: State, event: ClockMoved) -> None:
     state.clock_ms = event.clock_ms
 
@@ -540,5 +544,6 @@ EVOLVE: dict[type, Callable[[State, Any], None]] = {
     e.TermStarted: _term_started,
     e.PolicyChanged: _policy_changed,
     e.RevisionRaised: _revision_raised,
+    e.StampCorrected: _stamp_corrected,
     ClockMoved: _clock_moved,
 }

@@ -58,6 +58,7 @@ _RULES: dict[type, Callable[[State, Any], Decision]] = {
     c.Tick: time.tick,
     c.PolicySet: time.set_policy,
     c.RevisionRaise: time.raise_revision,
+    c.StampCorrect: time.correct_stamp,
 }
 
 

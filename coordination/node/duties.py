@@ -1,8 +1,8 @@
 """What a node does unasked, each duty a `step() -> bool` ("was there work?") called in a thread of its own.
 
-begin: the first commands of a cluster, and of each leader. tick: the clock. feed: rows the machine was not
-given yet. schedule: pushes tasks to sessions that take them. project: events into rows. forget: what is no
-longer kept. All but the last part of project are the leader's alone; a node that wrongly believes it leads does
+begin: the first commands of a cluster, and of each leader. tick: the clock. stamp: the time of day. feed: rows the
+machine was not given yet. schedule: pushes tasks to sessions that take them. project: events into rows. forget: what
+is no longer kept. All but the last part of project are the leader's alone; a node that wrongly believes it leads does
 no harm.
 """
 
@@ -24,6 +24,7 @@ from coordination.machine.commands import (
     AnyCommand,
     PolicySet,
     RevisionRaise,
+    StampCorrect,
     TaskAssign,
     TaskCancel,
     TaskUpdate,
@@ -86,6 +87,9 @@ silence must not end the leases of sessions that kept calling. What is granted j
 the tick adds, so this is also the slack that every deadline has on top (`Policy.tick_slack_ms`)."""
 UNCOUNTED_MS_MIN = 5_000
 """What an election takes is not worth a command for each task that waits for its time."""
+STAMP_PAUSE_S = 30.0
+STAMP_AHEAD_MS = 60_000
+"""Less passes by itself, and may be no more than clocks that disagree."""
 SHOW_LIFE_S = 2.0
 LIVES_S = 10.0
 """A cluster whose leader was at the rows within so long still runs: no other takes them."""
@@ -304,6 +308,34 @@ class TickDuty:
 
 def _tick_view(state: State) -> tuple[bool, bool]:
     return has_outstanding(state), state.has_begun
+
+
+class StampDuty:
+    """Takes the machine's stamp back where it is ahead of this node's clock and of PostgreSQL's.
+
+    One clock is not enough: by one that is behind, what ends now would soon be taken for old, and deleted.
+    """
+
+    def __init__(
+        self, replica: Replica, status: Status, submit: Submit, unix_s: Callable[[], float] = time.time
+    ) -> None:
+        self._replica = replica
+        self._status = status
+        self._submit = submit
+        self._unix_s = unix_s
+
+    def step(self) -> bool:
+        """Correct it if need be. Never True."""
+        stamp_ms = self._replica.read(lambda state: state.stamp_ms)
+        own_ms = int(self._unix_s() * 1000)
+        if not leads(self._status()) or stamp_ms - own_ms < STAMP_AHEAD_MS:
+            return False
+        now = database_now()
+        now_ms = max(own_ms, int(now.timestamp() * 1000))
+        if stamp_ms - now_ms >= STAMP_AHEAD_MS and is_believed(now):
+            self._submit([StampCorrect(stamp_ms=now_ms, actor=ACTOR)])
+            log.warning("stamp_corrected", extra={"ahead_s": (stamp_ms - now_ms) // 1000})
+        return False
 
 
 class FeedDuty:

@@ -28,6 +28,7 @@ from coordination.machine.policy import Policy
 from coordination.node.backlog import Backlog
 from coordination.node.duties import (
     FEED_PAUSE_S,
+    STAMP_PAUSE_S,
     TICK_COUNTED_MS_MAX,
     TICK_MS,
     BeginDuty,
@@ -35,6 +36,7 @@ from coordination.node.duties import (
     ForgetDuty,
     ProjectDuty,
     ScheduleDuty,
+    StampDuty,
     TickDuty,
 )
 from coordination.node.http import SHUTDOWN_S, NodeInterface, serve
@@ -217,6 +219,8 @@ class Node:
                 "feed", lambda: projection.has_rows and feed.step(), lambda: self._pause(FEED_PAUSE_S)
             )
             self._start("project", projection.step, lambda: self._await_events(backlog, projection))
+            stamp = StampDuty(replica, member.belief, self._submit)
+            self._start("stamp", stamp.step, lambda: self._pause(STAMP_PAUSE_S))
             forget = ForgetDuty(replica, member.belief, self._settings.kept)
             self._start(
                 "forget", lambda: projection.has_rows and forget.step(), lambda: self._pause(forget.pause_s)

@@ -164,7 +164,7 @@ def plain(value: Any) -> Any:
 
 
 def fold(recorded: Recorded, changes: Changes) -> None:
-    """Add one event. TermStarted is not folded: it moves rows that no event of the batch names."""
+    """Add one event. TermStarted and StampCorrected are not folded: they move rows that no event of the batch names."""
     event = recorded.event
     _FOLD.get(type(event), _nothing)(changes, event, recorded)
     if event.audited:
@@ -564,12 +564,13 @@ def changes_of(state: State) -> Changes:
             }
     for lock in state.locks.values():
         if lock.owner_id:
-            key = text(lock.lock_key)
+            key, expires_at = text(lock.lock_key), wall_ms(state, lock.expires_ms)
             changes.locks[key] = {
                 "lock_key": key,
                 "owner_id": text(lock.owner_id),
-                "acquired_at": lock.acquired_stamp_ms,
-                "expires_at": wall_ms(state, lock.expires_ms),
+                # The stamp may have been corrected since.
+                "acquired_at": min(lock.acquired_stamp_ms, state.stamp_ms, expires_at),
+                "expires_at": expires_at,
                 "renewed_count": _count(lock.renewed_count),
                 "fencing_token": lock.fencing_token,
                 "metadata": json_of(lock.metadata),

@@ -81,8 +81,13 @@ def delete_old_events(before: datetime, most: int) -> int:
         take_turn(cursor)
         events = CoordinationEvent.objects.exclude(kind=EVENTS_FORGOTTEN)
         first = events.order_by("raft_index", "sequence").values_list("raft_index", "occurred_at")[:most]
+        corrected_index = _last_correction(before)
         # Read in parts: most of the time only few of them are old.
-        old = list(itertools.takewhile(lambda event: event[1] < before, first.iterator(READ_AT_ONCE)))
+        old = list(
+            itertools.takewhile(
+                lambda event: event[1] < before or event[0] < corrected_index, first.iterator(READ_AT_ONCE)
+            )
+        )
         if not old:
             return 0
         through_index, occurred_at = old[-1]
@@ -94,6 +99,12 @@ def delete_old_events(before: datetime, most: int) -> int:
             subject="cluster",
             actor="projection",
             data={"through_index": through_index},
-            occurred_at=occurred_at,
+            occurred_at=min(occurred_at, before),
         )
         return len(old)
+
+
+def _last_correction(before: datetime) -> int:
+    """Where the stamp was last corrected before this moment, or 0. What precedes it is older, whatever time it shows."""
+    corrections = CoordinationEvent.objects.filter(kind="stamp_corrected", occurred_at__lt=before)
+    return corrections.order_by("-raft_index").values_list("raft_index", flat=True).first() or 0

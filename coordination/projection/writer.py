@@ -14,6 +14,7 @@ from coordination.machine.events import (
     Recorded,
     RevisionRaised,
     SessionRegistered,
+    StampCorrected,
     TermStarted,
 )
 from coordination.machine.state import State
@@ -166,13 +167,16 @@ def _write_in_parts(cursor: CursorWrapper, events: Iterable[Recorded]) -> None:
     """Write up to each event that touches rows by a condition, then that one, then go on."""
     changes = Changes()
     for recorded in events:
-        if isinstance(recorded.event, TermStarted | LessonDeleted) or _hides_an_owner(recorded, changes):
+        event = recorded.event
+        if type(event) in (TermStarted, StampCorrected, LessonDeleted) or _hides_an_owner(recorded, changes):
             _write(cursor, changes)
             changes = Changes()
-        if isinstance(recorded.event, TermStarted):
-            _extend_deadlines(cursor, recorded.event.extended_ms)
+        if type(event) is TermStarted:
+            _extend_deadlines(cursor, event.extended_ms)
+        elif type(event) is StampCorrected:
+            _date_locks_back(cursor, event.stamp_ms)
         fold(recorded, changes)
-        if isinstance(recorded.event, LessonDeleted):
+        if type(event) is LessonDeleted:
             _write(cursor, changes)
             changes = Changes()
     _write(cursor, changes)
@@ -204,6 +208,14 @@ def _extend_deadlines(cursor: CursorWrapper, extended_ms: int) -> None:
     )
     cursor.execute(
         "UPDATE coordination_distributedlock SET expires_at = expires_at + make_interval(secs => %s)", by
+    )
+
+
+def _date_locks_back(cursor: CursorWrapper, stamp_ms: int) -> None:
+    """Or its next renewal would make a lock end before it began, which its table refuses."""
+    cursor.execute(
+        "UPDATE coordination_distributedlock SET acquired_at = LEAST(acquired_at, to_timestamp(%s / 1000.0))",
+        [stamp_ms],
     )
 
 

@@ -79,6 +79,7 @@ from coordination.node.duties import (
     ForgetDuty,
     ProjectDuty,
     ScheduleDuty,
+    StampDuty,
     TickDuty,
 )
 from coordination.node.http import Gate, observe
@@ -88,6 +89,7 @@ from coordination.node.replica import Replica
 from coordination.node.waiters import WaitingLocks
 from coordination.projection import Watermark, database_now, read_watermark, uncounted_ms
 from gaia_site import env
+from gaia_site.models import BelievedTime
 from tests.cluster import ROOT, eventually
 from tests.coordination import rows
 from tests.log.net import free_ports
@@ -919,6 +921,33 @@ def ended_before(days: int) -> None:
     then = timezone.now() - timedelta(days=days)
     task = rows.task(status="completed", completed_at=then)
     DistributedTask.objects.filter(pk=task.pk).update(updated_at=then)
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    ("role", "stamp_ahead_s", "own_ahead_s", "believed_ahead_s", "is_corrected"),
+    [
+        pytest.param("leader", 8 * 3600, 0, 0, True, id="ahead of both clocks"),
+        pytest.param("follower", 8 * 3600, 0, 0, False, id="at a follower"),
+        pytest.param("leader", 50, 0, 0, False, id="by little"),
+        pytest.param("leader", 8 * 3600, 8 * 3600, 0, False, id="the leader's clock is ahead still"),
+        pytest.param("leader", 0, -8 * 3600, 0, False, id="the leader's clock is behind"),
+        pytest.param("leader", 10**8, 0, 10**8, False, id="both clocks have just leapt back by years"),
+    ],
+)
+def test_the_stamp_is_corrected_where_two_clocks_agree_that_it_is_ahead(
+    role, stamp_ahead_s, own_ahead_s, believed_ahead_s, is_corrected
+):
+    now, log = timezone.now(), Log()
+    BelievedTime.objects.update_or_create(defaults={"at": now + timedelta(seconds=believed_ahead_s)})
+    now_ms = int(now.timestamp() * 1000)
+    ahead_ms = now_ms + stamp_ahead_s * 1000
+    log.replica.apply(codec.encode_batch(codec.Batch(stamp_ms=ahead_ms, commands=[])))
+
+    StampDuty(log.replica, lambda: status(role=role), log.submit, lambda: now_ms / 1000 + own_ahead_s).step()
+
+    stamp_ms = log.replica.read(lambda state: state.stamp_ms)
+    assert stamp_ms == (pytest.approx(now_ms, abs=10_000) if is_corrected else ahead_ms)
 
 
 @pytest.mark.django_db

@@ -15,12 +15,14 @@ from hypothesis import strategies as st
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import (
     LockAcquire,
+    LockRenew,
     RevisionRaise,
     SessionDeregister,
     SessionFailure,
     SessionRegister,
     SessionTransition,
     SessionUpdate,
+    StampCorrect,
     TaskClaim,
     TaskComplete,
     TaskDelete,
@@ -360,6 +362,23 @@ def test_a_new_term_extends_what_the_rows_show():
 
     extended = DistributedLock.objects.get(pk="k").expires_at - before
     assert extended.total_seconds() * 1000 == history.state.policy.lease_ms
+
+
+@pytest.mark.parametrize("by_events", [True, False])
+def test_a_lock_of_when_a_clock_was_ahead_is_renewed_after_the_correction(by_events):
+    history = History()
+    history.wish(LockAcquire(lock_key="k", owner_id="o", ttl_ms=9_000), elapsed_ms=10**10)
+    project(history.events, US)
+    history.wish(StampCorrect(stamp_ms=BASE_MS), LockRenew(lock_key="k", owner_id="o", fencing_token=1))
+
+    if by_events:
+        project(history.events, US)
+    else:
+        reconcile(history.state, US)
+
+    lock = DistributedLock.objects.get()
+    assert lock.acquired_at == datetime.fromtimestamp(BASE_MS / 1000, UTC)
+    assert 9 <= (lock.expires_at - lock.acquired_at).total_seconds() < 10
 
 
 def test_the_result_handed_in_under_the_winning_token_becomes_the_tasks():

@@ -123,6 +123,16 @@ def test_who_reads_on_from_a_cursor_that_is_too_old_is_told_first():
     assert indexes_after(0) == [(8, "events_forgotten")]
 
 
+def test_events_of_when_a_clock_was_ahead_go_with_the_correction_that_followed_them():
+    for raft_index, minute in ((1, 1), (2, 10**7), (3, 3), (4, 10**7)):
+        happened(raft_index, minute=minute)
+    CoordinationEvent.objects.filter(raft_index=3).update(kind="stamp_corrected")
+
+    assert delete_old_events(minutes(2), 10) == 1
+    assert delete_old_events(minutes(4), 10) == 2
+    assert indexes_after(3) == [(4, "task_enqueued")]
+
+
 def test_the_history_goes_from_its_beginning_and_so_much_at_a_time():
     for raft_index in range(1, 6):
         happened(raft_index, minute=0)

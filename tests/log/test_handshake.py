@@ -104,7 +104,7 @@ def test_another_protocol_version_is_refused_by_its_number() -> None:
     hello = bytearray(Handshake(SECRET, "n1", dials="n2").hello())
     struct.pack_into("<H", hello, 8, 0)
 
-    with pytest.raises(Refused, match="version 0, this member 4") as refused:
+    with pytest.raises(Refused, match=f"version 0, this member {handshake.PROTOCOL_VERSION}") as refused:
         Handshake(SECRET, "n2").receive(bytes(hello))
 
     assert refused.value.reason == handshake.WRONG_VERSION

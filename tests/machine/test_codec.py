@@ -86,12 +86,18 @@ CHANGED_AFFINITY: list[AnyCommand] = [
     commands.AffinitySet(affinity_id="a-1", session_name="ann", lesson_id="L", score_milli=700),
     commands.AffinityUpdate(session_name="ann", lesson_id="L", window_end_ms=9),
 ]
+CORRECTED_STAMP: list[AnyCommand] = [
+    commands.LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000),
+    commands.StampCorrect(stamp_ms=STAMP_MS - 3_600_000),
+    commands.LockRenew(lock_key="k", owner_id="o", fencing_token=1),
+]
 # One of every command, so that each wire form is fixed below. A new command has a log of its own: these stay.
 GOLDEN = {
     "golden.json": FIRST,
     "golden_many_at_once.json": MANY_AT_ONCE,
     "golden_chosen_lease.json": CHOSEN_LEASE,
     "golden_changed_affinity.json": CHANGED_AFFINITY,
+    "golden_corrected_stamp.json": CORRECTED_STAMP,
 }
 
 

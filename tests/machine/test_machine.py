@@ -181,6 +181,30 @@ def test_the_stamp_never_runs_backwards():
     assert wall_ms(wishes.machine.state, 1_000) == STAMP_MS + 1_000
 
 
+def test_a_stamp_that_was_ahead_is_corrected_and_sessions_work_in_their_hours_again():
+    wishes = Wishes()
+    token = wishes.register("ann", time_windows=(commands.TimeWindow(end_ms=STAMP_MS + 60_000),))
+    wishes.enqueue("t")
+    claim = commands.TaskClaim(session_name="ann", lease_token=token)
+    wishes.stamp_ms = 2 * STAMP_MS
+    wishes.apply()
+    wishes.stamp_ms = STAMP_MS
+    assert wishes.ask(claim).value.reason == "outside_window"
+
+    (corrected,) = wishes.apply(commands.StampCorrect(stamp_ms=STAMP_MS)).events
+
+    assert (corrected.stamp_ms, corrected.event.ahead_ms) == (STAMP_MS, STAMP_MS)
+    assert wishes.ask(claim).value.grants
+
+
+@pytest.mark.parametrize("stamp_ms", [0, STAMP_MS, STAMP_MS + 1])
+def test_a_correction_takes_the_stamp_neither_ahead_nor_to_nothing(stamp_ms):
+    wishes = Wishes()
+
+    assert wishes.apply(commands.StampCorrect(stamp_ms=stamp_ms)).events == []
+    assert wishes.machine.state.stamp_ms == STAMP_MS
+
+
 def test_backoff_doubles_within_its_ceiling_and_its_jitter_is_drawn_from_the_request():
     policy = Policy(backoff_base_ms=1_000, backoff_max_ms=8_000)
     seeds = [str(number).encode() for number in range(200)]

@@ -1,12 +1,13 @@
 """Rules of time: what is over at a tick, and the few commands about the cluster itself."""
 
-from coordination.machine.commands import PolicySet, RevisionRaise, Tick
+from coordination.machine.commands import PolicySet, RevisionRaise, StampCorrect, Tick
 from coordination.machine.deadlines import DueKind
 from coordination.machine.events import (
     ClockMoved,
     PolicyChanged,
     RevisionRaised,
     SessionHealthChanged,
+    StampCorrected,
     TaskReady,
     TermStarted,
 )
@@ -106,6 +107,15 @@ def raise_revision(state: State, command: RevisionRaise) -> Decision:
         return invalid(f"a revision must be at most {MAX_REVISION}")
     if command.revision > state.at:
         yield RevisionRaised(revision=command.revision)
+    return Done()
+
+
+def correct_stamp(state: State, command: StampCorrect) -> Decision:
+    """Take the stamp back, if it is ahead. No deadline moves: those are of the logical clock."""
+    if command.stamp_ms <= 0:
+        return invalid("stamp_ms must be positive")
+    if command.stamp_ms < state.stamp_ms:
+        yield StampCorrected(stamp_ms=command.stamp_ms, ahead_ms=state.stamp_ms - command.stamp_ms)
     return Done()
 
 
