@@ -101,29 +101,29 @@ class Replication(Changes):
         """An answer raises what is matched, a refusal lowers what is sent next; neither does the other's work."""
         if sender_term != self.raftCurrentTerm or self._state != LEADER or node not in self._match:
             return
-        now = core.monotonicTime()
-        self._reign.seen[node] = now
+        reign, now = self._reign, core.monotonicTime()
+        reign.seen[node] = now
         if message.counted:
             self._last_response[node] = now
-            self._reign.acked_round[node] = max(self._reign.acked_round.get(node, 0), message.round)
-            self._reign.joiners.pop(node, None)
+            reign.acked_round[node] = max(reign.acked_round.get(node, 0), message.round)
+            reign.joiners.pop(node, None)
         else:
             self._match[node] = 0
             if node in self._others:
                 self._consider_admission(node, message.instance)
-        last = self.journal.last_index
+        last, matched, following = self.journal.last_index, self._match[node], self._next[node]
         if message.success:
             verified = min(message.next_index - 1, last)
-            self._reign.progress[node] = max(self._reign.progress.get(node, 0), verified)
+            reign.progress[node] = max(reign.progress.get(node, 0), verified)
             if message.counted:
-                self._match[node] = max(self._match[node], verified)
-            self._next[node] = max(self._next[node], verified + 1)
+                self._match[node] = matched = max(matched, verified)
+            following = max(following, verified + 1)
         else:
-            self._next[node] = min(self._next[node], message.next_index)
-        self._next[node] = min(max(self._next[node], self._match[node] + 1, 2), last + 1)
-        outgoing = self._reign.outgoing.get(node)
-        if outgoing is not None and self._next[node] > outgoing.position[0]:
-            del self._reign.outgoing[node]  # installed; a newer one may be needed by now
+            following = min(following, message.next_index)
+        self._next[node] = following = min(max(following, matched + 1, 2), last + 1)
+        outgoing = reign.outgoing.get(node)
+        if outgoing is not None and following > outgoing.position[0]:
+            del reign.outgoing[node]  # installed; a newer one may be needed by now
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
         self._append_time = core.monotonicTime() + self._settings.append_period_s

@@ -5,11 +5,13 @@ on top of `Seat`; `replica` puts them together. Nothing here decides anything.
 """
 
 import math
+import time
 import zlib
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any
 
 import pysyncobj.syncobj as core
@@ -25,6 +27,8 @@ from coordination.log.waiting import Waiting
 
 _stock_create_journal = core.createJournal
 core.createJournal = lambda given: given if isinstance(given, Journal) else _stock_create_journal(given)
+# The library's own is a Python function, and one entry asks for the time fifty times.
+core.monotonicTime = time.monotonic
 
 FOLLOWER, CANDIDATE, LEADER = range(3)
 ROLES = {FOLLOWER: contract.FOLLOWER, CANDIDATE: contract.CANDIDATE, LEADER: contract.LEADER}
@@ -42,10 +46,7 @@ def run_here(work: Callable[[], int]) -> "Future[int]":
 def _private(name: str) -> Any:
     """One of SyncObj's private attributes under a name of ours."""
     mangled = f"_SyncObj__{name}"
-    # SyncObj.__init__ looks at every attribute of the class before it has set all of its own.
-    return property(
-        lambda self: getattr(self, mangled, None), lambda self, value: setattr(self, mangled, value)
-    )
+    return property(attrgetter(mangled), lambda self, value: setattr(self, mangled, value))
 
 
 class Named(Node):  # type: ignore[misc]
@@ -220,6 +221,8 @@ class Seat(SyncObj):  # type: ignore[misc]
         self._has_forwarded = False
         self._awaited_elsewhere = 0
         self._due = math.inf
+        # pysyncobj looks at these before it sets them.
+        self._append_time, self._waiting_commit, self._waiting_reply = 0.0, defaultdict(list), {}
 
     def _count(self, name: str) -> None:
         self.counters[name] = self.counters.get(name, 0) + 1
@@ -237,7 +240,9 @@ class Seat(SyncObj):  # type: ignore[misc]
 
     def _node(self, node_id: str) -> Node:
         """One object per peer, member or not."""
-        return self._known.setdefault(node_id, Named(node_id))
+        if node_id not in self._known:
+            self._known[node_id] = Named(node_id)
+        return self._known[node_id]
 
     def _cluster_id(self) -> bytes:
         return bytes.fromhex(self.identity.cluster_id).ljust(identity.ID_BYTES, b"\0")

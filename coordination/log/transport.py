@@ -78,6 +78,7 @@ class _Link:
     dialled: str
     since: float
     is_connecting: bool = False
+    awaits_room: bool = False  # the selector tells when more can be written
     is_closed: bool = False
     session: Session | None = None
     peer: str = ""
@@ -386,8 +387,9 @@ class PeerLinks:
             with contextlib.suppress(BlockingIOError):
                 sent = link.socket.send(link.outbound)
                 del link.outbound[:sent]
-        wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if link.outbound else 0)
-        if self._selector.get_key(link.socket).events != wanted:
+        if link.awaits_room != bool(link.outbound):
+            link.awaits_room = not link.awaits_room
+            wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if link.awaits_room else 0)
             self._selector.modify(link.socket, wanted, link)
 
     def _read(self, link: _Link) -> None:
