@@ -563,7 +563,7 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
 class DistributedTask(Stamped):
     """One unit of work. Its payload and result live here, its ownership in the machine."""
 
-    idempotency_key = models.CharField(max_length=255, unique=True)
+    idempotency_key = models.CharField(max_length=255)
     body_digest = models.BinaryField(max_length=32, editable=False, default=b"")
     task_type = models.CharField(max_length=100)
     task_data = models.JSONField(default=dict)
@@ -619,6 +619,10 @@ class DistributedTask(Stamped):
     class Meta:
         verbose_name = "task"
         constraints = (
+            # Not the field's `unique`, which makes two indexes. This one compares bytes, whatever the database's language.
+            models.UniqueConstraint(
+                fields=("idempotency_key",), name="task_once_a_key", opclasses=("varchar_pattern_ops",)
+            ),
             _one_of("status", TaskStatus, "task_status_known"),
             models.CheckConstraint(
                 condition=Q(required_tier="") | Q(required_tier__in=Tier.values), name="task_tier_known"

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import msgspec
-from uuid_utils import UUID, uuid5
+from uuid_utils import UUID, uuid5, uuid7
 
 from coordination.machine import events as e
 from coordination.machine.commands import TimeWindow
@@ -19,7 +19,6 @@ from coordination.machine.kinds import AttemptOutcome
 from coordination.machine.state import Affinity, Session, State, Task, wall_ms
 from coordination.projection.tables import Patch
 
-_ATTEMPT_IDS = UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a01")
 _ROW_IDS = UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a02")
 _INT_MAX = 2**31 - 1
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -64,8 +63,7 @@ class Changes:
     def attempt_began(self, task_id: str, token: int, **columns: Any) -> None:
         """A claim was granted."""
         if is_uuid(task_id):
-            attempt_id = str(uuid5(_ATTEMPT_IDS, f"{task_id} {token}"))
-            began = {"id": attempt_id, "task_id": task_id, "claim_token": token, "outcome": "running"}
+            began = {"id": str(uuid7()), "task_id": task_id, "claim_token": token, "outcome": "running"}
             self.attempts[task_id, token] = began | {"error": "", "ended_at": None} | columns
 
     def attempt_ended(self, task_id: str, token: int, **columns: Any) -> None:

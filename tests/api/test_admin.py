@@ -35,6 +35,7 @@ from gaia_site.needs_now import picture
 from gaia_site.problems import Problem
 from tests.cluster import empty_tables
 from tests.losing import lost_at
+from tests.plans import execute, most_read
 
 pytestmark = pytest.mark.django_db
 
@@ -677,3 +678,24 @@ def test_attempts_are_found_by_session_and_task(client, operator, fleet):
     for term in ("east/1", "k1"):
         assert "bug_fix" in page(client, "coordination_taskattempt_changelist", q=term)
     assert "bug_fix" not in page(client, "coordination_taskattempt_changelist", q="east/2")
+
+
+@pytest.mark.parametrize("label", ["distributedtask", "taskattempt"])
+def test_a_search_reads_what_it_finds_and_not_all_there_is(client, operator, fleet, label):
+    execute(
+        "INSERT INTO coordination_distributedtask (id, idempotency_key, body_digest, task_type, task_data,"
+        " required_capabilities, status) SELECT gen_random_uuid(), 'many-' || n, '', 't', '{}', '[]', 'completed'"
+        " FROM generate_series(1, 20000) n"
+    )
+    execute(
+        "INSERT INTO coordination_taskattempt (id, task_id, attempt_number, claim_token, started_at)"
+        " SELECT id, id, 1, 1, now() FROM coordination_distributedtask WHERE task_type = 't'"
+    )
+    execute(
+        "ANALYZE coordination_distributedtask, coordination_taskattempt, coordination_claudesession, coordination_lesson"
+    )
+
+    def search() -> None:
+        assert "many-12345" in page(client, f"coordination_{label}_changelist", q="many-12345")
+
+    assert most_read(f"coordination_{label}", search) < 1_000
