@@ -157,7 +157,7 @@ AUTHENTICATION_BACKENDS = [
     "axes.backends.AxesStandaloneBackend",
     "django.contrib.auth.backends.ModelBackend",
 ]
-PASSWORD_HASHERS = ["gaia_site.passwords.Hasher"]
+PASSWORD_HASHERS = ["gaia_site.passwords.Hasher", "gaia_site.passwords.EarlierHasher"]
 PASSWORD_RESET_TIMEOUT = 7 * 86_400  # of an invitation: some teachers are at school once a week
 AUTH_PASSWORD_VALIDATORS = [
     {"NAME": "django.contrib.auth.password_validation.UserAttributeSimilarityValidator"},

@@ -5,8 +5,8 @@ hashed: whoever sent a thousand at once had all of them tried before that. So ea
 been judged. And a school has one address, or a proxy has it for all: a pupil would shut a teacher out. So a browser in
 which somebody has signed in before is a place of its own for that name.
 
-To hash costs a good part of a second of a core, also once the sender has hung up. So only some from browsers that are
-not known wait for it at a time, and they leave a core to the others.
+To hash keeps a core, also once the sender has hung up. So only some from browsers that are not known wait for it at a
+time, and they leave a core to the others.
 """
 
 from __future__ import annotations

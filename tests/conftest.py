@@ -62,7 +62,7 @@ def _provide_servers() -> tuple[Servers, Path] | None:
 # calls pytest_configure, and those import models.
 _provided = _provide_servers()
 django.setup()
-# Hashing a password is slow on purpose, half a second of CPU each. The systems that tests start keep the real one.
+# Hashing a password is slow on purpose. The systems that tests start keep the real one.
 settings.PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
 # On a busy machine a first draw can take the second after which Hypothesis fails a test for slow strategies.
 hypothesis.settings.register_profile(

@@ -5,7 +5,7 @@ import json
 import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import islice
 from threading import Barrier, BrokenBarrierError, Event, Semaphore
@@ -20,7 +20,8 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
-from gaia_site import problems, sign_in
+from gaia_site import passwords, problems, sign_in
+from gaia_site.settings import PASSWORD_HASHERS
 from usability import services
 from usability.consumers import card_html
 from usability.models import (
@@ -57,17 +58,34 @@ def test_it_signs_a_teacher_in_for_eight_hours(client, alice, classroom):
 
 
 @pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("name", ["nobody", "alice"])
 def test_a_sign_in_leaves_the_database_to_others_while_the_password_is_hashed(
-    client, alice, settings, monkeypatch
+    client, alice, settings, monkeypatch, name
 ):
-    settings.PASSWORD_HASHERS = ["gaia_site.passwords.Hasher"]
+    settings.PASSWORD_HASHERS = PASSWORD_HASHERS
+    alice.set_password("another-password")
+    alice.save()
     held = []
-    monkeypatch.setattr(PBKDF2PasswordHasher, "encode", lambda *_: held.append(connection.connection) or "")
+    monkeypatch.setattr(
+        passwords, "_turns", contextmanager(lambda: (yield held.append(connection.connection)))()
+    )
 
-    answer = client.post("/sign-in/", {"username": "nobody", "password": "a-long-password-1"})
+    answer = client.post("/sign-in/", {"username": name, "password": "a-long-password-1"})
 
     assert b"sign-in-error" in answer.content
     assert held == [None]
+
+
+def test_a_password_of_an_earlier_version_signs_in_and_is_hashed_anew(client, alice, settings):
+    settings.PASSWORD_HASHERS = PASSWORD_HASHERS
+    alice.password = PBKDF2PasswordHasher().encode("a-long-password-1", "some-salt", iterations=1)
+    alice.save()
+
+    answer = client.post("/sign-in/", {"username": "alice", "password": "a-long-password-1"}, follow=True)
+
+    alice.refresh_from_db()
+    assert answer.redirect_chain[-1][0] == "/"
+    assert alice.password.startswith("argon2$argon2id$v=19$m=47104,t=1,p=1$")
 
 
 def test_a_pupil_who_tries_passwords_shuts_no_teacher_out(alice, bob):
