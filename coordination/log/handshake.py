@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 PROTOCOL_VERSION = 5
 """Raised with each new kind of entry: earlier versions would pass over it, so they do not talk.
 
-2: memberships. 3: `TasksComplete`. 4: `AffinityUpdate`. 5: `StampCorrect`.
+2: memberships. 3: `TasksComplete`. 4: `AffinityUpdate`. 5: `StampCorrect`, batches of version 2.
 """
 MAGIC = b"GAIAPEER"
 FIXED = struct.Struct("<8sH16s16s32sBB")

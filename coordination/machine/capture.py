@@ -61,6 +61,7 @@ class Capture:
             "clock_ms": state.clock_ms,
             "stamp_ms": state.stamp_ms,
             "term": state.term,
+            "extended_until_ms": state.extended_until_ms,
             "policy": state.policy,
             "forgotten_revision": state.forgotten_revision,
         }

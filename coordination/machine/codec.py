@@ -8,10 +8,9 @@ from typing import TypeVar
 
 import msgspec
 
-from .commands import AnyCommand, Batch
+from .commands import BATCH_VERSION, AnyCommand, Batch
 from .state import Snapshot
 
-BATCH_VERSION = 1
 SNAPSHOT_VERSION = 1
 
 _Decoded = TypeVar("_Decoded")
@@ -41,21 +40,21 @@ def encode_batch(batch: Batch) -> bytes:
 
 def decode_batch(payload: bytes) -> Batch:
     """A whole batch, every command of which must be known here."""
-    return _strict(_batch_decoder, payload, version=BATCH_VERSION)
+    return _strict(_batch_decoder, payload, newest=BATCH_VERSION)
 
 
-def decode_commands(payload: bytes) -> tuple[int, list[AnyCommand | Undecodable]]:
-    """The stamp and the commands of a batch, each one that does not decode replaced by why."""
+def decode_commands(payload: bytes) -> tuple[int, int, list[AnyCommand | Undecodable]]:
+    """The version, the stamp and the commands of a batch, each one that does not decode replaced by why."""
     try:
         batch = decode_batch(payload)
     except Undecodable:
         return _decode_one_by_one(payload)
-    return batch.stamp_ms, list(batch.commands)
+    return batch.version, batch.stamp_ms, list(batch.commands)
 
 
-def _decode_one_by_one(payload: bytes) -> tuple[int, list[AnyCommand | Undecodable]]:
-    raw = _strict(_raw_batch_decoder, payload, version=BATCH_VERSION)
-    return raw.stamp_ms, [_command_or_reason(command) for command in raw.commands]
+def _decode_one_by_one(payload: bytes) -> tuple[int, int, list[AnyCommand | Undecodable]]:
+    raw = _strict(_raw_batch_decoder, payload, newest=BATCH_VERSION)
+    return raw.version, raw.stamp_ms, [_command_or_reason(command) for command in raw.commands]
 
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
@@ -65,7 +64,7 @@ def encode_snapshot(snapshot: Snapshot) -> bytes:
 
 def decode_snapshot(payload: bytes) -> Snapshot:
     """A snapshot as `encode_snapshot` wrote it."""
-    return _strict(_snapshot_decoder, payload, version=SNAPSHOT_VERSION)
+    return _strict(_snapshot_decoder, payload, newest=SNAPSHOT_VERSION)
 
 
 def _command_or_reason(raw: msgspec.Raw) -> AnyCommand | Undecodable:
@@ -83,9 +82,9 @@ def _plain(decoder: "msgspec.msgpack.Decoder[_Decoded]", payload: bytes | msgspe
         raise Undecodable(f"{type(error).__name__}: {error}") from error
 
 
-def _strict(decoder: "msgspec.msgpack.Decoder[_Decoded]", payload: bytes, *, version: int) -> _Decoded:
+def _strict(decoder: "msgspec.msgpack.Decoder[_Decoded]", payload: bytes, *, newest: int) -> _Decoded:
     decoded = _plain(decoder, payload)
     found = getattr(decoded, "version", None)
-    if found != version:
-        raise Undecodable(f"version {version} expected, {found} found")
+    if found not in range(1, newest + 1):
+        raise Undecodable(f"version 1 to {newest} expected, {found} found")
     return decoded

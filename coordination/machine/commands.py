@@ -10,6 +10,8 @@ import msgspec
 from .kinds import DependencyPolicy, Health, Provider, SessionStatus, TaskStatus, Tier
 from .policy import Policy
 
+BATCH_VERSION = 2
+
 COMPLETIONS_MAX = 1_000
 """Tasks of one `TasksComplete`: its events are projected in one transaction."""
 
@@ -431,8 +433,11 @@ AnyCommand = (
 class Batch(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
     """One entry of the log: what was proposed together. `stamp_ms` is the proposer's wall clock in unix
     milliseconds, for display and time windows only.
+
+    An entry is decided by the rules of its `version`, so that old logs replay as they went. From 2 on the extensions of
+    new terms are bounded, and `overloaded` is not remembered.
     """
 
-    version: int = 1
+    version: int = BATCH_VERSION
     stamp_ms: int
     commands: list[AnyCommand]

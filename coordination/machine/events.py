@@ -460,11 +460,12 @@ class AffinityDeleted(LessonEvent, frozen=True, array_like=True, kw_only=True, t
 
 class TermStarted(Event, frozen=True, array_like=True, kw_only=True, tag=80):
     """A new leader's first tick: every deadline of a session, claim, lock and waiter moved by
-    `extended_ms`.
+    `extended_ms`. When the logical clock shows `until_ms`, this and earlier extensions are used up; 0 in earlier logs.
     """
 
     term: int
     extended_ms: int
+    until_ms: int = 0
 
 
 class PolicyChanged(Event, frozen=True, array_like=True, kw_only=True, tag=81):

@@ -461,6 +461,7 @@ def _drop_affinity(state: State, session_id: str, lesson_id: str) -> None:
 
 def _term_started(state: State, event: e.TermStarted) -> None:
     state.term = event.term
+    state.extended_until_ms = event.until_ms
     for session in state.sessions.values():
         if session.is_online:
             state.changing_session(session.session_id)

@@ -89,7 +89,7 @@ class Machine:
         state = self._state
         first_revision = state.at
         try:
-            stamp_ms, commands = codec.decode_commands(payload)
+            state.rules_version, stamp_ms, commands = codec.decode_commands(payload)
         except codec.Undecodable as error:
             stamp_ms, commands = state.stamp_ms, [error]
         state.stamp_ms = max(state.stamp_ms, min(stamp_ms, MAX_UNIX_MS))
@@ -177,9 +177,15 @@ class _Deciding:
 
     def _remember(self, request_id: bytes, outcome: Outcome, revision_before: int) -> None:
         """What changed nothing is remembered apart, so that many empty claims crowd out no grant; it is remembered at all
-        because a repetition that overtakes its answer must not act after all.
+        because a repetition that overtakes its answer must not act after all. But `overloaded` asks for a repetition.
         """
         state = self._state
+        if (
+            type(outcome) is Rejected
+            and outcome.code is RejectionCode.OVERLOADED
+            and state.rules_version >= 2
+        ):
+            return
         if state.revision > revision_before:
             remembered, bound = state.remembered, state.policy.remembered_outcomes
         else:

@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from .commands import TaskSpec, TimeWindow
+from .commands import BATCH_VERSION, TaskSpec, TimeWindow
 from .deadlines import Deadlines, Due, DueKind
 from .events import Recorded
 from .kinds import Health, LessonStatus, Provider, SessionStatus, TaskStatus, Tier
@@ -231,6 +231,7 @@ class State:
         "deadlines",
         "departures",
         "dependents_index",
+        "extended_until_ms",
         "finals",
         "forgotten_revision",
         "lessons",
@@ -244,6 +245,7 @@ class State:
         "remembered_idle",
         "revision",
         "ring",
+        "rules_version",
         "sessions",
         "stamp_ms",
         "tasks",
@@ -257,6 +259,8 @@ class State:
         self.clock_ms = 0
         self.stamp_ms = 0
         self.term = 0
+        self.extended_until_ms = 0  # by then as much time has passed as new terms have added to deadlines
+        self.rules_version = BATCH_VERSION  # of the entry being applied, and so in no snapshot
         self.policy = policy
         self.sessions: dict[str, Session] = {}
         self.tasks: dict[str, Task] = {}
@@ -491,6 +495,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     remembered: list[Remembered]
     ring: list[Recorded]
     remembered_idle: list[Remembered] = []
+    extended_until_ms: int = 0
 
 
 def snapshot_of(state: State) -> Snapshot:
@@ -511,6 +516,7 @@ def snapshot_of(state: State) -> Snapshot:
         remembered=_memories(state.remembered),
         ring=list(state.ring),
         remembered_idle=_memories(state.remembered_idle),
+        extended_until_ms=state.extended_until_ms,
     )
 
 
@@ -525,6 +531,7 @@ def state_of(snapshot: Snapshot) -> State:
     state.clock_ms = snapshot.clock_ms
     state.stamp_ms = snapshot.stamp_ms
     state.term = snapshot.term
+    state.extended_until_ms = snapshot.extended_until_ms
     state.sessions = {session.session_id: session for session in snapshot.sessions}
     state.tasks = {task.task_id: task for task in snapshot.tasks}
     state.finals = {final.task_id: final for final in snapshot.finals}

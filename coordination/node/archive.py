@@ -223,7 +223,7 @@ def _names(body: bytes) -> tuple[str, ...]:
     if body[:1] == members.KIND:
         return ("members",)
     try:
-        _, commands = decode_commands(body[1:])
+        *_, commands = decode_commands(body[1:])
     except Undecodable:
         return ("undecodable",)
     return tuple(type(command).__name__ for command in commands)

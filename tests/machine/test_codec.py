@@ -87,9 +87,10 @@ CHANGED_AFFINITY: list[AnyCommand] = [
     commands.AffinityUpdate(session_name="ann", lesson_id="L", window_end_ms=9),
 ]
 CORRECTED_STAMP: list[AnyCommand] = [
+    Tick(elapsed_ms=0, term=1),
     commands.LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000),
     commands.StampCorrect(stamp_ms=STAMP_MS - 3_600_000),
-    commands.LockRenew(lock_key="k", owner_id="o", fencing_token=1),
+    commands.LockRenew(lock_key="k", owner_id="o", fencing_token=2),
 ]
 # One of every command, so that each wire form is fixed below. A new command has a log of its own: these stay.
 GOLDEN = {
@@ -101,8 +102,8 @@ GOLDEN = {
 }
 
 
-def golden(log: list[AnyCommand]) -> dict[str, str]:
-    payload = codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=log))
+def golden(log: list[AnyCommand], version: int) -> dict[str, str]:
+    payload = codec.encode_batch(Batch(version=version, stamp_ms=STAMP_MS, commands=log))
     machine = Machine()
     applied = machine.apply(payload)
     return {
@@ -152,7 +153,9 @@ def test_a_snapshot_of_an_earlier_version_is_restored():
 
 @pytest.mark.parametrize("name", GOLDEN)
 def test_commands_encode_to_the_golden_bytes(name):
-    assert golden(GOLDEN[name])["batch"] == json.loads((FOLDER / name).read_text())["batch"]
+    fixed = json.loads((FOLDER / name).read_text())["batch"]
+
+    assert golden(GOLDEN[name], codec.decode_batch(bytes.fromhex(fixed)).version)["batch"] == fixed
 
 
 def test_the_golden_logs_have_every_command():

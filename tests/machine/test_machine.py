@@ -131,9 +131,9 @@ def test_deep_nesting_is_refused():
 
 
 def test_a_batch_of_another_version_is_refused():
-    applied = Machine().apply(msgspec.msgpack.encode([2, STAMP_MS, []]))
+    applied = Machine().apply(msgspec.msgpack.encode([3, STAMP_MS, []]))
 
-    assert "version 1 expected, 2 found" in applied.outcomes[0].detail
+    assert "version 1 to 2 expected, 3 found" in applied.outcomes[0].detail
 
 
 # Deterministic
@@ -195,6 +195,43 @@ def test_a_stamp_that_was_ahead_is_corrected_and_sessions_work_in_their_hours_ag
 
     assert (corrected.stamp_ms, corrected.event.ahead_ms) == (STAMP_MS, STAMP_MS)
     assert wishes.ask(claim).value.grants
+
+
+@pytest.mark.parametrize(("version", "kept_s"), [(1, 2 * 3_600), (2, 120)])
+def test_an_hour_of_elections_keeps_a_dead_sessions_lock_four_leases_longer_at_most(version, kept_s):
+    """In entries of version 1 each of them added one."""
+    wishes = Wishes(max_elapsed_ms=10_000)
+    wishes.version = version
+    wishes.ask(LockAcquire(lock_key="k", owner_id="dead", ttl_ms=5_000))
+    for term in range(1, 361):
+        wishes.ask(Tick(elapsed_ms=10_000, term=term))
+        wishes.machine.restore(wishes.machine.snapshot())
+
+    state = wishes.machine.state
+    assert kept_s - 10 <= (state.locks["k"].expires_ms - state.clock_ms) / 1000 <= kept_s + 10
+
+
+def test_after_a_calm_time_a_new_term_adds_a_whole_lease_again():
+    wishes = Wishes(max_elapsed_ms=30_000)
+    storm = wishes.apply(*(Tick(elapsed_ms=0, term=term) for term in range(1, 7)))
+    wishes.ask(Tick(elapsed_ms=30_000, term=6))
+
+    later = wishes.apply(Tick(elapsed_ms=0, term=7))
+
+    assert [one.event.extended_ms // 1000 for one in storm.events + later.events] == [30] * 4 + [0, 0, 30]
+
+
+@pytest.mark.parametrize(("version", "second"), [(1, Rejected), (2, Accepted)])
+def test_what_was_refused_as_overloaded_succeeds_under_its_id_once_there_is_room(version, second):
+    wishes = Wishes(max_locks=1)
+    wishes.version = version
+    wishes.ask(LockAcquire(lock_key="other", owner_id="o", ttl_ms=1_000))
+    wish = LockAcquire(request_id=b"r" * 16, lock_key="k", owner_id="me", ttl_ms=1_000)
+    assert wishes.ask(wish).code is RejectionCode.OVERLOADED
+
+    wishes.wait(2_000)
+
+    assert isinstance(wishes.ask(wish), second)
 
 
 @pytest.mark.parametrize("stamp_ms", [0, STAMP_MS, STAMP_MS + 1])

@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from coordination.machine import codec, commands, events
 from coordination.machine.capture import Capture
 from coordination.machine.commands import AnyCommand, Batch, HeldTask, TaskProgress, TaskSpec
-from coordination.machine.kinds import DependencyPolicy, Health, SessionStatus, TaskStatus
+from coordination.machine.kinds import DependencyPolicy, Health, RejectionCode, SessionStatus, TaskStatus
 from coordination.machine.machine import Applied, Machine
 from coordination.machine.outcomes import Accepted, Outcome, Rejected
 from coordination.machine.policy import Policy
@@ -437,7 +437,7 @@ class Histories(RuleBasedStateMachine):
         if back > len(self.asked):
             return
         command, first = self.asked[-back]
-        if not command.request_id:
+        if not command.request_id or getattr(first, "code", None) is RejectionCode.OVERLOADED:
             return
         before = self.machine.snapshot()
         outcome = self.wish(command)

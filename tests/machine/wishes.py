@@ -5,7 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from coordination.machine import codec
-from coordination.machine.commands import AnyCommand, Batch, SessionRegister, TaskEnqueue, TaskSpec, Tick
+from coordination.machine.commands import (
+    BATCH_VERSION,
+    AnyCommand,
+    Batch,
+    SessionRegister,
+    TaskEnqueue,
+    TaskSpec,
+    Tick,
+)
 from coordination.machine.machine import Applied, Machine
 from coordination.machine.policy import Policy
 
@@ -16,9 +24,11 @@ class Wishes:
     def __init__(self, **policy: int) -> None:
         self.machine = Machine(Policy(**policy))
         self.stamp_ms = STAMP_MS
+        self.version = BATCH_VERSION
 
     def apply(self, *commands: AnyCommand) -> Applied:
-        return self.machine.apply(codec.encode_batch(Batch(stamp_ms=self.stamp_ms, commands=list(commands))))
+        batch = Batch(version=self.version, stamp_ms=self.stamp_ms, commands=list(commands))
+        return self.machine.apply(codec.encode_batch(batch))
 
     def ask(self, command: AnyCommand) -> Any:
         return self.apply(command).outcomes[0]

@@ -20,6 +20,8 @@ from .endings import direct, expire_session, give_back, note_failure
 from .lock_passing import expire_lock, expire_waiters
 
 MAX_REVISION = 2**62  # the encoding's integers end at 2^63
+EXTENDED_LEASES_MAX = 4
+"""Without a bound, a node that restarted all night would keep the tasks and locks of dead sessions for days."""
 
 
 def tick(state: State, command: Tick) -> Decision:
@@ -33,7 +35,7 @@ def tick(state: State, command: Tick) -> Decision:
     if command.term < state.term:
         return Refusal(RejectionCode.CONFLICT, f"a tick of term {command.term}; the term is {state.term}")
     if command.term > state.term:
-        yield TermStarted(term=command.term, extended_ms=state.policy.lease_ms)
+        yield _term_started(state, command.term)
         yield StepEnds()
     elapsed_ms = min(command.elapsed_ms, state.policy.max_elapsed_ms)
     if elapsed_ms:
@@ -47,6 +49,16 @@ def tick(state: State, command: Tick) -> Decision:
         expired += 1
         assert state.next_due(state.clock_ms) != due, f"{due} is due again after it was dealt with"
     return TickAnswer(clock_ms=state.clock_ms, expired=expired)
+
+
+def _term_started(state: State, term: int) -> TermStarted:
+    """Terms that follow one another faster than leases end add up to EXTENDED_LEASES_MAX, then only what has passed."""
+    lease_ms = state.policy.lease_ms
+    if state.rules_version < 2:
+        return TermStarted(term=term, extended_ms=lease_ms)
+    unused_ms = max(0, state.extended_until_ms - state.clock_ms)
+    extended_ms = max(0, min(lease_ms, EXTENDED_LEASES_MAX * lease_ms - unused_ms))
+    return TermStarted(term=term, extended_ms=extended_ms, until_ms=state.clock_ms + unused_ms + extended_ms)
 
 
 def _end_session_time(state: State, session_id: str) -> Consequences:
