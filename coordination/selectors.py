@@ -205,7 +205,10 @@ def lesson_progress(lesson_id: uuid.UUID) -> LessonProgress:
 def _eta_s(lesson_id: uuid.UUID, left: int, running: int) -> float | None:
     if not left:
         return 0.0
-    done = TaskAttempt.objects.filter(task__lesson_id=lesson_id, outcome="completed", ended_at__isnull=False)
+    # One that began while a clock was ahead may end before that.
+    done = TaskAttempt.objects.filter(
+        task__lesson_id=lesson_id, outcome="completed", ended_at__gte=F("started_at")
+    )
     mean: timedelta | None = done.aggregate(mean=Avg(F("ended_at") - F("started_at")))["mean"]
     return None if mean is None else left * mean.total_seconds() / max(1, running)
 

@@ -12,7 +12,7 @@ from django.db import connection, transaction
 from django.db.models import OuterRef, QuerySet, Subquery
 
 from coordination.models import LIVE, ClaudeSession, CoordinationEvent, DistributedTask
-from coordination.projection.writer import delete_tasks, take_turn
+from coordination.projection.writer import database_now, delete_tasks, take_turn
 
 EVENTS_FORGOTTEN = "events_forgotten"
 READ_AT_ONCE = 50
@@ -81,13 +81,8 @@ def delete_old_events(before: datetime, most: int) -> int:
         take_turn(cursor)
         events = CoordinationEvent.objects.exclude(kind=EVENTS_FORGOTTEN)
         first = events.order_by("raft_index", "sequence").values_list("raft_index", "occurred_at")[:most]
-        corrected_index = _last_correction(before)
         # Read in parts: most of the time only few of them are old.
-        old = list(
-            itertools.takewhile(
-                lambda event: event[1] < before or event[0] < corrected_index, first.iterator(READ_AT_ONCE)
-            )
-        )
+        old = list(itertools.takewhile(_is_older_than(before), first.iterator(READ_AT_ONCE)))
         if not old:
             return 0
         through_index, occurred_at = old[-1]
@@ -104,7 +99,12 @@ def delete_old_events(before: datetime, most: int) -> int:
         return len(old)
 
 
-def _last_correction(before: datetime) -> int:
-    """Where the stamp was last corrected before this moment, or 0. What precedes it is older, whatever time it shows."""
+def _is_older_than(before: datetime) -> Callable[[tuple[int, datetime]], bool]:
+    """Asks it of an event's index and time. One whose time is still to come is as old as the correction that followed it.
+
+    Only such a one: the correction may itself have been made by a clock that was behind.
+    """
     corrections = CoordinationEvent.objects.filter(kind="stamp_corrected", occurred_at__lt=before)
-    return corrections.order_by("-raft_index").values_list("raft_index", flat=True).first() or 0
+    corrected_index = corrections.order_by("-raft_index").values_list("raft_index", flat=True).first() or 0
+    now = database_now()
+    return lambda event: event[1] < before or (event[1] > now and event[0] < corrected_index)

@@ -77,6 +77,7 @@ def test_with_progress_counts_by_status_and_the_estimate_follows_the_attempts():
     lesson = rows.lesson(tasks_total=4, tasks_completed=1)
     done = rows.task(lesson=lesson, status="completed")
     rows.attempt(done, outcome="completed", ended_at=minutes(2))
+    rows.attempt(done, outcome="completed", claim_token=99, started_at=minutes(480), ended_at=minutes(2))
     rows.claimed_task(rows.session(), lesson=lesson)
     rows.task(lesson=lesson)
     rows.task(lesson=lesson)

@@ -133,6 +133,14 @@ def test_events_of_when_a_clock_was_ahead_go_with_the_correction_that_followed_t
     assert indexes_after(3) == [(4, "task_enqueued")]
 
 
+def test_a_correction_by_a_clock_that_was_behind_makes_nothing_before_it_old():
+    for raft_index, minute in ((1, 10), (2, -(10**6))):
+        happened(raft_index, minute=minute)
+    CoordinationEvent.objects.filter(raft_index=2).update(kind="stamp_corrected")
+
+    assert delete_old_events(minutes(5), 10) == 0
+
+
 def test_the_history_goes_from_its_beginning_and_so_much_at_a_time():
     for raft_index in range(1, 6):
         happened(raft_index, minute=0)
