@@ -154,7 +154,7 @@ class TaskAdmin(Window):
         except ValueError:
             return super().get_search_results(request, queryset, search_term)
 
-    @admin.display(description="type and key", ordering="idempotency_key")
+    @admin.display(description="type and key")
     def name(self, task: DistributedTask) -> SafeString:
         """What it is."""
         return name_of(task)
@@ -299,7 +299,7 @@ class AttemptAdmin(Window):
         """Without payloads, as the tasks."""
         return super().get_queryset(request).defer("task__task_data", "task__result")
 
-    @admin.display(description="task", ordering="task__idempotency_key")
+    @admin.display(description="task")
     def what(self, attempt: TaskAttempt) -> SafeString:
         """The task, as its own list names it."""
         return name_of(attempt.task)
@@ -311,7 +311,7 @@ class AttemptAdmin(Window):
 
     @admin.display(description="lasted")
     def lasted(self, attempt: TaskAttempt) -> str:
-        """From claim to end."""
-        if attempt.ended_at is None:
+        """From claim to end; not known where a clock was put right in between."""
+        if attempt.ended_at is None or attempt.ended_at < attempt.started_at:
             return "–"
         return f"{(attempt.ended_at - attempt.started_at).total_seconds():.1f} s"

@@ -12,5 +12,7 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
+        # While it waits for a long reader, every other statement about tasks waits behind it.
+        migrations.RunSQL("SET LOCAL lock_timeout = '10s'", migrations.RunSQL.noop),
         migrations.AlterField("distributedtask", "idempotency_key", models.CharField(max_length=255)),
     ]
