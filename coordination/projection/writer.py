@@ -27,6 +27,8 @@ GAP_SEQUENCE = 2_000_000_000
 REVISION_MARGIN = 10_000_000_000
 """How far above what rows and backup show a new cluster begins: more than was granted since. The heartbeats of 20,000
 sessions take 170 million revisions a day."""
+OFFERED_WITHIN_MS = 10_000
+"""A younger row may be on its way to the machine, and cannot have been finished and forgotten yet."""
 HANGS_AFTER = "30s"
 """Between two statements of a turn. Far more than it takes to prepare the rows of the largest state."""
 
@@ -423,24 +425,26 @@ def _settle_unknown_tasks(
 ) -> None:
     """Live rows the machine does not hold.
 
-    Those it was never given stay. Where a cluster was lost, or began again above the rows, the others did not finish:
-    back to pending, for the feeder. Where it has forgotten what it finished since the watermark, one may have finished
-    unseen, and must not run again by itself: failed, for a person to decide. Else somebody has deleted them, finished or
-    not: cancelled, as which no lesson counts them.
+    Where it has forgotten what it finished since the watermark, one may have finished unseen, also one that the rows never
+    showed as queued. It must not run again by itself: failed, for a person to decide.
+
+    Else those it was never given stay. Where a cluster was lost, or began again above the rows, the others did not finish:
+    back to pending, for the feeder. Or somebody has deleted them, finished or not: cancelled, as which no lesson counts them.
     """
     known = [*state.tasks, *state.finals]
-    has_forgotten = state.forgotten_revision > watermark.revision
+    has_forgotten = not is_lost and state.forgotten_revision > watermark.revision
     began_again = state.revision >= watermark.revision + REVISION_MARGIN
     condition = (
-        " WHERE status IN ('pending', 'assigned', 'in_progress') AND enqueued_revision IS NOT NULL"
-        " AND NOT id::text = ANY(%s::text[])"
+        " WHERE status IN ('pending', 'assigned', 'in_progress') AND NOT id::text = ANY(%s::text[])"
+        " AND (enqueued_revision IS NOT NULL OR created_at < to_timestamp(%s / 1000.0))"
     )
+    maybe_queued_before_ms = state.stamp_ms - OFFERED_WITHIN_MS if has_forgotten else 0
     if is_lost or (began_again and not has_forgotten):
         cursor.execute(
             "UPDATE coordination_distributedtask SET status = 'pending', claimed_by_id = NULL, claimed_at = NULL,"  # noqa: S608
             " claim_expires_at = NULL, progress = 0, progress_note = '', enqueued_revision = NULL,"
             " updated_at = now()" + condition,
-            [known],
+            [known, maybe_queued_before_ms],
         )
         return
     ending = (
@@ -452,7 +456,7 @@ def _settle_unknown_tasks(
         "UPDATE coordination_distributedtask SET status = %s, error_message = %s, claimed_by_id = NULL,"  # noqa: S608
         " claimed_at = NULL, claim_expires_at = NULL, run_after = NULL,"
         " completed_at = to_timestamp(%s / 1000.0), updated_at = now()" + condition,
-        [*ending, state.stamp_ms, known],
+        [*ending, state.stamp_ms, known, maybe_queued_before_ms],
     )
 
 

@@ -13,7 +13,8 @@ from typing import Any
 import msgspec
 from django.conf import settings
 from django.db import IntegrityError, transaction
-from django.db.models import Func, IntegerField
+from django.db.models import Func, IntegerField, Subquery
+from django.db.models.functions import Greatest
 from django.utils import timezone
 from psycopg.errors import ForeignKeyViolation
 
@@ -28,9 +29,17 @@ from coordination.errors import (
     Stored,
 )
 from coordination.log.client import async_node_client, node_client
+from coordination.machine.commands import TaskEnqueue
 from coordination.machine.kinds import DependencyPolicy, RejectionCode, TaskStatus, Tier
 from coordination.machine.outcomes import Accepted, Rejected, TaskAnswer
-from coordination.models import TASK_DATA_BYTES_MAX, ClaudeSession, DistributedTask, Lesson, new_id
+from coordination.models import (
+    TASK_DATA_BYTES_MAX,
+    ClaudeSession,
+    DistributedTask,
+    Lesson,
+    ProjectionState,
+    new_id,
+)
 from coordination.offers import dependencies_of, offer_of
 from coordination.selectors import wait_until_projected, wait_until_projected_async
 from coordination.services.submitting import (
@@ -46,8 +55,8 @@ from gaia_site.background import Folded, in_database_aside
 from gaia_site.bodies import stored_bytes
 from gaia_site.statements import Statement
 
-LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED})
-"""Refusals after which the row waits in PostgreSQL and the feeder offers it again."""
+LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED, RejectionCode.CONFLICT})
+"""Refusals after which the row waits in PostgreSQL and the feeder offers it again. The last says that the rows are too old."""
 
 CATCH_UP_S = 2.0
 
@@ -155,7 +164,7 @@ async def enqueue_async(task: NewTask, *, by: Caller) -> Enqueued:
         row, is_new, dependencies = await _store_alone(task, by.actor)
     if not _waits_for_offer(row):
         return Enqueued(row, is_new, row.enqueued_revision or 0)
-    offer = offer_of(row, dependencies, request_id=sub_id(id_or_fresh(by.request_id), 0), actor=by.actor)
+    offer = _offer(row, dependencies, sub_id(id_or_fresh(by.request_id), 0), by)
     try:
         (outcome,) = await submit_async([offer], by)
     except (NotAvailable, OutcomeUnknown) as failure:
@@ -213,7 +222,7 @@ def _store(tasks: Sequence[NewTask], actor: str, sessions_of: _SessionsOf) -> li
 
 
 def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
-    """The rows by their keys, each of which is answered so many times."""
+    """The rows by their keys, each of which is answered so many times; each with the watermark as its `seen_revision`."""
     if not times:
         return {}  # Django would compile both queries before it finds them empty
     rows = DistributedTask.objects.filter(idempotency_key__in=times)
@@ -221,7 +230,8 @@ def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
     with closing(rows.values_list("idempotency_key", _LARGE_BYTES).iterator(100)) as sizes:
         if any(total > KNOWN_BYTES_MOST for total in accumulate(size * times[key] for key, size in sizes)):
             rows = rows.defer(*LARGE)
-    rows = rows.select_related("target_session", "claimed_by")
+    watermark = Subquery(ProjectionState.objects.values("revision"))
+    rows = rows.select_related("target_session", "claimed_by").annotate(seen_revision=Greatest(watermark, 1))
     return {
         row.idempotency_key: row for row in rows.defer("target_session__metadata", "claimed_by__metadata")
     }
@@ -406,7 +416,7 @@ def _offered(rows: Sequence[DistributedTask], by: Caller) -> list[int | Rejected
     dependencies, request = dependencies_of({row.pk for row in waiting}), id_or_fresh(by.request_id)
     # Numbered among all: in a repetition fewer wait, and each must have its own id again.
     offers = [
-        offer_of(row, dependencies[row.pk], request_id=sub_id(request, part), actor=by.actor)
+        _offer(row, dependencies[row.pk], sub_id(request, part), by)
         for part, row in enumerate(rows)
         if _waits_for_offer(row)
     ]
@@ -422,6 +432,12 @@ def _offered(rows: Sequence[DistributedTask], by: Caller) -> list[int | Rejected
             found[row.pk] = outcome.revision
             _note_failure(row, outcome)
     return [found.get(row.pk, row.enqueued_revision or 0) for row in rows]
+
+
+def _offer(row: DistributedTask, dependencies: _Dependencies, request_id: bytes, by: Caller) -> TaskEnqueue:
+    """A row that was there before may have been offered before; where the rows are far behind, even finished and forgotten."""
+    seen_revision = getattr(row, "seen_revision", 0)
+    return offer_of(row, dependencies, request_id=request_id, actor=by.actor, seen_revision=seen_revision)
 
 
 def _note_failure(row: DistributedTask, outcome: Accepted | Rejected) -> None:

@@ -4,7 +4,6 @@ import json
 import uuid
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -169,10 +168,19 @@ def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
         if refused.code == RejectionCode.NOT_FOUND and _delete_unknown(task_id):
             return refused.revision
         raise
-    with suppress(NotAvailable):
-        # While its row is there a new task with its key would be taken for this one, and go with it.
+    # While its row is there a new task with its key would be taken for this one, and go with it.
+    try:
         wait_until_projected(revision, timeout_s=2.0)
+    except NotAvailable:
+        _delete_in_turn(task_id)
     return revision
+
+
+def _delete_in_turn(task_id: uuid.UUID) -> None:
+    """For a projection that is behind. Should it miss the event, the row would be taken for one that waits to be queued."""
+    with transaction.atomic():
+        ProjectionState.objects.select_for_update().filter(pk=1).first()
+        DistributedTask.objects.filter(pk=task_id).delete()
 
 
 def _require_dependants_queued(task_id: uuid.UUID) -> None:

@@ -4,7 +4,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -290,6 +290,19 @@ def test_a_task_that_may_have_ended_unseen_is_left_to_a_person():
     row = DistributedTask.objects.get(pk=TASKS[0])
     assert row.status == "failed"
     assert "longer than the cluster remembers" in row.error_message
+
+
+def test_so_is_one_that_was_sent_in_the_gap_unless_it_may_still_be_on_its_way():
+    base_rows()
+    history = busy_history(policy=Policy(claim_ttl_ms=20_000, max_elapsed_ms=60_000, remembered_finals=0))
+    now = datetime.fromtimestamp(history.state.stamp_ms / 1000, UTC)
+    DistributedTask.objects.update(created_at=now)
+    DistributedTask.objects.filter(pk=TASKS[0]).update(created_at=now - timedelta(minutes=1))
+
+    reconcile(copy_of(history.state, history), US)
+
+    assert DistributedTask.objects.get(pk=TASKS[0]).status == "failed"
+    assert DistributedTask.objects.get(pk=TASKS[5]).status == "pending"
 
 
 def test_a_task_that_was_completed_and_deleted_in_a_gap_does_not_run_again():
