@@ -2,6 +2,7 @@
 
 import random
 import sys
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -18,8 +19,10 @@ from usability.detection.classroom import (
     ClassStuckUpdated,
     EpisodeClosed,
     EpisodeOpened,
+    LeftOut,
     Recovered,
 )
+from usability.detection.detectors.asked_for_help import AskedForHelp
 from usability.detection.kinds import SEVERITY_RANK, MetricType, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.policy import DEFAULT, REFERENCE, from_dict
@@ -124,6 +127,16 @@ def test_a_help_request_delivered_twice_is_told_once():
     _, decisions = classroom.rebuild("room-1", pupil.observations * 3, now_ms=START_MS + 90_000)
 
     assert len(decisions) == 1
+
+
+def test_a_help_request_that_its_detector_fails_on_is_left_out_alone(monkeypatch):
+    monkeypatch.setattr(AskedForHelp, "_asked", Mock(side_effect=ZeroDivisionError))
+    pupil = Pupil().does(5, "help_request").answers("---")
+
+    _, (left_out, *others) = run(pupil, until_s=60)
+
+    assert left_out == LeftOut("pupil-1", "maths", "help_request", "ZeroDivisionError")
+    assert story(others) == [(35.0, "EpisodeOpened", "medium")]
 
 
 def test_a_pupil_who_sends_more_than_may_wait_is_folded_early(monkeypatch):

@@ -458,7 +458,19 @@ class _Room:
         if observation.id in desk.at_once_ids:
             return
         desk.at_once_ids = (*desk.at_once_ids, observation.id)[-AT_ONCE_IDS:]
-        self._tell(desk, engine.fold_at_once(desk.student, observation, plan))
+        try:
+            happenings = engine.fold_at_once(desk.student, observation, plan)
+        except Exception as error:  # noqa: BLE001  one bad row must not stop a class; the caller tells it
+            self._leave_out(observation, error)
+        else:
+            self._tell(desk, happenings)
+
+    def _leave_out(self, observation: Observation, error: Exception) -> None:
+        self.decisions.append(
+            LeftOut(
+                observation.student_id, observation.app_name, observation.metric_type, type(error).__name__
+            )
+        )
 
     def _catch_up(self, key: Key, clock_ms: int) -> None:
         """Bring one desk to the clock: fold what has its turn, run its timers, or clear it away."""
@@ -506,14 +518,7 @@ class _Room:
         try:
             happenings += engine.fold(student, observation, plan, norms)
         except Exception as error:  # noqa: BLE001  one bad row must not stop a class; the caller tells it
-            self.decisions.append(
-                LeftOut(
-                    observation.student_id,
-                    observation.app_name,
-                    observation.metric_type,
-                    type(error).__name__,
-                )
-            )
+            self._leave_out(observation, error)
         if happenings:
             self._tell(desk, happenings)
         if len(self.state.apps_of[student.student_id]) > 1 and is_activity(observation):
