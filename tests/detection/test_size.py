@@ -71,6 +71,13 @@ def test_strokes_leave_the_record_compressed(monkeypatch):
     assert after.desks["pupil-1", "maths"].unpacked().student.watermark_ms == START_MS + 102_000
 
 
+def test_open_episodes_are_looked_for_in_no_record_that_has_none(monkeypatch):
+    state, _ = run(Pupil().answers("+-+"), until_s=100)
+    monkeypatch.delattr(zlib, "decompress")
+
+    assert classroom.open_episodes(state) == []
+
+
 def test_an_app_too_many_is_refused_without_opening_the_records_of_the_others(monkeypatch):
     pupil = Pupil()
     for number in range(classroom.APPS_A_PUPIL):

@@ -271,10 +271,12 @@ def next_due_ms(state: ClassroomState) -> float:
 
 def open_episodes(state: ClassroomState) -> list[Episode]:
     """All open episodes, longest first."""
+    students = (desk.unpacked().student for desk in state.desks.values())
     found = [
         family.episode
-        for desk in state.desks.values()
-        for family in desk.unpacked().student.record.families.values()
+        for student in students
+        if student.has_episode
+        for family in student.record.families.values()
         if family.episode is not None
     ]
     return sorted(found, key=lambda episode: (episode.onset_ms, episode.id))
