@@ -776,7 +776,7 @@ def test_a_random_class_hour_keeps_its_bounds():
 
     desk = state.desks["pupil-1", "maths"].unpacked()
     assert len(classroom.encode(state)) < 40_000
-    assert len(desk.at_once_ids) <= classroom.AT_ONCE_IDS
+    assert len(desk.student.record.at_once_ids) <= classroom.AT_ONCE_IDS
     closed = {each.episode.id for each in decisions if isinstance(each, EpisodeClosed)}
     opened = [each.episode.id for each in decisions if isinstance(each, EpisodeOpened)]
     assert len(opened) == len(set(opened))

@@ -50,7 +50,7 @@ from usability.detection.registry import DETECTORS
 from usability.detection.signals import Evidence, Reason, Signal
 from usability.detection.student import NEVER, StudentState
 
-FORMAT = 8  # of a snapshot; one of another format is not read
+FORMAT = 9  # of a snapshot; one of another format is not read
 REORDER_MS = 1000
 GATHER_MS = 250
 BACKLOG_MS = 30_000  # who sends what is so old catches up after a time without network or server
@@ -165,10 +165,8 @@ class Desk(msgspec.Struct, array_like=True, gc=False):
 
     student: StudentState
     pending: list[Observation] = []  # by (at_ms, id)
-    at_once_ids: tuple[str, ...] = ()
     seen_ms: int = 0  # last receipt
     due_ms: int = 0  # clock time of what comes next
-    timed: tuple[int, ...] = ()  # items whose times have one of this pupil's, each by 16 bits
 
     def packed(self, key: Key) -> "PackedDesk":
         """The desk as it is kept between steps. Its notes and record are put away for that, and stay so."""
@@ -457,9 +455,10 @@ class _Room:
         return False
 
     def _receive_at_once(self, desk: Desk, observation: Observation, plan: Plan) -> None:
-        if observation.id in desk.at_once_ids:
+        record = desk.student.record
+        if observation.id in record.at_once_ids:
             return
-        desk.at_once_ids = (*desk.at_once_ids, observation.id)[-AT_ONCE_IDS:]
+        record.at_once_ids = (*record.at_once_ids, observation.id)[-AT_ONCE_IDS:]
         try:
             happenings = engine.fold_at_once(desk.student, observation, plan)
         except Exception as error:  # noqa: BLE001  one bad row must not stop a class; the caller tells it
@@ -534,8 +533,9 @@ class _Room:
         times, app_name = self.state.item_times, observation.app_name
         known = times_of(times, app_name, observation.item)
         mark = crc_hqx(observation.item.encode(), 0)  # of two items with one mark the second gets no time
-        if observation.correct and mark not in desk.timed and len(desk.timed) < ITEMS_A_PUPIL:
-            desk.timed += (mark,)
+        record = desk.student.record
+        if observation.correct and mark not in record.timed and len(record.timed) < ITEMS_A_PUPIL:
+            record.timed += (mark,)
             self.state.item_times = with_time(times, app_name, observation.item, took_ms)
         return msgspec.structs.replace(observation, item_usual_ms=usual_ms(known))
 

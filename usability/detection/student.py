@@ -54,6 +54,8 @@ class Record(msgspec.Struct, array_like=True, gc=False):
     strip: tuple[StripPoint, ...] = ()  # goes on in `Notes.marks`
     practice: Practice = NO_PRACTICE
     last_episode_ms: int = 0  # when an episode was last open
+    timed: tuple[int, ...] = ()  # items whose times have one of this pupil's, each by 16 bits
+    at_once_ids: tuple[str, ...] = ()  # of the latest observations that were folded on receipt
 
 
 class Notes(msgspec.Struct, array_like=True, gc=False):
