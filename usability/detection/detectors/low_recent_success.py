@@ -33,7 +33,7 @@ class LowRecentSuccessParams(Params, frozen=True, kw_only=True):
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     correct: bool
     at_ms: int
-    id: str
+    id: str  # of a wrong one alone: no other is evidence, and ids do not compress
 
 
 class LowRecentSuccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -54,7 +54,8 @@ class LowRecentSuccess(Detector[LowRecentSuccessState, LowRecentSuccessParams]):
     def advance(
         self, state: LowRecentSuccessState, observation: Observation, params: LowRecentSuccessParams
     ) -> tuple[LowRecentSuccessState, tuple[Signal, ...]]:
-        answer = Answer(bool(observation.correct), observation.at_ms, observation.id)
+        is_right = bool(observation.correct)
+        answer = Answer(is_right, observation.at_ms, "" if is_right else observation.id)
         answers = (*state.answers, answer)[-params.window :]
         wrong = [answer for answer in answers if not answer.correct]
         right = params.window - len(wrong)

@@ -35,7 +35,7 @@ class Guess(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_fast_wrong: bool
     is_similar: bool
     at_ms: int
-    id: str
+    id: str  # of a fast wrong one alone: no other is evidence, and ids do not compress
 
 
 class RapidGuessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -57,11 +57,12 @@ class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
     def advance(
         self, state: RapidGuessState, observation: Observation, params: RapidGuessParams
     ) -> tuple[RapidGuessState, tuple[Signal, ...]]:
+        is_fast_wrong = not observation.correct and _took_ms(state, observation) < params.fast_s * 1000
         guess = Guess(
-            is_fast_wrong=not observation.correct and _took_ms(state, observation) < params.fast_s * 1000,
+            is_fast_wrong=is_fast_wrong,
             is_similar=observation.similar is True,
             at_ms=observation.at_ms,
-            id=observation.id,
+            id=observation.id if is_fast_wrong else "",
         )
         clip = (*state.clip, guess)[-params.clip :]
         fast_wrong = tuple(guess for guess in clip if guess.is_fast_wrong)
