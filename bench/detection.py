@@ -47,7 +47,7 @@ LESSON_MS = int(LESSON_S * 1000)
 PUPILS = [f"pupil-{index:02d}" for index in range(28)]
 DELAY_MS = 500  # from the event to its receipt
 FOUND_WITHIN_S = 60.0
-LOOK_MS = 10_000  # between two looks at the size of the state
+LOOK_MS = 10_000  # between two looks at the size of the class's state
 STEP_MS = 100  # between two steps of a worker
 ADDRESS = "learning.example.org/courses/mathematics/fractions/activities/exercises/"
 
@@ -174,17 +174,20 @@ def as_stored(observations: list[Observation], name_chars: int | None) -> list[O
 def largest_sizes(observations: list[Observation]) -> tuple[int, int, int]:
     """The most bytes that the class took in memory, the class encoded, and one desk in memory.
 
-    Looks every ten seconds: a pupil's state is largest while episodes are open, for they hold their evidence.
+    Desks are looked at after each step, for they are largest in the moments in which observations wait.
     """
-    state, in_memory, encoded, one_desk = classroom.start("bench"), 0, 0, 0
-    for now_ms, received in by_step(observations, LOOK_MS):
+    state, look_ms, in_memory, encoded = classroom.start("bench"), 0, 0, 0
+    largest = PackedDesk(("", ""), b"", is_compressed=False, record=b"")
+    for now_ms, received in by_step(observations, STEP_MS):
         # As a worker gets them, no two observations share a string.
         fresh = msgspec.msgpack.decode(msgspec.msgpack.encode(received), type=list[Observation])
         state, _ = classroom.step(state, fresh, now_ms=now_ms)
-        in_memory = max(in_memory, size_in_memory(state))
-        encoded = max(encoded, len(classroom.encode(state)))
-        one_desk = max(one_desk, *map(size_in_memory, state.desks.values()))
-    return in_memory, encoded, one_desk
+        largest = max([largest, *state.desks.values()], key=lambda desk: len(desk.payload) + len(desk.record))
+        if now_ms >= look_ms:
+            look_ms = now_ms + LOOK_MS
+            in_memory = max(in_memory, size_in_memory(state))
+            encoded = max(encoded, len(classroom.encode(state)))
+    return in_memory, encoded, size_in_memory(largest)
 
 
 ANSWERS: dict[str, dict[str, Any]] = {

@@ -26,9 +26,10 @@ def lesson():
 
 @pytest.mark.no_cover
 @pytest.mark.parametrize("name_chars", [None, 100])
-def test_a_class_at_its_largest_takes_four_kibibytes_a_pupil_at_most(lesson, name_chars):
-    in_memory, encoded, _ = bench.largest_sizes(bench.as_stored(lesson, name_chars))
+def test_no_pupil_of_a_lesson_ever_takes_more_than_four_kibibytes(lesson, name_chars):
+    in_memory, encoded, one_desk = bench.largest_sizes(bench.as_stored(lesson, name_chars))
 
+    assert one_desk <= PUPIL_BYTES
     assert encoded <= in_memory <= PUPIL_BYTES * len(bench.PUPILS)
 
 
@@ -57,6 +58,17 @@ def test_what_is_packed_between_steps_comes_back_as_it_was(lesson):
     _, whole = classroom.rebuild("room-1", lesson, now_ms=state.clock_ms, profile=ALL_DETECTORS)
 
     assert msgspec.json.encode(decisions) == msgspec.json.encode(whole)
+
+
+def test_a_desk_that_is_compressed_for_its_size_comes_back_as_it_was(monkeypatch):
+    pupil = Pupil().answers("---").does(60, "keypress")
+    (usual,) = run(pupil, until_s=60)[0].desks.values()
+    monkeypatch.setattr(classroom, "LARGE_BYTES", 0)
+
+    (large,) = run(pupil, until_s=60)[0].desks.values()
+
+    assert (usual.is_compressed, large.is_compressed) == (False, True)
+    assert large.unpacked() == usual.unpacked()
 
 
 def test_strokes_leave_the_record_compressed(monkeypatch):

@@ -12,8 +12,9 @@ was due. So the decisions depend on the observations and their receipt stamps al
 into steps, and `rebuild` from stored rows gives the undisturbed state. A worker that is behind its stream
 passes the receipt stamp of the last entry it has read as `now_ms`.
 
-Size. Between steps a desk is one string of bytes: as Python's objects it is five times as large. A step unpacks
-the desks it needs, and packs those it has changed.
+Size. Between steps a desk is two strings of bytes: as Python's objects it is five times as large. A step unpacks
+the desks it needs, and packs those it has changed. The pupil's record is always compressed. The rest is needed at
+each observation, so it is compressed only while the desk would take more than 4 KiB, as with several open episodes.
 """
 
 import math
@@ -43,7 +44,7 @@ from usability.detection.kinds import (
     SignalFamily,
 )
 from usability.detection.observations import Observation
-from usability.detection.packing import encoded
+from usability.detection.packing import compressed, encoded
 from usability.detection.policy import DEFAULT, EpisodePolicy, Profile
 from usability.detection.practice import NO_NORMS, Norms, learned
 from usability.detection.registry import DETECTORS
@@ -57,6 +58,7 @@ BACKLOG_MS = 30_000  # who sends what is so old catches up after a time without 
 BACKLOG_GAP_MS = 5_000  # and is given so long for the next batch before the silence since counts
 PENDING_LIMIT = 5000  # observations of one pupil waiting for their turn
 AT_ONCE_IDS = 16
+LARGE_BYTES = 3700  # of payload and record; with the key and the objects around them that is nearly 4 KiB
 APPS_A_PUPIL = 32  # each thing a pupil does is told to all their desks
 APPS_WITH_NORMS = 64  # of a class, those used last: an app may put its build into its name
 ACTIVE_MS = 300_000  # a pupil counts as active for so long after the last activity
@@ -170,12 +172,14 @@ class Desk(msgspec.Struct, array_like=True, gc=False):
 
     def packed(self, key: Key) -> "PackedDesk":
         """The desk as it is kept between steps. Its notes and record are put away for that, and stay so."""
-        student, plan = self.student, self.student.plan
-        student.put_away()
-        student.plan = None  # all classes share it, so it stays an object
+        student = self.student
+        record, plan = student.put_away(), student.plan
+        # The record is compressed already, and all classes share the plan: both are kept beside the payload.
+        student.kept_record, student.plan = b"", None
         payload = encoded(self)
-        student.plan = plan
-        return PackedDesk(key, payload, plan)
+        student.kept_record, student.plan = record, plan
+        is_large = len(payload) + len(record) > LARGE_BYTES
+        return PackedDesk(key, compressed(payload) if is_large else payload, is_large, record, plan)
 
 
 class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -183,12 +187,14 @@ class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     key: Key  # the one object that stands for it everywhere; each observation brings strings of its own
     payload: bytes
+    is_compressed: bool  # the payload; the record always is
+    record: bytes
     plan: Any = None  # its timers were found by; None in a snapshot, so that they are found again
 
     def unpacked(self) -> Desk:
         """A desk of the caller's own, which may be changed."""
-        desk = _DESK.decode(self.payload)
-        desk.student.plan = self.plan
+        desk = _DESK.decode(zlib.decompress(self.payload) if self.is_compressed else self.payload)
+        desk.student.kept_record, desk.student.plan = self.record, self.plan
         return desk
 
 

@@ -15,7 +15,7 @@ import msgspec
 from usability.detection.detector import COUNTS
 from usability.detection.episodes import FamilyState
 from usability.detection.kinds import ANSWER, SignalFamily
-from usability.detection.packing import encoded
+from usability.detection.packing import compressed, encoded
 from usability.detection.practice import NO_PRACTICE, Practice
 from usability.detection.registry import DETECTORS
 from usability.detection.strip import StripPoint
@@ -109,12 +109,13 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
         """Decode notes and record. Raises msgspec.DecodeError or zlib.error where they are not ours."""
         self.kept_notes, self.kept_record = self.notes, self.record
 
-    def put_away(self) -> None:
-        """Encode notes and record, where they were asked for."""
+    def put_away(self) -> bytes:
+        """Encode notes and record, where they were asked for; the record as it is kept from now on."""
         if type(self.kept_notes) is Notes:
             self.kept_notes = encoded(self.kept_notes)
-        if type(self.kept_record) is Record:
-            self.kept_record = zlib.compress(encoded(self.kept_record), zlib.Z_BEST_SPEED)
+        if not isinstance(self.kept_record, bytes):
+            self.kept_record = compressed(encoded(self.kept_record))
+        return self.kept_record
 
     def states_with(self, name: str) -> msgspec.Struct:
         """The states among which this detector's is, as the field of its name."""
