@@ -9,14 +9,16 @@ Run: python bench/detection.py [--lessons 6] [--runs 3]
 """
 
 import argparse
+import gc
 import json
 import math
 import random
 import statistics
 import sys
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from datetime import datetime
+from enum import Enum
 from pathlib import Path
 from typing import Any
 from uuid import NAMESPACE_URL, UUID, uuid5
@@ -132,10 +134,10 @@ def speed(name: str, runs: int, *, step_ms: int | None = None) -> None:
     )
 
 
-def size_in_memory(state: ClassroomState | PackedDesk) -> int:
-    """The bytes of all its objects, each once; without the plan, which all classes share."""
+def size_in_memory(whole: object) -> int:
+    """The bytes of all its objects, each once; without plans, which all classes share, and the insides of a library's objects."""
     sizes: dict[int, int] = {}
-    left: list[object] = [state]
+    left = [whole]
     while left:
         one = left.pop()
         if id(one) in sizes or isinstance(one, Plan):
@@ -145,8 +147,10 @@ def size_in_memory(state: ClassroomState | PackedDesk) -> int:
             left += msgspec.structs.astuple(one)
         elif isinstance(one, dict):
             left += [*one, *one.values()]
-        elif isinstance(one, list | tuple | frozenset):
+        elif isinstance(one, list | tuple | set | frozenset | deque):
             left += one
+        elif type(one).__module__.startswith("usability.") and not isinstance(one, Enum):
+            left += [part for part in gc.get_referents(one) if not isinstance(part, type)]
     return sum(sizes.values())
 
 

@@ -12,7 +12,6 @@ import datetime as dt
 import logging
 import time
 import uuid
-from collections import deque
 from dataclasses import dataclass
 from functools import partial
 from itertools import filterfalse, islice
@@ -29,6 +28,7 @@ from usability import floods
 from usability.ingest.rows import SETTLE, ids_received, rows_with_ids
 from usability.ingest.stream import FIELD, StreamRow, decode_entry, key_of, ms_of
 from usability.querysets import OLDEST_THAT_COUNTS
+from usability.seen_ids import SeenIds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -51,6 +51,7 @@ SWEEP_EVERY_S = 5.0
 REMEMBER = SETTLE + dt.timedelta(seconds=30)
 # An id from further ahead is of a clock that has been set back since.
 REMEMBER_AHEAD = dt.timedelta(hours=1)
+PACK_EVERY_S = 1.0
 
 READ = Counter("gaia_detection_rows_total", "Metrics handed to detection", ["source"])
 GAPS = Counter("gaia_detection_stream_gaps_total", "Gaps in the numbering of the stream, refilled from rows")
@@ -213,8 +214,8 @@ class StoredStream:
         self._sweeper = sweeper
         self._under_way: _Sweep | None = None
         self._floods = floods.Floods()
-        self._seen: set[bytes] = set()
-        self._seen_order: deque[bytes] = deque()
+        self._seen = SeenIds()
+        self._packed_at_s = float("-inf")
         self._swept_at_s = float("-inf")
         self._polled_at_s = float("-inf")
         self._is_missing_rows = True
@@ -236,9 +237,9 @@ class StoredStream:
         """
         self._floods.pass_time(self._monotonic_s())
         lately_ms = (now.timestamp() - floods.WINDOW_S) * 1000
-        new = [row for row in rows if row.id not in self._seen]
+        new = [row for row in rows if row.id not in self._seen.slice_of(row.id)]
         for row in new:
-            self._remember(row.id)
+            self._seen.slice_of(row.id).add(row.id)
             if row.received_ms >= lately_ms:
                 self._floods.admits(row)
         return new
@@ -258,7 +259,9 @@ class StoredStream:
         self._is_missing_rows |= self._reader.has_gap
         self._reader.has_gap = False
         rows += self._from_rows(classroom_ids, now, at_s)
-        self._forget(now)
+        if at_s - self._packed_at_s >= PACK_EVERY_S:
+            self._packed_at_s = at_s
+            self._pack_seen(now)
         return rows
 
     def close(self) -> None:
@@ -319,10 +322,12 @@ class StoredStream:
         self, found: Found, classroom_ids: Collection[uuid.UUID], since: dt.datetime
     ) -> list[StreamRow]:
         """The rows of those ids that are not known, which are few; of classes that are still asked for."""
+        # A seen row whose id is older than its receipt is not among these. It is read, and then found not to be fresh.
+        known = self._seen.since(since)
         unknown = [
             uuid.UUID(bytes=key)
             for series in found
-            for key in islice(filterfalse(self._seen.__contains__, series), floods.ROWS_A_WINDOW)
+            for key in islice(filterfalse(known.__contains__, series), floods.ROWS_A_WINDOW)
         ]
         stored = rows_with_ids(unknown, at_oldest=since - OLDEST_THAT_COUNTS)
         rows = self._fresh(_of_classes(stored, classroom_ids))
@@ -332,22 +337,15 @@ class StoredStream:
     def _fresh(self, rows: Iterable[StreamRow]) -> list[StreamRow]:
         fresh = []
         for row in rows:
-            if row.id not in self._seen and self._floods.admits(row):
-                self._remember(row.id)
+            seen = self._seen.slice_of(row.id)
+            if row.id not in seen and self._floods.admits(row):
+                seen.add(row.id)
                 fresh.append(row)
         return fresh
 
-    def _remember(self, key: bytes) -> None:
-        self._seen.add(key)
-        self._seen_order.append(key)
-
-    def _forget(self, now: dt.datetime) -> None:
-        """Drop ids so old that no sweep looks at them again; the receipt is in the id."""
-        since = min(self.settled or now, now) - REMEMBER
-        oldest_ms, newest_ms = since.timestamp() * 1000, (now + REMEMBER_AHEAD).timestamp() * 1000
-        order = self._seen_order
-        while order and not oldest_ms <= int.from_bytes(order[0][:6]) <= newest_ms:
-            self._seen.discard(order.popleft())
+    def _pack_seen(self, now: dt.datetime) -> None:
+        """Ids so old that no sweep looks at them again are dropped."""
+        self._seen.pack(oldest=min(self.settled or now, now) - REMEMBER, newest=now + REMEMBER_AHEAD)
 
 
 def _of_classes(rows: list[StreamRow], classroom_ids: Collection[uuid.UUID]) -> Iterator[StreamRow]:

@@ -62,6 +62,10 @@ def ids(rows) -> set[uuid.UUID]:
     return {uuid.UUID(bytes=row.id) for row in rows}
 
 
+def remembered(stream: StoredStream) -> set[bytes]:
+    return stream._seen.since(dt.datetime.fromtimestamp(0, dt.UTC))
+
+
 def test_who_has_work_does_not_wait_at_an_empty_stream(own_redis):
     reader = StreamReader(own_redis.url)
     reader.follow([3])
@@ -88,6 +92,19 @@ def test_a_row_that_comes_by_both_ways_is_handed_on_once(own_redis, lesson):
     assert ids(found) == {row.id for row in rows}
     assert len(found) == 2
     assert again == []
+
+
+def test_a_row_that_the_stream_brings_long_after_a_sweep_is_not_handed_on_again(own_redis, lesson):
+    clock = Clock(lesson.at(30))
+    stream = StoredStream(own_redis.url, clock.monotonic_s)
+    stream.follow([3])
+    (swept,) = kept([lesson.does(25, "p1", "hint")])
+    assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {swept.id}
+    beside = lesson.does(25, "p2", "hint")  # in no table
+    hand_over(own_redis.client, [swept, beside], 1)
+    clock.now = lesson.at(55)
+
+    assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {beside.id}
 
 
 def test_a_hand_over_that_was_lost_is_found_in_the_rows(own_redis, lesson):
@@ -182,7 +199,7 @@ def test_a_sweep_leaves_the_rows_of_a_class_that_has_left_the_stream_meanwhile(s
     sweeping.classes = []
 
     assert sweeping.read() == set()
-    assert sweeping.lost.id.bytes not in sweeping.stream._seen
+    assert sweeping.lost.id.bytes not in remembered(sweeping.stream)
 
 
 def test_when_redis_goes_away_rows_are_polled_and_when_it_comes_back_it_is_read(own_redis, lesson):
@@ -277,13 +294,13 @@ def test_a_stream_that_was_ahead_of_the_clock_is_read_when_it_has_begun_anew(own
 
 
 def test_ids_of_a_clock_that_was_ahead_are_not_kept_until_then(lesson):
-    stream = StoredStream(None)
+    stream = StoredStream(None, itertools.count().__next__)
     kept([lesson.does(25, "p1", "hint")])
     assert stream.read([lesson.classroom.pk], lesson.at(30), block_ms=0)
 
     stream.read([lesson.classroom.pk], lesson.at(-86_400), block_ms=0)
 
-    assert stream._seen == set()
+    assert remembered(stream) == set()
 
 
 def test_without_redis_every_row_is_polled_once(lesson):
@@ -334,13 +351,13 @@ def test_what_is_remembered_is_forgotten_again(lesson):
     stream = StoredStream(None, clock.monotonic_s)
     kept([lesson.does(25 + n / 100, "p1", "hint") for n in range(50)])
     stream.read([lesson.classroom.pk], clock(), block_ms=1)
-    assert len(stream._seen) == 50
+    assert len(remembered(stream)) == 50
 
     for _ in range(14):
         clock.now += dt.timedelta(seconds=6)
         stream.read([lesson.classroom.pk], clock(), block_ms=1)
 
-    assert stream._seen == set()
+    assert remembered(stream) == set()
 
 
 def test_rows_of_other_workers_classes_are_left_to_them(own_redis, lesson, other_room):

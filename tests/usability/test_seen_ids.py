@@ -1,0 +1,65 @@
+"""What a worker remembers against repeats: every id exactly, in little memory, for as long as it is asked to."""
+
+import datetime as dt
+import random
+
+from bench.detection import size_in_memory
+from usability.seen_ids import SeenIds
+
+BEGIN = dt.datetime(2026, 3, 2, 8, tzinfo=dt.UTC)
+
+
+def at(seconds: float) -> dt.datetime:
+    return BEGIN + dt.timedelta(seconds=seconds)
+
+
+def id_at(seconds: float) -> bytes:
+    return int(at(seconds).timestamp() * 1000).to_bytes(6) + random.Random(seconds).randbytes(10)
+
+
+def packed(ids: list[bytes]) -> SeenIds:
+    seen = SeenIds()
+    for one in ids:
+        seen.slice_of(one).add(one)
+    seen.pack(oldest=at(0), newest=at(60))
+    return seen
+
+
+def test_an_id_is_known_after_it_was_packed_and_one_that_differs_by_a_bit_is_not():
+    known = id_at(1)
+    other = known[:-1] + bytes([known[-1] ^ 1])
+
+    seen = packed([known])
+
+    assert known in seen.slice_of(known)
+    assert other not in seen.slice_of(other)
+
+
+def test_an_id_that_comes_late_joins_those_that_were_packed():
+    first, late = id_at(1), id_at(1.001)
+    seen = packed([first])
+
+    seen.slice_of(late).add(late)
+    seen.pack(oldest=at(0), newest=at(60))
+
+    assert seen.since(at(0)) == {first, late}
+
+
+def test_the_ids_since_a_moment_are_those_packed_and_those_in_use():
+    seen = packed([id_at(1), id_at(10), id_at(20)])
+    for one in (id_at(2), id_at(30)):
+        seen.slice_of(one).add(one)
+
+    assert seen.since(at(10)) == {id_at(10), id_at(20), id_at(30)}
+
+
+def test_what_lies_outside_the_time_to_be_kept_is_forgotten_and_its_ends_are_not():
+    seen = packed([id_at(-1), id_at(0), id_at(60), id_at(61)])
+
+    assert seen.since(at(-10)) == {id_at(0), id_at(60)}
+
+
+def test_a_packed_id_takes_little_more_than_its_sixteen_bytes():
+    ids = [id_at(number / 200) for number in range(12_000)]
+
+    assert 16 * len(ids) < size_in_memory(packed(ids)) < 20 * len(ids)
