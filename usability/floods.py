@@ -5,6 +5,7 @@ What is passed over stays stored.
 """
 
 import logging
+import sys
 from collections import defaultdict
 
 from prometheus_client import Counter
@@ -28,7 +29,8 @@ class Floods:
     """Counts rows in fixed windows."""
 
     def __init__(self) -> None:
-        self._counts: defaultdict[Series, int] = defaultdict(int)
+        # They go by metric type, then by pupil: a pair of strings for each key would take several times the memory.
+        self._counts: defaultdict[str, dict[str, int]] = defaultdict(dict)
         self._ends_s = float("-inf")
         self.passed_over: set[Series] = set()  # until the window ends
 
@@ -41,13 +43,12 @@ class Floods:
 
     def admits(self, row: StreamRow) -> bool:
         """Count a row; whether it is to be read."""
-        series = row.student_id, row.metric_type
-        if series in self.passed_over:
-            return False
-        self._counts[series] += 1
-        if self._counts[series] == ROWS_A_WINDOW:
-            self.passed_over.add(series)
+        # Each row brings a string of its own, and one is enough for all of a pupil's types.
+        counts, student_id = self._counts[row.metric_type], sys.intern(row.student_id)
+        count = counts[student_id] = counts.get(student_id, 0) + 1
+        if count == ROWS_A_WINDOW:
+            self.passed_over.add((student_id, row.metric_type))
             FLOODS.inc()
             about = {"classroom": row.classroom, "app": row.app_name, "metric_type": row.metric_type}
             log.warning("flood_passed_over", extra=about)
-        return True
+        return count <= ROWS_A_WINDOW
