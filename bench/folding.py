@@ -1,0 +1,151 @@
+"""A worker in the lessons of 200 classes: what it folds in a second of its processor time, and what it holds of a pupil.
+
+Calm simulated pupils send at the measured rate, each every two seconds as gaia.js does, through the web process. The worker
+runs in this process, where its objects can be counted. Its time includes the stream, the sweeps, the policies, the decisions
+and the checkpoints; it does not include the duties, or the time of PostgreSQL and Redis. The states are as young as the
+run: `bench.detection` has them at their largest. Goals: 50,000 observations a second; 4 KiB a pupil.
+Run: python -m bench.folding [--classes 200] [--seconds 60]
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import math
+import multiprocessing
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain, count
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import django
+import msgspec
+from prometheus_client import REGISTRY
+
+from bench.connection import Connection
+from bench.detection import size_in_memory
+from bench.figures import report
+from bench.ingest import METRICS
+from bench.school import PUPILS_A_CLASS, new_classes
+from bench.system import running_system
+from gaia_site.runtime import spare_the_collector
+from usability.simulator import ClassSimulator
+
+if TYPE_CHECKING:
+    from usability.worker import Worker
+
+APP = "simulated-maths"
+BATCH_EVERY_S = 2.0
+# The pupils take turns, and the batches of one turn go in one request: the web process is not what is measured.
+TURNS = 40
+# Until then the worker sets its rooms up, and the pupils look for their seats.
+WARM_UP_S = 25.0
+LOOK_S = 10.0
+
+
+class Look(NamedTuple):
+    """A stretch of the worker's work, and what it held at the end."""
+
+    lasted_s: float
+    used_s: float
+    observations: float
+    state_bytes: int
+    all_bytes: int
+
+
+async def send(demo: dict[str, Any], student_ids: list[str]) -> None:
+    """What these pupils do from now on, for ever."""
+    connection = await Connection(demo["url"], demo["keys"]["metrics"]).open()
+    began_s = time.time()
+    lessons: list[list[ClassSimulator]] = [[] for _ in range(TURNS)]
+    for number, pupil in enumerate(student_ids):
+        lesson = ClassSimulator([pupil], seed=1, start_ms=round(began_s * 1000), app_name=APP, struggles=0)
+        lessons[number % TURNS].append(lesson)
+    for turn in count():
+        await asyncio.sleep(began_s + turn * BATCH_EVERY_S / TURNS - time.time())
+        now_ms = round(time.time() * 1000)
+        if metrics := [metric for lesson in lessons[turn % TURNS] for metric in lesson.until(now_ms)]:
+            status, answer = await connection.post(METRICS, msgspec.json.encode(metrics))
+            assert status == 202, answer
+
+
+def pupils_at_work(demo: dict[str, Any], student_ids: list[str]) -> None:
+    asyncio.run(send(demo, student_ids))
+
+
+def observations_read() -> float:
+    return sum(
+        REGISTRY.get_sample_value("gaia_detection_rows_total", {"source": source}) or 0
+        for source in ("stream", "rows")
+    )
+
+
+def work(worker: Worker, seconds: float) -> None:
+    """As `manage.py usability_worker` does."""
+    from usability.management.commands.usability_worker import REST_S  # noqa: PLC0415
+
+    ends_s = time.monotonic() + seconds
+    while time.monotonic() < ends_s:
+        if not worker.step():
+            time.sleep(REST_S)
+
+
+def look(worker: Worker) -> Look:
+    """Let it work for a while, then count what it holds."""
+    read, used_s, began_s = observations_read(), time.process_time(), time.monotonic()
+    work(worker, LOOK_S)
+    return Look(
+        lasted_s=time.monotonic() - began_s,
+        used_s=time.process_time() - used_s,
+        observations=observations_read() - read,
+        state_bytes=size_in_memory([room.state for room in worker.rooms.values()]),
+        all_bytes=size_in_memory(worker),
+    )
+
+
+def measure(seconds: float) -> list[Look]:
+    """Imports follow the set-up of Django."""
+    django.setup()
+    from django.conf import settings  # noqa: PLC0415
+    from django.utils import timezone  # noqa: PLC0415
+
+    from usability.worker import Worker  # noqa: PLC0415
+
+    with ThreadPoolExecutor(1) as sweeper:
+        worker = Worker("bench", redis_url=settings.GAIA.redis_url, clock=timezone.now, sweeper=sweeper)
+        spare_the_collector()
+        work(worker, WARM_UP_S)
+        return [look(worker) for _ in range(math.ceil(seconds / LOOK_S))]
+
+
+def tell(looks: list[Look], classes: int) -> None:
+    rates = [round(one.observations / one.used_s) for one in looks]
+    share = sum(one.used_s for one in looks) / sum(one.lasted_s for one in looks)
+    report("folding", "observations", rates, "1/s of CPU time", classes=classes, of_a_core=round(share, 2))
+    pupils = classes * PUPILS_A_CLASS
+    beside = max(one.all_bytes - one.state_bytes for one in looks)
+    report("folding", "state, at most", [max(one.state_bytes for one in looks) // pupils], "bytes a pupil")
+    report("folding", "beside the state, at most", [beside // pupils], "bytes a pupil")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--classes", type=int, default=200)
+    parser.add_argument("--seconds", type=float, default=60.0, help="40 at least: ids are kept for a minute")
+    options = parser.parse_args()
+    with running_system(FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):
+        classes = new_classes(system.run_file()["database_url"], options.classes)
+        os.environ.update(GAIA_DATA_DIR=str(system.data), DJANGO_SETTINGS_MODULE="gaia_site.settings")
+        pupils = multiprocessing.Process(target=pupils_at_work, args=(demo, list(chain(*classes.values()))))
+        pupils.start()
+        try:
+            looks = measure(options.seconds)
+            assert pupils.is_alive(), "the pupils have stopped sending"
+        finally:
+            pupils.kill()
+    tell(looks, options.classes)
+
+
+if __name__ == "__main__":
+    main()
