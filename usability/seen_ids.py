@@ -46,7 +46,7 @@ class SeenIds:
 
 
 def _name_at(moment: dt.datetime) -> bytes:
-    return int(moment.timestamp() * 1000).to_bytes(6)[:SLICE_BYTES]
+    return max(0, int(moment.timestamp() * 1000)).to_bytes(6)[:SLICE_BYTES]
 
 
 def _ids_in(joined: bytes) -> Iterator[bytes]:

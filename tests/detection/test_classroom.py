@@ -224,6 +224,44 @@ def test_two_apps_of_one_pupil_are_two_states_and_a_profile_may_differ_by_app():
     assert [each.episode.app_name for each in decisions] == ["music"]
 
 
+def folded_on(state, pupil: Pupil, until_s: float, profile):
+    """The state after what the pupil did from its clock on, and the decisions."""
+    now_ms = START_MS + round(until_s * 1000)
+    between = [one for one in pupil.observations if state.clock_ms < one.received_ms <= now_ms]
+    return classroom.step(state, between, now_ms=now_ms, profile=profile)
+
+
+@pytest.mark.parametrize(
+    ("name", "pupil"), [("error_streak", Pupil().answers("++++-----")), ("idle", Pupil().answers("-"))]
+)
+def test_a_signal_that_is_turned_off_while_it_is_raised_ends_its_episode(name, pupil):
+    """It stayed for the rest of the sitting, grew to critical, and hid the others of its family."""
+    off = from_dict({"detectors": {name: {"enabled": False}, "low_recent_success": {"enabled": False}}})
+    state, _ = folded_on(classroom.start("room-1"), pupil, 200, DEFAULT)
+    (episode,) = [one for one in classroom.open_episodes(state) if name in [f.detector for f in one.findings]]
+
+    state, decisions = folded_on(state, pupil.does(210, "keypress", 3), 211.5, off)
+    state, later = folded_on(state, pupil, 300, off)
+
+    closed = [one.episode for one in decisions + later if isinstance(one, EpisodeClosed)]
+    assert [(one.severity, one.closed_ms >= one.opened_ms) for one in closed if one.id == episode.id] == [
+        (episode.severity, True)
+    ]
+
+
+def test_a_detector_that_is_turned_on_again_knows_nothing_of_before():
+    """The last it saw of a pupil who has worked ever since would be the beginning of a silence."""
+    off, pupil = from_dict({"detectors": {"idle": {"enabled": False}}}), Pupil().answers("-")
+    for second in range(30, 600, 20):
+        pupil.does(second, "keypress", 3)
+    state, _ = folded_on(classroom.start("room-1"), pupil, 20, DEFAULT)
+    state, _ = folded_on(state, pupil, 400, off)
+
+    _, decisions = folded_on(state, pupil, 600, DEFAULT)
+
+    assert story(decisions, SignalFamily.PAUSE) == []
+
+
 def test_a_silent_pupil_is_forgotten_after_two_hours():
     state, _ = run(Pupil().answers("+"), until_s=7100)
     assert len(state.desks) == 1

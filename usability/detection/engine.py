@@ -67,6 +67,7 @@ class Plan(msgspec.Struct, frozen=True):
     profile: Profile
     audiences: dict[str, Audience]
     enabled: tuple[Listener, ...]
+    turned_off: dict[str, object]  # the other detectors by name, each with the state it starts in
     timers: tuple[Listener, ...]
     left_ms: int
     at_once: frozenset[str]  # the metric types that somebody takes on receipt
@@ -90,6 +91,11 @@ def plan(profile: Profile) -> Plan:
         profile=profile,
         audiences=audiences,
         enabled=enabled,
+        turned_off={
+            detector.name: detector.start()
+            for detector, params in zip(DETECTORS, profile.detectors, strict=True)
+            if not params.enabled
+        },
         timers=tuple(listener for listener in enabled if listener.has_timer),
         left_ms=profile.episodes.left_s * 1000,
         at_once=frozenset(name for name, audience in audiences.items() if audience.at_once),
@@ -122,11 +128,9 @@ def is_new(student: StudentState, observation: Observation) -> bool:
 
 def fold(student: StudentState, observation: Observation, ready: Plan, norms: Norms) -> list[Happening]:
     """Fold one observation that `is_new` into `student`, whose timers have been run up to it."""
-    happenings: list[Happening] = []
     at_ms, kind = observation.at_ms, observation.metric_type
     audience = ready.audiences.get(kind, NOBODY)
-    if student.plan is not ready:
-        _plan_timers(student, ready)
+    happenings = [] if student.plan is ready else _take_plan(student, at_ms, ready)
     if student.has_left:
         happenings += _close_all(student, at_ms, ready)
         student.has_left = False
@@ -157,10 +161,9 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
 
 def fold_at_once(student: StudentState, observation: Observation, ready: Plan) -> list[Happening]:
     """Fold an observation into the detectors that take its type on receipt, whatever else is still on its way."""
-    if student.plan is not ready:
-        _plan_timers(student, ready)
-    signals = _told(student, ready.audience(observation.metric_type).at_once, observation)
-    happenings = _heard(student, signals, ready) if signals else []
+    happenings = [] if student.plan is ready else _take_plan(student, observation.at_ms, ready)
+    if signals := _told(student, ready.audience(observation.metric_type).at_once, observation):
+        happenings += _heard(student, signals, ready)
     student.has_left = False
     student.due_ms = _next_due(student, ready)
     return happenings
@@ -183,26 +186,17 @@ def as_classmate(student: StudentState, ready: Plan) -> lull.Classmate:
 
 def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
     """The pupil is at another app or in another session: until something is done here, silence says nothing."""
-    if student.plan is not ready:
-        _plan_timers(student, ready)
+    happenings = [] if student.plan is ready else _take_plan(student, at_ms, ready)
     student.elsewhere_ms = at_ms
     for name, start in ABSENCE_STARTS.items():
         student.set_state(name, start)
-    over = [
-        msgspec.structs.replace(signal, raised=False, at_ms=at_ms, since_ms=at_ms)
-        for signal in raised_signals(student)
-        if signal.family in ABSENCE
-    ]
-    happenings = _heard(student, over, ready) if over else []
-    _plan_timers(student, ready)
-    return happenings
+    over = [signal for signal in raised_signals(student) if signal.family in ABSENCE]
+    return happenings + _take_back(student, over, at_ms, ready)
 
 
 def run_timers(student: StudentState, until_ms: int, ready: Plan, setting_of: SettingOf) -> list[Happening]:
     """Let time pass for `student` up to `until_ms`, each timer at the moment it is due."""
-    if student.plan is not ready:
-        _plan_timers(student, ready)
-    happenings: list[Happening] = []
+    happenings = [] if student.plan is ready else _take_plan(student, until_ms, ready)
     while student.due_ms <= until_ms:
         happenings += _run_due(student, student.due_ms, ready, setting_of)
         student.due_ms = _next_due(student, ready)
@@ -234,9 +228,27 @@ def _note(student: StudentState, observation: Observation, *marks: StripPoint | 
         student.record.strip, notes.marks = strip.extended(student.record.strip, *notes.marks), ()
 
 
-def _plan_timers(student: StudentState, ready: Plan) -> None:
-    """Find when everything is due under a plan that is new to this pupil."""
+def _take_plan(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
+    """A plan that is new to this pupil. What it turns off is forgotten: nothing would ever clear its signals."""
     student.plan = ready
+    for name, start in ready.turned_off.items():
+        student.set_state(name, start)
+    over = [
+        signal for signal in raised_signals(student) if signal.detector.partition(".")[0] in ready.turned_off
+    ]
+    return _take_back(student, over, at_ms, ready)
+
+
+def _take_back(student: StudentState, over: list[Signal], at_ms: int, ready: Plan) -> list[Happening]:
+    """Clear these signals for detectors that have begun anew."""
+    cleared = [msgspec.structs.replace(signal, raised=False, at_ms=at_ms, since_ms=at_ms) for signal in over]
+    happenings = _heard(student, cleared, ready) if cleared else []
+    _plan_timers(student, ready)
+    return happenings
+
+
+def _plan_timers(student: StudentState, ready: Plan) -> None:
+    """Find anew when everything is due."""
     student.dues = {}
     for listener in ready.timers:
         _plan_timer(student, listener)
