@@ -47,6 +47,7 @@ class Capture:
         }
         self._lists: dict[str, list[Any] | Ring] = {
             "finals": list(state.finals.values()),
+            "deleted": list(state.deleted.items()),
             "lessons": list(state.lessons.values()),
             "affinities": [row for rows in state.affinities.values() for row in rows.values()],
             "ring": state.ring.copy(),

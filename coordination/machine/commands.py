@@ -435,7 +435,7 @@ class Batch(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True
     milliseconds, for display and time windows only.
 
     An entry is decided by the rules of its `version`, so that old logs replay as they went. From 2 on the extensions of
-    new terms are bounded, and `overloaded` is not remembered.
+    new terms are bounded, `overloaded` is not remembered, deleted tasks are, and a row that says completed is believed.
     """
 
     version: int = BATCH_VERSION

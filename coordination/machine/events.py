@@ -333,10 +333,11 @@ class TaskRetried(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=41)
 
 
 class TaskDeleted(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=42):
-    """A pending or final task was forgotten; its row goes as well."""
+    """A pending or final task was deleted; its row goes as well. Its id `is_remembered`, but in earlier logs."""
 
     was: TaskStatus
     lesson_id: str
+    is_remembered: bool = False
 
 
 # Lessons

@@ -260,7 +260,8 @@ def _task_ended(state: State, event: e.TaskCompleted | e.TaskFailed | e.TaskCanc
         revision=state.at,
     )
     if len(state.finals) > state.policy.remembered_finals:
-        state.forgotten_revision = forget_oldest(state.finals, state.policy.remembered_finals)[-1].revision
+        forgotten = forget_oldest(state.finals, state.policy.remembered_finals)
+        state.forgotten_revision = max(state.forgotten_revision, forgotten[-1].revision)
 
 
 def _task_requeued(state: State, event: e.TaskRequeued) -> None:
@@ -299,6 +300,11 @@ def _task_deleted(state: State, event: e.TaskDeleted) -> None:
     if task is not None:
         state.unindex_task(task)
     state.finals.pop(event.task_id, None)
+    if event.is_remembered:
+        state.deleted[event.task_id] = state.at
+    if len(state.deleted) > state.policy.remembered_finals:
+        revisions = forget_oldest(state.deleted, state.policy.remembered_finals)
+        state.forgotten_revision = max(state.forgotten_revision, revisions[-1])
 
 
 # Lessons

@@ -56,7 +56,7 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=Tru
     max_directives: int = 100  # undelivered, of one session
     max_expiries_per_tick: int = 1_000
     remembered_outcomes: int = 50_000
-    remembered_finals: int = 100_000
+    remembered_finals: int = 100_000  # and as many ids of deleted tasks
     event_ring: int = 20_000
     max_lock_ttl_ms: int = 86_400_000
     max_lock_wait_ms: int = 600_000

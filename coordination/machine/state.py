@@ -229,6 +229,7 @@ class State:
         "claims_index",
         "clock_ms",
         "deadlines",
+        "deleted",
         "departures",
         "dependents_index",
         "extended_until_ms",
@@ -265,7 +266,9 @@ class State:
         self.sessions: dict[str, Session] = {}
         self.tasks: dict[str, Task] = {}
         self.finals: dict[str, Final] = {}  # oldest first
-        self.forgotten_revision = 0  # finals of this revision and before may be forgotten
+        # By which revision, oldest first: until its row has gone too, the task must not be taken for a new one.
+        self.deleted: dict[str, int] = {}
+        self.forgotten_revision = 0  # finals and deletions of this revision and before may be forgotten
         self.lessons: dict[str, Lesson] = {}
         self.locks: dict[str, Lock] = {}
         self.affinities: dict[str, dict[str, Affinity]] = {}  # session id, lesson id
@@ -496,6 +499,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     ring: list[Recorded]
     remembered_idle: list[Remembered] = []
     extended_until_ms: int = 0
+    deleted: list[tuple[str, int]] = []
 
 
 def snapshot_of(state: State) -> Snapshot:
@@ -517,6 +521,7 @@ def snapshot_of(state: State) -> Snapshot:
         ring=list(state.ring),
         remembered_idle=_memories(state.remembered_idle),
         extended_until_ms=state.extended_until_ms,
+        deleted=list(state.deleted.items()),
     )
 
 
@@ -535,6 +540,7 @@ def state_of(snapshot: Snapshot) -> State:
     state.sessions = {session.session_id: session for session in snapshot.sessions}
     state.tasks = {task.task_id: task for task in snapshot.tasks}
     state.finals = {final.task_id: final for final in snapshot.finals}
+    state.deleted = dict(snapshot.deleted)
     state.forgotten_revision = snapshot.forgotten_revision
     state.lessons = {lesson.lesson_id: lesson for lesson in snapshot.lessons}
     state.locks = {lock.lock_key: lock for lock in snapshot.locks}

@@ -373,7 +373,7 @@ class FeedDuty:
                 dependencies[row.pk],
                 request_id=b"",
                 actor=row.created_by or ACTOR,
-                seen_revision=seen_revision,
+                seen_revision=max(1, seen_revision),  # 0 is for an id that was made just now
             )
             for row in rows
         ]

@@ -419,6 +419,7 @@ def _retried(changes: Changes, event: e.TaskRetried, recorded: Recorded) -> None
         **NO_CLAIM,
         status="pending",
         priority=event.spec.priority,
+        target_session_id=event.spec.target_session,
         max_retries=event.spec.max_retries,
         retry_count=0,
         run_after=None,

@@ -348,6 +348,7 @@ def reconcile(state: State, author: Author) -> int:
 def _rewrite(cursor: CursorWrapper, state: State, watermark: Watermark, *, is_lost: bool) -> None:
     changes = changes_of(state)
     _end_unknown_attempts(cursor, state)
+    changes.deleted_tasks.update(filter(is_uuid, state.deleted))
     _settle_finals(cursor, state)
     _settle_unknown_tasks(cursor, state, watermark, is_lost=is_lost)
     _drop_unknown_locks_and_affinities(cursor, state, is_lost=is_lost)
@@ -402,7 +403,7 @@ def _finals(state: State) -> tuple[list[str], list[int], list[str], list[int]]:
 
 
 def _settle_finals(cursor: CursorWrapper, state: State) -> None:
-    """Tasks that ended in the gap, as far as the machine remembers them."""
+    """Tasks that ended in the gap, as far as the machine remembers them. A backup may not know that one was completed since."""
     completed = [
         task_id for task_id, final in state.finals.items() if final.status == "completed" and is_uuid(task_id)
     ]
@@ -415,7 +416,7 @@ def _settle_finals(cursor: CursorWrapper, state: State) -> None:
             f" result = CASE WHEN f.status = 'completed' THEN {tables.result_under('f.token')} ELSE t.result END,"
             " completed_at = to_timestamp(%s / 1000.0), enqueued_revision = %s, updated_at = now()"
             " FROM unnest(%s::uuid[], %s::bigint[], %s::text[], %s::int[]) AS f (task_id, token, status, retry_count)"
-            " WHERE t.id = f.task_id AND t.status <> f.status",
+            " WHERE t.id = f.task_id AND t.status NOT IN (f.status, 'completed')",
             [state.stamp_ms, state.revision, *_finals(state)],
         )
 
@@ -429,7 +430,7 @@ def _settle_unknown_tasks(
     showed as queued. It must not run again by itself: failed, for a person to decide.
 
     Else those it was never given stay. Where a cluster was lost, or began again above the rows, the others did not finish:
-    back to pending, for the feeder. Or somebody has deleted them, finished or not: cancelled, as which no lesson counts them.
+    back to pending, for the feeder. Or they were deleted, by an earlier log: cancelled, as which no lesson counts them.
     """
     known = [*state.tasks, *state.finals]
     has_forgotten = not is_lost and state.forgotten_revision > watermark.revision

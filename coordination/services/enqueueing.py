@@ -56,7 +56,7 @@ from gaia_site.bodies import stored_bytes
 from gaia_site.statements import Statement
 
 LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED, RejectionCode.CONFLICT})
-"""Refusals after which the row waits in PostgreSQL and the feeder offers it again. The last says that the rows are too old."""
+"""Refusals after which the row waits in PostgreSQL and the feeder offers it again. A conflict is of a row that lags."""
 
 CATCH_UP_S = 2.0
 

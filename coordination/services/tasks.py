@@ -4,6 +4,7 @@ import json
 import uuid
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -168,19 +169,10 @@ def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
         if refused.code == RejectionCode.NOT_FOUND and _delete_unknown(task_id):
             return refused.revision
         raise
-    # While its row is there a new task with its key would be taken for this one, and go with it.
-    try:
+    with suppress(NotAvailable):
+        # While its row is there a new task with its key would be taken for this one, and go with it.
         wait_until_projected(revision, timeout_s=2.0)
-    except NotAvailable:
-        _delete_in_turn(task_id)
     return revision
-
-
-def _delete_in_turn(task_id: uuid.UUID) -> None:
-    """For a projection that is behind. Should it miss the event, the row would be taken for one that waits to be queued."""
-    with transaction.atomic():
-        ProjectionState.objects.select_for_update().filter(pk=1).first()
-        DistributedTask.objects.filter(pk=task_id).delete()
 
 
 def _require_dependants_queued(task_id: uuid.UUID) -> None:
@@ -226,7 +218,9 @@ def retry_many(task_ids: Sequence[uuid.UUID], *, by: Caller) -> list[TaskChange 
 
 
 def _retry_commands(task_ids: Sequence[uuid.UUID], actor: str) -> dict[uuid.UUID, commands.TaskRetry]:
-    """In their order, for those that have a row."""
+    """In their order, for those that have a row. Raises NotAvailable while the rows are behind."""
+    # A retry says anew what the task is, and would take back a change that its row does not show yet.
+    wait_until_projected(applied_revision())
     rows = DistributedTask.objects.filter(pk__in=task_ids)
     with transaction.atomic():
         if len(task_ids) > 1:  # the projection writes these rows in an order of its own: take turns

@@ -23,6 +23,7 @@ from coordination.machine.commands import (
     SessionTransition,
     SessionUpdate,
     StampCorrect,
+    TaskCancel,
     TaskClaim,
     TaskComplete,
     TaskDelete,
@@ -314,7 +315,18 @@ def test_a_task_that_was_completed_and_deleted_in_a_gap_does_not_run_again():
 
     reconcile(copy_of(history.state, history), US)
 
-    assert DistributedTask.objects.get(pk=TASKS[0]).status == "cancelled"
+    assert not DistributedTask.objects.filter(pk=TASKS[0]).exists()
+
+
+def test_a_backup_in_which_a_task_was_cancelled_leaves_its_completed_row_as_it_is():
+    base_rows()
+    history = busy_history()
+    history.wish(TaskCancel(task_id=TASKS[1]))
+    DistributedTask.objects.filter(pk=TASKS[1]).update(status="completed")
+
+    reconcile(copy_of(history.state, history), US)
+
+    assert DistributedTask.objects.get(pk=TASKS[1]).status == "completed"
 
 
 def test_a_task_that_the_cluster_lost_under_its_own_id_runs_again():

@@ -5,12 +5,18 @@ from types import SimpleNamespace
 import pytest
 
 from coordination import services
-from coordination.machine.commands import TaskCancel
+from coordination.errors import NotAvailable
+from coordination.log.contract import LEADER, Belief
+from coordination.machine.commands import PolicySet, TaskCancel
 from coordination.machine.policy import Policy
 from coordination.models import DistributedTask, ProjectionState
+from coordination.node.duties import FeedDuty
+from coordination.projection import project
+from coordination.selectors import wait_until_projected
 from coordination.services import NewTask, submitting, tasks
 from tests.coordination.fleet import CALLER
 from tests.coordination.histories import History
+from tests.coordination.test_projection import US
 
 pytestmark = pytest.mark.django_db
 
@@ -22,7 +28,15 @@ def history(monkeypatch) -> History:
     history = History(Policy(remembered_finals=0))
     node = SimpleNamespace(submit=lambda commands, **_: history.wish(*commands))
     monkeypatch.setattr(submitting, "node_client", lambda: node)
+    monkeypatch.setattr(tasks, "applied_revision", lambda: history.state.revision)
+    monkeypatch.setattr(
+        tasks, "wait_until_projected", lambda revision, **_: wait_until_projected(revision, 0)
+    )
     return history
+
+
+def feed(history: History) -> None:
+    FeedDuty(lambda: Belief("n1", LEADER, 1, "c1"), lambda commands: history.wish(*commands)).step()
 
 
 def test_a_task_that_is_sent_again_after_it_was_finished_and_forgotten_is_not_queued(history):
@@ -37,11 +51,34 @@ def test_a_task_that_is_sent_again_after_it_was_finished_and_forgotten_is_not_qu
     assert DistributedTask.objects.filter(pk=task.pk).exists()
 
 
-def test_a_deleted_task_leaves_no_row_that_the_feeder_would_offer(history, monkeypatch):
-    wait = tasks.wait_until_projected
-    monkeypatch.setattr(tasks, "wait_until_projected", lambda revision, timeout_s: wait(revision, 0))
-    task = services.enqueue(NewTask("wrong", "review"), by=CALLER).task
+def test_nor_does_the_feeder_queue_it_before_the_first_row_is_projected(history):
+    task = services.enqueue(NewTask("once", "review"), by=CALLER).task
+    history.wish(TaskCancel(task_id=str(task.pk)))
 
+    feed(history)
+
+    assert str(task.pk) not in history.state.tasks
+
+
+def test_the_feeder_does_not_queue_a_deleted_task_whose_row_is_still_there(history):
+    history.wish(PolicySet(policy=Policy()))
+    task = services.enqueue(NewTask("wrong", "review"), by=CALLER).task
     services.delete_task(task.pk, by=CALLER)
 
-    assert not DistributedTask.objects.filter(pk=task.pk).exists()
+    feed(history)
+
+    assert str(task.pk) not in history.state.tasks
+
+
+def test_a_retry_takes_back_no_change_that_the_row_does_not_show_yet(history):
+    history.wish(PolicySet(policy=Policy()))
+    task = services.enqueue(NewTask("changed", "review"), by=CALLER).task
+    services.update_task(task.pk, priority=50, by=CALLER)
+    services.cancel(task.pk, by=CALLER)
+
+    with pytest.raises(NotAvailable):
+        services.retry(task.pk, by=CALLER)
+
+    project(history.events, US)
+    services.retry(task.pk, by=CALLER)
+    assert history.state.tasks[str(task.pk)].spec.priority == 50

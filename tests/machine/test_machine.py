@@ -213,12 +213,63 @@ def test_an_hour_of_elections_keeps_a_dead_sessions_lock_four_leases_longer_at_m
 
 def test_after_a_calm_time_a_new_term_adds_a_whole_lease_again():
     wishes = Wishes(max_elapsed_ms=30_000)
+    wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=5_000))
     storm = wishes.apply(*(Tick(elapsed_ms=0, term=term) for term in range(1, 7)))
     wishes.ask(Tick(elapsed_ms=30_000, term=6))
 
     later = wishes.apply(Tick(elapsed_ms=0, term=7))
 
     assert [one.event.extended_ms // 1000 for one in storm.events + later.events] == [30] * 4 + [0, 0, 30]
+
+
+def test_terms_in_which_nothing_had_a_deadline_use_up_no_extension():
+    wishes = Wishes()
+    wishes.apply(*(Tick(elapsed_ms=0, term=term) for term in range(1, 9)))
+    wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=5_000))
+
+    (started,) = wishes.apply(Tick(elapsed_ms=0, term=9)).events
+
+    assert started.event.extended_ms == 30_000
+
+
+def test_a_deleted_task_is_neither_queued_nor_retried_nor_uncounted_again_by_a_row_that_lags():
+    wishes = Wishes()
+    wishes.enqueue("t")
+    wishes.apply(commands.TaskCancel(task_id="t"), commands.TaskDelete(task_id="t"))
+    wishes.machine.restore(wishes.machine.snapshot())
+
+    applied = wishes.apply(
+        TaskEnqueue(task_id="t", spec=TaskSpec(task_type="work"), seen_revision=1),
+        commands.TaskRetry(task_id="t", spec=TaskSpec(task_type="work")),
+        commands.TaskDelete(task_id="t", row_status="failed"),
+    )
+
+    assert [outcome.code for outcome in applied.outcomes] == ["conflict", "not-found", "not-found"]
+
+
+def test_a_deletion_that_is_forgotten_makes_rows_of_before_it_too_old():
+    wishes = Wishes(remembered_finals=1)
+    for task_id in ("t", "u"):
+        wishes.enqueue(task_id)
+        wishes.ask(commands.TaskDelete(task_id=task_id))
+
+    outcome = wishes.ask(TaskEnqueue(task_id="t", spec=TaskSpec(task_type="work"), seen_revision=1))
+
+    assert "read it again" in outcome.detail
+
+
+@pytest.mark.parametrize(("version", "status"), [(1, "failed"), (2, "pending")])
+def test_a_dependency_whose_row_is_completed_counts_so_where_a_backup_has_it_as_cancelled(version, status):
+    wishes = Wishes()
+    wishes.version = version
+    wishes.enqueue("a")
+    wishes.ask(commands.TaskCancel(task_id="a"))
+
+    outcome = wishes.ask(
+        TaskEnqueue(task_id="b", spec=TaskSpec(task_type="work"), depends_on=("a",), done_depends=("a",))
+    )
+
+    assert outcome.value.status == status
 
 
 @pytest.mark.parametrize(("version", "second"), [(1, Rejected), (2, Accepted)])

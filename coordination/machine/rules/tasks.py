@@ -114,6 +114,8 @@ def _why_not_enqueue(state: State, command: TaskEnqueue) -> Refusal | None:
         return invalid(f"depends_on must be at most {state.policy.max_dependencies} ids")
     if command.task_id in command.depends_on:
         return Refusal(RejectionCode.DEPENDENCY_CYCLE, f"task {command.task_id} depends on itself")
+    if command.task_id in state.deleted:
+        return Refusal(RejectionCode.CONFLICT, f"task {command.task_id} was deleted")
     if _is_forgotten(state, command.seen_revision):
         return _read_again(state, command.task_id)
     if len(state.tasks) >= state.policy.max_tasks:
@@ -141,7 +143,7 @@ def _why_not_depend(state: State, command: TaskEnqueue | TaskRetry) -> Refusal |
 
 def _sort_dependencies(state: State, command: TaskEnqueue | TaskRetry) -> tuple[tuple[str, ...], list[str]]:
     """The dependencies to wait for, and those that failed or were cancelled. The machine's word goes
-    before the row's, which may be older.
+    before the row's, which may be older; but completed is for good, and a machine that says otherwise is of a backup.
     """
     waiting: dict[str, None] = {}
     failed = []
@@ -149,6 +151,8 @@ def _sort_dependencies(state: State, command: TaskEnqueue | TaskRetry) -> tuple[
         final = state.finals.get(dependency)
         if dependency in state.tasks:
             waiting[dependency] = None
+        elif dependency in command.done_depends and state.rules_version >= 2:
+            continue
         elif dependency in command.failed_depends if final is None else not _is_completed(final):
             failed.append(dependency)
     return tuple(waiting), failed
@@ -208,6 +212,8 @@ def retry(state: State, command: TaskRetry) -> Decision:
     status = final.status if final is not None else command.row_status
     if command.task_id in state.tasks:
         return _not_final(state.tasks[command.task_id])
+    if command.task_id in state.deleted:
+        return _gone(state, command.task_id)
     if status not in (TaskStatus.FAILED, TaskStatus.CANCELLED):
         return Refusal(
             RejectionCode.CONFLICT, f"task {command.task_id} is {status}", {"status": status.value}
@@ -473,7 +479,7 @@ def cancel(state: State, command: TaskCancel) -> Decision:
 
 
 def delete(state: State, command: TaskDelete) -> Decision:
-    """Forget a pending or final task, and no longer count it."""
+    """Delete a pending or final task, and no longer count it."""
     task = state.tasks.get(command.task_id)
     final = state.finals.get(command.task_id)
     if task is not None and task.status is not TaskStatus.PENDING:
@@ -482,11 +488,17 @@ def delete(state: State, command: TaskDelete) -> Decision:
         status, lesson_id = task.status, task.spec.lesson_id
     elif final is not None:
         status, lesson_id = final.status, final.lesson_id
-    elif command.row_status is not None and command.row_status.is_final:
+    elif (
+        command.row_status is not None
+        and command.row_status.is_final
+        and command.task_id not in state.deleted
+    ):
         status, lesson_id = command.row_status, command.lesson_id
     else:
         return _gone(state, command.task_id)
-    yield TaskDeleted(task_id=command.task_id, was=status, lesson_id=lesson_id)
+    yield TaskDeleted(
+        task_id=command.task_id, was=status, lesson_id=lesson_id, is_remembered=state.rules_version >= 2
+    )
     if status is TaskStatus.PENDING:
         yield from count_lesson(state, lesson_id, total=-1)
     else:

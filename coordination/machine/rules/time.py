@@ -13,7 +13,7 @@ from coordination.machine.events import (
 )
 from coordination.machine.kinds import AttemptOutcome, DirectiveKind, Health, RejectionCode
 from coordination.machine.outcomes import Directive, Done, TickAnswer
-from coordination.machine.state import State
+from coordination.machine.state import State, has_outstanding
 
 from .decision import Consequences, Decision, Refusal, StepEnds, invalid
 from .endings import direct, expire_session, give_back, note_failure
@@ -56,7 +56,8 @@ def _term_started(state: State, term: int) -> TermStarted:
     lease_ms = state.policy.lease_ms
     if state.rules_version < 2:
         return TermStarted(term=term, extended_ms=lease_ms)
-    unused_ms = max(0, state.extended_until_ms - state.clock_ms)
+    # While nothing has a deadline the clock stands still, and nothing keeps an extension.
+    unused_ms = max(0, state.extended_until_ms - state.clock_ms) if has_outstanding(state) else 0
     extended_ms = max(0, min(lease_ms, EXTENDED_LEASES_MAX * lease_ms - unused_ms))
     return TermStarted(term=term, extended_ms=extended_ms, until_ms=state.clock_ms + unused_ms + extended_ms)
 
