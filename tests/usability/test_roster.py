@@ -503,6 +503,27 @@ def test_a_pupil_who_comes_back_sits_in_no_seat_somebody_else_has_by_now(run: An
     assert (back.ended_on, back.seat) == (None, "")
 
 
+def test_a_file_that_was_cut_off_costs_no_seat(run: Any) -> None:
+    run(zipped(BULK))
+    Enrollment.objects.filter(sourced_id="e2").update(seat="A1")
+    run(zipped(without("enrollments", "e2")))
+
+    run(zipped(BULK))
+
+    assert Enrollment.objects.current().get(sourced_id="e2").seat == "A1"
+
+
+def test_of_two_who_come_back_to_one_seat_the_one_who_left_last_has_it(run: Any) -> None:
+    run(zipped(BULK))
+    for sourced_id, day in (("e1", 1), ("e2", 2)):
+        Enrollment.objects.filter(sourced_id=sourced_id).update(seat="A1", ended_on=dt.date(2020, 1, day))
+
+    run(zipped(BULK))
+
+    seats = dict(Enrollment.objects.current().values_list("sourced_id", "seat"))
+    assert (seats["e1"], seats["e2"]) == ("", "A1")
+
+
 def test_an_export_with_new_enrollment_numbers_keeps_every_seat(run: Any) -> None:
     run(zipped(BULK))
     Enrollment.objects.filter(sourced_id="e1").update(seat="A1")

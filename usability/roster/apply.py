@@ -153,11 +153,7 @@ def _places(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
     Enrollment.objects.filter(pk__any=[*plan.freed, *rekeyed]).update(sourced_id=None, updated_at=now)
     for on, endings in _by_day(plan.places.ended).items():
         Enrollment.objects.filter(pk__any=endings).update(ended_on=on, updated_at=now)
-    reopened = [change for change in plan.places.changed if "ended_on" in change.fields]
-    # The seat may be somebody else's by now.
-    Enrollment.objects.filter(pk__any=[c.key for c in reopened]).update(
-        ended_on=None, seat="", updated_at=now
-    )
+    _reopen([change.key for change in plan.places.changed if "ended_on" in change.fields], now)
     changed = [_rekeyed(change, now) for change in plan.places.changed if "sourced_id" in change.fields]
     _update(Enrollment, changed, ["sourced_id"])
     _create(
@@ -171,6 +167,20 @@ def _places(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
             for row in plan.places.added
         ),
     )
+
+
+def _reopen(keys: list[Any], now: dt.datetime) -> None:
+    """Each with its seat, unless somebody has that now. Of several who come back to one, who left last has it."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "UPDATE usability_enrollment e SET ended_on = NULL, updated_at = %s,"
+            " seat = CASE WHEN back.turn = 1 AND NOT EXISTS (SELECT FROM usability_enrollment other"
+            "   WHERE other.classroom_id = e.classroom_id AND other.seat = e.seat AND other.ended_on IS NULL)"
+            " THEN e.seat ELSE '' END"
+            " FROM (SELECT id, row_number() OVER (PARTITION BY classroom_id, seat ORDER BY ended_on DESC, id) AS turn"
+            "   FROM usability_enrollment WHERE id = ANY(%s)) back WHERE e.id = back.id",
+            [now, keys],
+        )
 
 
 def _rekeyed(change: Change, now: dt.datetime) -> Enrollment:
