@@ -54,6 +54,14 @@ from usability.snapshots import window_before
 pytestmark = pytest.mark.usefixtures("days", "no_time_believed")
 
 
+class UntilItRests(threading.Event):
+    """Ends a loop at its first wait."""
+
+    def wait(self, timeout: float | None = None) -> bool:
+        self.set()
+        return True
+
+
 def all_turns(duties, room, now, *, held):
     return [duties.step(held=held, classroom_ids=[room.pk], now=now) for _ in range(10)]
 
@@ -280,12 +288,6 @@ def test_old_batch_ids_are_forgotten_as_fast_as_they_came(db, monkeypatch):
 
 def test_without_detection_the_days_do_not_wait_until_no_batch_id_grows_old(db, monkeypatch):
     """Each look found what had grown old since the one before: in a busy hour that never ended."""
-
-    class UntilItRests(threading.Event):
-        def wait(self, timeout: float | None = None) -> bool:
-            self.set()
-            return True
-
     now = timezone.now()
     for seconds in (-1, 1, 2, 3):
         grows_old_at = now + dt.timedelta(seconds=seconds)
@@ -298,6 +300,17 @@ def test_without_detection_the_days_do_not_wait_until_no_batch_id_grows_old(db, 
     usability_worker._keep_up_days(UntilItRests())
 
     assert {batch.batch_id for batch in IngestBatch.objects.all()} == {"1", "2", "3"}
+
+
+def test_without_detection_a_card_that_was_left_open_expires(raised, monkeypatch):
+    alert = raised()
+    tomorrow = timezone.now() + dt.timedelta(days=1)
+    monkeypatch.setattr(timezone, "now", lambda: tomorrow)
+
+    usability_worker._keep_up_days(UntilItRests())
+
+    alert.refresh_from_db()
+    assert alert.state == "expired"
 
 
 def test_old_rows_go_some_at_a_time_for_other_duties_wait_meanwhile(room, monkeypatch):

@@ -23,6 +23,7 @@ from django.utils import timezone
 from gaia_site import monitor
 from gaia_site.runtime import spare_the_collector
 from usability.duties import SNAPSHOTS_FOR_S, UPKEEP_EVERY, Duties, forget_batch_ids, forget_old_rows, upkeep
+from usability.services.alerts import expire_alerts
 from usability.worker import Worker
 
 log = logging.getLogger("gaia.detection")
@@ -83,14 +84,19 @@ async def _side_by_side(*loops: Callable[[threading.Event], None]) -> None:
 
 
 def _keep_up_days(stopping: threading.Event) -> None:
-    """Ingest goes on without detection, so tomorrow's partition is still somebody's duty."""
+    """Ingest goes on without detection, so tomorrow's partition is still somebody's duty.
+
+    So are the cards that were left open: only a closed one is ever deleted, and its pupil's name after it.
+    """
     while not stopping.is_set():
         rest_s = UPKEEP_EVERY.total_seconds()
         try:
             now = timezone.now()
             upkeep(now)
             # Nobody waits for this process. What grows old meanwhile waits for the next time, or there were no end.
-            while not stopping.is_set() and (forget_batch_ids(now) or forget_old_rows(now)):
+            while not stopping.is_set() and (
+                expire_alerts(now=now) or forget_batch_ids(now) or forget_old_rows(now)
+            ):
                 pass
         except DatabaseError as error:
             log.warning("upkeep_waits_for_database", extra={"error": type(error).__name__})
