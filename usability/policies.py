@@ -24,6 +24,11 @@ if TYPE_CHECKING:
     import uuid
     from collections.abc import Collection, Iterable, Mapping
 
+    from django.db.models import QuerySet
+
+    Places = Mapping[uuid.UUID | None, Mapping[str, DetectorProfile]]
+    """Profiles by class and then by app; None is every class, and "" every app."""
+
 log = logging.getLogger("gaia.detection")
 
 WINDOW_S = 600  # budgets are told as alerts in ten minutes
@@ -103,10 +108,8 @@ def room_policies(
     With the lessons that have ended `since`; by default as far back as a worker may have to catch up.
     """
     classrooms = Classroom.objects.filter(pk__in=classroom_ids).select_related("school")
-    rows = list(DetectorProfile.objects.filter(state="active").select_related(None))
-    # The last of a place is the one that counts.
-    rows += [trying] if trying else []
-    copied = _copied_by(classroom_ids, rows)
+    profiles = _by_place([*_active_for(classroom_ids), *([trying] if trying else [])])
+    copied = _copied_by(classroom_ids, profiles)
     enrolled: dict[uuid.UUID, set[str]] = {}
     snoozed: dict[uuid.UUID, dict[str, int]] = {}
     elsewhere: dict[uuid.UUID, dict[str, list[Stretch]]] = {}
@@ -126,8 +129,8 @@ def room_policies(
     return {
         room.pk: RoomPolicy(
             roster=frozenset(enrolled.get(room.pk, ())),
-            profile=_for(rows, room.pk, "", {}),
-            app_profiles=_app_profiles(rows, room.pk, copied.get(room.pk, {})),
+            profile=_for(profiles, room.pk, "", {}),
+            app_profiles=_app_profiles(profiles, room.pk, copied.get(room.pk, {})),
             controls=Controls(
                 paused_until_ms=to_ms(room.paused_until) if room.paused_until else 0,
                 snoozed_until_ms=snoozed.get(room.pk, {}),
@@ -162,21 +165,32 @@ def roster_at(classroom: Classroom, at: dt.datetime) -> frozenset[str]:
     return frozenset(places.values_list("student_id", flat=True))
 
 
-def _for(
-    rows: Iterable[DetectorProfile], classroom_id: uuid.UUID, app_name: str, copied: Mapping[str, Any]
-) -> Profile:
-    row = _holding_among(rows, classroom_id, app_name, copied)
+def _active_for(classroom_ids: Collection[uuid.UUID]) -> QuerySet[DetectorProfile]:
+    """The active profiles of these classes, and those of no class."""
+    return DetectorProfile.objects.filter(
+        Q(classroom__in=classroom_ids) | Q(classroom=None), state=ProfileState.ACTIVE
+    )
+
+
+def _by_place(rows: Iterable[DetectorProfile]) -> Places:
+    """The last of a place is the one that counts."""
+    found: dict[uuid.UUID | None, dict[str, DetectorProfile]] = {}
+    for row in rows:
+        found.setdefault(row.classroom_id, {})[row.app_name] = row
+    return found
+
+
+def _for(profiles: Places, classroom_id: uuid.UUID, app_name: str, copied: Mapping[str, Any]) -> Profile:
+    row = _holding_among(profiles, classroom_id, app_name, copied)
     return DEFAULT if row is None else _usable(row)
 
 
-def _copied_by(
-    classroom_ids: Collection[uuid.UUID], rows: Iterable[DetectorProfile]
-) -> dict[uuid.UUID, dict[str, Any]]:
+def _copied_by(classroom_ids: Collection[uuid.UUID], profiles: Places) -> dict[uuid.UUID, dict[str, Any]]:
     """The parameters for everybody from which each class's own began, where those are retired since.
 
-    Asked only where one of `rows` is an app's.
+    Asked only where one of `profiles` is an app's.
     """
-    if not any(row.app_name and row.classroom_id is None for row in rows):
+    if not any(row.app_name for row in profiles.get(None, {}).values()):
         return {}
     then = DetectorProfile.objects.filter(
         classroom=None,
@@ -191,15 +205,14 @@ def _copied_by(
 
 
 def _holding_among(
-    rows: Iterable[DetectorProfile], classroom_id: uuid.UUID | None, app_name: str, copied: Mapping[str, Any]
+    profiles: Places, classroom_id: uuid.UUID | None, app_name: str, copied: Mapping[str, Any]
 ) -> DetectorProfile | None:
     """The most specific: classroom and app, then classroom, then app, then everybody's.
 
     A class has its own as soon as its teacher sets a budget. What it has left as for everybody stays as tuned for the app.
     """
-    by_place = {(row.classroom_id, row.app_name): row for row in rows}
     places = (classroom_id, app_name), (classroom_id, ""), (None, app_name), (None, "")
-    of_both, of_class, of_app, of_all = map(by_place.get, places)
+    of_both, of_class, of_app, of_all = (profiles.get(where, {}).get(app) for where, app in places)
     if of_both or not (of_class and of_app):
         return of_both or of_class or of_app or of_all
     own, tuned, common = (parts_of(row.parameters if row else {}) for row in (of_class, of_app, of_all))
@@ -237,29 +250,23 @@ def _usable(row: DetectorProfile) -> Profile:
         return DEFAULT
 
 
-def _app_profiles(
-    rows: list[DetectorProfile], classroom_id: uuid.UUID, copied: Mapping[str, Any]
-) -> dict[str, Profile]:
-    apps = {row.app_name for row in rows if row.app_name and row.classroom_id in (None, classroom_id)}
-    return {app_name: _for(rows, classroom_id, app_name, copied) for app_name in sorted(apps)}
+def _app_profiles(profiles: Places, classroom_id: uuid.UUID, copied: Mapping[str, Any]) -> dict[str, Profile]:
+    apps = {*profiles.get(None, ()), *profiles.get(classroom_id, ())} - {""}
+    return {app_name: _for(profiles, classroom_id, app_name, copied) for app_name in sorted(apps)}
 
 
 def holding(classroom: Classroom | None, app_name: str) -> DetectorProfile:
     """The row that holds there; an unsaved one with the defaults where there is none."""
-    rows = DetectorProfile.objects.filter(
-        Q(classroom=classroom) | Q(classroom=None), state=ProfileState.ACTIVE
-    )
-    copied = _copied_by([classroom.pk], rows).get(classroom.pk, {}) if classroom else {}
-    return _holding_among(rows, classroom.pk if classroom else None, app_name, copied) or DetectorProfile()
+    profiles = _by_place(_active_for([classroom.pk] if classroom else []))
+    copied = _copied_by([classroom.pk], profiles).get(classroom.pk, {}) if classroom else {}
+    row = _holding_among(profiles, classroom.pk if classroom else None, app_name, copied)
+    return row or DetectorProfile()
 
 
 def active_profiles(classrooms: Collection[Classroom]) -> dict[uuid.UUID, DetectorProfile]:
     """The row that holds for each classroom as a whole: its own, else everybody's. Missing: the defaults hold."""
     keys = [classroom.pk for classroom in classrooms]
-    rows = DetectorProfile.objects.filter(
-        Q(classroom__in=keys) | Q(classroom__isnull=True), state="active", app_name=""
-    )
-    by_place = {row.classroom_id: row for row in rows}
+    by_place = {row.classroom_id: row for row in _active_for(keys).filter(app_name="")}
     return {key: found for key in keys if (found := by_place.get(key) or by_place.get(None)) is not None}
 
 

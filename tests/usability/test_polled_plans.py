@@ -9,6 +9,8 @@ from django.utils import timezone
 
 from tests.plans import execute, most_read
 from usability import snapshots
+from usability.models import Classroom, DetectorProfile
+from usability.policies import room_policies
 from usability.selectors.activity import ROWS_A_PUPIL, presence_of, strips_of
 from usability.selectors.watch import Known, news_of_seats
 
@@ -103,3 +105,11 @@ def test_a_poll_reads_no_old_snapshots_of_the_only_class_that_has_any(room, noon
     execute("ANALYZE classroom_metrics_snapshots")
 
     assert most_read("classroom_metrics_snapshots", lambda: news_of_seats([Known(room.pk)], now=noon)) < 100
+
+
+def test_the_policy_of_a_class_reads_no_profiles_of_other_classes(room, noon):
+    others = Classroom.objects.bulk_create(Classroom(school=room.school, name=str(n)) for n in range(1_000))
+    DetectorProfile.objects.bulk_create(DetectorProfile(classroom=one) for one in (room, *others))
+    execute("ANALYZE usability_detectorprofile")
+
+    assert most_read("usability_detectorprofile", lambda: room_policies([room.pk], noon)) < 100
