@@ -97,6 +97,24 @@ def note_judged(until: Mapping[int, dt.datetime]) -> None:
         )
 
 
+def is_tended(partition: int, *, judged_within: dt.timedelta) -> bool:
+    """Whether a worker holds the partition, or has judged it so lately."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"SELECT FROM usability_streampartition WHERE partition = %s AND ({_is_leased()}"
+            " OR cursor_received_at BETWEEN clock_timestamp() - %s AND clock_timestamp() + %s)",
+            [partition, judged_within, CLOCK_AHEAD],
+        )
+        return cursor.rowcount > 0
+
+
+def _is_leased() -> str:
+    """SQL for whether a row's lease runs. One that ends later than any can is from before the clock was set back."""
+    # Twice its length, so that a small correction of the clock costs nobody a partition.
+    longest_s = 2 * LEASE.total_seconds()
+    return f"coalesce(until - clock_timestamp() BETWEEN '0 s' AND '{longest_s} s', false)"
+
+
 @contextmanager
 def _transaction() -> Iterator[None]:
     """One that PostgreSQL ends if its worker hangs: nobody can take a partition whose row is locked."""
@@ -123,7 +141,7 @@ def _release_disconnected() -> None:
     """
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT name FROM usability_detectionworker WHERE until > clock_timestamp()"
+            f"SELECT name FROM usability_detectionworker WHERE {_is_leased()}"  # noqa: S608 - constants
             " AND backend_pid NOT IN (SELECT pid FROM pg_stat_activity) FOR UPDATE SKIP LOCKED"
         )
         for (other,) in cursor.fetchall():
@@ -144,10 +162,12 @@ def _live_on(name: str, now: dt.datetime) -> None:
 def _share() -> int:
     """How many partitions fall to each worker that lives, rounded up."""
     with connection.cursor() as cursor:
+        # A row from before the clock was set back would come alive when its time came. A locked one is being renewed.
         cursor.execute(
-            "DELETE FROM usability_detectionworker WHERE until < clock_timestamp() - interval '1 hour'"
+            "DELETE FROM usability_detectionworker WHERE name IN (SELECT name FROM usability_detectionworker"  # noqa: S608 - constants
+            f" WHERE NOT {_is_leased()} FOR UPDATE SKIP LOCKED)"
         )
-        cursor.execute("SELECT count(*) FROM usability_detectionworker WHERE until > clock_timestamp()")
+        cursor.execute(f"SELECT count(*) FROM usability_detectionworker WHERE {_is_leased()}")  # noqa: S608 - constants
         alive = cursor.fetchone()[0]
     return -(-PARTITIONS // max(1, alive))
 
@@ -169,9 +189,9 @@ def _take(name: str, count: int) -> list[Holding]:
     if count <= 0:
         return []
     return _update(
-        "UPDATE usability_streampartition SET owner = %s, epoch = epoch + 1, until = clock_timestamp() + %s"
+        "UPDATE usability_streampartition SET owner = %s, epoch = epoch + 1, until = clock_timestamp() + %s"  # noqa: S608 - constants
         " WHERE partition IN (SELECT partition FROM usability_streampartition"
-        "   WHERE until IS NULL OR until < clock_timestamp() ORDER BY partition LIMIT %s FOR UPDATE SKIP LOCKED)"
+        f"   WHERE NOT {_is_leased()} ORDER BY partition LIMIT %s FOR UPDATE SKIP LOCKED)"
         " RETURNING partition, epoch, cursor_received_at",
         [name, LEASE, count],
     )

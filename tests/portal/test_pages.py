@@ -538,14 +538,16 @@ def test_of_more_than_five_such_pupils_it_says_how_many(as_alice, classroom):
 @pytest.mark.parametrize(
     ("lease_s", "judged_s", "is_said"),
     [
-        (3600, None, False),
-        (None, 3600, False),  # being taken over
+        (600, None, False),
+        (None, 120, False),  # being taken over
+        (86_400, 86_400, True),  # the clock was set back
         (-3600, -3600, True),
         (None, -3600, True),
         (None, None, True),
     ],
 )
-def test_a_class_that_no_worker_has_says_so(as_alice, classroom, lease_s, judged_s, is_said):
+def test_a_class_that_no_worker_has_says_so(as_alice, classroom, monkeypatch, lease_s, judged_s, is_said):
+    monkeypatch.setattr("usability.ownership.LEASE", dt.timedelta(minutes=10))
     until, judged = (one and timezone.now() + dt.timedelta(seconds=one) for one in (lease_s, judged_s))
     partition = partition_of(classroom_id=str(classroom.pk), student_id="")
     StreamPartition.objects.create(partition=partition, until=until, cursor_received_at=judged)

@@ -472,6 +472,18 @@ def test_a_worker_of_a_version_that_names_no_connection_keeps_its_lease(db, monk
     assert ownership.renew("later", (), now=timezone.now()) == {}
 
 
+def test_a_lease_from_before_the_clock_was_set_back_is_over_and_does_not_come_back(db):
+    held = ownership.renew("dead", (), now=timezone.now())
+    ahead = timezone.now() + dt.timedelta(hours=2)
+    DetectionWorker.objects.update(until=ahead, backend_pid=None)
+    StreamPartition.objects.update(until=ahead)
+
+    taken = ownership.renew("alive", (), now=timezone.now())
+
+    assert taken.keys() == held.keys()
+    assert DetectionWorker.objects.get().name == "alive"
+
+
 def test_a_worker_that_has_forgotten_what_it_held_does_not_wait_for_its_own_lease(db):
     before, after = (ownership.renew("one", (), now=timezone.now()) for _ in range(2))
 

@@ -6,21 +6,13 @@ import datetime as dt
 from typing import TYPE_CHECKING, Any
 
 from django.db import connection, transaction
-from django.db.models import F, Max, Q
-from django.db.models.functions import Now
+from django.db.models import F, Max
 from django.utils import timezone
 
-from usability import access
+from usability import access, ownership
 from usability.detection.budget import LESSON_KNOWN_AFTER_MS
 from usability.kinds import AlertState
-from usability.models import (
-    Classroom,
-    DetectorProfile,
-    Enrollment,
-    Intervention,
-    StreamPartition,
-    TeacherDashboardAlert,
-)
+from usability.models import Classroom, DetectorProfile, Enrollment, Intervention, TeacherDashboardAlert
 from usability.policies import active_profiles, quiet_until, zone_of
 from usability.selectors.activity import Presence, presence_of, present_in, strips_of
 from usability.selectors.shapes import (
@@ -97,9 +89,8 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
 
 def is_detection_halted(classroom_id: uuid.UUID) -> bool:
     """Whether no worker has the class, for longer than a take-over lasts: none runs, or PostgreSQL takes no writes."""
-    is_tended = Q(until__gt=Now()) | Q(cursor_received_at__gt=Now() - HALTED_AFTER)
     partition = partition_of(classroom_id=str(classroom_id), student_id="")
-    return not StreamPartition.objects.filter(is_tended, partition=partition).exists()
+    return not ownership.is_tended(partition, judged_within=HALTED_AFTER)
 
 
 def _open_alerts(classroom: Classroom, who: Any) -> list[TeacherDashboardAlert]:
