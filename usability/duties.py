@@ -30,11 +30,13 @@ from usability.models import (
     RoomCheckpoint,
     SatisfactionRating,
     ShadowCount,
+    StreamPartition,
     StudentAccess,
     TeacherDashboardAlert,
 )
 from usability.services.alerts import expire_alerts
 from usability.services.pupil_data import erase_gone
+from usability.stream_partition import partition_of
 from usability.worker import REBUILD
 from usability.xapi import store as xapi
 
@@ -94,9 +96,14 @@ class Duties:
         self._left: dict[str, list[uuid.UUID]] = {}
         self._failed: set[str] = set()
         self._has_old_rows = False
+        # Since when it has held these partitions without a gap, and the classes whose earlier windows are taken.
+        self._held: set[int] = set()
+        self._stepped_at = self._tending_since = started_at
+        self._caught_up: set[uuid.UUID] = set()
 
     def step(self, *, held: Collection[int], classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> bool:
         """Do the duty that is most overdue, if any; whether it changed something. Raises django.db.Error alone."""
+        self._note_gap(held, now)
         duties: dict[str, tuple[dt.timedelta, Callable[[], int]]] = {}
         if classroom_ids:
             every = dt.timedelta() if self._left.get("snapshots") else SNAPSHOTS_EVERY
@@ -144,11 +151,28 @@ class Duties:
                 FAILING.labels(name).set(name in self._failed)
                 self._failed.discard(name)
 
+    def _note_gap(self, held: Collection[int], now: dt.datetime) -> None:
+        """Windows may have ended unseen before it got a partition, and while it stood still."""
+        if not self._held.issuperset(held) or abs(now - self._stepped_at) > snapshots.WINDOW:
+            self._tending_since, self._caught_up = now, set()
+        self._held, self._stepped_at = set(held), now
+
     def _take_snapshots(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
         """Of some classes; the others follow before the next round begins."""
         due = self._left.get("snapshots") or list(classroom_ids)
-        self._left["snapshots"] = due[CLASSES_A_STEP:]
-        return snapshots.take_due(due[:CLASSES_A_STEP], now=now)
+        some, self._left["snapshots"] = due[:CLASSES_A_STEP], due[CLASSES_A_STEP:]
+        return snapshots.take_due(some, now=now) + self._catch_up(set(some) - self._caught_up, now)
+
+    def _catch_up(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
+        """Take the windows from before the last gap where detection is past them: a snapshot counts its signals."""
+        if not classroom_ids:
+            return 0
+        _, end = snapshots.window_before(self._tending_since)
+        judged = set(StreamPartition.objects.filter(cursor_received_at__gte=end).values_list("pk", flat=True))
+        ready = [one for one in classroom_ids if partition_of(classroom_id=str(one), student_id="") in judged]
+        taken = snapshots.take_missed(ready, before=self._tending_since, now=now)
+        self._caught_up.update(ready)
+        return taken
 
     def _measure_effects(self, now: dt.datetime) -> int:
         """Of some episodes; the others follow before the next round begins, also where these fail."""

@@ -10,7 +10,7 @@ import datetime as dt
 from typing import TYPE_CHECKING, NamedTuple
 
 from django.db import connection, transaction
-from django.db.models import Avg, Q
+from django.db.models import Avg, F, Q
 
 from usability.models import (
     Classroom,
@@ -19,6 +19,7 @@ from usability.models import (
     Intervention,
     SatisfactionRating,
 )
+from usability.policies import REBUILD
 from usability.querysets import EVENT_SEVERITY_RANK
 from usability.selectors.activity import Totals, totals_of
 from usability.selectors.classrooms import pupils_of
@@ -131,11 +132,32 @@ def take_due(classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime) -> int:
             )
             if there.watched().exists():
                 continue
-            if app_names := sorted(_apps_used(classroom, begin, end)):
+            if windows := sorted(_windows_used(classroom, begin, end)):
                 with transaction.atomic():  # one app's snapshot says that the window is taken
-                    for app_name in app_names:
-                        take_snapshot(classroom, app_name, begin, end)
-                taken += len(app_names)
+                    for window in windows:
+                        take_snapshot(classroom, window.app_name, begin, end)
+                taken += len(windows)
+    return taken
+
+
+def take_missed(classroom_ids: Collection[uuid.UUID], *, before: dt.datetime, now: dt.datetime) -> int:
+    """Take the windows that were over `before` and not taken for good by then, as far back as detection catches up.
+
+    Those of an import stay as they are: no detector has seen them.
+    """
+    begin, end = start_of(now - REBUILD) + WINDOW, window_before(before)[1]
+    if begin >= end:
+        return 0
+    is_final = Q(updated_at__range=(F("window_end") + AGAIN_AFTER, before))
+    taken = 0
+    for classroom in Classroom.objects.filter(pk__in=classroom_ids).order_by("pk"):
+        there = classroom.snapshots.filter(
+            is_final | Q(snapshot_data__has_key="is_imported"), window_start__gte=begin
+        )
+        kept = map(Window._make, there.values_list("classroom_id", "app_name", "window_start"))
+        for _, app_name, start in sorted(_windows_used(classroom, begin, end).difference(kept)):
+            take_snapshot(classroom, app_name, start, start + WINDOW)
+            taken += 1
     return taken
 
 
@@ -149,20 +171,20 @@ def take_imported(windows: Collection[Window]) -> None:
             take_snapshot(classroom, app_name, start, start + WINDOW, is_imported=True)
 
 
-def _apps_used(classroom: Classroom, begin: dt.datetime, end: dt.datetime) -> set[str]:
-    """Those whose reports counted here, and not in another class of these pupils.
+def _windows_used(classroom: Classroom, begin: dt.datetime, end: dt.datetime) -> set[Window]:
+    """Those with reports that counted here, and not in another class of these pupils. One starts at `begin`.
 
     The pupils are named: in a join the planner takes each for the one who has sent the most, and reads the window.
     """
     pupils = pupils_of(classroom.pk)
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT DISTINCT app_name FROM usability_metrics"
+            "SELECT DISTINCT app_name, date_bin(%s, timestamp, %s) FROM usability_metrics"
             " WHERE student_id = ANY(%s) AND timestamp >= %s AND timestamp < %s"
             " AND coalesce(classroom_id = %s, true)",
-            [pupils, begin, end, classroom.pk],
+            [WINDOW, begin, pupils, begin, end, classroom.pk],
         )
-        return {row[0] for row in cursor.fetchall()}
+        return {Window(classroom.pk, *row) for row in cursor.fetchall()}
 
 
 def _worst_severities(here: Q, begin: dt.datetime, end: dt.datetime) -> dict[str, int]:

@@ -20,7 +20,7 @@ from django.core.management import call_command
 from django.db import DatabaseError, connection, connections
 from django.utils import timezone
 from prometheus_client import REGISTRY
-from usability_lessons import APP, Lesson
+from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
 from tests.cluster import eventually
 from usability import hours, ownership, partitions, services
@@ -49,7 +49,7 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.partitions import existing_days, partition_name
-from usability.snapshots import window_before
+from usability.snapshots import Window, take_imported, window_before
 
 pytestmark = pytest.mark.usefixtures("days", "no_time_believed")
 
@@ -93,6 +93,64 @@ def test_snapshots_are_taken_of_some_classes_at_a_time_for_other_duties_wait_mea
 
     assert [len(some) for some in taken] == [CLASSES_A_STEP, CLASSES_A_STEP, 1]
     assert list(itertools.chain(*taken)) == classes
+
+
+def missed_lesson(room, now):
+    """Three windows of an hour ago, in the second of which p1 struggles."""
+    lesson = Lesson(room, window_before(now - dt.timedelta(hours=1))[0])
+    lesson.answers("p0", "+" * 44, every_s=20).answers("p1", "++------", begin_s=310, item="8").store()
+    return lesson
+
+
+def detect_until(now):
+    clock = Clock(now)
+    run_until(worker_at(clock), clock, now + dt.timedelta(seconds=10))
+
+
+def test_windows_that_ended_while_no_worker_ran_are_taken_once_detection_has_caught_up(room, now):
+    missed_lesson(room, now)
+    duties = Duties(now)
+    all_turns(duties, room, now, held=[3])
+    assert not room.snapshots.exists()
+
+    detect_until(now)
+    all_turns(duties, room, now + dt.timedelta(minutes=1), held=[3])
+
+    first, second, _ = room.snapshots.order_by("window_start")
+    assert (first.struggling_student_count, second.struggling_student_count) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("held", "after_minutes", "windows"),
+    [([3], 1, 0), ([3, 4], 1, 3), ([3], 20, 3), ([3], 180, 0)],
+    ids=["not while it goes on", "after a take-over", "after it stood still", "not beyond two hours"],
+)
+def test_a_worker_looks_for_missed_windows_again(room, now, held, after_minutes, windows):
+    later = now + dt.timedelta(minutes=after_minutes)
+    detect_until(later)
+    duties = Duties(now)
+    all_turns(duties, room, now, held=[3])
+    missed_lesson(room, now)
+
+    all_turns(duties, room, later, held=held)
+
+    assert room.snapshots.count() == windows
+
+
+def test_catching_up_leaves_what_was_imported_or_taken_for_good(room, now):
+    lesson = missed_lesson(room, now)
+    take_imported([Window(room.pk, APP, lesson.begin)])
+    for begin_s, taken_s in ((300, 1_230), (600, 930)):
+        window = {"window_start": lesson.at(begin_s), "window_end": lesson.at(begin_s + 300)}
+        room.snapshots.create(app_name=APP, **window)
+        room.snapshots.filter(**window).update(updated_at=lesson.at(taken_s))
+    detect_until(now)
+
+    all_turns(Duties(now), room, now, held=[3])
+
+    imported, for_good, preliminary = room.snapshots.order_by("window_start")
+    assert imported.snapshot_data["is_imported"]
+    assert (for_good.active_count, preliminary.active_count) == (0, 1)
 
 
 def test_all_episodes_that_are_due_are_measured_in_one_round_some_at_a_time(room):
