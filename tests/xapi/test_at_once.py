@@ -155,6 +155,18 @@ def test_an_old_document_that_is_written_while_old_ones_go_stays(store: Store) -
     assert store("GET", "agents/profile", **profile).json() == {"n": 2}
 
 
+def test_an_activity_that_is_named_anew_while_its_last_statement_goes_stays(store: Store) -> None:
+    item = {"id": "a:item", "definition": {"name": {"en": "Halves"}}}
+    store.put(statement("ada", object=item))
+    with transaction.atomic():
+        store.put(statement("ben", object=item))
+        erasing = beside(records.delete_student, "ada")
+        until_waited_for()
+
+    assert erasing.result() == 1
+    assert store("GET", "activities", activityId="a:item").json()["definition"] == item["definition"]
+
+
 def test_two_requests_of_a_pupil_do_not_both_take_the_last_room(
     key: Callable[..., str], store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import time
 import tracemalloc
 import uuid
@@ -11,6 +12,7 @@ import pytest
 from django.db import connection
 
 from tests.memory import taken_by
+from tests.plans import execute, most_read
 from tests.xapi.conftest import VERB, Store, statement
 from usability.xapi import query, references
 from usability.xapi import store as records
@@ -444,8 +446,6 @@ def test_head_is_get_without_a_body(store: Store) -> None:
 
 
 def test_what_is_older_than_it_is_kept_goes(store: Store) -> None:
-    import datetime as dt
-
     from usability.xapi.store import delete_older_than
 
     ids = store.put([statement(), statement()])
@@ -454,6 +454,54 @@ def test_what_is_older_than_it_is_kept_goes(store: Store) -> None:
 
     assert delete_older_than(now - dt.timedelta(days=365)) == 1
     assert store.ids() == [ids[1]]
+
+
+def defined(iri: str) -> dict[str, Any]:
+    return {"id": iri, "definition": {"name": {"en": "What a pupil wrote"}}}
+
+
+def activities() -> set[tuple[str, str]]:
+    return set(XapiActivity.objects.values_list("app_name", "iri"))
+
+
+def test_an_activity_goes_with_the_last_statement_of_its_app_that_names_it(
+    store: Store, other: Store
+) -> None:
+    around = {"contextActivities": {"parent": [defined("a:forum")], "other": [defined("a:thread")]}}
+    store.put(statement(object=defined("a:post"), context=around))
+    moment = dt.datetime.now(tz=dt.UTC)
+    store.put(statement(context={"contextActivities": {"grouping": [{"id": "a:forum"}]}}))
+    other.put(statement(object=defined("a:post")))
+
+    records.delete_older_than(moment)
+
+    assert activities() == {("maths", "a:forum"), ("piano", "a:post")}
+
+
+def test_activities_that_only_a_learner_named_are_erased_with_them(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(records, "ERASED_AT_ONCE", 1)
+    post, _ = store.put([statement("ada", object=defined(iri)) for iri in ("a:post", "a:item")])
+    store.put(statement("ben", object={"id": "a:item"}))
+    store.put(statement("ben", "liked", object={"objectType": "StatementRef", "id": post}))
+
+    assert records.delete_student("ada") == 2
+    assert activities() == {("maths", "a:item")}
+
+
+def test_whether_an_activity_is_still_named_is_not_read_from_all_statements(store: Store) -> None:
+    for _ in range(4):
+        store.put([statement("ben", object=defined("a:course")) for _ in range(500)])
+    execute("ANALYZE xapi_statement")
+
+    def come_and_go() -> None:
+        around = {"contextActivities": {"parent": [{"id": "a:course"}]}}
+        store.put(statement("ada", object=defined("a:post"), context=around))
+        records.delete_student("ada")
+
+    assert most_read("xapi_statement", come_and_go) < 100
+    assert activities() == {("maths", "a:course")}
 
 
 def test_a_learner_is_erased_by_the_pseudonym(store: Store) -> None:

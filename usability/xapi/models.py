@@ -93,7 +93,7 @@ class XapiAttachment(models.Model):
 
 
 class XapiActivity(models.Model):
-    """What is known of an activity: its definitions joined, the newest word counting."""
+    """What is known of an activity: its definitions joined, the newest word counting. Kept while a statement names it."""
 
     id = models.BigAutoField(primary_key=True)
     app_name = models.CharField(max_length=50, blank=True, default="")

@@ -38,6 +38,11 @@ NAMES_LIMIT = 50_000
 """Most agents, activities and verbs that the statements of one request name together; each is an entry of an index."""
 PASSED_ON_LIMIT = 100
 """What names more is not found by these through the statements that point to it: 500 of those are some hundred bytes."""
+ERASED_AT_ONCE = 500
+"""Most statements that one transaction of an erasure deletes; their app's writers wait for it."""
+
+# Every id in a statement's body. Those of its activities are among them, wherever they stand.
+_IDS = 'strict $.**.id ? (@.type() == "string")'
 
 _encode = msgspec.json.Encoder().encode
 # A statement without a version was told in the first of its generation.
@@ -318,15 +323,12 @@ def _keep_definitions(new: Sequence[Arrival], app_name: str) -> None:
 def delete_older_than(moment: dt.datetime, *, most: int = 10_000) -> int:
     """Take out statements, attachments and documents that were last touched before `moment`; how many.
 
-    At most so many of each.
+    At most so many of each. An activity goes with the last statement that names it.
     """
-    return sum(
-        _delete_old(table, column, moment, most)
-        for table, column in (
-            ("xapi_statement", "stored"),
-            ("xapi_attachment", "used_at"),
-            ("xapi_document", "updated_at"),
-        )
+    return (
+        _delete_statements("stored < %s", moment, most)
+        + _delete_old("xapi_attachment", "used_at", moment, most)
+        + _delete_old("xapi_document", "updated_at", moment, most)
     )
 
 
@@ -342,10 +344,56 @@ def _delete_old(table: str, column: str, moment: dt.datetime, most: int) -> int:
 
 
 def delete_student(student_id: str) -> int:
-    """Take out every statement and document of a learner, by the pseudonym; how many."""
-    with transaction.atomic(), connection.cursor() as cursor:
-        deleted = 0
-        for table in ("xapi_statement", "xapi_document"):
-            cursor.execute(f"DELETE FROM {table} WHERE student_id = %s", [student_id])  # noqa: S608 - constants
-            deleted += cursor.rowcount
-    return deleted
+    """Take out every statement and document of a learner, by the pseudonym; how many.
+
+    Activities that nobody else has named go with them.
+    """
+    deleted = 0
+    while some := _delete_statements("student_id = %s AND student_id <> ''", student_id, ERASED_AT_ONCE):
+        deleted += some
+    with connection.cursor() as cursor:
+        cursor.execute("DELETE FROM xapi_document WHERE student_id = %s", [student_id])
+        return deleted + cursor.rowcount
+
+
+def _delete_statements(condition: str, value: object, most: int) -> int:
+    """The oldest that meet the condition, with the activities that they alone name; how many.
+
+    A transaction has those of one app, and about a page's bytes of them: a body may hold thousands of ids.
+    """
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT app_name, array_agg(id) FROM ("  # noqa: S608 - constants
+            " SELECT app_name, id, div(sum(size_bytes) OVER (PARTITION BY app_name ORDER BY id), %s) AS part FROM ("
+            f" SELECT app_name, id, size_bytes FROM xapi_statement WHERE {condition} ORDER BY stored LIMIT %s"
+            ") oldest) parted GROUP BY app_name, part",
+            [PAGE_BYTES, value, most],
+        )
+        parts = cursor.fetchall()
+    for app_name, ids in parts:
+        with transaction.atomic(), connection.cursor() as cursor:
+            # Alone, for a writer relies on a definition that it finds, and its statement is unseen until it commits.
+            _begin(app_name, is_alone=True)
+            cursor.execute(
+                "WITH gone AS (DELETE FROM xapi_statement WHERE id = ANY(%s) RETURNING body)"
+                " SELECT DISTINCT jsonb_path_query(body, %s::jsonpath) #>> '{}' FROM gone",
+                [ids, _IDS],
+            )
+            _delete_unnamed([iri for (iri,) in cursor.fetchall()], app_name)
+    return sum(len(ids) for _, ids in parts)
+
+
+def _delete_unnamed(iris: Sequence[str], app_name: str) -> None:
+    """Of these activities, those that no statement of the app names."""
+    own_keys, naming_keys = ([key(role, iri) for iri in iris] for role in (Role.ACTIVITY, Role.ANY_ACTIVITY))
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "DELETE FROM xapi_activity a USING unnest(%s::uuid[], %s::uuid[]) AS u (key, naming_key)"
+            " WHERE a.app_name = %s AND a.key = u.key AND NOT EXISTS ("
+            # Materialized, or PostgreSQL would count on an early find and read the table for one that nobody names.
+            " WITH found AS MATERIALIZED (SELECT app_name, body FROM xapi_statement WHERE keys @> ARRAY[u.naming_key])"
+            " SELECT FROM found WHERE found.app_name = a.app_name"
+            # The key alone does not tell: a statement has those of its target as well.
+            " AND jsonb_path_query_array(body, %s::jsonpath) ? a.iri)",
+            [own_keys, naming_keys, app_name, _IDS],
+        )
