@@ -26,6 +26,7 @@ from usability.ingest.adapters import xapi as adapter
 from usability.ingest.decode import Decoded, Rules, judge_values
 from usability.ingest.direct import Committed
 from usability.xapi import multipart, pupils, signatures, statement, store
+from usability.xapi.clocks import Clock, clocks_of
 from usability.xapi.statement import attachments_of
 from usability.xapi.store import Arrival
 from usability.xapi.values import Place, Wrong
@@ -211,7 +212,11 @@ def _take(requests: list[_Request], sender: Sender, committed: Committed | None)
     has_store = settings.GAIA.xapi_lrs_enabled
     with transaction_of(requests):
         new = _stored(requests, sender) if has_store else _noted(requests, app_name)
-        meanings = [_meaning_of(some, app_name, received_at) for some in new]
+        sent = [(request.student_id, request.arrivals) for request in requests]
+        clocks = clocks_of(sent, app_name=app_name, account=sender.account, received_at=received_at)
+        meanings = [
+            _meaning_of(some, clock, app_name, received_at) for some, clock in zip(new, clocks, strict=True)
+        ]
         decoded = Decoded.joined(one.decoded for one in meanings)
         direct.store(decoded, received_at=received_at, committed=committed)
     # After the commit: the counts of an app are one row for all its requests, which none shall hold for long.
@@ -264,14 +269,16 @@ def _noted(requests: Sequence[_Request], app_name: str) -> list[list[Arrival]]:
     return [request.arrivals if is_new else [] for request, is_new in zip(requests, are_new, strict=True)]
 
 
-def _meaning_of(new: Sequence[Arrival], app_name: str, received_at: dt.datetime) -> _Meaning:
+def _meaning_of(
+    new: Sequence[Arrival], clock: Clock | None, app_name: str, received_at: dt.datetime
+) -> _Meaning:
     items, left_out = [], Counter()
     for one in new:
         found = adapter.metric_of(one.statement, app_name=app_name)
         if isinstance(found, adapter.LeftOut):
             left_out[found.reason] += 1
         elif settings.GAIA.usability_metrics_enabled:
-            items.append(found)
+            items.append(clock.dated(found, one.given) if clock and one.given else found)
     return _Meaning(judge_values(items, received_at=received_at, rules=Rules(app_name=app_name)), left_out)
 
 
