@@ -4,7 +4,6 @@ import json
 import uuid
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -169,10 +168,23 @@ def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
         if refused.code == RejectionCode.NOT_FOUND and _delete_unknown(task_id):
             return refused.revision
         raise
-    with suppress(NotAvailable):
-        # While its row is there a new task with its key would be taken for this one, and go with it.
+    # While its row is there a new task with its key would be taken for this one, and go with it.
+    try:
         wait_until_projected(revision, timeout_s=2.0)
+    except NotAvailable:
+        _delete_in_turn(task_id)
     return revision
+
+
+def _delete_in_turn(task_id: uuid.UUID) -> None:
+    """The row, for a projection that is behind, between two of its steps. Raises OutcomeUnknown where it is stuck in one."""
+    try:
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute("SET LOCAL lock_timeout = '2s'")
+            ProjectionState.objects.select_for_update().filter(pk=1).first()
+            DistributedTask.objects.filter(pk=task_id).delete()
+    except DatabaseError as error:
+        raise OutcomeUnknown(f"task {task_id} is deleted, but its row is still there: ask again") from error
 
 
 def _require_dependants_queued(task_id: uuid.UUID) -> None:

@@ -7,7 +7,7 @@ import pytest
 from coordination import services
 from coordination.errors import NotAvailable
 from coordination.log.contract import LEADER, Belief
-from coordination.machine.commands import PolicySet, TaskCancel
+from coordination.machine.commands import PolicySet, TaskCancel, TaskDelete
 from coordination.machine.policy import Policy
 from coordination.models import DistributedTask, ProjectionState
 from coordination.node.duties import FeedDuty
@@ -63,11 +63,23 @@ def test_nor_does_the_feeder_queue_it_before_the_first_row_is_projected(history)
 def test_the_feeder_does_not_queue_a_deleted_task_whose_row_is_still_there(history):
     history.wish(PolicySet(policy=Policy()))
     task = services.enqueue(NewTask("wrong", "review"), by=CALLER).task
-    services.delete_task(task.pk, by=CALLER)
+    history.wish(TaskDelete(task_id=str(task.pk)))
 
     feed(history)
 
     assert str(task.pk) not in history.state.tasks
+
+
+def test_the_key_of_a_deleted_task_makes_a_new_one_at_once(history):
+    history.wish(PolicySet(policy=Policy()))
+    wish = NewTask("wrong", "review")
+    services.delete_task(services.enqueue(wish, by=CALLER).task.pk, by=CALLER)
+
+    again = services.enqueue(wish, by=CALLER)
+    project(history.events, US)
+
+    assert again.is_new
+    assert list(history.state.tasks) == [str(DistributedTask.objects.get().pk)]
 
 
 def test_a_retry_takes_back_no_change_that_the_row_does_not_show_yet(history):

@@ -272,6 +272,18 @@ def test_a_dependency_whose_row_is_completed_counts_so_where_a_backup_has_it_as_
     assert outcome.value.status == status
 
 
+@pytest.mark.parametrize(("version", "outcome"), [(1, Accepted), (2, Rejected)])
+def test_nor_is_such_a_task_run_a_second_time(version, outcome):
+    wishes = Wishes()
+    wishes.version = version
+    wishes.enqueue("a")
+    wishes.ask(commands.TaskCancel(task_id="a"))
+
+    retry = commands.TaskRetry(task_id="a", spec=TaskSpec(task_type="work"), row_status="completed")
+
+    assert isinstance(wishes.ask(retry), outcome)
+
+
 @pytest.mark.parametrize(("version", "second"), [(1, Rejected), (2, Accepted)])
 def test_what_was_refused_as_overloaded_succeeds_under_its_id_once_there_is_room(version, second):
     wishes = Wishes(max_locks=1)

@@ -209,7 +209,9 @@ def update(state: State, command: TaskUpdate) -> Decision:
 def retry(state: State, command: TaskRetry) -> Decision:
     """Queue a failed or cancelled task again, behind what it depends on. Nothing waits for a final task, so no cycle closes."""
     final = state.finals.get(command.task_id)
-    status = final.status if final is not None else command.row_status
+    # Completed is for good: a machine that says otherwise is of a backup.
+    is_completed = command.row_status is TaskStatus.COMPLETED and state.rules_version >= 2
+    status = command.row_status if final is None or is_completed else final.status
     if command.task_id in state.tasks:
         return _not_final(state.tasks[command.task_id])
     if command.task_id in state.deleted:
