@@ -39,7 +39,7 @@ NAMES_LIMIT = 50_000
 PASSED_ON_LIMIT = 100
 """What names more is not found by these through the statements that point to it: 500 of those are some hundred bytes."""
 ERASED_AT_ONCE = 500
-"""Most statements that one transaction of an erasure deletes; their app's writers wait for it."""
+"""Most statements that one transaction of an erasure deletes; their app's writers may wait for it."""
 
 # Every id in a statement's body. Those of its activities are among them, wherever they stand.
 _IDS = 'strict $.**.id ? (@.type() == "string")'
@@ -372,28 +372,36 @@ def _delete_statements(condition: str, value: object, most: int) -> int:
         parts = cursor.fetchall()
     for app_name, ids in parts:
         with transaction.atomic(), connection.cursor() as cursor:
-            # Alone, for a writer relies on a definition that it finds, and its statement is unseen until it commits.
-            _begin(app_name, is_alone=True)
+            # One at a time: of two that take an activity's last statements, each would still see the other's.
+            cursor.execute("SELECT pg_advisory_xact_lock(%s)", [LOCK])
             cursor.execute(
-                "WITH gone AS (DELETE FROM xapi_statement WHERE id = ANY(%s) RETURNING body)"
-                " SELECT DISTINCT jsonb_path_query(body, %s::jsonpath) #>> '{}' FROM gone",
-                [ids, _IDS],
+                "SELECT DISTINCT jsonb_path_query(body, %s::jsonpath) #>> '{}' FROM xapi_statement WHERE id = ANY(%s)",
+                [_IDS, ids],
             )
-            _delete_unnamed([iri for (iri,) in cursor.fetchall()], app_name)
+            # Asked twice, since what many statements name takes long to look up, and writers need not wait for that.
+            if iris := _named_only_by(ids, [iri for (iri,) in cursor.fetchall()], app_name):
+                # A writer relies on a definition that it finds, and its statement is unseen until it commits.
+                _begin(app_name, is_alone=True)
+                cursor.execute(
+                    "DELETE FROM xapi_activity WHERE app_name = %s AND key = ANY(%s)",
+                    [app_name, [key(Role.ACTIVITY, iri) for iri in _named_only_by(ids, iris, app_name)]],
+                )
+            cursor.execute("DELETE FROM xapi_statement WHERE id = ANY(%s)", [ids])
     return sum(len(ids) for _, ids in parts)
 
 
-def _delete_unnamed(iris: Sequence[str], app_name: str) -> None:
-    """Of these activities, those that no statement of the app names."""
+def _named_only_by(ids: Sequence[int], iris: Sequence[str], app_name: str) -> list[str]:
+    """Of these activities, those that no statement of the app names but the given ones."""
     own_keys, naming_keys = ([key(role, iri) for iri in iris] for role in (Role.ACTIVITY, Role.ANY_ACTIVITY))
     with connection.cursor() as cursor:
         cursor.execute(
-            "DELETE FROM xapi_activity a USING unnest(%s::uuid[], %s::uuid[]) AS u (key, naming_key)"
+            "SELECT a.iri FROM xapi_activity a, unnest(%s::uuid[], %s::uuid[]) AS u (key, naming_key)"
             " WHERE a.app_name = %s AND a.key = u.key AND NOT EXISTS ("
             # Materialized, or PostgreSQL would count on an early find and read the table for one that nobody names.
-            " WITH found AS MATERIALIZED (SELECT app_name, body FROM xapi_statement WHERE keys @> ARRAY[u.naming_key])"
-            " SELECT FROM found WHERE found.app_name = a.app_name"
+            " WITH found AS MATERIALIZED (SELECT id, app_name, body FROM xapi_statement WHERE keys @> ARRAY[u.naming_key])"
+            " SELECT FROM found WHERE found.app_name = a.app_name AND found.id <> ALL(%s)"
             # The key alone does not tell: a statement has those of its target as well.
             " AND jsonb_path_query_array(body, %s::jsonpath) ? a.iri)",
-            [own_keys, naming_keys, app_name, _IDS],
+            [own_keys, naming_keys, app_name, ids, _IDS],
         )
+        return [iri for (iri,) in cursor.fetchall()]
