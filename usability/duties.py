@@ -161,7 +161,8 @@ class Duties:
         """Of some classes; the others follow before the next round begins."""
         due = self._left.get("snapshots") or list(classroom_ids)
         some, self._left["snapshots"] = due[:CLASSES_A_STEP], due[CLASSES_A_STEP:]
-        return snapshots.take_due(some, now=now) + self._catch_up(set(some) - self._caught_up, now)
+        missed = self._catch_up(set(some) - self._caught_up, now)
+        return missed + snapshots.take_due(some, now=now, behind=set(some) - self._caught_up)
 
     def _catch_up(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
         """Take the windows from before the last gap where detection is past them: a snapshot counts its signals."""

@@ -121,11 +121,16 @@ def window_before(now: dt.datetime) -> tuple[dt.datetime, dt.datetime]:
     return end - WINDOW, end
 
 
-def take_due(classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime) -> int:
-    """Take the last whole window of each class in which something happened, and an earlier one for good."""
+def take_due(
+    classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime, behind: Collection[uuid.UUID] = ()
+) -> int:
+    """Take the last whole window of each class in which something happened, and an earlier one for good.
+
+    Nothing is taken for good of the classes whose detection is `behind`: it would lack their signals.
+    """
     taken = 0
     for classroom in Classroom.objects.filter(pk__in=list(classroom_ids)).order_by("pk"):
-        for after in (AGAIN_AFTER, dt.timedelta()):
+        for after in [dt.timedelta()] if classroom.pk in behind else [AGAIN_AFTER, dt.timedelta()]:
             begin, end = window_before(now - after)
             there = classroom.snapshots.filter(
                 window_start=begin, window_end=end, updated_at__gte=end + after

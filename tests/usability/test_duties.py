@@ -49,7 +49,7 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.partitions import existing_days, partition_name
-from usability.snapshots import Window, take_imported, window_before
+from usability.snapshots import AGAIN_AFTER, Window, take_imported, window_before
 
 pytestmark = pytest.mark.usefixtures("days", "no_time_believed")
 
@@ -83,7 +83,7 @@ def test_each_duty_that_is_due_is_done_once(room, alice, raised):
 
 def test_snapshots_are_taken_of_some_classes_at_a_time_for_other_duties_wait_meanwhile(monkeypatch):
     taken = []
-    monkeypatch.setattr("usability.snapshots.take_due", lambda some, now: taken.append(some) or len(some))
+    monkeypatch.setattr("usability.snapshots.take_due", lambda some, **_: taken.append(some) or len(some))
     classes = [uuid.uuid4() for _ in range(2 * CLASSES_A_STEP + 1)]
     now = timezone.now()
     duties = Duties(now)
@@ -118,6 +118,15 @@ def test_windows_that_ended_while_no_worker_ran_are_taken_once_detection_has_cau
 
     first, second, _ = room.snapshots.order_by("window_start")
     assert (first.struggling_student_count, second.struggling_student_count) == (0, 1)
+
+
+def test_no_window_is_taken_for_good_before_detection_is_past_it(room, now):
+    lesson = Lesson(room, window_before(now - AGAIN_AFTER)[0])
+    lesson.answers("p1", "++------").store()
+
+    all_turns(Duties(now), room, now, held=[3])
+
+    assert not room.snapshots.exists()
 
 
 @pytest.mark.parametrize(
@@ -199,7 +208,7 @@ def test_a_defect_that_one_class_meets_ends_no_worker_and_is_named_though_later_
     classes = [uuid.uuid4() for _ in range(3 * CLASSES_A_STEP)]
     poisoned, taken = {classes[CLASSES_A_STEP]}, []
 
-    def take_due(some, now):
+    def take_due(some, **_):
         if poisoned & set(some):
             raise OverflowError
         taken.extend(some)
