@@ -23,7 +23,8 @@ result holds (1 MiB, written compactly) fails the task for good, as exit status 
 a rate limit or an outage: the claim is kept and CMD runs again after a pause, for --outage-s seconds.
 Any other fails it with a retry. On SIGTERM, SIGINT, or when its terminal closes (without nohup), `run` claims no
 more, lets running tasks finish for --drain-s seconds, stops what is left, hands it back, and says goodbye; a
-second signal does not wait.
+second signal does not wait. Where `run` or `lock` is killed, CMD's process group is killed with it. Both ignore
+Ctrl-Z, for CMD would work on while its claim or lock runs out.
 
 Calls are repeated with the same Idempotency-Key while the server cannot be reached or says "later", for
 --retry-s seconds. With --json every command prints JSON (`run`: one object a line).
@@ -613,10 +614,58 @@ class Session:
 # Commands run for a task or a lock -----------------------------------------------------------------------
 
 
+class Watchdog:
+    """A process that kills the groups it watches when this one ends, however it ends. Safe in threads.
+
+    It reads a pipe whose other end only we hold, and which the kernel closes for us after `kill -9` too.
+    """
+
+    _PROGRAM = """
+import contextlib, os, signal, sys
+groups = set()
+for verb, group in map(str.split, sys.stdin):
+    (groups.add if verb == "watch" else groups.discard)(int(group))
+for group in groups:
+    with contextlib.suppress(OSError):
+        os.killpg(group, signal.SIGKILL)
+"""
+
+    def __init__(self) -> None:
+        # In a session of its own it outlives a signal to our whole group.
+        self._process = subprocess.Popen(
+            [sys.executable, "-I", "-S", "-c", self._PROGRAM],
+            stdin=subprocess.PIPE,
+            bufsize=0,
+            start_new_session=True,
+        )
+
+    def watch(self, group: int) -> None:
+        """Have this process group end with us."""
+        self._tell(f"watch {group}\n")
+
+    def forget(self, group: int) -> None:
+        """It has ended, and its number may become another's."""
+        self._tell(f"forget {group}\n")
+
+    def close(self) -> None:
+        """End it, and what it still watches."""
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        self._process.wait()
+
+    def _tell(self, line: str) -> None:
+        assert self._process.stdin is not None
+        # A watchdog that was killed or closed is no reason to fail a task.
+        with contextlib.suppress(OSError, ValueError):
+            self._process.stdin.write(line.encode())
+
+
 class Child:
     """A command in a process group of its own, so that all of it can be stopped."""
 
-    def __init__(self, command: list[str], environment: dict[str, str], given: bytes | None) -> None:
+    def __init__(
+        self, command: list[str], environment: dict[str, str], given: bytes | None, watchdog: Watchdog
+    ) -> None:
         capture = given is not None
         self._process = subprocess.Popen(
             command,
@@ -626,6 +675,8 @@ class Child:
             env={**os.environ, **environment},
             start_new_session=True,
         )
+        self._watchdog = watchdog
+        watchdog.watch(self._process.pid)
         self._out = Tail(OUTPUT_BYTES_MOST)
         self._err = Tail(ERROR_TEXT_MOST)
         self._threads: list[threading.Thread] = []
@@ -659,6 +710,7 @@ class Child:
         except subprocess.TimeoutExpired:
             return None
         signal_groups({self._process.pid}, signal.SIGKILL)
+        self._watchdog.forget(self._process.pid)
         for thread in self._threads:
             thread.join(5.0)
         return status
@@ -750,8 +802,12 @@ def signal_groups(groups: set[int], number: int) -> set[int]:
 
 def note_signals(noted: list[int]) -> None:
     """Append each signal that asks for an end. A terminal that closes asks too, unless `nohup` said to ignore it:
-    the commands are in process groups of their own, and would live on without us.
+    the commands are in process groups of their own, and do not hear of it.
+
+    Nor do they hear Ctrl-Z, so it does nothing: they would work on while nobody renews what they work under.
     """
+    # The commands would inherit SIG_IGN, and do not inherit a handler.
+    signal.signal(signal.SIGTSTP, lambda *_: None)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
             # No more than this: to set an event takes its lock, which the code that a signal interrupts may hold.
@@ -869,8 +925,11 @@ class Worker:
     signals come to it alone.
     """
 
-    def __init__(self, session: Session, arguments: argparse.Namespace, tell: Callable[..., None]) -> None:
+    def __init__(
+        self, session: Session, watchdog: Watchdog, arguments: argparse.Namespace, tell: Callable[..., None]
+    ) -> None:
         self._session = session
+        self._watchdog = watchdog
         self._arguments = arguments
         self._tell = tell
         self._lock = threading.Lock()
@@ -1120,8 +1179,9 @@ class Worker:
     def _run_once(self, work: Work) -> int | None:
         """The command's exit status; None where nothing is to be reported."""
         given = json.dumps(work.task).encode()
+        environment = work.environment(self._session.name)
         try:
-            work.child = Child(self._arguments.command, work.environment(self._session.name), given)
+            work.child = Child(self._arguments.command, environment, given, self._watchdog)
         except OSError as error:  # no fault of the task: the goodbye hands it back, for a worker that can
             self._fatal = AgentError(USAGE, f"cannot run {self._arguments.command[0]}: {error}")
             self._claiming_stops.set()
@@ -1298,7 +1358,9 @@ class HeldLock:
             until = begun + self._ttl_s
 
 
-def run_locked(client: Client, arguments: argparse.Namespace, tell: Callable[..., None]) -> int:
+def run_locked(
+    client: Client, watchdog: Watchdog, arguments: argparse.Namespace, tell: Callable[..., None]
+) -> int:
     """Run a command while holding a lock; its exit status, or STALE where the lock was lost meanwhile."""
     lock = HeldLock(client, arguments.lock_key, arguments.owner, arguments.ttl)
     lock.acquire(arguments.wait)
@@ -1308,7 +1370,7 @@ def run_locked(client: Client, arguments: argparse.Namespace, tell: Callable[...
     signals: list[int] = []
     note_signals(signals)
     try:
-        child = Child(arguments.command, environment, None)
+        child = Child(arguments.command, environment, None, watchdog)
     except OSError as error:
         lock.release()
         raise AgentError(USAGE, f"cannot run {arguments.command[0]}: {error}") from error
@@ -1736,8 +1798,8 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
     if arguments.verb == "run":
         if not arguments.command:
             raise AgentError(USAGE, "give the command to run after --")
-        with session.memory.kept_alive():
-            return Worker(session, arguments, printer.tell).run()
+        with session.memory.kept_alive(), contextlib.closing(Watchdog()) as watchdog:
+            return Worker(session, watchdog, arguments, printer.tell).run()
     if arguments.verb == "lock":
         return perform_lock(client, name, arguments, printer)
     return PERFORM[arguments.verb](session, arguments, printer)
@@ -1843,7 +1905,8 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
         arguments.lock_key = arguments.words[0]
         # One of its own, so that two commands of one session exclude each other.
         arguments.owner = arguments.owner or f"{name}/{os.getpid()}-{uuid.uuid4().hex[:8]}"
-        return run_locked(client, arguments, printer.tell)
+        with contextlib.closing(Watchdog()) as watchdog:
+            return run_locked(client, watchdog, arguments, printer.tell)
     if len(arguments.words) != 2 or arguments.words[0] not in ("acquire", "renew", "release"):
         raise AgentError(USAGE, "give acquire, renew or release and a KEY, or a KEY and -- CMD")
     action, key = arguments.words

@@ -11,11 +11,13 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from coordination.agent import gaia_agent
+from gaia_site.embedded import processes
 from tests.agent.server import ALIVE, CLIENT, GRANTED, eventually, problem, task
 
 ECHO = [
@@ -343,19 +345,39 @@ def test_a_cancelled_task_ends_what_its_command_runs_in_other_process_groups(ser
     eventually(lambda: not gaia_agent.is_running(pid), "an end of the shell command", timeout_s=5)
 
 
-def assistant_with_tool(tool: str, written: Path, *, at_sigterm: str) -> gaia_agent.Child:
+@pytest.fixture
+def watchdog():
+    with closing(gaia_agent.Watchdog()) as started:
+        yield started
+
+
+def test_a_watchdog_spares_the_groups_it_was_told_to_forget(watchdog):
+    watched, forgotten = (subprocess.Popen(["sleep", "30"], start_new_session=True) for _ in range(2))
+    watchdog.watch(watched.pid)
+    watchdog.watch(forgotten.pid)
+    watchdog.forget(forgotten.pid)
+
+    watchdog.close()
+    forgotten.terminate()
+
+    assert (watched.wait(), forgotten.wait()) == (-signal.SIGKILL, -signal.SIGTERM)
+
+
+def assistant_with_tool(
+    tool: str, written: Path, watchdog: gaia_agent.Watchdog, *, at_sigterm: str
+) -> gaia_agent.Child:
     """It runs the script in a group of its own, again and again."""
     program = (
         f"import os, signal, subprocess; signal.signal(signal.SIGTERM, {at_sigterm})\n"
         f"while True: subprocess.run(['sh', '-c', {tool!r}, {str(written)!r}], start_new_session=True)"
     )
-    return gaia_agent.Child([sys.executable, "-c", program], {}, None)
+    return gaia_agent.Child([sys.executable, "-c", program], {}, None, watchdog)
 
 
-def test_what_a_command_leaves_in_another_group_has_the_grace_too(tmp_path):
+def test_what_a_command_leaves_in_another_group_has_the_grace_too(tmp_path, watchdog):
     written = tmp_path / "pid"
     tool = 'trap "sleep 0.3; rm $0; exit" TERM; echo $$ > $0; while :; do sleep 0.05; done'
-    child = assistant_with_tool(tool, written, at_sigterm="signal.SIG_DFL")
+    child = assistant_with_tool(tool, written, watchdog, at_sigterm="signal.SIG_DFL")
     running_pid(written)
 
     child.stop(grace_s=20)
@@ -363,7 +385,7 @@ def test_what_a_command_leaves_in_another_group_has_the_grace_too(tmp_path):
     assert not written.exists()
 
 
-def test_what_a_command_begins_during_the_grace_ends_with_it(tmp_path, monkeypatch):
+def test_what_a_command_begins_during_the_grace_ends_with_it(tmp_path, monkeypatch, watchdog):
     def as_on_a_busy_machine(groups, number, tell=gaia_agent.signal_groups):
         time.sleep(0.2)  # enough to answer the signal before with another tool
         return tell(groups, number)
@@ -371,7 +393,7 @@ def test_what_a_command_begins_during_the_grace_ends_with_it(tmp_path, monkeypat
     monkeypatch.setattr(gaia_agent, "signal_groups", as_on_a_busy_machine)
     written = tmp_path / "pid"
     end_tool = f"lambda *_: os.kill(int(open({str(written)!r}).read()), signal.SIGKILL)"
-    child = assistant_with_tool("echo $$ > $0; exec sleep 60", written, at_sigterm=end_tool)
+    child = assistant_with_tool("echo $$ > $0; exec sleep 60", written, watchdog, at_sigterm=end_tool)
     first = running_pid(written)
 
     child.stop(grace_s=3)
@@ -382,9 +404,11 @@ def test_what_a_command_begins_during_the_grace_ends_with_it(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize("listed", ["PID USER TIME COMMAND", "$OWN 1 0\n77777777 $OWN 77777777"])
-def test_a_ps_that_does_not_know_the_command_names_nobody_to_be_stopped(tmp_path, monkeypatch, listed):
+def test_a_ps_that_does_not_know_the_command_names_nobody_to_be_stopped(
+    tmp_path, monkeypatch, watchdog, listed
+):
     """As in a container that sees the processes of its host."""
-    child, told = gaia_agent.Child(["sleep", "60"], {}, None), set()
+    child, told = gaia_agent.Child(["sleep", "60"], {}, None, watchdog), set()
     (tmp_path / "ps").write_text(f'#!/bin/sh\necho "{listed}"\n')
     (tmp_path / "ps").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -788,6 +812,32 @@ def test_a_worker_that_was_killed_is_followed_by_one_that_begins_free(server, ag
     registrations = server.heard("POST sessions")
     assert verbs == ["DELETE sessions/ann"] * 2  # what was left, then its own goodbye
     assert "lease_token" not in registrations[-1].body
+
+
+@pytest.mark.parametrize("words", [["run"], ["lock", "k", "--ttl", "6"]], ids=["run", "lock"])
+def test_a_command_ends_with_an_agent_that_is_killed(server, agent, tmp_path, words):
+    server.works(task(1)).on("POST locks/k/acquire", HELD)
+    script = f"exec >&- 2>&-; sleep 30 & echo $! > {tmp_path}/pid; wait"
+    killed = agent.begin(*words, "--", "sh", "-c", script)
+    pid = running_pid(tmp_path / "pid")
+    beats = len(server.requests)
+    eventually(lambda: server.requests[beats:], "a sign that the agent has gone on")
+
+    killed.signal(signal.SIGKILL)
+    killed.end()
+
+    eventually(lambda: not processes.is_alive(pid), "an end of the command's whole group")
+
+
+@pytest.mark.parametrize("words", [["run", "--max-tasks", "1"], ["lock", "k"]], ids=["run", "lock"])
+def test_ctrl_z_does_not_suspend_an_agent_whose_command_would_work_on(server, agent, words):
+    server.works(task(1)).on("POST locks/k/acquire", HELD)
+    command = [sys.executable, str(CLIENT), *words, "--", "sh", "-c", "kill -TSTP $PPID"]
+
+    # A group of its own, as a shell gives to a job: the kernel drops this signal in a group without a parent.
+    done = subprocess.run(command, env=agent.environment, process_group=0, timeout=15, check=False)
+
+    assert done.returncode == 0
 
 
 def test_a_name_somebody_else_took_ends_the_worker(server, agent):
