@@ -27,7 +27,8 @@ second signal does not wait. Where `run` or `lock` is killed, CMD's process grou
 Ctrl-Z, for CMD would work on while its claim or lock runs out.
 
 Calls are repeated with the same Idempotency-Key while the server cannot be reached or says "later", for
---retry-s seconds. With --json every command prints JSON (`run`: one object a line).
+--retry-s seconds; after a 500 or a refusal that is not GAIA's own, such as a firewall's, three times at most.
+With --json every command prints JSON (`run`: one object a line).
 
 Exit status: 0 done · 1 something unexpected · 2 wrong usage · 3 nothing to claim · 4 refused: name or lock is
 taken, or the state forbids it · 5 lease or token is no longer valid · 6 key missing, wrong or without the scope ·
@@ -77,8 +78,8 @@ CONNECTION_KEPT_S = 15.0  # longer than from one heartbeat to the next, shorter 
 REPEATABLE = ("/heartbeat", "/renew", "/start")
 BACKOFF_FIRST_S = 0.2
 BACKOFF_MOST_S = 15.0
-SERVER_ERRORS_MOST = 3  # a 500 may be a bug: repeating it for a minute helps nobody
-LATER = (429, 502, 503, 504, *range(520, 531))  # the last are Cloudflare's for a server that is away
+UNEXPECTED_REPEATS_MOST = 3  # a 500 may be a bug, a firewall's 403 a rule: a minute of them helps nobody
+LATER = (408, 429, 502, 503, 504, *range(520, 531))  # the last are Cloudflare's for a server that is away
 OUTPUT_BYTES_MOST = 4 * 2**20  # of a command's standard output, the beginning and the end
 TEXT_RESULT_MOST = 64_000  # characters
 ERROR_TEXT_MOST = 4_000
@@ -252,6 +253,7 @@ class Client:
         if data is not None:
             headers["Content-Type"] = "application/json"
         patience = Patience(self._retry_s if retry_s is None else retry_s)
+        unexpected = 0
         while True:
             try:
                 status, retry_after_s, answer = self._once(
@@ -265,10 +267,13 @@ class Client:
                 if status < 400:
                     return answer
                 problem = _refusal(status, answer)
-                if status not in LATER and not (status >= 500 and patience.tries < SERVER_ERRORS_MOST):
+                unexpected += problem.code == UNEXPECTED
+                if problem.code not in (UNREACHED, UNEXPECTED) or unexpected > UNEXPECTED_REPEATS_MOST:
                     raise problem
             pause_s = patience.next_pause_s(retry_after_s)
             if pause_s is None or stop():
+                # Whatever came last, the next try might have done it.
+                problem.code = UNREACHED
                 raise problem
             self._log("retrying", pause_s=round(pause_s, 2), reason=str(problem))
             _sleep(pause_s, stop)
@@ -282,7 +287,7 @@ class Client:
         if answer.status == 404:
             # A gateway has no route while the server is away. To who begins by registering it means a wrong address.
             is_beginning = path == "/api/v1/sessions" and not self._was_reached
-            is_foreign = not (is_beginning or "type" in body or "jsonrpc" in body)
+            is_foreign = not (is_beginning or _is_from_gaia(body))
         else:
             is_json = answer.headers.get_content_type().endswith("json")
             is_foreign = answer.status < 300 and not is_json and (answer.status, path) != (202, "/mcp")
@@ -307,22 +312,33 @@ class Patience:
 
     def __init__(self, retry_s: float) -> None:
         self._until = time.monotonic() + retry_s
-        self.tries = 0
+        self._tries = 0
 
     def next_pause_s(self, retry_after_s: float) -> float | None:
         """None where the deadline would pass."""
-        ceiling = min(BACKOFF_MOST_S, BACKOFF_FIRST_S * 2 ** min(self.tries, 20))  # no float holds 2**1024
-        self.tries += 1
+        ceiling = min(BACKOFF_MOST_S, BACKOFF_FIRST_S * 2 ** min(self._tries, 20))  # no float holds 2**1024
+        self._tries += 1
         pause_s = max(retry_after_s, random.uniform(0, ceiling))
         return pause_s if time.monotonic() + pause_s <= self._until else None
 
 
+def _is_from_gaia(refusal: dict[str, Any]) -> bool:
+    return "type" in refusal or "jsonrpc" in refusal
+
+
+def _code_of(status: int, refusal: dict[str, Any]) -> int:
+    """What may be concluded. The page of a proxy or a firewall says nothing of a key, a token or a result."""
+    if status in LATER:
+        return UNREACHED
+    if status >= 500 or not _is_from_gaia(refusal):
+        return UNEXPECTED
+    if refusal.get("type") == "lease-expired":
+        return STALE
+    return {401: DENIED, 403: DENIED, 404: MISSING, 409: REFUSED, 412: STALE}.get(status, INVALID)
+
+
 def _refusal(status: int, body: dict[str, Any]) -> AgentError:
-    slug = str(body.get("type", ""))
-    codes = {400: INVALID, 401: DENIED, 403: DENIED, 404: MISSING, 409: REFUSED, 412: STALE, 422: INVALID}
-    code = UNREACHED if status in LATER else codes.get(status, INVALID if status < 500 else UNEXPECTED)
-    if slug == "lease-expired":
-        code = STALE
+    code, slug = _code_of(status, body), str(body.get("type", ""))
     detail = str(
         body.get("detail") or body.get("title") or f"HTTP {status} without a reason; is GAIA_URL right?"
     )
@@ -1144,13 +1160,23 @@ class Worker:
         try:
             self._run_command(work)
         except AgentError as error:
-            self._session.memory.forget_claim(work.id)
             self._tell("report_refused", task=work.id, reason=str(error))
+            if error.code not in (STALE, MISSING) and not work.cancelled.is_set():
+                self._give_up(work, error)
+            self._session.memory.forget_claim(work.id)
         finally:
             work.forget_progress()
             with self._lock:
                 self._running.remove(work)
                 self._idle_since = time.monotonic()
+
+    def _give_up(self, work: Work, error: AgentError) -> None:
+        """Fail it with a retry, or its claim fills the session until its time is over."""
+        # Nothing is quoted, neither page nor output: a firewall may refuse just that.
+        reason = f"the worker gave up after HTTP {error.status}"
+        with contextlib.suppress(AgentError):
+            answer = self._session.fail(work.id, work.token, reason, retryable=True, **work.patience)
+            self._tell("failed", task=work.id, status=answer["status"], reason=reason)
 
     def _run_command(self, work: Work) -> None:
         self._session.client("POST", f"tasks/{work.id}/start", {"claim_token": work.token}, **work.patience)

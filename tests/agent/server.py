@@ -36,6 +36,11 @@ def problem(status: int, slug: str, **headers: str) -> Reply:
     return status, {name.replace("_", "-"): value for name, value in headers.items()}, body
 
 
+def page(status: int) -> Reply:
+    """What a proxy or a firewall answers in place of GAIA."""
+    return status, {}, f"<h1>{status}</h1>".encode()
+
+
 def task(number: int, **more: Any) -> dict[str, Any]:
     return {
         "id": f"t{number}",

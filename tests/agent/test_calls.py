@@ -112,6 +112,13 @@ def test_a_server_error_is_repeated_a_few_times_only(server, agent):
     assert len(server.heard("POST sessions")) == 4
 
 
+def test_a_server_error_for_whose_repetition_there_is_no_time_is_no_last_word(server, agent):
+    """A heartbeat has little time, and a worker ends at a last word."""
+    server.on("POST sessions", problem(500, "internal-error"))
+
+    assert agent("register", "--retry-s", "0").returncode == gaia_agent.UNREACHED
+
+
 @pytest.mark.parametrize(
     ("status", "slug", "code"),
     [

@@ -18,7 +18,7 @@ import pytest
 
 from coordination.agent import gaia_agent
 from gaia_site.embedded import processes
-from tests.agent.server import ALIVE, CLIENT, GRANTED, eventually, problem, task
+from tests.agent.server import ALIVE, CLIENT, GRANTED, eventually, page, problem, task
 
 ECHO = [
     sys.executable,
@@ -260,7 +260,7 @@ def test_a_claim_that_became_void_is_not_worked_on(server, agent):
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
 
     assert "report_refused" in kinds(events)
-    assert not server.heard("POST tasks/t1/complete")
+    assert not server.heard("POST tasks/t1/complete") + server.heard("POST tasks/t1/fail")
 
 
 def test_a_claim_that_is_shorter_than_the_pause_between_heartbeats_is_renewed(server, agent, tmp_path):
@@ -872,6 +872,7 @@ def test_it_survives_a_server_that_is_away_for_a_while(server, agent):
         (404, {}, {"message": "no Route matched with those values"}),
         (521, {}, b"<title>Web server is down</title>"),
         (502, {}, {"errors": ["no upstream"]}),
+        page(408),
     ],
 )
 def test_it_works_on_while_a_gateway_answers_in_place_of_the_server(server, agent, tmp_path, answer):
@@ -906,6 +907,39 @@ def test_a_result_waits_for_the_server_as_long_as_the_claim_lives(server, agent)
     events = agent.begin("run", "--json", "--max-tasks", "1", "--retry-s", "0.1", "--", *ECHO).events()
 
     assert kinds(events)[-2:] == ["completed", "goodbye"]
+
+
+@pytest.mark.parametrize("statuses", [(502, 502, 502, 500), (408,) * 4, (403,), (412,)], ids=str)
+def test_a_result_outlasts_error_pages(server, agent, statuses):
+    server.works(task(1)).on("POST tasks/t1/complete", *map(page, statuses), {"status": "completed"})
+
+    events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
+
+    assert kinds(events) == ["registered", "claimed", "completed", "goodbye"]
+
+
+@pytest.mark.parametrize("refusal", [page(403), page(412), page(413), problem(500, "internal-error")])
+def test_a_task_whose_result_does_not_get_through_is_failed_with_a_retry(server, agent, refusal):
+    server.works(task(1)).on("POST tasks/t1/complete", refusal)
+
+    events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
+
+    assert kinds(events)[2:] == ["report_refused", "failed", "goodbye"]
+    assert [request.body for request in server.heard("POST tasks/t1/fail")] == [
+        {
+            "claim_token": 101,
+            "error_message": f"the worker gave up after HTTP {refusal[0]}",
+            "retryable": True,
+        }
+    ]
+
+
+def test_a_worker_goes_on_where_a_task_cannot_be_failed_either(server, agent):
+    server.works(task(1), task(2)).on("POST tasks/t1/complete", page(403)).on("POST tasks/t1/fail", page(403))
+
+    events = agent.begin("run", "--json", "--max-tasks", "2", "--", *ECHO).events()
+
+    assert kinds(events)[-3:] == ["claimed", "completed", "goodbye"]
 
 
 def test_a_server_that_cannot_answer_is_not_an_empty_queue_and_asked_no_sooner_than_it_says(server, agent):
