@@ -85,6 +85,7 @@ TEXT_RESULT_MOST = 64_000  # characters
 ERROR_TEXT_MOST = 4_000
 LONG_POLL_S = 20.0
 LOCK_OVERLAP_S = 2.0
+LOCK_GRANTS_MOST = 3  # that are over when they arrive
 GOODBYE_RETRY_S = 5.0  # without one the lease runs out
 HOOK_PATIENCE_S = 3.0  # the assistant waits for its hooks
 MCP_CALLS_MOST = 16  # at once
@@ -1321,6 +1322,7 @@ class HeldLock:
         self._path = f"locks/{_in_path(key)}"
         self._owner = owner
         self._ttl_s = ttl_s
+        self._asked_at = 0.0
         self.fencing_token = 0
         self.is_lost = threading.Event()
         self._is_over = threading.Event()
@@ -1328,10 +1330,36 @@ class HeldLock:
     def acquire(self, wait_s: float) -> dict[str, Any]:
         """Take it, queueing up to so long.
 
-        One call waits LONG_POLL_S at most. The next is sent before it ends, for only who still waits keeps the place.
+        A grant may be old when it arrives, for a call that is repeated gets the first answer. Then it is renewed,
+        and where it is over, asked for anew.
         """
         until = time.monotonic() + wait_s
+        for _ in range(LOCK_GRANTS_MOST):
+            held = self._queue(until)
+            try:
+                if self._due_in_s() <= 0:
+                    held = self._renew()
+            except AgentError as error:
+                if error.code != STALE:
+                    raise
+                continue
+            if self._left_s() > 0:
+                return held
+        raise AgentError(STALE, "each time the lock was over when its grant came; give it a longer --ttl")
+
+    def _left_s(self) -> float:
+        """How long it holds at least: the server's count began no sooner than the first sending of our call."""
+        return self._ttl_s - (time.monotonic() - self._asked_at)
+
+    def _due_in_s(self) -> float:
+        """It is renewed when a third of its time has passed."""
+        return self._left_s() - self._ttl_s * 2 / 3
+
+    def _queue(self, until: float) -> dict[str, Any]:
+        """One call waits LONG_POLL_S at most. The next is sent before it ends, for only who still waits keeps the place."""
+        self.fencing_token = 0
         while True:
+            self._asked_at = time.monotonic()
             turn_s = max(0.0, min(LONG_POLL_S, until - time.monotonic()))
             answer: list[dict[str, Any] | AgentError] = []
             call = threading.Thread(target=self._ask, args=(turn_s, answer), daemon=True)
@@ -1368,20 +1396,22 @@ class HeldLock:
     def _proof(self) -> dict[str, Any]:
         return {"owner_id": self._owner, "fencing_token": self.fencing_token}
 
+    def _renew(self, **more: Any) -> dict[str, Any]:
+        asked_at = time.monotonic()
+        held = self._client("POST", f"{self._path}/renew", {**self._proof(), "ttl_s": self._ttl_s}, **more)
+        self._asked_at = asked_at
+        return held
+
     def _keep(self) -> None:
-        """Renew it each third of its time, trying again until a sixth is left: then it counts as lost."""
-        until = time.monotonic() + self._ttl_s
-        body = {**self._proof(), "ttl_s": self._ttl_s}
-        while not self._is_over.wait(self._ttl_s / 3):
-            begun = time.monotonic()
-            patience = {"retry_s": until - begun - self._ttl_s / 6, "timeout_s": self._ttl_s / 6}
+        """Renew it whenever that is due, trying again until a sixth of its time is left: then it counts as lost."""
+        sixth_s = self._ttl_s / 6
+        while not self._is_over.wait(self._due_in_s()):
             try:
-                self._client("POST", f"{self._path}/renew", body, **patience, stop=self._is_over.is_set)
+                self._renew(retry_s=self._left_s() - sixth_s, timeout_s=sixth_s, stop=self._is_over.is_set)
             except AgentError:
                 if not self._is_over.is_set():
                     self.is_lost.set()
                 return
-            until = begun + self._ttl_s
 
 
 def run_locked(

@@ -1043,6 +1043,38 @@ def test_it_asks_again_before_its_place_in_the_queue_is_lost(server, monkeypatch
     eventually(lambda: asked == [2], "the end of the first wait")
 
 
+STALE = problem(412, "stale-token")
+LOST_ANSWER = problem(504, "timeout", Retry_After="1")
+
+
+@pytest.mark.parametrize("words", [["acquire", "k"], ["k", "--", "printenv", "GAIA_FENCING_TOKEN"]])
+def test_a_lock_that_was_over_when_its_grant_came_is_acquired_anew(server, agent, words):
+    """A call that is repeated gets the first answer, however old that is."""
+    anew = HELD | {"fencing_token": 44}
+    server.on("POST locks/k/acquire", LOST_ANSWER, HELD, anew).on("POST locks/k/renew", STALE, anew)
+
+    done = agent("lock", "--ttl", "3", *words)
+
+    assert (done.returncode, done.stdout.split()[-1]) == (0, "44")
+    assert len({request.key for request in server.heard("POST locks/k/acquire")}) == 2
+
+
+def test_a_lock_whose_grant_came_late_is_renewed_before_it_is_told(server, agent):
+    renewed = HELD | {"expires_at": "2031-01-01T00:00:00Z"}
+    server.on("POST locks/k/acquire", LOST_ANSWER, HELD).on("POST locks/k/renew", renewed)
+
+    assert json.loads(agent("lock", "acquire", "k", "--ttl", "3", "--json").stdout) == renewed
+
+
+def test_no_command_runs_under_a_lock_that_is_shorter_than_a_call(server, agent):
+    server.on("POST locks/k/acquire", HELD).on("POST locks/k/renew", HELD)
+
+    done = agent("lock", "k", "--ttl", "0.000001", "--", "echo", "ran")
+
+    assert (done.returncode, done.stdout) == (gaia_agent.STALE, "")
+    assert "longer --ttl" in done.stderr
+
+
 def test_the_lock_is_renewed_while_the_command_runs(server, agent):
     server.on("POST locks/k/acquire", HELD)
 
@@ -1076,7 +1108,7 @@ def test_what_renews_has_no_key_that_the_server_must_note_in_its_database_first(
 
 
 def test_a_lock_that_is_lost_stops_the_command(server, agent, tmp_path):
-    server.on("POST locks/k/acquire", HELD).on("POST locks/k/renew", problem(412, "stale-token"))
+    server.on("POST locks/k/acquire", HELD).on("POST locks/k/renew", STALE)
     pid = tmp_path / "pid"
 
     done = agent("lock", "k", "--ttl", "3", "--", *slow(pid))
