@@ -33,7 +33,7 @@ With --json every command prints JSON (`run`: one object a line).
 Exit status: 0 done · 1 something unexpected · 2 wrong usage · 3 nothing to claim · 4 refused: name or lock is
 taken, or the state forbids it · 5 lease or token is no longer valid · 6 key missing, wrong or without the scope ·
 7 server not reached in time · 8 no such thing · 9 the server finds the values invalid. `lock KEY -- CMD` exits
-with CMD's status, or 5 if the lock was lost while it ran.
+with CMD's status, or 5 if the lock was lost while it ran; CMD's grace ends when the lock does.
 """
 
 from __future__ import annotations
@@ -85,6 +85,7 @@ TEXT_RESULT_MOST = 64_000  # characters
 ERROR_TEXT_MOST = 4_000
 LONG_POLL_S = 20.0
 LOCK_OVERLAP_S = 2.0
+LOCK_MARGIN_S = 0.25  # what it takes to notice that a lock runs out, and to kill its command
 LOCK_GRANTS_MOST = 3  # that are over when they arrive
 GOODBYE_RETRY_S = 5.0  # without one the lease runs out
 HOOK_PATIENCE_S = 3.0  # the assistant waits for its hooks
@@ -732,8 +733,8 @@ class Child:
             thread.join(5.0)
         return status
 
-    def stop(self, grace_s: float) -> None:
-        """Ask all of it to end, and end it when the grace is over.
+    def stop(self, grace_s: float, is_cut_short: Callable[[], bool] = lambda: False) -> None:
+        """Ask all of it to end, and end it when the grace is over or cut short.
 
         Assistants give each of their commands a process group, and Gemini CLI may leave them running when it ends.
         Those are asked after it, and have the rest of the grace.
@@ -742,19 +743,18 @@ class Child:
         """
         with self._stopping:
             if not self._is_stopped:
-                self._stop(grace_s)
+                self._stop(grace_s, is_cut_short)
                 self._is_stopped = True
 
-    def _stop(self, grace_s: float) -> None:
+    def _stop(self, grace_s: float, is_cut_short: Callable[[], bool]) -> None:
         until_s, own = time.monotonic() + grace_s, self._process.pid
         left = self._groups_below()
         signal_groups({own}, signal.SIGTERM)
-        try:
-            self._process.wait(grace_s)
-        except subprocess.TimeoutExpired:
+        _sleep(grace_s, lambda: self._process.poll() is not None or is_cut_short())
+        if self._process.poll() is None:
             signal_groups({own}, signal.SIGSTOP)  # or it answers the end of one command with the next
         left = signal_groups(left | self._groups_below(), signal.SIGTERM)
-        while left and time.monotonic() < until_s:
+        while left and time.monotonic() < until_s and not is_cut_short():
             time.sleep(0.05)
             left = signal_groups(left, 0)
         signal_groups(left | {own}, signal.SIGKILL)
@@ -1314,6 +1314,17 @@ class Worker:
 # Locks ---------------------------------------------------------------------------------------------------
 
 
+class Stopwatch:
+    """Errs on the long side: the monotonic clock stands while a laptop sleeps, and the wall clock may be set back."""
+
+    def __init__(self) -> None:
+        self._monotonic, self._wall = time.monotonic(), time.time()
+
+    def elapsed_s(self) -> float:
+        """Since it was made."""
+        return max(time.monotonic() - self._monotonic, time.time() - self._wall)
+
+
 class HeldLock:
     """A lock of one owner, renewed by a thread while a command runs."""
 
@@ -1322,7 +1333,8 @@ class HeldLock:
         self._path = f"locks/{_in_path(key)}"
         self._owner = owner
         self._ttl_s = ttl_s
-        self._asked_at = 0.0
+        self._since_asked = Stopwatch()
+        self._is_gone = False
         self.fencing_token = 0
         self.is_lost = threading.Event()
         self._is_over = threading.Event()
@@ -1349,7 +1361,7 @@ class HeldLock:
 
     def _left_s(self) -> float:
         """How long it holds at least: the server's count began no sooner than the first sending of our call."""
-        return self._ttl_s - (time.monotonic() - self._asked_at)
+        return 0.0 if self._is_gone else self._ttl_s - self._since_asked.elapsed_s()
 
     def _due_in_s(self) -> float:
         """It is renewed when a third of its time has passed."""
@@ -1359,7 +1371,7 @@ class HeldLock:
         """One call waits LONG_POLL_S at most. The next is sent before it ends, for only who still waits keeps the place."""
         self.fencing_token = 0
         while True:
-            self._asked_at = time.monotonic()
+            self._since_asked = Stopwatch()
             turn_s = max(0.0, min(LONG_POLL_S, until - time.monotonic()))
             answer: list[dict[str, Any] | AgentError] = []
             call = threading.Thread(target=self._ask, args=(turn_s, answer), daemon=True)
@@ -1387,31 +1399,49 @@ class HeldLock:
         """Renew it from now on."""
         threading.Thread(target=self._keep, daemon=True).start()
 
+    def is_running_out(self) -> bool:
+        """Whether another may have it in a moment."""
+        return self._left_s() < LOCK_MARGIN_S
+
     def release(self) -> None:
-        """Give it back; where that fails its time will run out."""
+        """Give it back; where that fails its time will run out. It may only now turn out to be lost."""
         self._is_over.set()
-        with contextlib.suppress(AgentError):
+        has_run_out = self._left_s() <= 0
+        try:
             self._client("POST", f"{self._path}/release", self._proof(), retry_s=5.0)
+        except AgentError as error:
+            if error.code == STALE or has_run_out:
+                self.is_lost.set()
 
     def _proof(self) -> dict[str, Any]:
         return {"owner_id": self._owner, "fencing_token": self.fencing_token}
 
     def _renew(self, **more: Any) -> dict[str, Any]:
-        asked_at = time.monotonic()
+        since_asked = Stopwatch()
         held = self._client("POST", f"{self._path}/renew", {**self._proof(), "ttl_s": self._ttl_s}, **more)
-        self._asked_at = asked_at
+        self._since_asked = since_asked
         return held
 
     def _keep(self) -> None:
         """Renew it whenever that is due, trying again until a sixth of its time is left: then it counts as lost."""
         sixth_s = self._ttl_s / 6
-        while not self._is_over.wait(self._due_in_s()):
+        while self._rest():
             try:
-                self._renew(retry_s=self._left_s() - sixth_s, timeout_s=sixth_s, stop=self._is_over.is_set)
-            except AgentError:
+                self._renew(
+                    retry_s=self._left_s() - sixth_s,
+                    timeout_s=sixth_s,
+                    stop=lambda: self._is_over.is_set() or self._left_s() <= 0,
+                )
+            except AgentError as error:
                 if not self._is_over.is_set():
+                    self._is_gone = error.code == STALE
                     self.is_lost.set()
                 return
+
+    def _rest(self) -> bool:
+        """Until a renewal is due, which it is sooner after a sleep of the machine; False once it is given back."""
+        _sleep(self._due_in_s(), lambda: self._is_over.is_set() or self._due_in_s() <= 0)
+        return not self._is_over.is_set()
 
 
 def run_locked(
@@ -1434,7 +1464,7 @@ def run_locked(
     while status is None:
         status = child.wait(0.1)
         if status is None and (lock.is_lost.is_set() or signals):
-            child.stop(arguments.grace_s)
+            child.stop(arguments.grace_s, lock.is_running_out)
             break
     lock.release()
     if lock.is_lost.is_set():
@@ -1752,7 +1782,12 @@ def _add_lock_options(lock: argparse.ArgumentParser) -> None:
     lock.add_argument("--wait", type=float, default=0.0, metavar="S", help="queue up to S seconds for it")
     lock.add_argument("--owner", default="", help="default: the session's name, with CMD one of its own")
     lock.add_argument("--token", type=int, default=0, help="the fencing token")
-    lock.add_argument("--grace-s", type=float, default=10.0, help="from SIGTERM to SIGKILL (default 10)")
+    lock.add_argument(
+        "--grace-s",
+        type=float,
+        default=10.0,
+        help="from SIGTERM to SIGKILL, while the lock holds (default 10)",
+    )
 
 
 def _positive(text: str) -> int:

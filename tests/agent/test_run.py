@@ -1117,6 +1117,79 @@ def test_a_lock_that_is_lost_stops_the_command(server, agent, tmp_path):
     assert not gaia_agent.is_running(int(pid.read_text()))
 
 
+@pytest.mark.parametrize(("answer", "status"), [(STALE, gaia_agent.STALE), (page(412), 0)])
+def test_a_lock_that_turns_out_at_its_release_to_be_gone_was_lost(server, agent, answer, status):
+    server.on("POST locks/k/acquire", HELD).on("POST locks/k/release", answer)
+
+    assert agent("lock", "k", "--", "true").returncode == status
+
+
+def begin_stubborn_under_lock(agent, folder):
+    """A command that notes a request to end, and goes on."""
+    script = f"cd {folder}; trap ': > asked' TERM; echo $$ > pid; for _ in $(seq 300); do sleep 0.1; done"
+    running = agent.begin("lock", "k", "--ttl", "3", "--grace-s", "600", "--", "sh", "-c", script)
+    running_pid(folder / "pid")
+    return running
+
+
+@pytest.mark.parametrize("answer", [STALE, AWAY], ids=["gone", "runs out"])
+def test_the_grace_does_not_outlast_the_lock(server, agent, tmp_path, answer):
+    server.on("POST locks/k/acquire", HELD)
+    running = begin_stubborn_under_lock(agent, tmp_path)
+
+    server.on("POST locks/k/renew", answer)
+
+    assert running.end()[0] == gaia_agent.STALE
+
+
+def test_the_grace_after_a_signal_lasts_while_the_lock_is_renewed(server, agent, tmp_path):
+    server.on("POST locks/k/acquire", HELD)
+    running = begin_stubborn_under_lock(agent, tmp_path)
+    running.signal()
+    eventually((tmp_path / "asked").exists, "the request to end")
+    before = len(server.heard("POST locks/k/renew"))
+
+    eventually(lambda: server.heard("POST locks/k/renew")[before + 3 :], "renewals for more than its time")
+    server.on("POST locks/k/renew", STALE)
+
+    assert running.end()[0] == gaia_agent.STALE
+
+
+@pytest.fixture
+def lock(server):
+    server.on("POST locks/k/acquire", HELD)
+    client = gaia_agent.Client(server.url, "secret", retry_s=1.0, log=lambda *_, **__: None)
+    held = gaia_agent.HeldLock(client, "k", "ann", 600.0)
+    held.acquire(0.0)
+    return held
+
+
+def sleep_the_machine(monkeypatch, seconds):
+    """The wall clock goes on meanwhile, and the monotonic one does not."""
+    monkeypatch.setattr(time, "time", lambda now=time.time: now() + seconds)
+
+
+def test_a_lock_is_renewed_as_soon_as_the_machine_wakes(server, lock, monkeypatch):
+    lock.keep()
+
+    sleep_the_machine(monkeypatch, 300)
+
+    eventually(lambda: server.heard("POST locks/k/renew"), "a renewal")
+    lock.release()
+    assert not lock.is_lost.is_set()
+
+
+def test_a_lock_that_ran_out_while_the_machine_slept_was_lost_though_no_server_says_so(
+    server, lock, monkeypatch
+):
+    server.on("POST locks/k/release", problem(503, "no-leader", Retry_After="60"))
+    sleep_the_machine(monkeypatch, 601)
+
+    lock.release()
+
+    assert lock.is_lost.is_set()
+
+
 def test_a_signal_ends_the_command_and_frees_the_lock(server, agent, tmp_path):
     server.on("POST locks/k/acquire", HELD)
     pid = tmp_path / "pid"
