@@ -16,19 +16,22 @@ else GAIA_SESSION, else this host's (under Codex, its conversation's). What must
 and claim tokens) is kept in GAIA_STATE_DIR, by default ~/.local/state/gaia-agent, readable by its owner only.
 
 `run` gives CMD the task as JSON on its standard input, and in its environment GAIA_TASK_ID, GAIA_TASK_TYPE,
-GAIA_TASK_ATTEMPT, GAIA_CLAIM_TOKEN, GAIA_LESSON_ID, GAIA_SESSION and GAIA_PROGRESS_FILE, to which it may write
-lines such as "40 half of it is done". Exit status 0 completes the task: what CMD wrote to standard output is
-the result, as JSON if it parses, else as {"output": its last 64,000 characters}. JSON is never cut: more than a
-result holds (1 MiB, written compactly) fails the task for good, as exit status 100 does. 75 says "not now", as in
-a rate limit or an outage: the claim is kept and CMD runs again after a pause, for --outage-s seconds.
-Any other fails it with a retry. On SIGTERM, SIGINT, or when its terminal closes (without nohup), `run` claims no
-more, lets running tasks finish for --drain-s seconds, stops what is left, hands it back, and says goodbye; a
-second signal does not wait. Where `run` or `lock` is killed, CMD's process group is killed with it. Both ignore
-Ctrl-Z, for CMD would work on while its claim or lock runs out.
+GAIA_TASK_ATTEMPT, GAIA_CLAIM_TOKEN, GAIA_LESSON_ID, GAIA_SESSION, GAIA_LOCK_OWNER (with --parallel one of its
+own, whose locks do not end with the session) and GAIA_PROGRESS_FILE, to which it may write lines such as "40 half
+of it is done".
 
-Calls are repeated with the same Idempotency-Key while the server cannot be reached or says "later", for
---retry-s seconds; after a 500 or a refusal that is not GAIA's own, such as a firewall's, three times at most.
-With --json every command prints JSON (`run`: one object a line).
+Exit status 0 completes the task: what CMD wrote to standard output is the result, as JSON if it parses, else as
+{"output": its last 64,000 characters}. JSON is never cut: more than a result holds (1 MiB, written compactly)
+fails the task for good, as exit status 100 does. 75 says "not now", as in a rate limit or an outage: the claim is
+kept and CMD runs again after a pause, for --outage-s seconds. Any other fails it with a retry. On SIGTERM,
+SIGINT, or when its terminal closes (without nohup), `run` claims no more, lets running tasks finish for --drain-s
+seconds, stops what is left, hands it back, and says goodbye; a second signal does not wait. Where `run` or `lock`
+is killed, CMD's process group is killed with it. Both ignore Ctrl-Z, for CMD would work on while its claim or
+lock runs out.
+
+Calls are repeated with the same Idempotency-Key while the server cannot be reached or says "later", for --retry-s
+seconds; after a 500 or a refusal that is not GAIA's own, such as a firewall's, three times at most. With --json
+every command prints JSON (`run`: one object a line).
 
 Exit status: 0 done · 1 something unexpected · 2 wrong usage · 3 nothing to claim · 4 refused: name or lock is
 taken, or the state forbids it · 5 lease or token is no longer valid · 6 key missing, wrong or without the scope ·
@@ -900,8 +903,10 @@ class Work:
         self.patience = {"retry_s": math.inf, "stop": self.cancelled.is_set}
         self._progress_path = folder / f"{self.id}-{self.token}.progress"
 
-    def environment(self, session_name: str) -> dict[str, str]:
+    def environment(self, session_name: str, *, is_alone: bool) -> dict[str, str]:
         """What the command is told."""
+        # Whoever acquires under the holder's name has the lock too, so commands side by side need a name each.
+        lock_owner = session_name if is_alone else f"{session_name}/{self.id}/{self.task['attempt']}"
         return {
             "GAIA_TASK_ID": self.id,
             "GAIA_TASK_TYPE": str(self.task["task_type"]),
@@ -909,6 +914,7 @@ class Work:
             "GAIA_CLAIM_TOKEN": str(self.token),
             "GAIA_LESSON_ID": str(self.task.get("lesson_id") or ""),
             **speaking_for(session_name),
+            "GAIA_LOCK_OWNER": lock_owner,
             "GAIA_PROGRESS_FILE": str(self._progress_path),
         }
 
@@ -1206,7 +1212,7 @@ class Worker:
     def _run_once(self, work: Work) -> int | None:
         """The command's exit status; None where nothing is to be reported."""
         given = json.dumps(work.task).encode()
-        environment = work.environment(self._session.name)
+        environment = work.environment(self._session.name, is_alone=self._arguments.max_concurrent == 1)
         try:
             work.child = Child(self._arguments.command, environment, given, self._watchdog)
         except OSError as error:  # no fault of the task: the goodbye hands it back, for a worker that can
@@ -1780,7 +1786,11 @@ def _add_lock_options(lock: argparse.ArgumentParser) -> None:
     lock.add_argument("words", nargs="+", metavar="[acquire|renew|release] KEY")
     lock.add_argument("--ttl", type=float, default=60.0, metavar="S", help="how long it holds (default 60)")
     lock.add_argument("--wait", type=float, default=0.0, metavar="S", help="queue up to S seconds for it")
-    lock.add_argument("--owner", default="", help="default: the session's name, with CMD one of its own")
+    lock.add_argument(
+        "--owner",
+        default="",
+        help="default: GAIA_LOCK_OWNER, else the session's name; with CMD one of its own",
+    )
     lock.add_argument("--token", type=int, default=0, help="the fencing token")
     lock.add_argument(
         "--grace-s",
@@ -2001,7 +2011,7 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
     if len(arguments.words) != 2 or arguments.words[0] not in ("acquire", "renew", "release"):
         raise AgentError(USAGE, "give acquire, renew or release and a KEY, or a KEY and -- CMD")
     action, key = arguments.words
-    owner = arguments.owner or name
+    owner = arguments.owner or os.environ.get("GAIA_LOCK_OWNER") or name
     if action == "acquire":
         answer = HeldLock(client, key, owner, arguments.ttl).acquire(arguments.wait)
     elif not arguments.token:

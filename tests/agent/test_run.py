@@ -994,6 +994,18 @@ def test_a_lock_by_hand(server, agent):
     assert server.heard("POST locks/k/release")[0].body == {"owner_id": "ann", "fencing_token": 33}
 
 
+@pytest.mark.parametrize(("parallel", "owners"), [("1", {"ann"}), ("2", {"ann/t1/1", "ann/t2/1"})])
+def test_commands_that_may_run_side_by_side_lock_as_owners_of_their_own(server, agent, parallel, owners):
+    server.works(task(1), task(2)).on("POST locks/k/acquire", HELD)
+    program = shlex.join([sys.executable, str(CLIENT)])
+    script = f"{program} lock acquire k; {program} lock release k --token 33"
+
+    agent("run", "--parallel", parallel, "--max-tasks", "2", "--", "sh", "-c", script)
+
+    for verb in ("acquire", "release"):
+        assert {request.body["owner_id"] for request in server.heard(f"POST locks/k/{verb}")} == owners
+
+
 def test_a_command_runs_under_a_lock_and_its_exit_status_is_ours(server, agent):
     server.on("POST locks/k/acquire", HELD)
     program = "import os, sys; sys.exit(int(os.environ['GAIA_FENCING_TOKEN']))"
