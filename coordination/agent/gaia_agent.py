@@ -1547,7 +1547,7 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
     kept = session.memory.read()
     claims = kept.get("claims", {})
     if event == "SessionStart":
-        session.register(session_options(arguments))
+        _register_conversation(session, arguments)
         keep_alive(session, arguments)
     elif event == "SessionEnd" and session.has_lease:
         session.goodbye()
@@ -1561,6 +1561,13 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
         session.memory.change(quiet_until=time.time() + kept.get("heartbeat_interval_s", 10) / 2)
         return over
     return []
+
+
+def _register_conversation(session: Session, arguments: argparse.Namespace) -> None:
+    """The options are remembered for the assistant, which does not know them and may have to `register` itself."""
+    options = session_options(arguments)
+    session.memory.change(hook_options=options)
+    session.register(options)
 
 
 def is_pause(given: dict[str, Any]) -> bool:
@@ -1639,7 +1646,7 @@ def _claims_that_are_over(
     except AgentError as error:
         if error.code not in (STALE, MISSING, USAGE):
             raise
-        session.register(session_options(arguments))  # the lease is over, or there never was one
+        _register_conversation(session, arguments)  # the lease is over, or there never was one
         return list(claims)
     cancelled = {
         one["task_id"] for one in directives if one["kind"] == "cancel_task" and not session.is_overtaken(one)
@@ -1726,7 +1733,8 @@ def build_parser() -> argparse.ArgumentParser:
     ) -> argparse.ArgumentParser:
         return verbs.add_parser(name, help=about, description=about, parents=[shared, *parents], usage=usage)
 
-    register = verb("register", "get a lease on the session's name, or resume it", profile)
+    about = "get a lease on the session's name, or resume it; without options, with those of its hooks"
+    register = verb("register", about, profile)
     usage = "gaia-agent run [OPTION…] -- CMD [ARG…]"
     _add_run_options(verb("run", "claim tasks and run a command for each", profile, usage=usage))
     claim = verb("claim", "claim tasks and print them")
@@ -1907,8 +1915,9 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
 
 
 def perform_register(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
-    """`register`."""
-    granted = session.register(session_options(arguments))
+    """`register`; without options it says of a conversation what its hooks said."""
+    hook_options = None if _profile_words(arguments) else session.memory.read().get("hook_options")
+    granted = session.register(hook_options or session_options(arguments))
     printer.answer(granted, f"{session.name}: {granted['status']}, lease until {granted['lease_expires_at']}")
     return DONE
 
@@ -1992,8 +2001,13 @@ def perform_status(session: Session, arguments: argparse.Namespace, printer: Pri
 
 
 def perform_goodbye(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
-    """`goodbye`."""
-    answer = session.goodbye()
+    """`goodbye`. A conversation goes on after it, so what its hooks said is kept for the next `register`."""
+    hook_options = session.memory.read().get("hook_options")
+    try:
+        answer = session.goodbye()
+    finally:
+        if hook_options:
+            session.memory.change(hook_options=hook_options)
     printer.answer(answer, f"{session.name}: offline")
     return DONE
 

@@ -1490,6 +1490,27 @@ def test_a_hook_whose_lease_is_over_registers_again_and_says_what_was_lost(serve
     assert len(server.heard("POST sessions")) == 2
 
 
+@pytest.mark.parametrize(
+    ("steps", "profile"),
+    [
+        (["register"], ("manager", ["gpu"])),
+        (["goodbye", "register"], ("manager", ["gpu"])),
+        (["register --capability ssd"], ("worker", ["ssd"])),
+        (["hook SessionEnd", "register"], ("worker", [])),
+    ],
+    ids=str,
+)
+def test_register_without_options_says_of_a_conversation_what_its_hooks_said(server, agent, steps, profile):
+    """An assistant is advised to do so after a lost lease, and after `goodbye` where its session has failed."""
+    server.works()
+
+    with gaia_agent.Memory(agent.folder / "state", server.url, "ann").kept_alive():
+        converse(agent, "hook SessionStart --tier manager --capability gpu", *steps)
+
+    _, again = server.heard("POST sessions")
+    assert (again.body["tier"], again.body["capabilities"]) == profile
+
+
 def test_the_hooks_of_an_assistant_that_a_worker_runs_leave_its_task_alone(server, agent):
     server.works(task(1))
     program = shlex.join([sys.executable, str(CLIENT)])
