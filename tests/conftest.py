@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -198,3 +199,11 @@ def pytest_unconfigure() -> None:
         servers, folder = _provided
         servers.stop()
         shutil.rmtree(folder, ignore_errors=True)
+
+
+@pytest.fixture
+def hears_of_the_terminal() -> Iterator[None]:
+    """Tests that run under nohup hand on that the end of a terminal is ignored."""
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    yield
+    signal.signal(signal.SIGHUP, before)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,7 @@ from gaia_site.embedded.binaries import EmbeddedServerError
 STOP_SIGNAL = signal.SIGTERM
 _START_TIME_TOLERANCE_S = 5.0  # the pid file is written a little after the process began
 _PROBE_TIMEOUT_S = 2.0
+_READ_BYTES = 65_536
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +56,10 @@ class RedisServer:
         return self.data / "redis.pid"
 
     def prepare(self) -> None:
-        """Make the folder and write the configuration anew."""
+        """Make the folder, mend what a power cut left in it, and write the configuration anew."""
         owned_folder(self.data, self.account.identity)
+        for path in self.data.rglob("*.aof"):
+            _cut_zeros_at_end(path)
         lines = [
             "port 0",
             f"unixsocket {_quoted(self.socket)}",
@@ -112,6 +116,22 @@ class RedisServer:
             return False
         finally:
             client.close()
+
+
+def _cut_zeros_at_end(path: Path) -> None:
+    """A file may have grown on the disk before its content got there.
+
+    Redis passes over a last command that breaks off, but refuses to start on zeros. No whole command ends with one.
+    """
+    with path.open("r+b") as file:
+        size = end = file.seek(0, os.SEEK_END)
+        content = b""
+        while end and not content:
+            start = file.seek(max(0, end - _READ_BYTES))
+            content = file.read(end - start).rstrip(b"\0")
+            end = start + len(content)
+        if end < size:
+            file.truncate(end)
 
 
 def _quoted(path: Path) -> str:

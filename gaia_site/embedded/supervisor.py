@@ -97,13 +97,14 @@ class Supervisor:
         self._woken, self._waker = socket.socketpair()
 
     def listen_to_signals(self) -> None:
-        """From now on SIGINT, SIGTERM and SIGHUP ask for the end."""
+        """From now on SIGINT, SIGTERM and SIGHUP ask for the end; the last not where `nohup` said to ignore it."""
         for one in (self._woken, self._waker):
             one.setblocking(False)
         signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
         self._selector.register(self._woken, selectors.EVENT_READ)
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            signal.signal(number, self._ask_to_stop)
+            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
+                signal.signal(number, self._ask_to_stop)
         signal.signal(signal.SIGCHLD, lambda *_: None)  # only to wake the loop
 
     def _ask_to_stop(self, _number: int, _frame: object) -> None:

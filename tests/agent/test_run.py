@@ -690,14 +690,6 @@ def test_a_service_whose_processes_are_all_asked_to_end_hands_its_task_back(serv
     assert server.heard("DELETE sessions/ann")
 
 
-@pytest.fixture
-def hears_of_the_terminal():
-    """Tests that run under nohup hand on that the end of a terminal is ignored."""
-    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
-    yield
-    signal.signal(signal.SIGHUP, before)
-
-
 @pytest.mark.usefixtures("hears_of_the_terminal")
 def test_a_terminal_that_closes_leaves_no_command_behind(server, agent, tmp_path):
     server.works(task(1))

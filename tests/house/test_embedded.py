@@ -81,6 +81,21 @@ def test_they_start_in_a_folder_with_spaces_and_quotes_and_keep_their_data(
     assert remembered(second) == (["Ä"], ["Ä"])
 
 
+def test_redis_starts_with_its_data_on_a_file_that_a_power_cut_left_with_zeros_at_its_end(
+    started: Callable[[], Servers],
+) -> None:
+    first = started()
+    remember(first, "before")
+    first.stop()
+    written = max(first.redis.data.rglob("*.aof"), key=lambda path: path.stat().st_size)
+    with written.open("ab") as file:
+        file.write(b"*3\r\n$5\r\nRPU" + bytes(200_000))
+
+    second = started()
+
+    assert remembered(second) == (["before"], ["before"])
+
+
 def test_what_makes_a_commit_durable_is_on(started: Callable[[], Servers]) -> None:
     servers = started()
 

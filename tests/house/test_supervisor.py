@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 
@@ -11,6 +13,7 @@ import pytest
 
 from gaia_site.embedded import processes
 from gaia_site.embedded.supervisor import LINE_BYTES_MOST, Part, PartFailed, Stopped, Supervisor
+from tests.running import ROOT, inherited
 
 
 class Lines:
@@ -159,3 +162,38 @@ def test_ctrl_c_in_the_terminal_does_not_reach_the_children_directly(supervisor:
     pid = supervisor.running()[0].pid
 
     assert os.getsid(pid) == pid != os.getsid(0)
+
+
+@pytest.mark.parametrize(("before", "must_stop"), [("SIG_DFL", True), ("SIG_IGN", False)])
+def test_a_terminal_that_closes_asks_for_the_end_unless_nohup_said_to_ignore_it(
+    before: str, must_stop: bool
+) -> None:
+    program = f"""
+import signal
+from gaia_site.embedded.supervisor import Supervisor
+signal.signal(signal.SIGHUP, signal.{before})
+supervisor = Supervisor(None, lambda: None)
+supervisor.listen_to_signals()
+signal.raise_signal(signal.SIGHUP)
+print(supervisor.must_stop)
+"""
+
+    told = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, text=True)
+
+    assert told == f"{must_stop}\n"
+
+
+def test_a_log_on_a_full_disk_loses_its_lines_and_goes_on_when_there_is_room() -> None:
+    program = """
+import os
+from gaia_site.embedded.console import Console
+console, room, full = Console(), os.dup(1), os.open("/dev/full", os.O_WRONLY)
+for output, line in ((full, "lost"), (room, "kept"), (full, "lost at the end")):
+    os.dup2(output, 1)
+    console.say(line)
+"""
+    buffered = inherited(("PYTHONUNBUFFERED",))
+
+    told = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env=buffered, text=True)
+
+    assert told == "kept\n"

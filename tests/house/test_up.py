@@ -72,6 +72,7 @@ def up(data: Path) -> Iterator[Callable[..., Up]]:
                 one.process.wait()
 
 
+@pytest.mark.usefixtures("hears_of_the_terminal")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 def test_every_usual_signal_stops_it(up: Callable[..., Up], number: signal.Signals) -> None:
     system = up()
