@@ -31,6 +31,7 @@ from usability.detection.classroom import (
     EpisodeUpdated,
     Recovered,
 )
+from usability.detection.detectors.asked_for_help import AskedForHelp
 from usability.detection.engine import ABSENCE
 from usability.detection.kinds import AlertSeverity, SignalFamily
 from usability.detection.words import say
@@ -273,7 +274,7 @@ def _comes_back(alert: TeacherDashboardAlert, told: Told) -> bool:
     if alert.is_open:
         return False
     if told.episode.family == SignalFamily.HELP:
-        return not set(_observations(told.episode)) <= set(alert.details.get("observations", ()))
+        return not _requests(told.episode) <= set(alert.details.get("observations", ()))
     went_on = from_ms(told.episode.changed_ms) - alert.closed_at
     return alert.state == AlertState.RESOLVED and went_on >= REOPEN_AFTER
 
@@ -449,6 +450,12 @@ def _moment(unix_ms: int) -> str:
 
 def _observations(episode: Episode) -> list[str]:
     return sorted({key for finding in episode.findings for key in finding.evidence.observations})
+
+
+def _requests(episode: Episode) -> set[str]:
+    """Its requests for help, without a low rating that has joined them."""
+    asked = (finding for finding in episode.findings if finding.detector == AskedForHelp.name)
+    return {key for finding in asked for key in finding.evidence.observations}
 
 
 def _words(reason: Reason) -> dict[str, Any]:
