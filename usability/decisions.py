@@ -311,12 +311,13 @@ def _end_event(event: FrustrationEvent, episode: Episode, ending: dict[str, Any]
 def _close_alert(
     rows: DecidedRows, alert_id: uuid.UUID, seq: int, now: dt.datetime, ending: dict[str, Any]
 ) -> bool:
+    """One that a person has closed stays as they left it, and learns of the end: an undo must not open it."""
     alert = rows.alerts.get(alert_id)
-    if alert is None or not alert.is_open:
+    if alert is None or alert.how_it_ended is not None:
         return False
-    state = AlertState.RESOLVED if ending["closed_by"] == "evidence" else AlertState.EXPIRED
-    alert.state, alert.closed_at, alert.closed_by, alert.seq = state, now, None, seq
-    alert.details = alert.details | ending
+    alert.details, alert.seq = alert.details | ending, seq
+    if alert.is_open:
+        alert.state, alert.closed_at, alert.closed_by = alert.how_it_ended, now, None
     rows.put_alert(alert)
     return True
 

@@ -571,6 +571,13 @@ class TeacherDashboardAlert(Stamped):
         """Whether a teacher can still act on it."""
         return self.state in self.OPEN_STATES
 
+    @property
+    def how_it_ended(self) -> AlertState | None:
+        """The state in which detection leaves it, whatever a person did before; None while its signal goes on."""
+        if "closed_by" not in self.details:
+            return None
+        return AlertState.RESOLVED if self.details["closed_by"] == "evidence" else AlertState.EXPIRED
+
 
 class AlertStep(models.Model):
     """One step somebody took with an alert, and what the alert was before it: for undo, audit and back-test."""

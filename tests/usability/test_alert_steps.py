@@ -393,24 +393,6 @@ def test_undo_leaves_closed_what_evidence_has_closed_since(alice, raised, now):
     assert stored(alert).acknowledged_at is None
 
 
-def test_undo_opens_no_alert_whose_episode_ended_meanwhile(alice, raised, now):
-    event = services.record_event(
-        student_id="p1",
-        app_name="fractions-lab",
-        event_type="accuracy",
-        severity="high",
-        details={},
-        detected_at=now - 60 * SECOND,
-    )
-    alert = raised(event=event)
-    services.dismiss_alert(alert.pk, who=alice, now=now)
-    FrustrationEvent.objects.filter(pk=event.pk).update(ended_at=now + SECOND)
-
-    services.undo(alert.pk, who=alice, now=now + 2 * SECOND)
-
-    assert (stored(alert).state, stored(alert).closed_at) == ("resolved", now + SECOND)
-
-
 def test_undoing_a_snooze_leaves_the_pupil_that_of_another_alert(alice, bob, raised, now):
     first, second = raised(), raised()
     services.snooze_alert(first.pk, who=bob, now=now)

@@ -36,3 +36,18 @@ def test_a_low_rating_is_no_new_request_for_help(room, alice, lesson):
     watch.until(80)
 
     assert room.alerts.get().state == "resolved"
+
+
+@pytest.mark.parametrize("alert_type", ["accuracy", "class_stuck"])
+@pytest.mark.parametrize(
+    ("marks", "state"), [("-----+", "resolved"), ("------", "new")], ids=["ended", "lasts"]
+)
+def test_undo_opens_a_card_only_while_its_signal_lasts(room, alice, lesson, alert_type, marks, state):
+    for number in range(4):
+        lesson.answers(f"p{number}", marks, begin_s=30, every_s=10, item="8")
+    watch = Watch(lesson).until(84, step_s=28)
+    card = room.alerts.open().filter(alert_type=alert_type).first()
+    services.dismiss_alert(card.pk, who=alice, now=lesson.at(84))
+    watch.until(94, step_s=10)
+
+    assert services.undo(card.pk, who=alice, now=lesson.at(94)).state == state

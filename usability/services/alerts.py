@@ -463,10 +463,9 @@ def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
     for name in _RESTORED:
         if name not in kept:
             setattr(alert, name, _parsed(name, step.before[name]))
-    ended_at = alert.event.ended_at if alert.event is not None else None
-    if alert.is_open and ended_at is not None and ended_at >= step.at:
-        # Detection found the alert closed and left it alone; nobody else would close it now.
-        alert.state, alert.closed_at, alert.closed_by = AlertState.RESOLVED, ended_at, None
+    if alert.is_open and alert.how_it_ended is not None:
+        # Detection found the alert closed and left it so; nobody else would close it now.
+        alert.state, alert.closed_at, alert.closed_by = alert.how_it_ended, step.at, None
     alert.seq = seq
     alert.save()
     if step.verb == AlertVerb.SNOOZE:
