@@ -39,14 +39,16 @@ class DecidedRows:
     may have them in hand.
     """
 
-    def __init__(self, *, episodes: Collection[Episode], alerts: Collection[uuid.UUID]) -> None:
+    def __init__(
+        self, *, episodes: Collection[Episode], events: Collection[uuid.UUID], alerts: Collection[uuid.UUID]
+    ) -> None:
         self.alerts = {
             row.pk: row
             for row in TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk__in=alerts)
         }
         # In one statement, and so in one order: the worker of a pupil's other class may want the same.
         locked = FrustrationEvent.objects.select_for_update(no_key=True).order_by("pk")
-        self.events = {row.pk: row for row in locked.filter(pk__in=_named_or_replaced(episodes))}
+        self.events = {row.pk: row for row in locked.filter(pk__in=[*events, *_named_or_replaced(episodes)])}
         self._open = {_kind_of(row): row for row in self.events.values() if row.is_open}
         self._changed_events: set[uuid.UUID] = set()
         self._changed_alerts: set[uuid.UUID] = set()
@@ -54,10 +56,14 @@ class DecidedRows:
         self._own: dict[tuple[uuid.UUID], uuid.UUID] = {}
         self._brought: dict[tuple[uuid.UUID, str, str], uuid.UUID] = {}
 
+    def displaced_by(self, event: FrustrationEvent) -> FrustrationEvent | None:
+        """The open event of the kind of this new one."""
+        other = self._open.get(_kind_of(event))
+        return other if other is not None and other.is_open else None
+
     def open_event(self, event: FrustrationEvent) -> None:
         """Add it, and end another of its kind, such as one that was recorded by hand: one is open at a time."""
-        other = self._open.get(_kind_of(event))
-        if other is not None and other.is_open:
+        if other := self.displaced_by(event):
             other.ended_at = max(other.detected_at, event.detected_at)
             self.put_event(other)
         self._open[_kind_of(event)] = event

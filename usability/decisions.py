@@ -11,6 +11,7 @@ from __future__ import annotations
 import datetime as dt
 import logging
 import uuid
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,7 @@ from prometheus_client import Counter, Histogram
 from usability.decided_rows import DecidedRows
 from usability.detection.classroom import (
     AppHealth,
+    ClassroomState,
     ClassStuckClosed,
     ClassStuckOpened,
     ClassStuckUpdated,
@@ -30,10 +32,11 @@ from usability.detection.classroom import (
     EpisodeOpened,
     EpisodeUpdated,
     Recovered,
+    open_episodes,
 )
 from usability.detection.detectors.asked_for_help import AskedForHelp
 from usability.detection.engine import ABSENCE
-from usability.detection.kinds import AlertSeverity, SignalFamily
+from usability.detection.kinds import ALERT_SEVERITY, AlertSeverity, SignalFamily
 from usability.detection.words import say
 from usability.kinds import AlertState
 from usability.models import Enrollment, FrustrationEvent, HelpRequest, TeacherDashboardAlert
@@ -51,7 +54,10 @@ log = logging.getLogger("gaia.detection")
 
 REOPEN_AFTER = dt.timedelta(minutes=5)
 TAKEN_BACK = say("taken_back", "Taken back: what the pupil did meanwhile arrived late")
+LOST = "lost"  # as `closed_by`
 NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
+# Of a UUID that is made from a name. Only detection's alerts have one; those of apps and people have version 7.
+NAMED_VERSION = 5
 
 DECISIONS = Counter("gaia_detection_decisions_total", "Decisions of detection that were written", ["kind"])
 REFUSED = Counter("gaia_detection_refused_total", "Decisions that PostgreSQL refused, left out alone")
@@ -61,12 +67,21 @@ DELAY = Histogram(
     buckets=(0.1, 0.25, 0.5, 0.75, 1, 1.25, 1.5, 2, 3, 5, 10, 30),
 )
 
+
+@dataclass(frozen=True, slots=True)
+class Lost:
+    """What is stored as going on, and the state of its class does not hold. A card about the class has no event."""
+
+    alert_id: uuid.UUID
+    event_id: uuid.UUID | None
+
+
 Told = EpisodeOpened | EpisodeUpdated | EpisodeEscalated
-Numbered = tuple[uuid.UUID, int, Decision]
+Numbered = tuple[uuid.UUID, int, Decision | Lost]
 """A decision, after its classroom and its number there."""
 
 
-def write(decided: Mapping[uuid.UUID, Sequence[Decision]], *, now: dt.datetime) -> set[uuid.UUID]:
+def write(decided: Mapping[uuid.UUID, Sequence[Decision | Lost]], *, now: dt.datetime) -> set[uuid.UUID]:
     """Write the decisions of each classroom, in order; the classrooms for which that is done.
 
     One whose row somebody else has locked, as an import of the roster does, is not waited for; neither is one that is
@@ -88,6 +103,39 @@ def write(decided: Mapping[uuid.UUID, Sequence[Decision]], *, now: dt.datetime) 
     for classroom_id, seq in newest.items():
         hint_after_commit(classroom_id, seq)
     return set(first_seqs)
+
+
+def amends(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, list[Decision | Lost]]:
+    """What is to be written so that the cards of each classroom are those of its state, which has just caught up.
+
+    The two differ where the past was folded again under another policy. Requests for help are left as they are, and
+    so is what was raised after the state's clock, by a worker whose own was ahead.
+    """
+    alerts = TeacherDashboardAlert.objects.exclude(
+        alert_type__in=(SignalFamily.HELP, "recovered")
+    ).values_list("classroom_id", "pk", "event_id", "created_at")
+    going_on = FrustrationEvent.objects.open().filter(classroom__in=states)
+    rows = alerts.open().filter(classroom__in=states).union(alerts.filter(event__in=going_on))
+    held = {classroom_id: _held_by(state) for classroom_id, state in states.items()}
+    lost: dict[uuid.UUID, list[Lost]] = {classroom_id: [] for classroom_id in states}
+    for classroom_id, alert_id, event_id, created_at in rows:
+        is_held = held[classroom_id].pop(alert_id, None) is not None
+        is_passed = created_at <= from_ms(states[classroom_id].clock_ms)
+        if not is_held and is_passed and alert_id.version == NAMED_VERSION:
+            lost[classroom_id].append(Lost(alert_id, event_id))
+    # What is missing goes first: an event takes over a dismissal only from one that is still open.
+    return {classroom_id: [*held[classroom_id].values(), *lost[classroom_id]] for classroom_id in states}
+
+
+def _held_by(state: ClassroomState) -> dict[uuid.UUID, Decision]:
+    """Its cards by id, each as a decision that calls nobody: that moment is over."""
+    held: list[Decision] = [
+        EpisodeUpdated(episode, ALERT_SEVERITY[episode.severity], interrupts=False, held_back="")
+        for episode in open_episodes(state)
+        if episode.family not in (SignalFamily.HELP, SignalFamily.REFERENCE)
+    ]
+    held += [ClassStuckOpened(card, interrupts=False, held_back="") for card in state.cards.values()]
+    return {_alert_id(one): one for one in held}
 
 
 def _write_storable(numbered: list[Numbered], now: dt.datetime) -> list[Numbered]:
@@ -113,6 +161,7 @@ def _write_together(numbered: list[Numbered], now: dt.datetime) -> list[Numbered
     places = _places_of(decisions)
     rows = DecidedRows(
         episodes=[one.episode for one in decisions if isinstance(one, Told | EpisodeClosed)],
+        events=[one.event_id for one in decisions if isinstance(one, Lost) and one.event_id],
         alerts={_alert_id(one) for one in decisions if not isinstance(one, AppHealth)},
     )
     written = [
@@ -129,7 +178,9 @@ def alert_id_of(episode_id: str) -> uuid.UUID:
     return uuid.uuid5(NAMESPACE, episode_id)
 
 
-def _alert_id(decision: Decision) -> uuid.UUID:
+def _alert_id(decision: Decision | Lost) -> uuid.UUID:
+    if isinstance(decision, Lost):
+        return decision.alert_id
     if isinstance(decision, Told | EpisodeClosed):
         return alert_id_of(decision.episode.id)
     if isinstance(decision, Recovered):
@@ -137,27 +188,29 @@ def _alert_id(decision: Decision) -> uuid.UUID:
     return uuid.UUID(decision.card.id)
 
 
-def _student_of(decision: Decision) -> str | None:
+def _student_of(decision: Decision | Lost) -> str | None:
     """Whom the decision is about; None: the class."""
     if isinstance(decision, Told | EpisodeClosed):
         return decision.episode.student_id
     return decision.student_id if isinstance(decision, Recovered | AppHealth) else None
 
 
-def _places_of(decisions: Iterable[Decision]) -> set[tuple[uuid.UUID, str]]:
+def _places_of(decisions: Iterable[Decision | Lost]) -> set[tuple[uuid.UUID, str]]:
     """(classroom, pupil) of those whom they are about, as it is now."""
     wanted = {student_id for decision in decisions if (student_id := _student_of(decision)) is not None}
     return set(Enrollment.objects.current().filter(student_id__in=wanted).values_list("classroom", "student"))
 
 
-def _is_of_class(decision: Decision, classroom_id: uuid.UUID, places: set[tuple[uuid.UUID, str]]) -> bool:
+def _is_of_class(
+    decision: Decision | Lost, classroom_id: uuid.UUID, places: set[tuple[uuid.UUID, str]]
+) -> bool:
     """A worker remembers a pupil for two hours, and would call one idle who has moved or was erased."""
     student_id = _student_of(decision)
     return student_id is None or isinstance(decision, EpisodeClosed) or (classroom_id, student_id) in places
 
 
 def _write_one(
-    rows: DecidedRows, classroom_id: uuid.UUID, decision: Decision, seq: int, now: dt.datetime
+    rows: DecidedRows, classroom_id: uuid.UUID, decision: Decision | Lost, seq: int, now: dt.datetime
 ) -> bool:
     match decision:
         case EpisodeOpened() | EpisodeUpdated() | EpisodeEscalated():
@@ -172,6 +225,8 @@ def _write_one(
             return _update_card(rows, card, seq, now)
         case ClassStuckClosed(card, _):
             return _close_alert(rows, uuid.UUID(card.id), seq, now, {"closed_by": "evidence"})
+        case Lost():
+            return _end_lost(rows, decision, seq, now)
         case AppHealth():
             # About the app and not about a pupil: the counts of ingest tell it, by item and hour.
             return False
@@ -185,12 +240,17 @@ def _write_episode(
 ) -> bool:
     episode = told.episode
     event = rows.events.get(uuid.UUID(episode.id))
+    if event is not None and event.details.get("closed_by") == LOST:
+        # The new policy has only held it for longer, and counts its revisions anew.
+        event.ended_at, event.revision = None, 0
     # An event of the pupil's other class may have ended this one; who asks again is heard all the same.
     is_over = event is not None and event.ended_at is not None and episode.family != SignalFamily.HELP
     if is_over or (event is not None and event.revision >= episode.revision):
         return False
+    dismissed = None
     if event is None:
         event = _new_event(classroom_id, episode)
+        dismissed = _dismissed_before(event, rows.displaced_by(event))
         rows.open_event(event)
     else:
         event.severity, event.details, event.revision = (
@@ -201,7 +261,27 @@ def _write_episode(
         rows.put_event(event)
     if episode.family != SignalFamily.REFERENCE:
         _write_alert(rows, classroom_id, event, told, seq, now)
+    if dismissed is not None:
+        alert = rows.alerts[_alert_id(told)]
+        alert.state, alert.closed_at, alert.closed_by_id = AlertState.DISMISSED, now, dismissed.closed_by_id
+        alert.is_interrupting = False
     return True
+
+
+def _dismissed_before(
+    event: FrustrationEvent, displaced: FrustrationEvent | None
+) -> TeacherDashboardAlert | None:
+    """The dismissed alert of the same struggle, to which another policy has given another onset and so another id."""
+    if (
+        displaced is None
+        or displaced.classroom_id != event.classroom_id
+        or event.event_type == SignalFamily.HELP
+    ):
+        return None
+    # One that was last heard of before this one began is another struggle.
+    return TeacherDashboardAlert.objects.filter(
+        pk=alert_id_of(str(displaced.pk)), state=AlertState.DISMISSED, updated_at__gte=event.detected_at
+    ).first()
 
 
 def _new_event(classroom_id: uuid.UUID, episode: Episode) -> FrustrationEvent:
@@ -273,6 +353,8 @@ def _comes_back(alert: TeacherDashboardAlert, told: Told) -> bool:
     """Whether a closed alert is a teacher's matter again. By when it happened: a worker may be catching up."""
     if alert.is_open:
         return False
+    if alert.state == AlertState.EXPIRED and alert.details.get("closed_by") == LOST:
+        return True
     if told.episode.family == SignalFamily.HELP:
         return not _requests(told.episode) <= set(alert.details.get("observations", ()))
     went_on = from_ms(told.episode.changed_ms) - alert.closed_at
@@ -306,6 +388,17 @@ def _end_event(event: FrustrationEvent, episode: Episode, ending: dict[str, Any]
     event.details, event.severity = event.details | ending, ending.get("severity", event.severity)
     # Evidence resolves an episode as much as a person does; `resolved_by` stays empty then.
     event.resolved_at = event.resolved_at or ended_at
+
+
+def _end_lost(rows: DecidedRows, lost: Lost, seq: int, now: dt.datetime) -> bool:
+    """Its event ends where it was last heard of."""
+    ending = {"closed_by": LOST}
+    event = rows.events.get(lost.event_id)
+    if event is not None and event.ended_at is None:
+        event.ended_at = max(event.detected_at, min(event.updated_at, now))
+        event.details = event.details | ending
+        rows.put_event(event)
+    return _close_alert(rows, lost.alert_id, seq, now, ending)
 
 
 def _close_alert(

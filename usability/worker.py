@@ -26,7 +26,7 @@ import logging
 import time
 import uuid
 from bisect import bisect_right
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from concurrent.futures import Executor
 
+    from usability.decisions import Lost
     from usability.detection.classroom import ClassroomState, Decision
 
 log = logging.getLogger("gaia.detection")
@@ -119,6 +120,7 @@ class Room:
     """One classroom in memory: the state that is written, and what has arrived since.
 
     `repeated_before`: up to there the predecessor had judged, while the room has not caught up with it.
+    `has_caught_up`: it has done so once since it was set up, and its stored cards were made those of its state.
     `unread_after`: the id after which its next page begins; None while it follows the stream.
     `has_followed`: it did so before, and has had all that the stream has handed on.
     `due_ms`: when time alone next changes its state. `worked_s`: when it last had anything to fold.
@@ -135,6 +137,7 @@ class Room:
     due_ms: float
     waiting: list[StreamRow] = field(default_factory=list)
     repeated_before: dt.datetime | None = None
+    has_caught_up: bool = False
     unread_after: uuid.UUID | None = None
     has_followed: bool = False
     paged_s: float = float("-inf")
@@ -154,9 +157,14 @@ class Folded:
 
     room: Room
     state: ClassroomState
-    decisions: list[Decision]
+    decisions: list[Decision | Lost]
     left_out: list[room_fold.LeftOut]
     waiting: list[StreamRow]
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether nothing is left to fold or to read by page."""
+        return not self.waiting and self.room.unread_after is None
 
 
 class Worker:
@@ -428,6 +436,7 @@ class Worker:
         rooms = [room for room in (awake if is_cursor_due else working) if room.classroom_id in self.rooms]
         most = max(SLICE_AT_LEAST, STEP_ROWS // max(1, sum(1 for room in working if room.waiting)))
         folded = [one for room in self._in_turn(rooms) if (one := self._fold_room(room, until_ms, most))]
+        folded = _amended(folded)
         judged = rooms if is_cursor_due else [one.room for one in folded if one.decisions]
         if partitions := {room.partition for room in judged}:
             folded = self._write(folded, partitions, now)
@@ -437,8 +446,8 @@ class Worker:
             one.room.left_behind_s = self._monotonic_s() if one.waiting else None
             for left_out in one.left_out:
                 _tell_left_out(one.room, left_out)
-            if not one.waiting and one.room.unread_after is None:
-                one.room.repeated_before = None
+            if one.is_up_to_date:
+                one.room.repeated_before, one.room.has_caught_up = None, True
         if is_cursor_due:
             self._tell_backlog(now)
         self._checkpoint()
@@ -583,6 +592,17 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
     left_out = [one for one in found if isinstance(one, room_fold.LeftOut)]
     decided = [one for one in found if not isinstance(one, room_fold.LeftOut)]
     return Folded(room, state, decided, left_out, later)
+
+
+def _amended(folded: list[Folded]) -> list[Folded]:
+    """With the amends of the rooms that catch up just now. Also after a checkpoint: it may be of a rebuild half done."""
+    states = {
+        one.room.classroom_id: one.state for one in folded if one.is_up_to_date and not one.room.has_caught_up
+    }
+    if not states:
+        return folded
+    amends = decisions.amends(states)
+    return [replace(one, decisions=one.decisions + amends.get(one.room.classroom_id, [])) for one in folded]
 
 
 def _is_set_back(room: Room, now: dt.datetime) -> bool:

@@ -4,9 +4,11 @@ import datetime as dt
 
 import pytest
 from django.utils import timezone
-from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
+from usability_lessons import Clock, Lesson, arriving, run_until, settle, worker_at
 
 from usability import services
+from usability.models import RoomCheckpoint
+from usability.services.profiles import save_version
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -51,3 +53,63 @@ def test_undo_opens_a_card_only_while_its_signal_lasts(room, alice, lesson, aler
     watch.until(94, step_s=10)
 
     assert services.undo(card.pk, who=alice, now=lesson.at(94)).state == state
+
+
+def rebuilt(watch):
+    """As after an upgrade: the next worker finds no checkpoint that it can read."""
+    watch.worker.stop()
+    RoomCheckpoint.objects.all().delete()
+    watch.worker = worker_at(watch.clock, "w2")
+    return watch
+
+
+def test_a_class_that_is_built_anew_ends_the_signals_that_it_no_longer_has(room, operator, lesson, raised):
+    lesson.answers("p1", "+-----", item="8").does(10, "p2", "help_request")
+    watch = Watch(lesson).until(120)
+    by_hand = raised(None, alert_type="class_stuck", now=lesson.at(100))
+    stricter = {"error_streak": {"warn": 6, "strong": 8}, "asked_for_help": {"enabled": False}}
+    save_version(who=operator, classroom=room, changes={"parameters": {"detectors": stricter}})
+
+    rebuilt(watch).until(140)
+
+    lost = room.alerts.get(alert_type="accuracy")
+    assert (lost.state, lost.event.is_open) == ("expired", False)
+    assert set(room.alerts.open().exclude(alert_type="pause")) == {
+        by_hand,
+        room.alerts.get(alert_type="help"),
+    }
+
+
+@pytest.mark.parametrize(("preset", "states"), [("balanced", ["new"]), ("later", ["expired", "new"])])
+def test_a_class_that_is_built_anew_and_still_stuck_has_one_open_card(room, alice, lesson, preset, states):
+    for number in range(4):
+        lesson.answers(f"p{number}", "-----", item="8")
+    watch = Watch(lesson).until(140)
+    settle(room.pk, alice, preset=preset)
+
+    rebuilt(watch).until(160)
+
+    assert sorted(one.state for one in room.alerts.filter(alert_type="class_stuck")) == states
+
+
+@pytest.mark.parametrize("answers", [10, 20], ids=["silent since", "answering on"])
+def test_what_was_dismissed_stays_away_where_it_is_found_anew(room, alice, lesson, answers):
+    lesson.answers("p1", "+++--+" + "-" * answers, begin_s=10, every_s=20, item="8")
+    watch = Watch(lesson).until(300, step_s=60)
+    services.dismiss_alert(room.alerts.get().pk, who=alice, now=lesson.at(300))
+    settle(room.pk, alice, off={"error_streak"})
+    watch.until(420, step_s=60)
+
+    rebuilt(watch).until(520)
+
+    assert [one.state for one in room.alerts.filter(alert_type="accuracy")] == ["dismissed"] * 2
+
+
+def test_a_signal_that_is_held_longer_by_the_new_profile_has_its_card_again(room, alice, lesson):
+    watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
+    settle(room.pk, alice, preset="later")
+
+    rebuilt(watch).until(50, step_s=10)
+    assert room.alerts.get().state == "expired"
+    watch.until(90)
+    assert (room.alerts.get().state, room.alerts.get().event.is_open) == ("new", True)

@@ -193,10 +193,9 @@ def test_the_signals_of_all_classes_are_read_and_written_together(room, other_ro
         worker_at(Clock(lesson.at(240))).step()
 
     assert {student_id for _, student_id, *_ in told()} == {"p1", "p2", "q0"}
-    for table, reads in (("frustration_events", 2), ("teacher_dashboard_alerts", 1)):
-        assert [one["sql"].split()[0] for one in queries if table in one["sql"]] == ["SELECT"] * reads + [
-            "INSERT"
-        ]
+    for table, reads in (("frustration_events", 3), ("teacher_dashboard_alerts", 2)):
+        verbs = [one["sql"].lstrip("(").split()[0] for one in queries if table in one["sql"]]
+        assert verbs == ["SELECT"] * reads + ["INSERT"]
 
 
 def test_a_class_with_a_flood_does_not_keep_the_others_waiting(room, other_room, monkeypatch):
