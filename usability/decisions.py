@@ -343,7 +343,8 @@ def _write_alert(
                 alert.details["asked_again_at"] = _moment(episode.changed_ms)
         details |= {key: alert.details[key] for key in ("delay_s", "asked_again_at") if key in alert.details}
         alert.details, alert.severity, alert.seq = details, str(told.alert), seq
-        alert.is_interrupting = alert.is_interrupting or told.interrupts
+        # The fold hears of a dismissal a second late.
+        alert.is_interrupting |= told.interrupts and alert.state != AlertState.DISMISSED
     rows.put_alert(alert)
     if episode.family == SignalFamily.HELP:
         rows.put_requests(alert, details["observations"])

@@ -12,11 +12,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from django.db import connection
 from django.db.models import OuterRef, Q, Subquery
 
 from usability.detection.budget import Controls, Stretch, is_quiet
 from usability.detection.policy import DEFAULT, InvalidProfile, Profile, QuietHours, from_dict
-from usability.kinds import ProfileState
+from usability.kinds import AlertVerb, ProfileState
 from usability.models import Classroom, DetectorProfile, Enrollment
 from usability.querysets import OLDEST_THAT_COUNTS
 
@@ -39,6 +40,14 @@ REBUILD = dt.timedelta(hours=2)
 
 # The parts of a profile that stand beside the detectors' parameters.
 _PARTS = frozenset({"detectors", "episodes", "class_stuck", "late_s"})
+
+# One row a class, for it is asked every second. It begins at the steps, which are few beside the alerts.
+_DISMISSED = """
+SELECT a.classroom_id, json_object_agg(a.event_id, (date_part('epoch', s.at) * 1000)::bigint)
+FROM usability_alertstep s JOIN teacher_dashboard_alerts a ON a.id = s.alert_id
+WHERE s.verb = %s AND s.undone_at IS NULL AND s.at >= %s AND a.classroom_id = ANY(%s) AND a.event_id IS NOT NULL
+GROUP BY 1
+"""
 
 # What a teacher chooses from: how early, against how sure. `balanced` is the default of every parameter.
 PRESETS: dict[str, dict[str, Any]] = {
@@ -103,20 +112,22 @@ def room_policies(
     trying: DetectorProfile | None = None,
     since: dt.datetime | None = None,
 ) -> dict[uuid.UUID, RoomPolicy]:
-    """The policy of each classroom, in six queries at most whatever their number; `trying`: as if that one were active.
+    """The policy of each classroom, in seven queries at most whatever their number; `trying`: as if that one were active.
 
-    With the lessons that have ended `since`; by default as far back as a worker may have to catch up.
+    With the lessons that have ended and the dismissals `since`; by default as far back as a worker may have to catch up.
     """
+    since = since or now - REBUILD
     classrooms = Classroom.objects.filter(pk__in=classroom_ids).select_related("school")
     profiles = _by_place([*_active_for(classroom_ids), *([trying] if trying else [])])
     copied = _copied_by(classroom_ids, profiles)
+    dismissed = _dismissed(classroom_ids, since)
     enrolled: dict[uuid.UUID, set[str]] = {}
     snoozed: dict[uuid.UUID, dict[str, int]] = {}
     elsewhere: dict[uuid.UUID, dict[str, list[Stretch]]] = {}
     places = Enrollment.objects.current().filter(classroom__in=classroom_ids)
     lessons: dict[str, list[tuple[uuid.UUID, Stretch]]] = {}
     of_pupils = Enrollment.objects.filter(student_id__in=places.values("student_id"))
-    for classroom_id, begun_at, ends_at, learners in of_pupils.lessons(since or now - REBUILD, now):
+    for classroom_id, begun_at, ends_at, learners in of_pupils.lessons(since, now):
         lesson = classroom_id, Stretch(to_ms(begun_at), to_ms(ends_at))
         for student_id in learners:
             lessons.setdefault(student_id, []).append(lesson)
@@ -134,6 +145,7 @@ def room_policies(
             controls=Controls(
                 paused_until_ms=to_ms(room.paused_until) if room.paused_until else 0,
                 snoozed_until_ms=snoozed.get(room.pk, {}),
+                dismissed_ms=dismissed.get(room.pk, {}),
                 elsewhere=elsewhere.get(room.pk, {}),
                 lesson_ends_ms=to_ms(room.lesson_ends_at) if room.lesson_ends_at else 0,
                 utc_offset_minutes=utc_offset_minutes(room.school.time_zone, now),
@@ -141,6 +153,13 @@ def room_policies(
         )
         for room in classrooms
     }
+
+
+def _dismissed(classroom_ids: Collection[uuid.UUID], since: dt.datetime) -> dict[uuid.UUID, dict[str, int]]:
+    """By class, when each episode was dismissed, in unix ms."""
+    with connection.cursor() as cursor:
+        cursor.execute(_DISMISSED, [AlertVerb.DISMISS.value, since, list(classroom_ids)])
+        return dict(cursor.fetchall())
 
 
 def _away_from(classroom_id: uuid.UUID, lessons: Iterable[tuple[uuid.UUID, Stretch]]) -> list[Stretch]:

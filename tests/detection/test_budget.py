@@ -212,3 +212,25 @@ def test_a_request_for_help_in_an_empty_budget_interrupts_on_receipt():
         (SignalFamily.HELP, True),
     ]
     assert state.clock_ms == START_MS + 60_200
+
+
+def test_a_dismissal_holds_back_what_follows_it_and_nothing_before():
+    pupil = Pupil().answers("-" * 40)
+    _, undisturbed = run(pupil, until_s=400)
+    dismissed = Controls(dismissed_ms={undisturbed[0].episode.id: START_MS + 60_000})
+
+    _, decisions = run(pupil, until_s=400, controls=dismissed)
+
+    assert [each.alert for each in undisturbed if each.interrupts] == ["warning", "critical"]
+    assert [each.alert for each in decisions if each.interrupts] == ["warning"]
+
+
+def test_of_who_is_not_on_the_roster_only_a_request_for_help_interrupts():
+    pupil = Pupil().answers("---").does(40, "help_request")
+
+    _, decisions = run(pupil, until_s=45, roster=frozenset({"another"}))
+
+    assert [(each.episode.family, each.held_back) for each in decisions] == [
+        ("accuracy", "not_in_class"),
+        ("help", ""),
+    ]

@@ -337,7 +337,7 @@ def test_it_asks_the_database_a_fixed_number_of_times(lesson, alice, django_asse
     for pupil in ("p0", "p1", "p2", "p3"):
         streak(lesson, pupil)
 
-    with django_assert_max_num_queries(16):
+    with django_assert_max_num_queries(17):
         in_class(lesson, 60, who=alice)
 
 

@@ -113,3 +113,25 @@ def test_a_signal_that_is_held_longer_by_the_new_profile_has_its_card_again(room
     assert room.alerts.get().state == "expired"
     watch.until(90)
     assert (room.alerts.get().state, room.alerts.get().event.is_open) == ("new", True)
+
+
+@pytest.mark.parametrize(
+    ("idle_ones", "interrupting"),
+    [("shown", {"p0", "p1", "p2"}), ("dismissed", {"p3"}), ("moved", {"p3"})],
+)
+def test_only_cards_that_somebody_sees_spend_the_budget(room, alice, lesson, idle_ones, interrupting):
+    idle = ("p0", "p1", "p2")
+    for pupil in idle:
+        lesson.does(10, pupil, "keypress", 3, item=pupil)
+    for pupil, last in (("p3", "----"), ("p4", "++++"), ("p5", "++++")):
+        lesson.answers(pupil, "+" * 18 + last, every_s=20, item="8")
+    watch = Watch(lesson).until(160, step_s=80)
+    if idle_ones == "dismissed":
+        for alert in room.alerts.all():
+            services.dismiss_alert(alert.pk, who=alice, now=lesson.at(160))
+    if idle_ones == "moved":
+        room.enrollments.filter(student__in=idle).update(ended_on=lesson.begin.date())
+
+    watch.until(480, step_s=80)
+
+    assert {one.student_id for one in room.alerts.filter(is_interrupting=True)} == interrupting

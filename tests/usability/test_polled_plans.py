@@ -8,8 +8,8 @@ import pytest
 from django.utils import timezone
 
 from tests.plans import execute, most_read
-from usability import snapshots
-from usability.models import Classroom, DetectorProfile
+from usability import services, snapshots
+from usability.models import AlertStep, Classroom, DetectorProfile, TeacherDashboardAlert
 from usability.policies import room_policies
 from usability.selectors.activity import ROWS_A_PUPIL, presence_of, strips_of
 from usability.selectors.watch import Known, news_of_seats
@@ -113,3 +113,16 @@ def test_the_policy_of_a_class_reads_no_profiles_of_other_classes(room, noon):
     execute("ANALYZE usability_detectorprofile")
 
     assert most_read("usability_detectorprofile", lambda: room_policies([room.pk], noon)) < 100
+
+
+def test_the_policy_of_a_class_reads_no_alerts_but_those_that_were_dismissed(room, alice, raised, noon):
+    alerts = TeacherDashboardAlert.objects.bulk_create(
+        TeacherDashboardAlert(classroom=room, severity="info", seq=-n) for n in range(1, 2_001)
+    )
+    AlertStep.objects.bulk_create(
+        AlertStep(alert=one, verb="dismiss", at=noon - dt.timedelta(days=1)) for one in alerts[::2]
+    )
+    services.dismiss_alert(raised().pk, who=alice, now=noon)
+    execute("ANALYZE teacher_dashboard_alerts, usability_alertstep")
+
+    assert most_read("teacher_dashboard_alerts", lambda: room_policies([room.pk], noon)) < 100

@@ -193,7 +193,7 @@ def test_the_signals_of_all_classes_are_read_and_written_together(room, other_ro
         worker_at(Clock(lesson.at(240))).step()
 
     assert {student_id for _, student_id, *_ in told()} == {"p1", "p2", "q0"}
-    for table, reads in (("frustration_events", 3), ("teacher_dashboard_alerts", 2)):
+    for table, reads in (("frustration_events", 3), ("teacher_dashboard_alerts", 3)):
         verbs = [one["sql"].lstrip("(").split()[0] for one in queries if table in one["sql"]]
         assert verbs == ["SELECT"] * reads + ["INSERT"]
 

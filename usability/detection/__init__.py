@@ -11,9 +11,9 @@ Nothing in here reads a clock, draws a random number, does I/O or logs. A worker
         state,
         observations,        # what arrived, in any order; all of this classroom's students
         now_ms=now_ms,       # the worker's clock in unix ms; with a backlog: received_ms of the last entry read
-        roster=frozenset(),  # ids of the students enrolled (for the share in class_stuck)
+        roster=frozenset(),  # ids of the students enrolled (others make no class card and spend no budget)
         profile=Profile(),   # the classroom's; app_profiles={app: Profile} for apps with their own
-        controls=Controls(), # class pause, snoozes, utc offset for quiet hours
+        controls=Controls(), # class pause, snoozes, dismissals, utc offset for quiet hours
     )
 
 `step` may be called with no observations, only to let time pass (call it every 250 ms). Decisions, in order:
@@ -29,7 +29,7 @@ Nothing in here reads a clock, draws a random number, does I/O or logs. A worker
 `episode.id` is a UUID made from student, app, family and onset, so writing a decision twice is a no-op by
 unique key; `episode.revision` counts its decisions from 1. `interrupts=False` means: stays in the ranked list,
 `held_back` says why ("info", "budget", "quiet_hours", "snoozed", "paused", "class_card",
-"already_told", "comparison", "" where it interrupts).
+"already_told", "comparison", "dismissed", "not_in_class", "" where it interrupts).
 
 One more detector is one more file in `detectors/`: the registry, profiles and families need no change.
 

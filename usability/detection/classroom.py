@@ -589,7 +589,7 @@ class _Room:
             engine.as_classmate(self._read((student_id, app_name)).student, self.plans[app_name])
             for app_name in self.state.apps_of.get(student_id, ())
         ]
-        if in_apps and (not self.roster or student_id in self.roster):
+        if in_apps and self._is_in_class(student_id):
             self.classmates[student_id] = max(in_apps)
         else:
             self.classmates.pop(student_id, None)
@@ -653,6 +653,12 @@ class _Room:
         told = self.state.told.get(episode.id)
         if told is not None and ALERT_RANK[alert] <= ALERT_RANK[told]:
             return Verdict(False, "already_told")
+        # Nobody sees these, so they spend nothing. A request for help costs nothing, and may be a new pupil's.
+        if episode.family != SignalFamily.HELP:
+            if self._is_dismissed(episode.id):
+                return Verdict(False, "dismissed")
+            if not self._is_in_class(episode.student_id):
+                return Verdict(False, "not_in_class")
         self.budget, verdict = decide(
             self.budget,
             now_ms=self.state.clock_ms,
@@ -665,6 +671,12 @@ class _Room:
             controls=self.controls,
         )
         return verdict
+
+    def _is_dismissed(self, name: str) -> bool:
+        return self.controls.dismissed_ms.get(name, NEVER) <= self.state.clock_ms
+
+    def _is_in_class(self, student_id: str) -> bool:
+        return not self.roster or student_id in self.roster
 
     def _open_card(self, episode: Episode) -> None:
         """Open a class card if, with this episode, enough pupils are stuck on the same thing."""
@@ -732,7 +744,7 @@ class _Room:
         seen = {
             key[0]: self._read(key).student.topics_seen_ms
             for key in self.state.desks
-            if key[1] == topic.app_name
+            if key[1] == topic.app_name and self._is_in_class(key[0])
         }
         return class_stuck.stuck_on(topic, seen, self.state.clock_ms - REORDER_MS, self.profile.class_stuck)
 
