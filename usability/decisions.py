@@ -480,10 +480,17 @@ def _update_card(rows: DecidedRows, card: Any, seq: int, now: dt.datetime) -> bo
     stored = alert.details.get("students"), alert.details.get("active_pupils")
     if stored == (list(card.students), card.active_pupils):
         return False
-    alert.details = _card_details(card, alert.details.get("held_back", ""))
+    former = _former_students(alert.details, card)
+    alert.details = _card_details(card, alert.details.get("held_back", "")) | {"former_students": former}
     alert.seq = seq
     rows.put_alert(alert)
     return True
+
+
+def _former_students(stored: Mapping[str, Any], card: Any) -> dict[str, str]:
+    """Who has left the card, and when: the effect of help is measured on those too."""
+    left = stored.get("former_students", {}) | dict.fromkeys(stored["students"], _moment(card.changed_ms))
+    return {student_id: at for student_id, at in left.items() if student_id not in card.students}
 
 
 def _card_details(card: Any, held_back: str) -> dict[str, Any]:

@@ -131,10 +131,16 @@ def measure_helped(*, now: dt.datetime, limit: int = 100) -> int:
 
 
 def _stretch_of(intervention: Intervention) -> Stretch:
-    alert = intervention.alert
-    pupils = [alert.student_id] if alert.student_id else list(alert.details.get("students", ()))
-    measure = measure_of(alert.alert_type)
-    return Stretch(tuple(pupils), alert.app_name, began_at(intervention), measure, alert.classroom_id)
+    alert, began = intervention.alert, began_at(intervention)
+    pupils = (alert.student_id,) if alert.student_id else _on_card_since(alert, began)
+    return Stretch(pupils, alert.app_name, began, measure_of(alert.alert_type), alert.classroom_id)
+
+
+def _on_card_since(card: TeacherDashboardAlert, began: dt.datetime) -> tuple[str, ...]:
+    """Those who are still on a card about the class are the ones whom the help did not reach: the others count too."""
+    former = card.details.get("former_students", {})
+    left_since = (one for one, at in former.items() if dt.datetime.fromisoformat(at) >= began)
+    return *card.details.get("students", ()), *left_since
 
 
 def _effect(intervention: Intervention, own: BeforeAfter) -> dict[str, Any]:

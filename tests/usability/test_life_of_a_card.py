@@ -6,7 +6,7 @@ import pytest
 from django.utils import timezone
 from usability_lessons import Clock, Lesson, arriving, run_until, settle, worker_at
 
-from usability import services
+from usability import effects, services
 from usability.models import RoomCheckpoint
 from usability.services.profiles import save_version
 
@@ -135,3 +135,29 @@ def test_only_cards_that_somebody_sees_spend_the_budget(room, alice, lesson, idl
     watch.until(480, step_s=80)
 
     assert {one.student_id for one in room.alerts.filter(is_interrupting=True)} == interrupting
+
+
+@pytest.fixture
+def class_helped(room, alice, lesson):
+    """Six were stuck. p0 got on before Alice came, p1 to p3 while she explained, p4 and p5 never."""
+    for number, wrong in enumerate((4, 6, 6, 6, 10, 10)):
+        lesson.answers(f"p{number}", ("-" * wrong).ljust(10, "+"), every_s=10, item="8")
+    watch = Watch(lesson).until(60)
+    card = room.alerts.get(alert_type="class_stuck")
+    services.on_my_way(card.pk, who=alice, now=lesson.at(60))
+    watch.until(80)
+    return services.helped(card.pk, who=alice, category="explained", now=lesson.at(80))
+
+
+def test_help_for_the_class_is_measured_on_all_who_were_stuck_when_it_began(class_helped):
+    effects.measure_helped(now=timezone.now())
+
+    after = class_helped.interventions.get().effect["after"]
+    assert (after["n"], after["share"]) == (5 * 2, pytest.approx(3 / 5))
+
+
+def test_who_is_erased_is_not_remembered_by_a_card_that_they_had_left(class_helped):
+    list(services.erase_pupil("p1", who=None))
+
+    class_helped.refresh_from_db()
+    assert set(class_helped.details["former_students"]) == {"p0", "p2", "p3"}

@@ -46,6 +46,7 @@ class ClassCard(msgspec.Struct, frozen=True):
     students: tuple[str, ...]
     active_pupils: int
     reason: Reason
+    changed_ms: int = 0  # when it was last updated; 0: never
 
 
 def needed(active_pupils: int, policy: ClassStuckPolicy) -> int:

@@ -728,8 +728,8 @@ class _Room:
                 self.state.cards_closed_ms[topic] = self.state.clock_ms
                 self.decisions.append(ClassStuckClosed(card, self.state.clock_ms))
             elif (changed := class_stuck.with_students(card, students, len(active.union(students)))) != card:
-                self.state.cards[topic] = changed
-                self.decisions.append(ClassStuckUpdated(changed))
+                self.state.cards[topic] = msgspec.structs.replace(changed, changed_ms=self.state.clock_ms)
+                self.decisions.append(ClassStuckUpdated(self.state.cards[topic]))
         self._forget_closed_cards()
 
     def _forget_closed_cards(self) -> None:

@@ -183,7 +183,8 @@ def _erase_metrics(student_id: str) -> Iterator[tuple[str, int]]:
 
 
 def _cards_naming(student_id: str) -> QuerySet[TeacherDashboardAlert]:
-    return TeacherDashboardAlert.objects.filter(student_id=None, details__students__contains=[student_id])
+    is_named = Q(details__students__contains=[student_id]) | Q(details__former_students__has_key=student_id)
+    return TeacherDashboardAlert.objects.filter(is_named, student_id=None)
 
 
 def _erase_mentions(student_id: str) -> Iterator[tuple[str, int]]:
@@ -198,6 +199,7 @@ def _erase_mentions(student_id: str) -> Iterator[tuple[str, int]]:
                 card = cards.select_for_update(no_key=True).filter(pk=key).first()
                 if card is not None:
                     card.details["students"] = [one for one in card.details["students"] if one != student_id]
+                    card.details.get("former_students", {}).pop(student_id, None)
                     card.save(update_fields=["details"])
         yield "mention", len(keys)
 
