@@ -221,8 +221,8 @@ def _write_one(
             return _write_recovery(rows, classroom_id, decision, seq, now)
         case ClassStuckOpened(card, interrupts, held_back):
             return _open_card(rows, card, seq, now, interrupts=interrupts, held_back=held_back)
-        case ClassStuckUpdated(card):
-            return _update_card(rows, card, seq, now)
+        case ClassStuckUpdated():
+            return _update_card(rows, decision, seq)
         case ClassStuckClosed(card, _):
             return _close_alert(rows, uuid.UUID(card.id), seq, now, {"closed_by": "evidence"})
         case Lost():
@@ -337,14 +337,13 @@ def _write_alert(
             # What was asked before has been answered; only the new request is open.
             rows.store_requests()
             HelpRequest.objects.filter(alert=alert, done_at=None).update(done_at=now)
-            alert.state, alert.closed_at, alert.closed_by = AlertState.NEW, None, None
-            alert.helping_at, alert.helping_by = None, None
+            _bring_back(alert)
             if episode.family == SignalFamily.HELP:  # waits anew, behind those who have had no turn
                 alert.details["asked_again_at"] = _moment(episode.changed_ms)
         details |= {key: alert.details[key] for key in ("delay_s", "asked_again_at") if key in alert.details}
         alert.details, alert.severity, alert.seq = details, str(told.alert), seq
-        # The fold hears of a dismissal a second late.
-        alert.is_interrupting |= told.interrupts and alert.state != AlertState.DISMISSED
+        if told.interrupts:
+            _interrupt(alert)
     rows.put_alert(alert)
     if episode.family == SignalFamily.HELP:
         rows.put_requests(alert, details["observations"])
@@ -358,8 +357,22 @@ def _comes_back(alert: TeacherDashboardAlert, told: Told) -> bool:
         return True
     if told.episode.family == SignalFamily.HELP:
         return not _requests(told.episode) <= set(alert.details.get("observations", ()))
-    went_on = from_ms(told.episode.changed_ms) - alert.closed_at
-    return alert.state == AlertState.RESOLVED and went_on >= REOPEN_AFTER
+    return _outlasts_help(alert, told.episode.changed_ms)
+
+
+def _outlasts_help(alert: TeacherDashboardAlert, changed_ms: int) -> bool:
+    return alert.state == AlertState.RESOLVED and from_ms(changed_ms) - alert.closed_at >= REOPEN_AFTER
+
+
+def _bring_back(alert: TeacherDashboardAlert) -> None:
+    alert.state, alert.closed_at, alert.closed_by = AlertState.NEW, None, None
+    alert.helping_at, alert.helping_by = None, None
+
+
+def _interrupt(alert: TeacherDashboardAlert) -> None:
+    """Unless it is dismissed, of which the fold hears a second late."""
+    if alert.state != AlertState.DISMISSED:
+        alert.is_interrupting = True
 
 
 def _close_episode(rows: DecidedRows, episode: Episode, seq: int, now: dt.datetime) -> bool:
@@ -473,15 +486,21 @@ def _open_card(
     return True
 
 
-def _update_card(rows: DecidedRows, card: Any, seq: int, now: dt.datetime) -> bool:
+def _update_card(rows: DecidedRows, told: ClassStuckUpdated, seq: int) -> bool:
+    card = told.card
     alert = rows.alerts.get(uuid.UUID(card.id))
-    if alert is None or not alert.is_open:
+    if alert is None or alert.how_it_ended is not None:
         return False
-    stored = alert.details.get("students"), alert.details.get("active_pupils")
-    if stored == (list(card.students), card.active_pupils):
+    before = alert.state, alert.is_interrupting, alert.details
+    if _outlasts_help(alert, card.changed_ms):
+        _bring_back(alert)
+    if alert.is_open:
+        former = {"former_students": _former_students(alert.details, card)}
+        alert.details = alert.details | _card_details(card, told.held_back) | former
+    if told.interrupts:
+        _interrupt(alert)
+    if before == (alert.state, alert.is_interrupting, alert.details):
         return False
-    former = _former_students(alert.details, card)
-    alert.details = _card_details(card, alert.details.get("held_back", "")) | {"former_students": former}
     alert.seq = seq
     rows.put_alert(alert)
     return True

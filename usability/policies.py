@@ -43,9 +43,9 @@ _PARTS = frozenset({"detectors", "episodes", "class_stuck", "late_s"})
 
 # One row a class, for it is asked every second. It begins at the steps, which are few beside the alerts.
 _DISMISSED = """
-SELECT a.classroom_id, json_object_agg(a.event_id, (date_part('epoch', s.at) * 1000)::bigint)
+SELECT a.classroom_id, json_object_agg(coalesce(a.event_id, a.id), (date_part('epoch', s.at) * 1000)::bigint)
 FROM usability_alertstep s JOIN teacher_dashboard_alerts a ON a.id = s.alert_id
-WHERE s.verb = %s AND s.undone_at IS NULL AND s.at >= %s AND a.classroom_id = ANY(%s) AND a.event_id IS NOT NULL
+WHERE s.verb = %s AND s.undone_at IS NULL AND s.at >= %s AND a.classroom_id = ANY(%s)
 GROUP BY 1
 """
 
@@ -156,7 +156,7 @@ def room_policies(
 
 
 def _dismissed(classroom_ids: Collection[uuid.UUID], since: dt.datetime) -> dict[uuid.UUID, dict[str, int]]:
-    """By class, when each episode was dismissed, in unix ms."""
+    """By class, when each episode or class card was dismissed, in unix ms."""
     with connection.cursor() as cursor:
         cursor.execute(_DISMISSED, [AlertVerb.DISMISS.value, since, list(classroom_ids)])
         return dict(cursor.fetchall())

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from tests.detection.lesson import START_MS, Pupil, observed, run, story
 from usability.detection import class_stuck, classroom, engine
 from usability.detection.answer_times import times_of
+from usability.detection.budget import Controls
 from usability.detection.classroom import (
     AppHealth,
     ClassStuckClosed,
@@ -457,6 +458,20 @@ def test_pupils_who_are_stuck_without_doing_anything_count_among_the_class():
 
     cards = [each.card for each in decisions if isinstance(each, ClassStuckOpened | ClassStuckUpdated)]
     assert cards[-1].reason.text == "4 of 5 pupils have a struggle signal on item 7"
+
+
+@pytest.mark.parametrize(("is_dismissed", "times"), [(False, 1), (True, 0)])
+def test_a_card_that_was_held_back_interrupts_once_unless_it_is_dismissed(is_dismissed, times):
+    pupils = [pupil.answers("---", from_s=200, item="7") for pupil in stuck(4)]
+    paused = Controls(paused_until_ms=START_MS + 150_000)
+    (card,) = run(*pupils, until_s=300, controls=paused)[0].cards.values()
+    dismissed_ms = {card.id: START_MS + 140_000} if is_dismissed else {}
+
+    _, decisions = run(
+        *pupils, until_s=300, controls=msgspec.structs.replace(paused, dismissed_ms=dismissed_ms)
+    )
+
+    assert sum(each.interrupts for each in decisions if isinstance(each, ClassStuckUpdated)) == times
 
 
 def test_a_card_does_not_come_back_within_its_cooldown():

@@ -161,3 +161,39 @@ def test_who_is_erased_is_not_remembered_by_a_card_that_they_had_left(class_help
 
     class_helped.refresh_from_db()
     assert set(class_helped.details["former_students"]) == {"p0", "p2", "p3"}
+
+
+def stuck_one_by_one(lesson):
+    """The first three spend the burst before there is a card about the class."""
+    for number in range(4):
+        lesson.answers(f"p{number}", "-" * 36, begin_s=10 + number, every_s=20, item="8")
+    return Watch(lesson).until(100, step_s=50)
+
+
+def test_a_card_about_the_class_interrupts_once_the_budget_allows(room, lesson):
+    watch, card = stuck_one_by_one(lesson), room.alerts.filter(alert_type="class_stuck")
+
+    watch.until(600, step_s=100)
+    assert not card.get().is_interrupting
+    watch.until(700, step_s=100)
+    assert card.get().is_interrupting
+
+
+def test_a_card_about_the_class_that_was_dismissed_stays_away_and_spends_nothing(room, alice, lesson):
+    watch, card = stuck_one_by_one(lesson), room.alerts.filter(alert_type="class_stuck")
+    services.dismiss_alert(card.get().pk, who=alice, now=lesson.at(100))
+
+    watch.until(700, step_s=100)
+
+    assert (card.get().state, card.get().is_interrupting) == ("dismissed", False)
+    assert str(card.get().pk) not in watch.worker.rooms[room.pk].state.told
+
+
+def test_a_class_that_stays_stuck_after_help_has_its_card_again(room, alice, lesson):
+    watch, card = stuck_one_by_one(lesson), room.alerts.filter(alert_type="class_stuck")
+    services.helped(card.get().pk, who=alice, category="explained", now=lesson.at(100))
+
+    watch.until(400, step_s=100)
+    assert card.get().state == "resolved"
+    watch.until(500, step_s=100)
+    assert card.get().state == "new"

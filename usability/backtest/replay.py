@@ -11,6 +11,7 @@ import msgspec
 from usability.detection import classroom as fold
 from usability.detection.classroom import (
     ClassStuckOpened,
+    ClassStuckUpdated,
     Decision,
     EpisodeClosed,
     EpisodeEscalated,
@@ -91,6 +92,8 @@ class Replay:
                 self._hear_episode(decision)
             case EpisodeClosed(episode) if episode.id in self._raised:
                 self._raised[episode.id].closed_ms = episode.closed_ms or episode.changed_ms
+            case ClassStuckUpdated(card, interrupts=True):
+                self._raised[card.id].interrupts = True
             case ClassStuckOpened(card, interrupts, _):
                 self._raised[card.id] = Raised(
                     key=card.id,

@@ -24,7 +24,8 @@ Nothing in here reads a clock, draws a random number, does I/O or logs. A worker
     EpisodeClosed(episode)                                   -> ended at episode.closed_ms, by "evidence", "left" or "lull"
     Recovered(student_id, app_name, at_ms, reason, evidence) -> a positive card, never interrupts
     AppHealth(student_id, app_name, signal)                  -> about the app, no alert
-    ClassStuckOpened(card, interrupts, held_back) / ClassStuckUpdated(card) / ClassStuckClosed(card, at_ms)
+    ClassStuckOpened(card, interrupts, held_back) / ClassStuckUpdated(card, interrupts, held_back)
+    ClassStuckClosed(card, at_ms)
 
 `episode.id` is a UUID made from student, app, family and onset, so writing a decision twice is a no-op by
 unique key; `episode.revision` counts its decisions from 1. `interrupts=False` means: stays in the ranked list,

@@ -62,6 +62,7 @@ LARGE_BYTES = 3700  # of payload and record; with the key and the objects around
 APPS_A_PUPIL = 32  # each thing a pupil does is told to all their desks
 APPS_WITH_NORMS = 64  # of a class, those used last: an app may put its build into its name
 ACTIVE_MS = 300_000  # a pupil counts as active for so long after the last activity
+CARD_REPEATED_MS = 60_000  # a class card that does not change is told again, for it may come back after help
 RECOVERY_MS = 900_000  # a positive card only so long after an episode
 
 Key = tuple[str, str]  # student id, app name
@@ -136,9 +137,11 @@ class ClassStuckOpened(msgspec.Struct, frozen=True, tag=True):
 
 
 class ClassStuckUpdated(msgspec.Struct, frozen=True, tag=True):
-    """The pupils of a class card have changed, or of how many they are."""
+    """The pupils of a class card have changed, or of how many they are; or it interrupts at last, or still goes on."""
 
     card: ClassCard
+    interrupts: bool
+    held_back: HeldBack
 
 
 class ClassStuckClosed(msgspec.Struct, frozen=True, tag=True):
@@ -210,7 +213,7 @@ class ClassroomState(msgspec.Struct):
     apps_of: dict[str, tuple[str, ...]] = {}  # by pupil, in order: where they have a desk
     agenda: list[tuple[int, Key]] = []  # each desk by its `due_ms`, in order
     budget: Budget | None = None
-    told: dict[str, AlertSeverity] = {}  # open episodes that have interrupted, and how severe they were then
+    told: dict[str, AlertSeverity] = {}  # open episodes and cards that have interrupted, and how severe then
     cards: dict[Topic, ClassCard] = {}
     cards_closed_ms: dict[Topic, int] = {}
     late: int = 0  # observations that came too late to be folded, and repeated ones
@@ -701,10 +704,16 @@ class _Room:
                 active_pupils=len(active.union(students)),
             )
             self.state.cards[topic] = card
-            self._tell_card(card)
+            verdict = self._verdict_on_card(card)
+            self.decisions.append(ClassStuckOpened(card, verdict.interrupts, verdict.held_back))
             return
 
-    def _tell_card(self, card: ClassCard) -> None:
+    def _verdict_on_card(self, card: ClassCard) -> Verdict:
+        """Asked until it has interrupted: its first pupils have often spent the budget, and the others wait behind it."""
+        if card.id in self.state.told:
+            return Verdict(False, "already_told")
+        if self._is_dismissed(card.id):
+            return Verdict(False, "dismissed")
         self.budget, verdict = decide(
             self.budget,
             now_ms=self.state.clock_ms,
@@ -716,21 +725,30 @@ class _Room:
             quiet_hours=self.profile.quiet_hours,
             controls=self.controls,
         )
-        self.decisions.append(ClassStuckOpened(card, verdict.interrupts, verdict.held_back))
+        if verdict.interrupts:
+            self.state.told[card.id] = AlertSeverity.WARNING
+        return verdict
 
     def _review_cards(self) -> None:
-        """Close the cards too few are left for, and say where their pupils have changed."""
+        """Close the cards too few are left for, and bring the others up to date."""
         active = self._active_pupils()
         for topic, card in list(self.state.cards.items()):
             students = self._stuck_on(topic)
             if 2 * len(students) < class_stuck.needed(len(active), self.profile.class_stuck):
                 del self.state.cards[topic]
+                self.state.told.pop(card.id, None)
                 self.state.cards_closed_ms[topic] = self.state.clock_ms
                 self.decisions.append(ClassStuckClosed(card, self.state.clock_ms))
-            elif (changed := class_stuck.with_students(card, students, len(active.union(students)))) != card:
-                self.state.cards[topic] = msgspec.structs.replace(changed, changed_ms=self.state.clock_ms)
-                self.decisions.append(ClassStuckUpdated(self.state.cards[topic]))
+            else:
+                self._update_card(class_stuck.with_students(card, students, len(active.union(students))))
         self._forget_closed_cards()
+
+    def _update_card(self, card: ClassCard) -> None:
+        verdict, now_ms = self._verdict_on_card(card), self.state.clock_ms
+        is_due = now_ms >= (card.changed_ms or card.opened_ms) + CARD_REPEATED_MS
+        if card != self.state.cards[card.topic] or verdict.interrupts or is_due:
+            card = self.state.cards[card.topic] = msgspec.structs.replace(card, changed_ms=now_ms)
+            self.decisions.append(ClassStuckUpdated(card, verdict.interrupts, verdict.held_back))
 
     def _forget_closed_cards(self) -> None:
         oldest_ms = self.state.clock_ms - self.profile.episodes.cooldown_s * 1000
