@@ -40,7 +40,7 @@ from usability.detection.kinds import ALERT_SEVERITY, AlertSeverity, SignalFamil
 from usability.detection.words import say
 from usability.kinds import AlertState
 from usability.models import Enrollment, FrustrationEvent, HelpRequest, TeacherDashboardAlert
-from usability.policies import from_ms
+from usability.policies import from_ms, to_ms
 from usability.push import hint_after_commit
 from usability.services.numbering import take_seqs_of_free
 
@@ -58,6 +58,8 @@ LOST = "lost"  # as `closed_by`
 NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
 # Of a UUID that is made from a name. Only detection's alerts have one; those of apps and people have version 7.
 NAMED_VERSION = 5
+# What the details of an alert know and its episode does not.
+_KEPT_DETAILS = ("delay_s", "asked_again_at", "interrupted_at")
 
 DECISIONS = Counter("gaia_detection_decisions_total", "Decisions of detection that were written", ["kind"])
 REFUSED = Counter("gaia_detection_refused_total", "Decisions that PostgreSQL refused, left out alone")
@@ -222,7 +224,7 @@ def _write_one(
         case ClassStuckOpened(card, interrupts, held_back):
             return _open_card(rows, card, seq, now, interrupts=interrupts, held_back=held_back)
         case ClassStuckUpdated():
-            return _update_card(rows, decision, seq)
+            return _update_card(rows, decision, seq, now)
         case ClassStuckClosed(card, _):
             return _close_alert(rows, uuid.UUID(card.id), seq, now, {"closed_by": "evidence"})
         case Lost():
@@ -340,10 +342,10 @@ def _write_alert(
             _bring_back(alert)
             if episode.family == SignalFamily.HELP:  # waits anew, behind those who have had no turn
                 alert.details["asked_again_at"] = _moment(episode.changed_ms)
-        details |= {key: alert.details[key] for key in ("delay_s", "asked_again_at") if key in alert.details}
+        details |= {key: alert.details[key] for key in _KEPT_DETAILS if key in alert.details}
         alert.details, alert.severity, alert.seq = details, str(told.alert), seq
         if told.interrupts:
-            _interrupt(alert)
+            _interrupt(alert, now)
     rows.put_alert(alert)
     if episode.family == SignalFamily.HELP:
         rows.put_requests(alert, details["observations"])
@@ -369,10 +371,11 @@ def _bring_back(alert: TeacherDashboardAlert) -> None:
     alert.helping_at, alert.helping_by = None, None
 
 
-def _interrupt(alert: TeacherDashboardAlert) -> None:
-    """Unless it is dismissed, of which the fold hears a second late."""
-    if alert.state != AlertState.DISMISSED:
+def _interrupt(alert: TeacherDashboardAlert, now: dt.datetime) -> None:
+    """Let an alert that has waited in the list call; not a dismissed one, of which the fold hears a second late."""
+    if not alert.is_interrupting and alert.state != AlertState.DISMISSED:
         alert.is_interrupting = True
+        alert.details = alert.details | {"interrupted_at": _moment(to_ms(now))}
 
 
 def _close_episode(rows: DecidedRows, episode: Episode, seq: int, now: dt.datetime) -> bool:
@@ -486,7 +489,7 @@ def _open_card(
     return True
 
 
-def _update_card(rows: DecidedRows, told: ClassStuckUpdated, seq: int) -> bool:
+def _update_card(rows: DecidedRows, told: ClassStuckUpdated, seq: int, now: dt.datetime) -> bool:
     card = told.card
     alert = rows.alerts.get(uuid.UUID(card.id))
     if alert is None or alert.how_it_ended is not None:
@@ -498,7 +501,7 @@ def _update_card(rows: DecidedRows, told: ClassStuckUpdated, seq: int) -> bool:
         former = {"former_students": _former_students(alert.details, card)}
         alert.details = alert.details | _card_details(card, told.held_back) | former
     if told.interrupts:
-        _interrupt(alert)
+        _interrupt(alert, now)
     if before == (alert.state, alert.is_interrupting, alert.details):
         return False
     alert.seq = seq

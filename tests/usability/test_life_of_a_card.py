@@ -6,7 +6,7 @@ import pytest
 from django.utils import timezone
 from usability_lessons import Clock, Lesson, arriving, run_until, settle, worker_at
 
-from usability import effects, services
+from usability import effects, selectors, services
 from usability.models import RoomCheckpoint
 from usability.services.profiles import save_version
 
@@ -197,3 +197,29 @@ def test_a_class_that_stays_stuck_after_help_has_its_card_again(room, alice, les
     assert card.get().state == "resolved"
     watch.until(500, step_s=100)
     assert card.get().state == "new"
+
+
+def why_status(lesson, who, *, at_s, now_s):
+    (found,) = selectors.student_why("p1", who=who, at=lesson.at(at_s), now=lesson.at(now_s)).classes
+    return next(one.status for one in found.explanations if one.recorded)
+
+
+@pytest.mark.parametrize(("rest", "now_s"), [("snooze", 80), ("snooze", 900), ("pause", 80)])
+def test_why_knows_that_it_interrupted_before_alerts_were_put_to_rest(room, alice, lesson, rest, now_s):
+    Watch(lesson.answers("p1", "++----", item="8")).until(60)
+    if rest == "snooze":
+        services.snooze_alert(room.alerts.get().pk, who=alice, now=lesson.at(70))
+    else:
+        services.pause_class(room.pk, who=alice, minutes=10, now=lesson.at(70))
+
+    assert why_status(lesson, alice, at_s=80, now_s=now_s) == "interrupted"
+
+
+def test_why_does_not_date_an_interruption_back(room, alice, lesson):
+    services.pause_class(room.pk, who=alice, minutes=1, now=lesson.begin)
+    Watch(lesson.answers("p1", "-" * 12, item="8")).until(100)
+
+    assert [why_status(lesson, alice, at_s=at_s, now_s=900) for at_s in (50, 100)] == [
+        "listed",
+        "interrupted",
+    ]

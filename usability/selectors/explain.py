@@ -25,6 +25,7 @@ from usability.detection import classroom as fold
 from usability.detection.budget import is_quiet
 from usability.detection.classroom import ClassroomState
 from usability.detection.explain import Explanation, explain
+from usability.detection.kinds import AlertSeverity
 from usability.detection.observations import Observation
 from usability.errors import Invalid, UsabilityError
 from usability.ingest.rows import rows_of_class
@@ -156,7 +157,7 @@ def _in_class(
     policy = _policy(room, student_id, at, is_present=is_present)
     observations, is_cut = _observations(room.pk, policy, at)
     alerts = _alerts_at(room.pk, student_id, at)
-    state = _with_the_truth(_folded(room, observations, policy, to_ms(at)), alerts)
+    state = _with_the_truth(_folded(room, observations, policy, to_ms(at)), alerts, at)
     found = explain(
         state,
         student_id,
@@ -313,12 +314,22 @@ def _alerts_at(
 
 
 def _with_the_truth(
-    state: ClassroomState, alerts: dict[tuple[str, str], TeacherDashboardAlert]
+    state: ClassroomState, alerts: dict[tuple[str, str], TeacherDashboardAlert], at: datetime
 ) -> ClassroomState:
-    """Without the interruptions that the fold would have made and the stored alerts deny."""
-    silent = {str(one.event_id) for one in alerts.values() if not one.is_interrupting}
-    told = {key: severity for key, severity in state.told.items() if key not in silent}
+    """Stored alerts say what has interrupted: the fold takes a snooze or a pause as having held all along."""
+    told = dict(state.told)
+    for alert in alerts.values():
+        if _had_interrupted(alert, at):
+            told[str(alert.event_id)] = AlertSeverity(alert.severity)
+        else:
+            told.pop(str(alert.event_id), None)
     return msgspec.structs.replace(state, told=told)
+
+
+def _had_interrupted(alert: TeacherDashboardAlert, at: datetime) -> bool:
+    """Only one that waited in the list first has a moment of its own for that."""
+    later = alert.details.get("interrupted_at")
+    return alert.is_interrupting and (later is None or datetime.fromisoformat(later) <= at)
 
 
 def _why(found: Explanation, alerts: dict[tuple[str, str], TeacherDashboardAlert], at: datetime) -> Why:
@@ -365,7 +376,7 @@ def _recorded(alert: TeacherDashboardAlert, at: datetime) -> Recorded:
     return Recorded(
         alert_id=alert.pk,
         raised_at=alert.created_at,
-        interrupted=alert.is_interrupting,
+        interrupted=_had_interrupted(alert, at),
         held_back="" if alert.is_interrupting else str(alert.details.get("held_back", "")),
         closed_as=str(alert.state) if is_over else "",
     )
