@@ -1405,6 +1405,12 @@ class HeldLock:
         """Renew it from now on."""
         threading.Thread(target=self._keep, daemon=True).start()
 
+    def is_given_up(self) -> bool:
+        """Whether it counts as lost, which does not wait for a renewal that hangs."""
+        if self._left_s() < self._ttl_s / 6:
+            self.is_lost.set()
+        return self.is_lost.is_set()
+
     def is_running_out(self) -> bool:
         """Whether another may have it in a moment."""
         return self._left_s() < LOCK_MARGIN_S
@@ -1416,7 +1422,8 @@ class HeldLock:
         try:
             self._client("POST", f"{self._path}/release", self._proof(), retry_s=5.0)
         except AgentError as error:
-            if error.code == STALE or has_run_out:
+            # Its time may have run out only while the release was repeated.
+            if has_run_out or (error.code == STALE and self._left_s() > 0):
                 self.is_lost.set()
 
     def _proof(self) -> dict[str, Any]:
@@ -1469,7 +1476,7 @@ def run_locked(
     status = None
     while status is None:
         status = child.wait(0.1)
-        if status is None and (lock.is_lost.is_set() or signals):
+        if status is None and (lock.is_given_up() or signals):
             child.stop(arguments.grace_s, lock.is_running_out)
             break
     lock.release()
@@ -1551,6 +1558,8 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
         keep_alive(session, arguments)
     elif event == "SessionEnd" and session.has_lease:
         session.goodbye()
+    elif event == "SessionEnd":
+        session.memory.forget()
     elif event == "Stop":
         for task_id, token in claims.items():
             _complete(session, task_id, token)
@@ -1696,6 +1705,14 @@ WINDOWS_HELP = 'when it takes tasks, in UTC; nights are [{"from_time": "22:00"},
 WHILE_HELP = "go on until this process ends, then say goodbye; in a script: heartbeat --while $$ &"
 
 
+class _Said(argparse.Action):
+    """Stores an option of the session's profile and notes that it was given, be it with its default."""
+
+    def __call__(self, _parser: Any, namespace: argparse.Namespace, value: Any, _option: Any = None) -> None:
+        setattr(namespace, self.dest, value)
+        namespace.has_profile = True
+
+
 def build_parser() -> argparse.ArgumentParser:
     """The command line, as the module's text describes it."""
     shared = argparse.ArgumentParser(add_help=False)
@@ -1710,9 +1727,15 @@ def build_parser() -> argparse.ArgumentParser:
     shared.add_argument("--retry-s", type=float, default=60.0, help="how long to repeat a call (default 60)")
 
     profile = argparse.ArgumentParser(add_help=False)
-    profile.add_argument("--tier", default="worker", choices=["high_level", "manager", "worker"])
+    profile.set_defaults(has_profile=False)
     profile.add_argument(
-        "--provider", default="claude", choices=["claude", "codex", "ollama", "openai", "gemini"]
+        "--tier", action=_Said, default="worker", choices=["high_level", "manager", "worker"]
+    )
+    profile.add_argument(
+        "--provider",
+        action=_Said,
+        default="claude",
+        choices=["claude", "codex", "ollama", "openai", "gemini"],
     )
     profile.add_argument("--capability", action="append", default=[], help="may be repeated")
     profile.add_argument(
@@ -1768,7 +1791,9 @@ def build_parser() -> argparse.ArgumentParser:
     hook.add_argument("event", choices=["settings", *HOOK_EVENTS])
     verb("mcp", "speak the Model Context Protocol on standard input and output, as the server does at /mcp")
     for profiled in (register, hook):
-        profiled.add_argument("--max-concurrent", type=_positive, default=5, help="tasks at once (default 5)")
+        profiled.add_argument(
+            "--max-concurrent", action=_Said, type=_positive, default=5, help="tasks at once (default 5)"
+        )
     return parser
 
 
@@ -1797,7 +1822,7 @@ def _add_lock_options(lock: argparse.ArgumentParser) -> None:
     lock.add_argument(
         "--owner",
         default="",
-        help="default: GAIA_LOCK_OWNER, else the session's name; with CMD one of its own",
+        help="default: the session's name, or its GAIA_LOCK_OWNER; with CMD one of its own",
     )
     lock.add_argument("--token", type=int, default=0, help="the fencing token")
     lock.add_argument(
@@ -1916,7 +1941,8 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
 
 def perform_register(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
     """`register`; without options it says of a conversation what its hooks said."""
-    hook_options = None if _profile_words(arguments) else session.memory.read().get("hook_options")
+    has_profile = arguments.has_profile or _profile_words(arguments)
+    hook_options = None if has_profile else session.memory.read().get("hook_options")
     granted = session.register(hook_options or session_options(arguments))
     printer.answer(granted, f"{session.name}: {granted['status']}, lease until {granted['lease_expires_at']}")
     return DONE
@@ -2025,7 +2051,8 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
     if len(arguments.words) != 2 or arguments.words[0] not in ("acquire", "renew", "release"):
         raise AgentError(USAGE, "give acquire, renew or release and a KEY, or a KEY and -- CMD")
     action, key = arguments.words
-    owner = arguments.owner or os.environ.get("GAIA_LOCK_OWNER") or name
+    inherited = os.environ.get("GAIA_LOCK_OWNER", "")  # not for who speaks for another session
+    owner = arguments.owner or (inherited if inherited.startswith(f"{name}/") else name)
     if action == "acquire":
         answer = HeldLock(client, key, owner, arguments.ttl).acquire(arguments.wait)
     elif not arguments.token:

@@ -998,6 +998,15 @@ def test_commands_that_may_run_side_by_side_lock_as_owners_of_their_own(server, 
         assert {request.body["owner_id"] for request in server.heard(f"POST locks/k/{verb}")} == owners
 
 
+def test_a_command_that_names_another_session_locks_as_that(server, agent):
+    server.works(task(1)).on("POST locks/k/acquire", HELD)
+    command = [sys.executable, str(CLIENT), "lock", "acquire", "k", "--name", "ben"]
+
+    agent("run", "--parallel", "2", "--max-tasks", "1", "--", *command)
+
+    assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ben"
+
+
 def test_a_command_runs_under_a_lock_and_its_exit_status_is_ours(server, agent):
     server.on("POST locks/k/acquire", HELD)
     program = "import os, sys; sys.exit(int(os.environ['GAIA_FENCING_TOKEN']))"
@@ -1192,6 +1201,27 @@ def test_a_lock_that_ran_out_while_the_machine_slept_was_lost_though_no_server_s
     lock.release()
 
     assert lock.is_lost.is_set()
+
+
+@pytest.mark.parametrize(("slept_s", "is_given_up"), [(490, False), (510, True)])
+def test_a_lock_is_given_up_in_its_last_sixth_though_no_renewal_has_failed(
+    lock, monkeypatch, slept_s, is_given_up
+):
+    sleep_the_machine(monkeypatch, slept_s)
+
+    assert lock.is_given_up() is is_given_up
+
+
+def test_a_lock_that_runs_out_while_it_is_given_back_was_not_lost(server, lock, monkeypatch):
+    def late(_request):
+        sleep_the_machine(monkeypatch, 601)
+        return STALE
+
+    server.on("POST locks/k/release", late)
+
+    lock.release()
+
+    assert not lock.is_lost.is_set()
 
 
 def test_a_signal_ends_the_command_and_frees_the_lock(server, agent, tmp_path):
@@ -1488,7 +1518,9 @@ def test_a_hook_whose_lease_is_over_registers_again_and_says_what_was_lost(serve
         (["register"], ("manager", ["gpu"])),
         (["goodbye", "register"], ("manager", ["gpu"])),
         (["register --capability ssd"], ("worker", ["ssd"])),
+        (["register --tier worker"], ("worker", [])),
         (["hook SessionEnd", "register"], ("worker", [])),
+        (["goodbye", "hook SessionEnd", "register"], ("worker", [])),
     ],
     ids=str,
 )
