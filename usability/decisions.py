@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from django.db import DataError, IntegrityError, connection, transaction
+from msgspec.structs import replace
 from prometheus_client import Counter, Histogram
 
 from usability.decided_rows import DecidedRows
@@ -40,19 +41,18 @@ from usability.detection.kinds import ALERT_SEVERITY, AlertSeverity, SignalFamil
 from usability.detection.words import say
 from usability.kinds import AlertState
 from usability.models import Enrollment, FrustrationEvent, HelpRequest, TeacherDashboardAlert
-from usability.policies import from_ms, to_ms
+from usability.policies import REOPEN_AFTER, from_ms, to_ms
 from usability.push import hint_after_commit
 from usability.services.numbering import take_seqs_of_free
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from usability.detection.episodes import Episode
     from usability.detection.signals import Reason
 
 log = logging.getLogger("gaia.detection")
 
-REOPEN_AFTER = dt.timedelta(minutes=5)
 TAKEN_BACK = say("taken_back", "Taken back: what the pupil did meanwhile arrived late")
 LOST = "lost"  # as `closed_by`
 NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
@@ -79,6 +79,7 @@ class Lost:
 
 
 Told = EpisodeOpened | EpisodeUpdated | EpisodeEscalated
+ToldOfClass = ClassStuckOpened | ClassStuckUpdated
 Numbered = tuple[uuid.UUID, int, Decision | Lost]
 """A decision, after its classroom and its number there."""
 
@@ -169,7 +170,8 @@ def _write_together(numbered: list[Numbered], now: dt.datetime) -> list[Numbered
     written = [
         (classroom_id, seq, decision)
         for classroom_id, seq, decision in numbered
-        if _is_of_class(decision, classroom_id, places) and _write_one(rows, classroom_id, decision, seq, now)
+        if _is_of_class(decision, classroom_id, places)
+        and _write_one(rows, classroom_id, _naming_only(places, classroom_id, decision), seq, now)
     ]
     rows.store()
     return written
@@ -197,9 +199,10 @@ def _student_of(decision: Decision | Lost) -> str | None:
     return decision.student_id if isinstance(decision, Recovered | AppHealth) else None
 
 
-def _places_of(decisions: Iterable[Decision | Lost]) -> set[tuple[uuid.UUID, str]]:
+def _places_of(decisions: Sequence[Decision | Lost]) -> set[tuple[uuid.UUID, str]]:
     """(classroom, pupil) of those whom they are about, as it is now."""
     wanted = {student_id for decision in decisions if (student_id := _student_of(decision)) is not None}
+    wanted.update(*(one.card.students for one in decisions if isinstance(one, ToldOfClass)))
     return set(Enrollment.objects.current().filter(student_id__in=wanted).values_list("classroom", "student"))
 
 
@@ -209,6 +212,16 @@ def _is_of_class(
     """A worker remembers a pupil for two hours, and would call one idle who has moved or was erased."""
     student_id = _student_of(decision)
     return student_id is None or isinstance(decision, EpisodeClosed) or (classroom_id, student_id) in places
+
+
+def _naming_only(
+    places: set[tuple[uuid.UUID, str]], classroom_id: uuid.UUID, decision: Decision | Lost
+) -> Decision | Lost:
+    """A card about the class must not bring back the name of a pupil who has just been erased."""
+    if not isinstance(decision, ToldOfClass):
+        return decision
+    students = tuple(one for one in decision.card.students if (classroom_id, one) in places)
+    return replace(decision, card=replace(decision.card, students=students))
 
 
 def _write_one(
@@ -335,7 +348,9 @@ def _write_alert(
             created_at=now,
         )
     else:
-        if _comes_back(alert, told):
+        if alert.state == AlertState.EXPIRED and alert.details.get("closed_by") == LOST:
+            alert.state, alert.closed_at = _state_while_open(alert), None
+        elif _comes_back(alert, told):
             # What was asked before has been answered; only the new request is open.
             rows.store_requests()
             HelpRequest.objects.filter(alert=alert, done_at=None).update(done_at=now)
@@ -351,12 +366,16 @@ def _write_alert(
         rows.put_requests(alert, details["observations"])
 
 
+def _state_while_open(alert: TeacherDashboardAlert) -> AlertState:
+    if alert.helping_at is not None:
+        return AlertState.HELPING
+    return AlertState.NEW if alert.acknowledged_at is None else AlertState.ACKNOWLEDGED
+
+
 def _comes_back(alert: TeacherDashboardAlert, told: Told) -> bool:
     """Whether a closed alert is a teacher's matter again. By when it happened: a worker may be catching up."""
     if alert.is_open:
         return False
-    if alert.state == AlertState.EXPIRED and alert.details.get("closed_by") == LOST:
-        return True
     if told.episode.family == SignalFamily.HELP:
         return not _requests(told.episode) <= set(alert.details.get("observations", ()))
     return _outlasts_help(alert, told.episode.changed_ms)

@@ -37,15 +37,18 @@ LONGEST_INTERVAL_S = 86_400
 SHORTEST_INTERVAL_S = 30
 # How far back a worker reads a room without a checkpoint.
 REBUILD = dt.timedelta(hours=2)
+# An alert that was resolved is a teacher's matter again where its signal goes on for so long.
+REOPEN_AFTER = dt.timedelta(minutes=5)
 
 # The parts of a profile that stand beside the detectors' parameters.
 _PARTS = frozenset({"detectors", "episodes", "class_stuck", "late_s"})
 
 # One row a class, for it is asked every second. It begins at the steps, which are few beside the alerts.
-_DISMISSED = """
+_ANSWERED = """
 SELECT a.classroom_id, json_object_agg(coalesce(a.event_id, a.id), (date_part('epoch', s.at) * 1000)::bigint)
 FROM usability_alertstep s JOIN teacher_dashboard_alerts a ON a.id = s.alert_id
-WHERE s.verb = %s AND s.undone_at IS NULL AND s.at >= %s AND a.classroom_id = ANY(%s)
+WHERE (s.verb = %s AND s.at >= %s OR s.verb = ANY(%s) AND s.at > %s AND a.student_id IS NULL)
+AND s.undone_at IS NULL AND a.classroom_id = ANY(%s)
 GROUP BY 1
 """
 
@@ -120,7 +123,7 @@ def room_policies(
     classrooms = Classroom.objects.filter(pk__in=classroom_ids).select_related("school")
     profiles = _by_place([*_active_for(classroom_ids), *([trying] if trying else [])])
     copied = _copied_by(classroom_ids, profiles)
-    dismissed = _dismissed(classroom_ids, since)
+    answered = _answered(classroom_ids, since, now)
     enrolled: dict[uuid.UUID, set[str]] = {}
     snoozed: dict[uuid.UUID, dict[str, int]] = {}
     elsewhere: dict[uuid.UUID, dict[str, list[Stretch]]] = {}
@@ -145,7 +148,7 @@ def room_policies(
             controls=Controls(
                 paused_until_ms=to_ms(room.paused_until) if room.paused_until else 0,
                 snoozed_until_ms=snoozed.get(room.pk, {}),
-                dismissed_ms=dismissed.get(room.pk, {}),
+                answered_ms=answered.get(room.pk, {}),
                 elsewhere=elsewhere.get(room.pk, {}),
                 lesson_ends_ms=to_ms(room.lesson_ends_at) if room.lesson_ends_at else 0,
                 utc_offset_minutes=utc_offset_minutes(room.school.time_zone, now),
@@ -155,10 +158,15 @@ def room_policies(
     }
 
 
-def _dismissed(classroom_ids: Collection[uuid.UUID], since: dt.datetime) -> dict[uuid.UUID, dict[str, int]]:
-    """By class, when each episode or class card was dismissed, in unix ms."""
+def _answered(
+    classroom_ids: Collection[uuid.UUID], since: dt.datetime, now: dt.datetime
+) -> dict[uuid.UUID, dict[str, int]]:
+    """By class, when each episode or class card was dismissed, or a class card has just been seen to; in unix ms."""
     with connection.cursor() as cursor:
-        cursor.execute(_DISMISSED, [AlertVerb.DISMISS.value, since, list(classroom_ids)])
+        cursor.execute(
+            _ANSWERED,
+            [AlertVerb.DISMISS.value, since, AlertVerb.values, now - REOPEN_AFTER, list(classroom_ids)],
+        )
         return dict(cursor.fetchall())
 
 

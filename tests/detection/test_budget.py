@@ -217,7 +217,7 @@ def test_a_request_for_help_in_an_empty_budget_interrupts_on_receipt():
 def test_a_dismissal_holds_back_what_follows_it_and_nothing_before():
     pupil = Pupil().answers("-" * 40)
     _, undisturbed = run(pupil, until_s=400)
-    dismissed = Controls(dismissed_ms={undisturbed[0].episode.id: START_MS + 60_000})
+    dismissed = Controls(answered_ms={undisturbed[0].episode.id: START_MS + 60_000})
 
     _, decisions = run(pupil, until_s=400, controls=dismissed)
 

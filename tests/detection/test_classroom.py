@@ -465,10 +465,10 @@ def test_a_card_that_was_held_back_interrupts_once_unless_it_is_dismissed(is_dis
     pupils = [pupil.answers("---", from_s=200, item="7") for pupil in stuck(4)]
     paused = Controls(paused_until_ms=START_MS + 150_000)
     (card,) = run(*pupils, until_s=300, controls=paused)[0].cards.values()
-    dismissed_ms = {card.id: START_MS + 140_000} if is_dismissed else {}
+    answered_ms = {card.id: START_MS + 140_000} if is_dismissed else {}
 
     _, decisions = run(
-        *pupils, until_s=300, controls=msgspec.structs.replace(paused, dismissed_ms=dismissed_ms)
+        *pupils, until_s=300, controls=msgspec.structs.replace(paused, answered_ms=answered_ms)
     )
 
     assert sum(each.interrupts for each in decisions if isinstance(each, ClassStuckUpdated)) == times

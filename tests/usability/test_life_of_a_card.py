@@ -105,14 +105,17 @@ def test_what_was_dismissed_stays_away_where_it_is_found_anew(room, alice, lesso
     assert [one.state for one in room.alerts.filter(alert_type="accuracy")] == ["dismissed"] * 2
 
 
-def test_a_signal_that_is_held_longer_by_the_new_profile_has_its_card_again(room, alice, lesson):
+@pytest.mark.parametrize("state", ["new", "helping"])
+def test_a_signal_that_is_held_longer_by_the_new_profile_has_its_card_again(room, alice, lesson, state):
     watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
+    if state == "helping":
+        services.on_my_way(room.alerts.get().pk, who=alice, now=lesson.at(40))
     settle(room.pk, alice, preset="later")
 
     rebuilt(watch).until(50, step_s=10)
     assert room.alerts.get().state == "expired"
     watch.until(90)
-    assert (room.alerts.get().state, room.alerts.get().event.is_open) == ("new", True)
+    assert (room.alerts.get().state, room.alerts.get().event.is_open) == (state, True)
 
 
 @pytest.mark.parametrize(
@@ -163,6 +166,20 @@ def test_who_is_erased_is_not_remembered_by_a_card_that_they_had_left(class_help
     assert set(class_helped.details["former_students"]) == {"p0", "p2", "p3"}
 
 
+@pytest.mark.parametrize("after", ["log_name", "enrollment", "mention"])
+def test_nor_by_one_that_changes_during_the_erasure(room, lesson, after):
+    for number in range(5):
+        lesson.answers(f"p{number}", "-" * 40, begin_s=10 + number, every_s=5, item="8")
+    watch = Watch(lesson).until(60)
+
+    for kind, _ in services.erase_pupil("p1", who=None):
+        if kind == after:
+            watch.until(140)
+    watch.until(200)
+
+    assert "p1" not in str(room.alerts.get(alert_type="class_stuck").details)
+
+
 def stuck_one_by_one(lesson):
     """The first three spend the burst before there is a card about the class."""
     for number in range(4):
@@ -187,6 +204,20 @@ def test_a_card_about_the_class_that_was_dismissed_stays_away_and_spends_nothing
 
     assert (card.get().state, card.get().is_interrupting) == ("dismissed", False)
     assert str(card.get().pk) not in watch.worker.rooms[room.pk].state.told
+
+
+def test_a_card_about_the_class_leaves_the_budget_to_others_while_it_is_seen_to(room, alice, lesson):
+    lesson.answers("p4", "+" * 30 + "------", every_s=20, item="9")
+    watch, card = (
+        stuck_one_by_one(lesson).until(500, step_s=100),
+        room.alerts.filter(alert_type="class_stuck"),
+    )
+    services.helped(card.get().pk, who=alice, category="explained", now=lesson.at(500))
+
+    watch.until(740, step_s=40)
+
+    assert not card.get().is_interrupting
+    assert room.alerts.get(student_id="p4").is_interrupting
 
 
 def test_a_class_that_stays_stuck_after_help_has_its_card_again(room, alice, lesson):

@@ -50,7 +50,7 @@ class Controls(msgspec.Struct, frozen=True, kw_only=True):
 
     paused_until_ms: int = 0
     snoozed_until_ms: dict[str, int] = {}  # by student id
-    dismissed_ms: dict[str, int] = {}  # by id of episode or class card: when it was called no problem
+    answered_ms: dict[str, int] = {}  # by id of episode or class card: since when it needs no call
     elsewhere: dict[str, list[Stretch]] = {}  # by student id: the lessons of other classes
     lesson_ends_ms: int = 0  # of the class's own last one
     utc_offset_minutes: int = 0  # of the school's local time, for quiet hours

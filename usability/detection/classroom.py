@@ -658,7 +658,7 @@ class _Room:
             return Verdict(False, "already_told")
         # Nobody sees these, so they spend nothing. A request for help costs nothing, and may be a new pupil's.
         if episode.family != SignalFamily.HELP:
-            if self._is_dismissed(episode.id):
+            if self._is_answered(episode.id):
                 return Verdict(False, "dismissed")
             if not self._is_in_class(episode.student_id):
                 return Verdict(False, "not_in_class")
@@ -675,8 +675,8 @@ class _Room:
         )
         return verdict
 
-    def _is_dismissed(self, name: str) -> bool:
-        return self.controls.dismissed_ms.get(name, NEVER) <= self.state.clock_ms
+    def _is_answered(self, name: str) -> bool:
+        return self.controls.answered_ms.get(name, NEVER) <= self.state.clock_ms
 
     def _is_in_class(self, student_id: str) -> bool:
         return not self.roster or student_id in self.roster
@@ -710,10 +710,8 @@ class _Room:
 
     def _verdict_on_card(self, card: ClassCard) -> Verdict:
         """Asked until it has interrupted: its first pupils have often spent the budget, and the others wait behind it."""
-        if card.id in self.state.told:
+        if card.id in self.state.told or self._is_answered(card.id):
             return Verdict(False, "already_told")
-        if self._is_dismissed(card.id):
-            return Verdict(False, "dismissed")
         self.budget, verdict = decide(
             self.budget,
             now_ms=self.state.clock_ms,

@@ -156,12 +156,13 @@ def _erasing(student_id: str) -> Iterator[tuple[str, int]]:
     if not hours.is_aggregate():  # TimescaleDB's own follows the rows
         yield "hour", hours.forget(student_id)
     yield "statement", delete_student(student_id)
-    yield from _erase_mentions(student_id)
     yield from _erase_examples(student_id)
     yield "log_name", _erase_log_names(student_id)
     # Alerts before events, each with all that hangs on it; last the pupil, by whom all of it is found again.
-    for kind in ("alert", "event", "help_request", "rating", "enrollment", "student"):
+    for kind in ("alert", "event", "help_request", "rating", "enrollment"):
         yield from _erase_rows(kind, student_id, classrooms)
+    yield from _erase_mentions(student_id)  # detection names whoever is enrolled
+    yield from _erase_rows("student", student_id, classrooms)
 
 
 def _classrooms_of(student_id: str) -> list[uuid.UUID]:
