@@ -934,3 +934,8 @@ class ProjectionState(models.Model):
 
     def __str__(self) -> str:
         return f"revision {self.revision}"
+
+    @classmethod
+    def hold(cls) -> None:
+        """Wait for the projection's step to end; it begins no other until the caller's transaction has."""
+        cls.objects.select_for_update().filter(pk=1).first()

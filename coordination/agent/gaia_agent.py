@@ -1339,6 +1339,7 @@ class HeldLock:
         self._path = f"locks/{_in_path(key)}"
         self._owner = owner
         self._ttl_s = ttl_s
+        self._last_s = ttl_s / 6  # with less left it counts as lost
         self._since_asked = Stopwatch()
         self._is_gone = False
         self.fencing_token = 0
@@ -1407,7 +1408,7 @@ class HeldLock:
 
     def is_given_up(self) -> bool:
         """Whether it counts as lost, which does not wait for a renewal that hangs."""
-        if self._left_s() < self._ttl_s / 6:
+        if self._left_s() < self._last_s:
             self.is_lost.set()
         return self.is_lost.is_set()
 
@@ -1437,12 +1438,11 @@ class HeldLock:
 
     def _keep(self) -> None:
         """Renew it whenever that is due, trying again until a sixth of its time is left: then it counts as lost."""
-        sixth_s = self._ttl_s / 6
         while self._rest():
             try:
                 self._renew(
-                    retry_s=self._left_s() - sixth_s,
-                    timeout_s=sixth_s,
+                    retry_s=self._left_s() - self._last_s,
+                    timeout_s=self._last_s,
                     stop=lambda: self._is_over.is_set() or self._left_s() <= 0,
                 )
             except AgentError as error:

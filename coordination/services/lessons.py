@@ -82,7 +82,7 @@ def delete_lesson(lesson_id: uuid.UUID, *, by: Caller) -> int:
     _, revision = submit_one(command, by, Done)
     with transaction.atomic():
         # The projection writes the rows of this lesson's tasks and sessions too, in an order of its own: take turns.
-        ProjectionState.objects.select_for_update().filter(pk=1).first()
+        ProjectionState.hold()
         # A task that is stored for it from here on waits, and then finds no lesson, rather than keep it from going.
         Lesson.objects.select_for_update().filter(pk=lesson_id).first()
         lesson.delete()

@@ -181,7 +181,7 @@ def _delete_in_turn(task_id: uuid.UUID) -> None:
     try:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("SET LOCAL lock_timeout = '2s'")
-            ProjectionState.objects.select_for_update().filter(pk=1).first()
+            ProjectionState.hold()
             DistributedTask.objects.filter(pk=task_id).delete()
     except DatabaseError as error:
         raise OutcomeUnknown(f"task {task_id} is deleted, but its row is still there: ask again") from error
@@ -236,7 +236,7 @@ def _retry_commands(task_ids: Sequence[uuid.UUID], actor: str) -> dict[uuid.UUID
     rows = DistributedTask.objects.filter(pk__in=task_ids)
     with transaction.atomic():
         if len(task_ids) > 1:  # the projection writes these rows in an order of its own: take turns
-            ProjectionState.objects.select_for_update().filter(pk=1).first()
+            ProjectionState.hold()
         # An old one may be about to be deleted: changed now, it is old no more.
         rows.update(updated_at=timezone.now())
     seen_revision = projected_revision()  # before the rows are read
