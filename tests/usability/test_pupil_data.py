@@ -42,6 +42,7 @@ from usability.xapi.models import XapiDocument, XapiStatement
 ABOUT_P0 = {
     "student": 1, "enrollment": 1, "metric": 6, "event": 1, "alert": 2, "alert_step": 1, "intervention": 1,
     "help_request": 1, "rating": 1, "unhelped_moment": 1, "statement": 1, "document": 1, "look": 1,
+    "mention": 1,
 }  # fmt: skip
 
 
@@ -125,6 +126,22 @@ def test_the_export_has_every_row_about_that_pupil_and_none_about_another(kept):
     assert {line["student_id"] for line in lines if "student_id" in line} == {"p0"}
     assert next(line for line in lines if line["record"] == "rating")["feedback_text"] == "hard"
     assert next(line for line in lines if line["record"] == "student")["display_name"] == "Amara Obi"
+
+
+@pytest.mark.parametrize(("student_id", "left_at"), [("p0", None), ("p2", "2026-03-02T09:05:00Z")])
+def test_the_export_has_the_cards_about_the_class_that_name_the_pupil_and_no_classmate(
+    kept, student_id, left_at
+):
+    former = {"p2": "2026-03-02T09:05:00Z", "p3": "2026-03-02T09:06:00Z"}
+    kept.details |= {"item": "8", "former_students": former}
+    kept.note = "p1 explained it to p3"
+    kept.save()
+
+    (line,) = [line for line in exported(student_id) if line["record"] == "mention"]
+
+    assert (line["alert_id"], line["item"], line["left_at"]) == (str(kept.pk), "8", left_at)
+    assert "p1" not in str(line)
+    assert "p3" not in str(line)
 
 
 def test_the_export_is_the_same_in_however_small_parts_it_is_read(kept, monkeypatch):

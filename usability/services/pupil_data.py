@@ -132,6 +132,19 @@ def _lines(student_id: str) -> Generator[bytes, None, None]:
     for kind, rows in [*_kept(student_id), ("look", looks)]:
         for row in _in_parts(rows):
             yield msgspec.json.encode({"record": kind, **_plain(row)}) + b"\n"
+    for card in _in_parts(_cards_naming(student_id).order_by("id")):
+        yield msgspec.json.encode({"record": "mention", **_mention(card, student_id)}) + b"\n"
+
+
+def _mention(card: Any, student_id: str) -> dict[str, Any]:
+    """Not the row as it is stored: its details name classmates, and so may a teacher's note."""
+    columns = ("classroom_id", "app_name", "alert_type", "detected_at", "closed_at")
+    return {
+        "alert_id": card.pk,
+        **{name: getattr(card, name) for name in columns},
+        **{name: card.details.get(name) for name in ("item", "skill")},
+        "left_at": card.details.get("former_students", {}).get(student_id),
+    }
 
 
 def _in_parts(rows: QuerySet[Any]) -> Iterator[Model]:
