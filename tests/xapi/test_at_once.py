@@ -167,6 +167,22 @@ def test_an_activity_that_is_named_anew_while_its_last_statement_goes_stays(stor
     assert store("GET", "activities", activityId="a:item").json()["definition"] == item["definition"]
 
 
+def test_an_erasure_and_a_writer_who_changes_two_of_its_statements_both_end(store: Store) -> None:
+    """PostgreSQL once ended one of them as a deadlock."""
+    first, second = (str(uuid.uuid4()) for _ in range(2))
+    for target in (first, second):
+        store.put(statement("ada", "liked", object={"objectType": "StatementRef", "id": target}))
+
+    with transaction.atomic():
+        store.put(statement("ben", id=second))
+        erasing = beside(records.delete_student, "ada")
+        until_waited_for()
+        store.put(statement("ben", id=first))
+
+    assert erasing.result() == 2
+    assert set(store.ids()) == {first, second}
+
+
 def test_two_requests_of_a_pupil_do_not_both_take_the_last_room(
     key: Callable[..., str], store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -379,9 +379,11 @@ def _delete_statements(condition: str, value: object, most: int) -> int:
                 [_IDS, ids],
             )
             # Asked twice, since what many statements name takes long to look up, and writers need not wait for that.
-            if iris := _named_only_by(ids, [iri for (iri,) in cursor.fetchall()], app_name):
-                # A writer relies on a definition that it finds, and its statement is unseen until it commits.
-                _begin(app_name, is_alone=True)
+            iris = _named_only_by(ids, [iri for (iri,) in cursor.fetchall()], app_name)
+            # A writer relies on a definition that it finds, and its statement is unseen until it commits.
+            # It also changes the statements that point to its own, in another order than they are deleted.
+            _begin(app_name, is_alone=True)
+            if iris:
                 cursor.execute(
                     "DELETE FROM xapi_activity WHERE app_name = %s AND key = ANY(%s)",
                     [app_name, [key(Role.ACTIVITY, iri) for iri in _named_only_by(ids, iris, app_name)]],
