@@ -468,14 +468,16 @@ def test_a_sitting_that_is_rated_anew_in_the_next_lesson_is_rated_there(room, sc
     assert access.visible_ratings(charlie).get().feedback_text == "too fast"
 
 
-def test_the_numbers_of_a_class_have_nothing_of_the_lesson_of_another(room, alice, two_lessons):
+def test_the_numbers_of_a_class_have_nothing_of_the_lesson_of_another_whoever_asks(
+    room, science, alice, bob, operator, two_lessons
+):
+    science.teachers.create(user=bob)
     count_the_hours()
+    span = {"since": ago(hours=3), "until": timezone.now() + dt.timedelta(hours=2)}
 
-    found = selectors.classroom_metrics(
-        room.pk, who=alice, since=ago(hours=3), until=timezone.now() + dt.timedelta(hours=2)
-    )
-
-    assert (found.counts, found.error_rate) == ({"answer": 2}, 0)
+    for who in (alice, bob, operator):
+        found = selectors.classroom_metrics(room.pk, who=who, **span)
+        assert (found.counts, found.error_rate, found.average_satisfaction_rating) == ({"answer": 2}, 0, None)
 
 
 def test_a_pupil_was_not_last_seen_in_the_lesson_of_another(room, alice, two_lessons):

@@ -86,7 +86,7 @@ class ClassroomMetricsView(ClassroomEndpoint):
     @describes(
         tag=TAG,
         summary="Counts and rates of a class",
-        about="Of the pupils now enrolled, for a teacher without what counted in another's class; the last hour where no "
+        about="Of the pupils now enrolled, without what counted in another class; the last hour where no "
         "span is given. `struggling_student_count` is of now, whatever the span.",
         answers={200: ClassroomMetricsSerializer},
         parameters=[SINCE, UNTIL, APP_NAME],

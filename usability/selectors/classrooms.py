@@ -6,7 +6,7 @@ import datetime as dt
 import uuid
 from typing import Any
 
-from django.db.models import Avg, QuerySet
+from django.db.models import Avg, Q, QuerySet
 
 from usability import access
 from usability.models import ClassroomMetricsSnapshot, Enrollment
@@ -31,13 +31,16 @@ SUGGESTED_HELP = {
 def classroom_metrics(
     classroom_id: Any, *, who: Any, since: dt.datetime, until: dt.datetime, app_name: str | None = None
 ) -> ClassroomMetrics:
-    """Counts and rates of the pupils now enrolled, as far as the caller may see them. Raises `NotFound`."""
+    """Counts and rates of the pupils now enrolled, without what counted in another class. Raises `NotFound`."""
     classroom = access.get_classroom(who, classroom_id)
     pupils = pupils_of(classroom.pk)
-    totals = totals_of(pupils, since=since, until=until, app_name=app_name, within=access.classes_within(who))
+    totals = totals_of(pupils, since=since, until=until, app_name=app_name, within=[classroom.pk])
     open_alerts = access.visible_alerts(who).filter(classroom=classroom, student_id__in=pupils).open()
     ratings = access.visible_ratings(who).filter(
-        student_id__in=pupils, created_at__gte=since, created_at__lt=until
+        Q(classroom=None) | Q(classroom=classroom),
+        student_id__in=pupils,
+        created_at__gte=since,
+        created_at__lt=until,
     )
     if app_name is not None:
         open_alerts, ratings = open_alerts.filter(app_name=app_name), ratings.filter(app_name=app_name)
