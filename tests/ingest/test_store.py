@@ -394,6 +394,15 @@ def test_the_view_counts_events_and_ratings_each_once_by_class_and_hour(room: Cl
     ]
 
 
+def test_what_the_reference_thresholds_say_is_no_struggle_in_the_view(room: Classroom) -> None:
+    event(room, "ada", NOW)
+    event(room, "ben", NOW, event_type="reference")
+
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT struggling_student_count, event_count FROM classroom_struggle_analysis")
+        assert cursor.fetchall() == [(1, 1)]
+
+
 def test_an_hour_with_ratings_alone_is_in_the_view(room: Classroom) -> None:
     rating(room, "ada", 2, dt.datetime(2026, 3, 2, 9, 5, tzinfo=dt.UTC))
 

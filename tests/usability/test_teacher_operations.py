@@ -448,6 +448,16 @@ def test_what_the_reference_thresholds_say_is_no_episode_on_the_pupils_page(less
     assert [one.event_type for one in page.episodes] == ["accuracy"]
 
 
+def test_what_the_reference_thresholds_say_is_not_among_a_pupils_struggle_signals(lesson, alice, client):
+    for family in ("accuracy", "reference"):
+        event_of("p1", event_type=family, detected_at=lesson.at(20))
+    client.force_login(alice)
+
+    told = client.get("/api/v1/usability/students/p1/frustration").json()
+
+    assert ([one["event_type"] for one in told["results"]], told["open_count"]) == (["accuracy"], 1)
+
+
 def test_a_snapshot_of_nothing_has_no_rates(room, now):
     row = services.take_snapshot(room, APP, now - HOUR, now)
 

@@ -138,7 +138,7 @@ class StudentFrustration(StudentEndpoint):
         self.number("bucket_s", least=1, most=86_400)
         self.look_at(student_id, "view_frustration")
         rows = access.visible_events(self.caller).filter(student_id=student_id, detected_at__lt=until)
-        rows = rows.filter(detected_at__gte=since)
+        rows = rows.filter(detected_at__gte=since).without_reference()
         if (app_name := self.text("app_name")) is not None:
             rows = rows.filter(app_name=app_name)
         found = page(request, rows, orderings=("-detected_at",))
