@@ -17,6 +17,7 @@ from django.db.models import OuterRef, Q, Subquery
 
 from usability.detection.budget import Controls, Stretch, is_quiet
 from usability.detection.policy import DEFAULT, InvalidProfile, Profile, QuietHours, from_dict
+from usability.detection.student import NEVER
 from usability.kinds import AlertVerb, ProfileState
 from usability.models import Classroom, DetectorProfile, Enrollment
 from usability.querysets import OLDEST_THAT_COUNTS
@@ -45,11 +46,19 @@ _PARTS = frozenset({"detectors", "episodes", "class_stuck", "late_s"})
 
 # One row a class, for it is asked every second. It begins at the steps, which are few beside the alerts.
 _ANSWERED = """
-SELECT a.classroom_id, json_object_agg(coalesce(a.event_id, a.id), (date_part('epoch', s.at) * 1000)::bigint)
-FROM usability_alertstep s JOIN teacher_dashboard_alerts a ON a.id = s.alert_id
-WHERE (s.verb = %s AND s.at >= %s OR s.verb = ANY(%s) AND s.at > %s AND a.student_id IS NULL)
-AND s.undone_at IS NULL AND a.classroom_id = ANY(%s)
-GROUP BY 1
+SELECT classroom_id, json_object_agg(name, ARRAY[since_ms, until_ms]) FROM (
+  SELECT a.classroom_id, coalesce(a.event_id, a.id) AS name,
+    (date_part('epoch', min(s.at)) * 1000)::bigint AS since_ms,
+    CASE WHEN bool_or(s.verb = 'dismiss') THEN %(never)s
+      ELSE (date_part('epoch', greatest(
+        max(s.at) + %(rest)s, max(a.snoozed_until) FILTER (WHERE s.verb = 'snooze')
+      )) * 1000)::bigint END AS until_ms
+  FROM usability_alertstep s JOIN teacher_dashboard_alerts a ON a.id = s.alert_id
+  WHERE (s.verb IN ('dismiss', 'snooze') AND s.at >= %(since)s OR s.verb = ANY(%(verbs)s) AND s.at > %(lately)s)
+    AND s.undone_at IS NULL AND a.classroom_id = ANY(%(classrooms)s)
+    AND (a.student_id IS NULL OR s.at = a.closed_at)
+  GROUP BY a.id
+) cards GROUP BY 1
 """
 
 # What a teacher chooses from: how early, against how sure. `balanced` is the default of every parameter.
@@ -148,7 +157,7 @@ def room_policies(
             controls=Controls(
                 paused_until_ms=to_ms(room.paused_until) if room.paused_until else 0,
                 snoozed_until_ms=snoozed.get(room.pk, {}),
-                answered_ms=answered.get(room.pk, {}),
+                answered=answered.get(room.pk, {}),
                 elsewhere=elsewhere.get(room.pk, {}),
                 lesson_ends_ms=to_ms(room.lesson_ends_at) if room.lesson_ends_at else 0,
                 utc_offset_minutes=utc_offset_minutes(room.school.time_zone, now),
@@ -160,14 +169,26 @@ def room_policies(
 
 def _answered(
     classroom_ids: Collection[uuid.UUID], since: dt.datetime, now: dt.datetime
-) -> dict[uuid.UUID, dict[str, int]]:
-    """By class, when each episode or class card was dismissed, or a class card has just been seen to; in unix ms."""
+) -> dict[uuid.UUID, dict[str, Stretch]]:
+    """By class, when each episode or class card calls nobody.
+
+    For good once dismissed. A pupil's card that a teacher has closed, until it may be back; a card about the class
+    for as long after any tap, and while it is snoozed.
+    """
+    asked = {
+        "classrooms": list(classroom_ids),
+        "verbs": AlertVerb.values,
+        "since": since,
+        "lately": now - 2 * REOPEN_AFTER,  # what is over now still holds for a fold that is minutes behind
+        "rest": REOPEN_AFTER,
+        "never": NEVER,
+    }
     with connection.cursor() as cursor:
-        cursor.execute(
-            _ANSWERED,
-            [AlertVerb.DISMISS.value, since, AlertVerb.values, now - REOPEN_AFTER, list(classroom_ids)],
-        )
-        return dict(cursor.fetchall())
+        cursor.execute(_ANSWERED, asked)
+        return {
+            classroom_id: {name: Stretch(*moments_ms) for name, moments_ms in cards.items()}
+            for classroom_id, cards in cursor.fetchall()
+        }
 
 
 def _away_from(classroom_id: uuid.UUID, lessons: Iterable[tuple[uuid.UUID, Stretch]]) -> list[Stretch]:

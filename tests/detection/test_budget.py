@@ -7,10 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.detection.lesson import START_MS, Pupil, run
-from usability.detection.budget import Controls, decide, full, is_quiet
+from usability.detection.budget import Controls, Stretch, decide, full, is_quiet
 from usability.detection.classroom import EpisodeEscalated, EpisodeOpened
 from usability.detection.kinds import AlertSeverity, SignalFamily
 from usability.detection.policy import BudgetPolicy, QuietHours, from_dict
+from usability.detection.student import NEVER
 
 POLICY = BudgetPolicy()
 MONDAY_NOON = int(datetime(2025, 9, 1, 12, 0, tzinfo=UTC).timestamp() * 1000)
@@ -217,7 +218,7 @@ def test_a_request_for_help_in_an_empty_budget_interrupts_on_receipt():
 def test_a_dismissal_holds_back_what_follows_it_and_nothing_before():
     pupil = Pupil().answers("-" * 40)
     _, undisturbed = run(pupil, until_s=400)
-    dismissed = Controls(answered_ms={undisturbed[0].episode.id: START_MS + 60_000})
+    dismissed = Controls(answered={undisturbed[0].episode.id: Stretch(START_MS + 60_000, NEVER)})
 
     _, decisions = run(pupil, until_s=400, controls=dismissed)
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.detection.lesson import START_MS, Pupil, observed, run, story
 from usability.detection import class_stuck, classroom, engine
 from usability.detection.answer_times import times_of
-from usability.detection.budget import Controls
+from usability.detection.budget import Controls, Stretch
 from usability.detection.classroom import (
     AppHealth,
     ClassStuckClosed,
@@ -29,7 +29,7 @@ from usability.detection.observations import Observation
 from usability.detection.policy import DEFAULT, REFERENCE, from_dict
 from usability.detection.practice import SkillNorm
 from usability.detection.signals import Signal
-from usability.detection.student import StudentState
+from usability.detection.student import NEVER, StudentState
 
 ACCURACY = SignalFamily.ACCURACY
 
@@ -465,11 +465,9 @@ def test_a_card_that_was_held_back_interrupts_once_unless_it_is_dismissed(is_dis
     pupils = [pupil.answers("---", from_s=200, item="7") for pupil in stuck(4)]
     paused = Controls(paused_until_ms=START_MS + 150_000)
     (card,) = run(*pupils, until_s=300, controls=paused)[0].cards.values()
-    answered_ms = {card.id: START_MS + 140_000} if is_dismissed else {}
+    answered = {card.id: Stretch(START_MS + 140_000, NEVER)} if is_dismissed else {}
 
-    _, decisions = run(
-        *pupils, until_s=300, controls=msgspec.structs.replace(paused, answered_ms=answered_ms)
-    )
+    _, decisions = run(*pupils, until_s=300, controls=msgspec.structs.replace(paused, answered=answered))
 
     assert sum(each.interrupts for each in decisions if isinstance(each, ClassStuckUpdated)) == times
 

@@ -120,7 +120,7 @@ def test_a_signal_that_is_held_longer_by_the_new_profile_has_its_card_again(room
 
 @pytest.mark.parametrize(
     ("idle_ones", "interrupting"),
-    [("shown", {"p0", "p1", "p2"}), ("dismissed", {"p3"}), ("moved", {"p3"})],
+    [("shown", {"p0", "p1", "p2"}), ("dismissed", {"p3"}), ("helped", {"p3"}), ("moved", {"p3"})],
 )
 def test_only_cards_that_somebody_sees_spend_the_budget(room, alice, lesson, idle_ones, interrupting):
     idle = ("p0", "p1", "p2")
@@ -132,12 +132,26 @@ def test_only_cards_that_somebody_sees_spend_the_budget(room, alice, lesson, idl
     if idle_ones == "dismissed":
         for alert in room.alerts.all():
             services.dismiss_alert(alert.pk, who=alice, now=lesson.at(160))
+    if idle_ones == "helped":
+        for alert in room.alerts.all():
+            services.helped(alert.pk, who=alice, category="explained", now=lesson.at(160))
     if idle_ones == "moved":
         room.enrollments.filter(student__in=idle).update(ended_on=lesson.begin.date())
 
     watch.until(480, step_s=80)
 
     assert {one.student_id for one in room.alerts.filter(is_interrupting=True)} == interrupting
+
+
+def test_a_card_that_had_only_waited_interrupts_when_it_is_back_after_help(room, alice, lesson):
+    services.pause_class(room.pk, who=alice, minutes=2, now=lesson.begin)
+    watch = Watch(lesson.answers("p1", "-" * 24, every_s=20, item="8")).until(100, step_s=50)
+    services.helped(room.alerts.get().pk, who=alice, category="explained", now=lesson.at(100))
+
+    watch.until(380, step_s=70)
+    assert (room.alerts.get().state, room.alerts.get().is_interrupting) == ("resolved", False)
+    watch.until(450, step_s=70)
+    assert (room.alerts.get().state, room.alerts.get().is_interrupting) == ("new", True)
 
 
 @pytest.fixture
@@ -218,6 +232,16 @@ def test_a_card_about_the_class_leaves_the_budget_to_others_while_it_is_seen_to(
 
     assert not card.get().is_interrupting
     assert room.alerts.get(student_id="p4").is_interrupting
+
+
+def test_a_card_about_the_class_does_not_interrupt_while_it_is_snoozed(room, alice, lesson):
+    watch, card = stuck_one_by_one(lesson), room.alerts.filter(alert_type="class_stuck")
+    services.snooze_alert(card.get().pk, who=alice, minutes=10, now=lesson.at(100))
+
+    watch.until(680, step_s=116)
+    assert not card.get().is_interrupting
+    watch.until(720, step_s=40)
+    assert card.get().is_interrupting
 
 
 def test_a_class_that_stays_stuck_after_help_has_its_card_again(room, alice, lesson):

@@ -28,13 +28,12 @@ HeldBack = Literal[
     "class_card",
     "already_told",
     "comparison",
-    "dismissed",
     "not_in_class",
 ]
 
 
 class Stretch(msgspec.Struct, frozen=True, gc=False):
-    """A time in which what a pupil does may count in another class."""
+    """A stretch of time, such as one in which what a pupil does may count in another class."""
 
     since_ms: int
     until_ms: int
@@ -50,7 +49,7 @@ class Controls(msgspec.Struct, frozen=True, kw_only=True):
 
     paused_until_ms: int = 0
     snoozed_until_ms: dict[str, int] = {}  # by student id
-    answered_ms: dict[str, int] = {}  # by id of episode or class card: since when it needs no call
+    answered: dict[str, Stretch] = {}  # by id of episode or class card: when it needs no call
     elsewhere: dict[str, list[Stretch]] = {}  # by student id: the lessons of other classes
     lesson_ends_ms: int = 0  # of the class's own last one
     utc_offset_minutes: int = 0  # of the school's local time, for quiet hours

@@ -659,7 +659,7 @@ class _Room:
         # Nobody sees these, so they spend nothing. A request for help costs nothing, and may be a new pupil's.
         if episode.family != SignalFamily.HELP:
             if self._is_answered(episode.id):
-                return Verdict(False, "dismissed")
+                return Verdict(False, "already_told")
             if not self._is_in_class(episode.student_id):
                 return Verdict(False, "not_in_class")
         self.budget, verdict = decide(
@@ -676,7 +676,8 @@ class _Room:
         return verdict
 
     def _is_answered(self, name: str) -> bool:
-        return self.controls.answered_ms.get(name, NEVER) <= self.state.clock_ms
+        rest = self.controls.answered.get(name)
+        return rest is not None and rest.since_ms <= self.state.clock_ms < rest.until_ms
 
     def _is_in_class(self, student_id: str) -> bool:
         return not self.roster or student_id in self.roster
