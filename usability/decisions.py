@@ -348,9 +348,11 @@ def _write_alert(
             created_at=now,
         )
     else:
-        if alert.state == AlertState.EXPIRED and alert.details.get("closed_by") == LOST:
+        is_found = alert.state == AlertState.EXPIRED and alert.details.get("closed_by") == LOST
+        # Who has noted their help while it was lost is on the way no more.
+        if is_found and not alert.interventions.filter(at__gte=alert.closed_at).exists():
             alert.state, alert.closed_at = _state_while_open(alert), None
-        elif _comes_back(alert, told):
+        elif is_found or _comes_back(alert, told):
             # What was asked before has been answered; only the new request is open.
             rows.store_requests()
             HelpRequest.objects.filter(alert=alert, done_at=None).update(done_at=now)

@@ -118,6 +118,18 @@ def test_a_signal_that_is_held_longer_by_the_new_profile_has_its_card_again(room
     assert (room.alerts.get().state, room.alerts.get().event.is_open) == (state, True)
 
 
+def test_nobody_is_on_the_way_to_such_a_card_who_has_helped_meanwhile(room, alice, lesson):
+    watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
+    services.on_my_way(room.alerts.get().pk, who=alice, now=lesson.at(40))
+    settle(room.pk, alice, preset="later")
+    rebuilt(watch).until(50, step_s=10)
+
+    services.helped(room.alerts.get().pk, who=alice, category="explained", now=lesson.at(55))
+    watch.until(90)
+
+    assert (room.alerts.get().state, room.alerts.get().helping_by) == ("new", None)
+
+
 @pytest.mark.parametrize(
     ("idle_ones", "interrupting"),
     [("shown", {"p0", "p1", "p2"}), ("dismissed", {"p3"}), ("helped", {"p3"}), ("moved", {"p3"})],
