@@ -155,7 +155,7 @@ RATE_LIMITS: dict[str, tuple[int, int]] = {}
 # Sign-in
 AUTHENTICATION_BACKENDS = [
     "axes.backends.AxesStandaloneBackend",
-    "django.contrib.auth.backends.ModelBackend",
+    "gaia_site.passwords.Backend",
 ]
 PASSWORD_HASHERS = ["gaia_site.passwords.Hasher", "gaia_site.passwords.EarlierHasher"]
 PASSWORD_RESET_TIMEOUT = 7 * 86_400  # of an invitation: some teachers are at school once a week

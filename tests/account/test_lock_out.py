@@ -2,12 +2,14 @@
 
 import pytest
 from django.contrib.admin.models import LogEntry
+from django.contrib.auth.hashers import PBKDF2PasswordHasher
 from django.contrib.auth.models import Permission
 from django.db import connection, transaction
 
 from gaia_site.account import factors
 from gaia_site.keys import issue_key, principal_of, principal_of_login
 from gaia_site.problems import Problem
+from gaia_site.settings import PASSWORD_HASHERS
 from tests.account.phone import FACTOR, PASSWORD, halfway, is_signed_in, scan, signed_in_with
 from tests.locks import beside, until_waited_for
 
@@ -99,6 +101,22 @@ def test_what_the_thief_asks_for_in_that_moment_is_refused(ada, as_ada, admin_us
     assert asking.result(20).status_code == 400
     ada.refresh_from_db()
     assert (ada.has_usable_password(), factors.factor_of(ada), ada.api_keys.count()) == (False, None, 0)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_sign_in_that_hashes_anew_in_that_moment_brings_no_password_back(ada, admin_user, settings):
+    settings.PASSWORD_HASHERS = PASSWORD_HASHERS
+    ada.password = PBKDF2PasswordHasher().encode(PASSWORD, "some-salt", iterations=1)
+    ada.save()
+
+    with transaction.atomic():
+        factors.lock_out(ada, by=admin_user)
+        signing_in = beside(halfway)
+        until_waited_for()
+
+    assert not is_signed_in(signing_in.result(20))
+    ada.refresh_from_db()
+    assert not ada.has_usable_password()
 
 
 @pytest.mark.django_db(transaction=True)

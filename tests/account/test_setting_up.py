@@ -11,6 +11,7 @@ from django.contrib.sessions.models import Session
 from django.core.management import CommandError, call_command
 from django.test import Client
 
+from gaia_site import passwords
 from gaia_site.account import codes, factors, views
 from gaia_site.models import SecondFactor
 from tests.account.phone import (
@@ -91,11 +92,11 @@ def test_it_ends_the_other_logins_and_copies_of_this_one_and_nobody_elses(as_ada
 
 @pytest.mark.parametrize("page", [f"{FACTOR}set-up/", "/account/password/"])
 def test_also_one_whose_password_is_being_looked_at_just_then(ada, as_ada, monkeypatch, page):
-    def enrolled_meanwhile(user, password):
+    def enrolled_meanwhile(*_given):
         factors.enrol(ada, sealed=codes.new_sealed_secret(), step=0)
         return True
 
-    monkeypatch.setattr(type(ada), "check_password", enrolled_meanwhile)
+    monkeypatch.setattr(passwords, "check_password", enrolled_meanwhile)
     new = dict.fromkeys(("new_password1", "new_password2"), "another-long-password")
 
     as_ada.post(page, {"password": PASSWORD} | new)

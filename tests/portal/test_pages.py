@@ -12,7 +12,6 @@ from threading import Barrier, BrokenBarrierError, Event, Semaphore
 from zoneinfo import ZoneInfo
 
 import pytest
-from django.contrib.auth.backends import ModelBackend
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
 from django.core.exceptions import PermissionDenied
 from django.db import connection, connections
@@ -21,6 +20,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from gaia_site import passwords, problems, sign_in
+from gaia_site.passwords import Backend
 from gaia_site.settings import PASSWORD_HASHERS
 from usability import services
 from usability.consumers import card_html
@@ -167,7 +167,7 @@ def test_passwords_of_a_name_are_tried_one_after_the_other(alice, monkeypatch, p
         finally:
             connections.close_all()
 
-    monkeypatch.setattr(ModelBackend, "authenticate", tried)
+    monkeypatch.setattr(Backend, "authenticate", tried)
     with ThreadPoolExecutor(2) as pool:
         assert list(pool.map(guess, ["one", "other"])) == [200, 200]
 
@@ -182,7 +182,7 @@ def test_a_flood_of_passwords_keeps_no_teacher_out(alice, monkeypatch):
     hers.post("/sign-out/")
     monkeypatch.setattr(sign_in, "_strangers", Semaphore(3))
     monkeypatch.setattr(sign_in, "_strangers_cores", Semaphore(1))
-    hashing, is_over, check = [], Event(), ModelBackend.authenticate
+    hashing, is_over, check = [], Event(), Backend.authenticate
 
     def slowly(self, request, username=None, **given):
         if username != "alice":
@@ -196,7 +196,7 @@ def test_a_flood_of_passwords_keeps_no_teacher_out(alice, monkeypatch):
         finally:
             connections.close_all()
 
-    monkeypatch.setattr(ModelBackend, "authenticate", slowly)
+    monkeypatch.setattr(Backend, "authenticate", slowly)
     with ThreadPoolExecutor(5) as pool:
         guesses = [pool.submit(guess, number) for number in range(5)]
         refused = [one.result() for one in islice(as_completed(guesses, 20), 2)]
