@@ -83,10 +83,24 @@ class BothAgainForm(PasswordAgainForm):
         """A code is looked at only after the right password."""
         given = super().clean()
         if "code" in given and not self.errors:
-            refused = factors.spend_code(self.request.user, given["code"])
-            if refused is not None:
-                self.add_error("code", words_for(refused))
+            with factors.held(self.request.user):
+                refused = factors.spend_code(self.request.user, given["code"])
+                if refused is None:
+                    self.with_code_spent()
+                else:
+                    self.add_error("code", words_for(refused))
         return given
+
+    def with_code_spent(self) -> None:
+        """What is done in one transaction with that."""
+
+
+class NewCodesForm(BothAgainForm):
+    """Has the new recovery codes in `recovery` once it is valid."""
+
+    def with_code_spent(self) -> None:
+        """A failure takes no code: the one that was typed may be the last."""
+        self.recovery = factors.renew_recovery_codes(self.request.user)
 
 
 class NewPasswordFields(SetPasswordMixin, forms.Form):

@@ -27,6 +27,7 @@ from gaia_site.account.forms import (
     FirstCodeForm,
     InvitationForm,
     InvitedPasswordForm,
+    NewCodesForm,
     NewPasswordForm,
     posted,
     words_for,
@@ -110,12 +111,12 @@ def scan(request: HttpRequest) -> HttpResponse:
 @own_page
 def new_codes(request: HttpRequest) -> HttpResponse:
     """New recovery codes. They are in this answer and in no message, cookie or log."""
-    form = BothAgainForm(request)
+    form = NewCodesForm(request)
     if "code" not in form.fields:
         return redirect("account:second-factor")
     if not form.is_valid():
         return _page(request, "new_codes", form=form)
-    return _page(request, "recovery_codes", recovery=factors.renew_recovery_codes(request.user))
+    return _page(request, "recovery_codes", recovery=form.recovery)
 
 
 @own_page

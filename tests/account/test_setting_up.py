@@ -9,6 +9,7 @@ from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission
 from django.contrib.sessions.models import Session
 from django.core.management import CommandError, call_command
+from django.db import IntegrityError, connection
 from django.test import Client
 
 from gaia_site import passwords
@@ -173,6 +174,19 @@ def test_new_recovery_codes_take_the_place_of_the_old(phone, as_ada):
     assert is_signed_in(signed_in_with(recovery_codes_on(page)[0]))
     assert not is_signed_in(signed_in_with(phone.recovery[0]))
     assert "9 recovery codes are left" in as_ada.get(FACTOR).text
+
+
+def test_new_recovery_codes_that_cannot_be_stored_cost_none_of_the_old(phone, as_ada):
+    given = {"password": PASSWORD, "code": phone.recovery[0]}
+    with connection.cursor() as cursor:
+        cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")  # no table is altered while its checks wait
+        salt = SecondFactor.objects.get().recovery_salt
+        cursor.execute(f"ALTER TABLE gaia_site_secondfactor ADD CHECK (recovery_salt = '{salt}')")
+
+    with pytest.raises(IntegrityError):
+        as_ada.post(f"{FACTOR}new-codes/", given)
+
+    assert is_signed_in(signed_in_with(phone.recovery[0]))
 
 
 def test_turned_off_the_password_is_enough_again(phone, as_ada):
