@@ -582,6 +582,22 @@ class Session:
         if task["task_data"] is None:
             task["task_data"] = self.client("GET", f"tasks/{_in_path(task['id'])}", **more)["task_data"]
 
+    def still_holds(self, task: dict[str, Any], age_s: float) -> bool:
+        """Whether a claim does that was asked for so long ago. A call that is repeated gets the first answer, however
+        old: where the claim or its lease was due to be renewed since, the claim is.
+        """
+        beat_s = self.memory.read().get("heartbeat_interval_s", 10.0)
+        if age_s < min(beat_s, task.get("claim_expires_in_s", math.inf) / 3):
+            return True
+        try:
+            self.client("POST", f"tasks/{_in_path(task['id'])}/renew", {"claim_token": task["claim_token"]})
+        except AgentError as error:
+            if error.code not in (STALE, MISSING):
+                raise
+            self.memory.forget_claim(task["id"])
+            return False
+        return True
+
     def is_overtaken(self, directive: dict[str, Any]) -> bool:
         """Whether it is about an earlier claim on a task that was claimed here again."""
         token = self.memory.read().get("claims", {}).get(directive.get("task_id"), 0)
@@ -1954,6 +1970,7 @@ def perform_claim(session: Session, arguments: argparse.Namespace, printer: Prin
     until = time.monotonic() + arguments.wait
     while True:
         wait_s = max(0.0, min(LONG_POLL_S, until - time.monotonic()))
+        since_asked = Stopwatch()
         answer = session.claim(arguments.max, wait_s, arguments.task_type)
         if answer["tasks"] or time.monotonic() >= until:
             break
@@ -1962,10 +1979,14 @@ def perform_claim(session: Session, arguments: argparse.Namespace, printer: Prin
     try:
         for task in answer["tasks"]:
             session.fetch_data(task)
+        held = [task for task in answer["tasks"] if session.still_holds(task, since_asked.elapsed_s())]
     except AgentError:
         for task in answer["tasks"]:  # nobody hears of them: no hook shall renew or complete them
             session.memory.forget_claim(task["id"])
         raise
+    if answer["tasks"] and not held:
+        raise AgentError(STALE, "the claim was over when its answer came; claim again")
+    answer["tasks"] = held
     lines = [
         f"{task['id']} {task['task_type']} token={task['claim_token']} {json.dumps(task['task_data'])}"
         for task in answer["tasks"]

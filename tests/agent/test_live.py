@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
+import time
 import uuid
 
 import pytest
@@ -82,6 +84,28 @@ def test_a_claim_says_how_long_it_lasts_to_who_has_another_clock(live):
     claimed = live("claim", "--json", "--wait", "10", "--task-type", live.task_type)
 
     assert json.loads(claimed.stdout)["tasks"][0]["claim_expires_in_s"] == 45
+
+
+@pytest.mark.parametrize(("is_over", "status"), [(True, gaia_agent.STALE), (False, gaia_agent.DONE)])
+def test_a_claim_whose_answer_came_late_is_printed_only_where_it_holds(
+    live, monkeypatch, capsys, is_over, status
+):
+    """A call that is repeated gets the first answer, however old. A claim also ends with its lease."""
+    task_id, claim = enqueue(live, 1), gaia_agent.Session.claim
+    live.register()
+
+    def late(session, *given):
+        answer = claim(session, *given)
+        if is_over:
+            live.site.admin("DELETE", f"sessions/{session.name}")
+        monkeypatch.setattr(time, "time", lambda now=time.time: now() + 60)
+        return answer
+
+    monkeypatch.setattr(gaia_agent.Session, "claim", late)
+    monkeypatch.setattr(os, "environ", live.environment)
+
+    assert gaia_agent.main(["claim", "--wait", "10", "--task-type", live.task_type]) == status
+    assert (task_id in capsys.readouterr().out) is not is_over
 
 
 def test_another_name_is_advised_only_where_the_name_is_taken(live, tmp_path):
