@@ -1366,7 +1366,7 @@ class HeldLock:
         """Take it, queueing up to so long.
 
         A grant may be old when it arrives, for a call that is repeated gets the first answer. Then it is renewed,
-        and where it is over, asked for anew.
+        and where it is over or would count as lost, asked for anew.
         """
         until = time.monotonic() + wait_s
         for _ in range(LOCK_GRANTS_MOST):
@@ -1378,7 +1378,7 @@ class HeldLock:
                 if error.code != STALE:
                     raise
                 continue
-            if self._left_s() > 0:
+            if self._left_s() > self._last_s:
                 return held
         raise AgentError(STALE, "each time the lock was over when its grant came; give it a longer --ttl")
 
@@ -2072,8 +2072,9 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
     if len(arguments.words) != 2 or arguments.words[0] not in ("acquire", "renew", "release"):
         raise AgentError(USAGE, "give acquire, renew or release and a KEY, or a KEY and -- CMD")
     action, key = arguments.words
-    inherited = os.environ.get("GAIA_LOCK_OWNER", "")  # not for who speaks for another session
-    owner = arguments.owner or (inherited if inherited.startswith(f"{name}/") else name)
+    # Only that of an attempt of this very session: another's name may begin with ours.
+    inherited = re.fullmatch(rf"{re.escape(name)}/[^/]+/\d+", os.environ.get("GAIA_LOCK_OWNER", ""))
+    owner = arguments.owner or (inherited[0] if inherited else name)
     if action == "acquire":
         answer = HeldLock(client, key, owner, arguments.ttl).acquire(arguments.wait)
     elif not arguments.token:

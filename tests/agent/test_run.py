@@ -1007,6 +1007,16 @@ def test_a_command_that_names_another_session_locks_as_that(server, agent):
     assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ben"
 
 
+@pytest.mark.parametrize("inherited", ["ann/2", "ann/2/t1/1"])
+def test_a_session_inherits_no_owner_from_one_whose_name_begins_with_its_own(server, agent, inherited):
+    server.on("POST locks/k/acquire", HELD)
+    agent.environment |= {"GAIA_SESSION": "ann/2", "GAIA_LOCK_OWNER": inherited}
+
+    agent("lock", "acquire", "k", "--name", "ann")
+
+    assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ann"
+
+
 def test_a_command_runs_under_a_lock_and_its_exit_status_is_ours(server, agent):
     server.on("POST locks/k/acquire", HELD)
     program = "import os, sys; sys.exit(int(os.environ['GAIA_FENCING_TOKEN']))"
@@ -1210,6 +1220,18 @@ def test_a_lock_is_given_up_in_its_last_sixth_though_no_renewal_has_failed(
     sleep_the_machine(monkeypatch, slept_s)
 
     assert lock.is_given_up() is is_given_up
+
+
+def test_no_command_begins_under_a_lock_that_would_be_given_up_at_once(server, lock, monkeypatch):
+    def late(_request):
+        sleep_the_machine(monkeypatch, 510)
+        return 200, {}, HELD
+
+    server.on("POST locks/k/acquire", late, HELD).on("POST locks/k/renew", late)
+
+    lock.acquire(0.0)
+
+    assert not lock.is_given_up()
 
 
 def test_a_lock_that_runs_out_while_it_is_given_back_was_not_lost(server, lock, monkeypatch):
