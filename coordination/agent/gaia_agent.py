@@ -1554,10 +1554,10 @@ def hook_settings(command: str, arguments: argparse.Namespace) -> dict[str, Any]
 
 
 def _profile_words(arguments: argparse.Namespace) -> str:
-    """The options that say something else of the session than is said without them, for a shell."""
-    given, plain = vars(arguments), vars(build_parser().parse_args(["hook", "settings"]))
+    """The options of the session that were given, be it with their defaults, for a shell."""
+    given = vars(arguments)
     names = ("provider", "tier", "lesson", "metadata", "time_windows", "max_concurrent")
-    pairs = [(name.replace("_", "-"), str(given[name])) for name in names if given[name] != plain[name]]
+    pairs = [(name.replace("_", "-"), str(given[name])) for name in names if given[name]]
     pairs += [("capability", one) for one in arguments.capability]
     return "".join(f" --{name} {shlex.quote(value)}" for name, value in pairs)
 
@@ -1696,9 +1696,9 @@ def _complete(session: Session, task_id: str, token: int) -> None:
 def session_options(arguments: argparse.Namespace) -> dict[str, Any]:
     """What a registration says of the session."""
     options: dict[str, Any] = {
-        "tier": arguments.tier,
-        "provider": arguments.provider,
-        "max_concurrent_tasks": arguments.max_concurrent,
+        "tier": arguments.tier or "worker",
+        "provider": arguments.provider or "claude",
+        "max_concurrent_tasks": arguments.max_concurrent or 5,
         "capabilities": arguments.capability,
     }
     if arguments.lesson:
@@ -1721,14 +1721,6 @@ WINDOWS_HELP = 'when it takes tasks, in UTC; nights are [{"from_time": "22:00"},
 WHILE_HELP = "go on until this process ends, then say goodbye; in a script: heartbeat --while $$ &"
 
 
-class _Said(argparse.Action):
-    """Stores an option of the session's profile and notes that it was given, be it with its default."""
-
-    def __call__(self, _parser: Any, namespace: argparse.Namespace, value: Any, _option: Any = None) -> None:
-        setattr(namespace, self.dest, value)
-        namespace.has_profile = True
-
-
 def build_parser() -> argparse.ArgumentParser:
     """The command line, as the module's text describes it."""
     shared = argparse.ArgumentParser(add_help=False)
@@ -1743,16 +1735,8 @@ def build_parser() -> argparse.ArgumentParser:
     shared.add_argument("--retry-s", type=float, default=60.0, help="how long to repeat a call (default 60)")
 
     profile = argparse.ArgumentParser(add_help=False)
-    profile.set_defaults(has_profile=False)
-    profile.add_argument(
-        "--tier", action=_Said, default="worker", choices=["high_level", "manager", "worker"]
-    )
-    profile.add_argument(
-        "--provider",
-        action=_Said,
-        default="claude",
-        choices=["claude", "codex", "ollama", "openai", "gemini"],
-    )
+    profile.add_argument("--tier", choices=["high_level", "manager", "worker"])
+    profile.add_argument("--provider", choices=["claude", "codex", "ollama", "openai", "gemini"])
     profile.add_argument("--capability", action="append", default=[], help="may be repeated")
     profile.add_argument(
         "--lesson", default="", help="the id of a lesson whose tasks it prefers; it takes others too"
@@ -1807,9 +1791,7 @@ def build_parser() -> argparse.ArgumentParser:
     hook.add_argument("event", choices=["settings", *HOOK_EVENTS])
     verb("mcp", "speak the Model Context Protocol on standard input and output, as the server does at /mcp")
     for profiled in (register, hook):
-        profiled.add_argument(
-            "--max-concurrent", action=_Said, type=_positive, default=5, help="tasks at once (default 5)"
-        )
+        profiled.add_argument("--max-concurrent", type=_positive, help="tasks at once (default 5)")
     return parser
 
 
@@ -1957,8 +1939,7 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
 
 def perform_register(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
     """`register`; without options it says of a conversation what its hooks said."""
-    has_profile = arguments.has_profile or _profile_words(arguments)
-    hook_options = None if has_profile else session.memory.read().get("hook_options")
+    hook_options = None if _profile_words(arguments) else session.memory.read().get("hook_options")
     granted = session.register(hook_options or session_options(arguments))
     printer.answer(granted, f"{session.name}: {granted['status']}, lease until {granted['lease_expires_at']}")
     return DONE
