@@ -33,6 +33,7 @@ from coordination.services.submitting import (
 )
 from gaia_site.background import Folded
 from gaia_site.bodies import stored_bytes
+from gaia_site.database.plans import planned_anew
 from gaia_site.statements import Statement
 
 METADATA_BYTES_MAX = 16 * 1024
@@ -151,7 +152,8 @@ _KNOWN_IDS = Statement(
 
 
 def _known_ids(sessions: Sequence[NewSession]) -> dict[str, str]:
-    return dict(_KNOWN_IDS.run([session.session_name for session in sessions]))
+    with planned_anew():  # a plan that was kept from when there were few would read them all
+        return dict(_KNOWN_IDS.run([session.session_name for session in sessions]))
 
 
 async def _known_ids_of_many(names: list[str]) -> list[dict[str, str]]:

@@ -9,8 +9,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from coordination.models import ClaudeSession
+from coordination.services.sessions import NewSession, _known_ids
 from tests.coordination import rows
 from tests.coordination.rows import NOW, minutes
+from tests.plans import execute, most_read
 
 pytestmark = pytest.mark.django_db
 
@@ -175,3 +177,14 @@ def test_a_lease_ends_at_its_expiry_not_after_it():
 
     assert not row.is_active(NOW)
     assert row.is_active(NOW - timedelta(microseconds=1))
+
+
+def test_a_registration_reads_no_other_names_though_the_table_was_small_at_first():
+    table, wishes = ClaudeSession._meta.db_table, [NewSession("new", "worker", "claude")]
+    rows.session()
+    execute(f"ANALYZE {table}")
+    most_read(table, lambda: _known_ids(wishes))
+    for _ in range(2_000):
+        rows.session()
+
+    assert most_read(table, lambda: _known_ids(wishes)) == 0
