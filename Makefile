@@ -8,8 +8,8 @@ TESTS ?= tests
 WORKERS ?= 3
 # Counting the lines that were run takes a fifth of the time. Continuous integration does it; COVER=1 does it anywhere.
 COVER ?= $(CI)
-# For the oldest Python supported: 3.11.0 needs what later ones have built in.
-LOCK := $(BIN)/uv pip compile --quiet --upgrade --python-version 3.11.0 --generate-hashes --no-header
+# For every Python supported: 3.11.0 needs what later ones have built in, and the newest has no wheels of its releases.
+LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11.0 --generate-hashes --no-header
 
 # Settings may be given to make as well: make run PORT=8080 NODES=3 DEMO=quiet, make test PG=16
 export PORT NODES DEMO PG

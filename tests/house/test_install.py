@@ -7,7 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
-from importlib.metadata import distribution, distributions
+from importlib.metadata import distributions
 from pathlib import Path
 
 import pytest
@@ -16,11 +16,11 @@ from packaging.utils import canonicalize_name
 
 from tests.running import ROOT
 
-LOCKED = {
-    canonicalize_name(name): version
+LOCKED = [
+    Requirement(line)
     for lock in ("requirements.txt", "requirements-dev.txt")
-    for name, version in re.findall(r"^(\S+)==(\S+)", (ROOT / lock).read_text(), re.MULTILINE)
-}
+    for line in re.findall(r"^(\w.*) \\$", (ROOT / lock).read_text(), re.MULTILINE)
+]
 
 
 def test_an_environment_whose_making_was_cut_short_is_made_anew(tmp_path: Path) -> None:
@@ -38,17 +38,22 @@ def test_an_environment_whose_making_was_cut_short_is_made_anew(tmp_path: Path) 
     assert (checkout / ".venv" / ".installed").exists()
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13"])
+@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
 def test_the_lock_has_what_each_supported_python_needs(python: str) -> None:
+    """As far as the releases tell that are installed here."""
     on_it = {"python_version": python, "python_full_version": f"{python}.0", "extra": ""}
+    pins = [pin for pin in LOCKED if not pin.marker or pin.marker.evaluate(on_it)]
+    locked = {pin.name: str(pin.specifier).removeprefix("==") for pin in pins}
+    known = [one for one in distributions() if locked.get(canonicalize_name(one.name)) == one.version]
+    assert known
     missing = []
-    for name in LOCKED:
-        for needed in map(Requirement, distribution(name).requires or []):
-            version = LOCKED.get(canonicalize_name(needed.name))
+    for installed in known:
+        for needed in map(Requirement, installed.requires or []):
+            version = locked.get(canonicalize_name(needed.name))
             if needed.marker and not needed.marker.evaluate(on_it):
                 continue
             if version is None or not needed.specifier.contains(version, prereleases=True):
-                missing.append(f"{name} needs {needed}")
+                missing.append(f"{installed.name} needs {needed}")
 
     assert missing == []
 
