@@ -215,15 +215,17 @@ def test_a_request_for_help_in_an_empty_budget_interrupts_on_receipt():
     assert state.clock_ms == START_MS + 60_200
 
 
-def test_a_dismissal_holds_back_what_follows_it_and_nothing_before():
+@pytest.mark.parametrize(("until_ms", "why"), [(NEVER, "dismissed"), (START_MS + 400_000, "already_told")])
+def test_a_teachers_answer_holds_back_what_follows_it_and_nothing_before(until_ms, why):
     pupil = Pupil().answers("-" * 40)
     _, undisturbed = run(pupil, until_s=400)
-    dismissed = Controls(answered={undisturbed[0].episode.id: Stretch(START_MS + 60_000, NEVER)})
+    answered = Controls(answered={undisturbed[0].episode.id: Stretch(START_MS + 60_000, until_ms)})
 
-    _, decisions = run(pupil, until_s=400, controls=dismissed)
+    _, decisions = run(pupil, until_s=400, controls=answered)
 
     assert [each.alert for each in undisturbed if each.interrupts] == ["warning", "critical"]
     assert [each.alert for each in decisions if each.interrupts] == ["warning"]
+    assert {each.held_back for each in decisions if each.alert == "critical"} == {why}
 
 
 def test_of_who_is_not_on_the_roster_only_a_request_for_help_interrupts():

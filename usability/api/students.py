@@ -229,8 +229,8 @@ class StudentExplain(StudentEndpoint):
         summary="Why a learner was, or was not, alerted about",
         about="The class's stored metrics of the two hours up to `at` are judged once more, and stored alerts go before "
         "what that comes to. By class, each explanation has a `status`: `interrupted`; `listed` (`held_back` says by "
-        "what: info, budget, quiet_hours, snoozed, paused, class_card, already_told, comparison); `held` and `cooldown` "
-        "(until `until`); `closing`; `lull` (most of the class had stopped too); "
+        "what: info, budget, quiet_hours, snoozed, paused, class_card, dismissed, already_told, comparison); "
+        "`held` and `cooldown` (until `until`); `closing`; `lull` (most of the class had stopped too); "
         "`elsewhere` (in another class's lesson); "
         "`below` (`numbers` against `thresholds`); "
         "`gone`; `unknown` (nothing of those hours counts there). `not_known` names what of that moment is not stored: `pauses` of the class, the `profile` where it has "

@@ -30,7 +30,7 @@ Nothing in here reads a clock, draws a random number, does I/O or logs. A worker
 `episode.id` is a UUID made from student, app, family and onset, so writing a decision twice is a no-op by
 unique key; `episode.revision` counts its decisions from 1. `interrupts=False` means: stays in the ranked list,
 `held_back` says why ("info", "budget", "quiet_hours", "snoozed", "paused", "class_card",
-"already_told", "comparison", "not_in_class", "" where it interrupts).
+"already_told", "comparison", "dismissed", "not_in_class", "" where it interrupts).
 
 One more detector is one more file in `detectors/`: the registry, profiles and families need no change.
 

@@ -28,6 +28,7 @@ HeldBack = Literal[
     "class_card",
     "already_told",
     "comparison",
+    "dismissed",
     "not_in_class",
 ]
 

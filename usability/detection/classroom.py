@@ -658,8 +658,8 @@ class _Room:
             return Verdict(False, "already_told")
         # Nobody sees these, so they spend nothing. A request for help costs nothing, and may be a new pupil's.
         if episode.family != SignalFamily.HELP:
-            if self._is_answered(episode.id):
-                return Verdict(False, "already_told")
+            if answer := self._answer_to(episode.id):
+                return Verdict(False, "dismissed" if answer.until_ms == NEVER else "already_told")
             if not self._is_in_class(episode.student_id):
                 return Verdict(False, "not_in_class")
         self.budget, verdict = decide(
@@ -675,9 +675,10 @@ class _Room:
         )
         return verdict
 
-    def _is_answered(self, name: str) -> bool:
-        rest = self.controls.answered.get(name)
-        return rest is not None and rest.since_ms <= self.state.clock_ms < rest.until_ms
+    def _answer_to(self, name: str) -> Stretch | None:
+        """For how long a teacher's answer to this episode or card holds, if one does now."""
+        answer = self.controls.answered.get(name)
+        return answer if answer and answer.since_ms <= self.state.clock_ms < answer.until_ms else None
 
     def _is_in_class(self, student_id: str) -> bool:
         return not self.roster or student_id in self.roster
@@ -711,7 +712,7 @@ class _Room:
 
     def _verdict_on_card(self, card: ClassCard) -> Verdict:
         """Asked until it has interrupted: its first pupils have often spent the budget, and the others wait behind it."""
-        if card.id in self.state.told or self._is_answered(card.id):
+        if card.id in self.state.told or self._answer_to(card.id):
             return Verdict(False, "already_told")
         self.budget, verdict = decide(
             self.budget,

@@ -22,6 +22,7 @@ HELD_BACK = {
     "snoozed": gettext_lazy("The pupil was snoozed; it waits in the list."),
     "paused": gettext_lazy("Alerts of the class were paused; it waits in the list."),
     "class_card": gettext_lazy("Several had the same trouble, so one card about the class was shown."),
+    "dismissed": gettext_lazy("It had been marked as not a problem."),
     "already_told": gettext_lazy("You had been told before."),
 }
 
