@@ -4,6 +4,7 @@ Typed text never gets here: every string is an id from a closed alphabet, checke
 """
 
 from collections.abc import Mapping
+from typing import Any
 
 import msgspec
 
@@ -38,6 +39,14 @@ class Observation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     item_usual_ms: float | None = None
 
 
+_SHAPES: dict[str, type] = {
+    **dict.fromkeys(("item", "skill", "element"), str),
+    **dict.fromkeys(("correct", "similar", "is_bottom", "late"), bool),
+    **dict.fromkeys(("hint_level", "attempt", "duration_ms"), int),
+}
+"""What is taken from a metric's metadata, where it is of this type."""
+
+
 def from_metric(
     *,
     id: str,  # noqa: A002  the field's name in the API
@@ -54,42 +63,21 @@ def from_metric(
 
     An `answer` is right when `metadata.correct` says so, else when its value is 1.
     """
-    extra = metadata or {}
-    correct = _flag(extra, "correct")
-    if correct is None and metric_type == "answer":
-        correct = metric_value >= 0.5
+    given: dict[str, Any] = {"correct": metric_value >= 0.5} if metric_type == "answer" else {}
+    for name, value in (metadata or {}).items():
+        shape = _SHAPES.get(name)
+        if type(value) is shape:
+            given[name] = value
+        elif shape is int and type(value) is float:
+            given[name] = int(value)
     return Observation(
-        id=id,
-        student_id=student_id,
-        app_name=app_name,
-        metric_type=metric_type,
-        value=float(metric_value),
-        at_ms=min(at_ms, received_ms),
-        received_ms=received_ms,
-        session_id=session_id,
-        item=_id(extra, "item"),
-        skill=_id(extra, "skill"),
-        element=_id(extra, "element"),
-        correct=correct,
-        similar=_flag(extra, "similar"),
-        is_bottom=_flag(extra, "is_bottom"),
-        hint_level=_number(extra, "hint_level"),
-        attempt=_number(extra, "attempt"),
-        duration_ms=_number(extra, "duration_ms"),
-        late=_flag(extra, "late") is True,
+        id,
+        student_id,
+        app_name,
+        metric_type,
+        float(metric_value),
+        min(at_ms, received_ms),
+        received_ms,
+        session_id,
+        **given,
     )
-
-
-def _id(extra: Mapping[str, object], key: str) -> str:
-    value = extra.get(key)
-    return value if isinstance(value, str) else ""
-
-
-def _flag(extra: Mapping[str, object], key: str) -> bool | None:
-    value = extra.get(key)
-    return value if isinstance(value, bool) else None
-
-
-def _number(extra: Mapping[str, object], key: str) -> int | None:
-    value = extra.get(key)
-    return int(value) if isinstance(value, int | float) and not isinstance(value, bool) else None
