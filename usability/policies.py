@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from django.contrib.postgres.aggregates import ArrayAgg
 from django.db import connection
 from django.db.models import OuterRef, Q, Subquery
 
@@ -133,9 +134,6 @@ def room_policies(
     profiles = _by_place([*_active_for(classroom_ids), *([trying] if trying else [])])
     copied = _copied_by(classroom_ids, profiles)
     answered = _answered(classroom_ids, since, now)
-    enrolled: dict[uuid.UUID, set[str]] = {}
-    snoozed: dict[uuid.UUID, dict[str, int]] = {}
-    elsewhere: dict[uuid.UUID, dict[str, list[Stretch]]] = {}
     places = Enrollment.objects.current().filter(classroom__in=classroom_ids)
     lessons: dict[str, list[tuple[uuid.UUID, Stretch]]] = {}
     of_pupils = Enrollment.objects.filter(student_id__in=places.values("student_id"))
@@ -143,28 +141,45 @@ def room_policies(
         lesson = classroom_id, Stretch(to_ms(begun_at), to_ms(ends_at))
         for student_id in learners:
             lessons.setdefault(student_id, []).append(lesson)
-    for classroom_id, student_id, until in places.values_list("classroom_id", "student_id", "snoozed_until"):
-        enrolled.setdefault(classroom_id, set()).add(student_id)
-        if until is not None and until > now:
-            snoozed.setdefault(classroom_id, {})[student_id] = to_ms(until)
-        if others := _away_from(classroom_id, lessons.get(student_id, ())):
-            elsewhere.setdefault(classroom_id, {})[student_id] = others
+    enrolled, snoozed = _enrolled_and_snoozed(places, now)
     return {
         room.pk: RoomPolicy(
-            roster=frozenset(enrolled.get(room.pk, ())),
+            roster=enrolled.get(room.pk, frozenset()),
             profile=_for(profiles, room.pk, "", {}),
             app_profiles=_app_profiles(profiles, room.pk, copied.get(room.pk, {})),
             controls=Controls(
                 paused_until_ms=to_ms(room.paused_until) if room.paused_until else 0,
                 snoozed_until_ms=snoozed.get(room.pk, {}),
                 answered=answered.get(room.pk, {}),
-                elsewhere=elsewhere.get(room.pk, {}),
+                elsewhere={
+                    student_id: others
+                    for student_id in lessons.keys() & enrolled.get(room.pk, ())
+                    if (others := _away_from(room.pk, lessons[student_id]))
+                },
                 lesson_ends_ms=to_ms(room.lesson_ends_at) if room.lesson_ends_at else 0,
                 utc_offset_minutes=utc_offset_minutes(room.school.time_zone, now),
             ),
         )
         for room in classrooms
     }
+
+
+def _enrolled_and_snoozed(
+    places: QuerySet[Enrollment], now: dt.datetime
+) -> tuple[dict[uuid.UUID, frozenset[str]], dict[uuid.UUID, dict[str, int]]]:
+    """By class, its pupils, and until when those are snoozed that are. One row a class, for it is asked every second."""
+    is_snoozed = Q(snoozed_until__gt=now)
+    rows = (
+        places.order_by()
+        .values_list("classroom_id")
+        .annotate(
+            pupils=ArrayAgg("student_id"),
+            snoozed=ArrayAgg("student_id", filter=is_snoozed),
+            ends=ArrayAgg("snoozed_until", filter=is_snoozed),
+        )
+    )
+    enrolled = {one: frozenset(pupils) for one, pupils, _, _ in rows}
+    return enrolled, {one: dict(zip(who, map(to_ms, ends), strict=True)) for one, _, who, ends in rows if who}
 
 
 def _answered(
