@@ -8,11 +8,12 @@ Bloom filter: a row that is wrongly taken for seen never reaches detection.
 import datetime as dt
 import struct
 from collections.abc import Iterator
-from itertools import chain
+from itertools import chain, filterfalse, islice
 from operator import itemgetter
 
 # So many bytes of an id name its slice: all of the receipt but the last, which makes it 256 ms.
 SLICE_BYTES = 5
+ID_BYTES = 16
 
 
 class SeenIds:
@@ -37,6 +38,17 @@ class SeenIds:
         in_use = (ids for name, ids in self._open.items() if name >= first)
         return set(chain(*packed, *in_use))
 
+    def unknown_in(self, series: list[bytes], *, since: dt.datetime, most: int) -> list[bytes]:
+        """Of strings of ids that were received since then, those not seen; of each string the first `most`."""
+        is_known = self.since(since).__contains__
+        # Nearly all have a few ids. One by one they would take longer to open than to go through.
+        short = b"".join(one for one in series if len(one) <= most * ID_BYTES)
+        unknown = list(filterfalse(is_known, _ids_in(short)))
+        for one in series:
+            if len(one) > most * ID_BYTES:
+                unknown += islice(filterfalse(is_known, _ids_in(one)), most)
+        return unknown
+
     def pack(self, *, oldest: dt.datetime, newest: dt.datetime) -> None:
         """Pack all slices, and forget those that have nothing of the time from `oldest` to `newest`."""
         first, last = _name_at(oldest), _name_at(newest)
@@ -50,4 +62,4 @@ def _name_at(moment: dt.datetime) -> bytes:
 
 
 def _ids_in(joined: bytes) -> Iterator[bytes]:
-    return map(itemgetter(0), struct.iter_unpack("16s", joined))
+    return map(itemgetter(0), struct.iter_unpack(f"{ID_BYTES}s", joined))

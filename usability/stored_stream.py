@@ -14,7 +14,6 @@ import time
 import uuid
 from dataclasses import dataclass
 from functools import partial
-from itertools import filterfalse, islice
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -34,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
     from concurrent.futures import Executor, Future
 
-    Found = list[Iterator[bytes]]
+    Found = list[bytes]
 
 log = logging.getLogger("gaia.detection")
 
@@ -323,13 +322,10 @@ class StoredStream:
     ) -> list[StreamRow]:
         """The rows of those ids that are not known, which are few; of classes that are still asked for."""
         # A seen row whose id is older than its receipt is not among these. It is read, and then found not to be fresh.
-        known = self._seen.since(since)
-        unknown = [
-            uuid.UUID(bytes=key)
-            for series in found
-            for key in islice(filterfalse(known.__contains__, series), floods.ROWS_A_WINDOW)
-        ]
-        stored = rows_with_ids(unknown, at_oldest=since - OLDEST_THAT_COUNTS)
+        unknown = self._seen.unknown_in(found, since=since, most=floods.ROWS_A_WINDOW)
+        stored = rows_with_ids(
+            [uuid.UUID(bytes=key) for key in unknown], at_oldest=since - OLDEST_THAT_COUNTS
+        )
         rows = self._fresh(_of_classes(stored, classroom_ids))
         READ.labels("rows").inc(len(rows))
         return rows

@@ -53,6 +53,16 @@ def test_the_ids_since_a_moment_are_those_packed_and_those_in_use():
     assert seen.since(at(10)) == {id_at(10), id_at(20), id_at(30)}
 
 
+def test_of_a_long_series_only_the_first_unknown_ids_are_told_and_of_short_ones_all():
+    long, short = [id_at(n) for n in range(1, 7)], [id_at(n) for n in range(11, 17)]
+    seen = packed([long[0], long[2], short[1]])
+    series = [b"".join(short[:3]), b"".join(long), b"".join(short[3:])]
+
+    unknown = seen.unknown_in(series, since=at(0), most=3)
+
+    assert sorted(unknown) == [long[1], long[3], long[4], short[0], *short[2:]]
+
+
 def test_what_lies_outside_the_time_to_be_kept_is_forgotten_and_its_ends_are_not():
     seen = packed([id_at(-1), id_at(0), id_at(60), id_at(61)])
 

@@ -8,10 +8,8 @@ order. A cursor that stays so far behind misses nothing.
 from __future__ import annotations
 
 import datetime as dt
-import struct
 import uuid
-from collections.abc import Collection, Iterator
-from operator import itemgetter
+from collections.abc import Collection
 from typing import Any
 
 import msgspec
@@ -147,10 +145,10 @@ def ids_received(
     until: dt.datetime,
     at_oldest: dt.datetime,
     without: Collection[Series],
-) -> list[Iterator[bytes]]:
+) -> list[bytes]:
     """The ids of these classes' rows received in [`since`, `until`] whose event time is not before `at_oldest`.
 
-    Series by series, each as one value: nearly all are known to who asks, and a row for each would cost the most.
+    Series by series, each as one string of bytes: nearly all are known to who asks, and a row for each would cost the most.
     A row put in by hand whose id is no time of receipt is not found again by it, and is left out.
     """
     with connection.cursor() as cursor:
@@ -170,7 +168,7 @@ def ids_received(
                 [metric_type for _, metric_type in without],
             ],
         )
-        return [map(itemgetter(0), struct.iter_unpack("16s", joined)) for (joined,) in cursor.fetchall()]
+        return [joined for (joined,) in cursor.fetchall()]
 
 
 def rows_with_ids(ids: Collection[uuid.UUID], *, at_oldest: dt.datetime) -> list[StreamRow]:
