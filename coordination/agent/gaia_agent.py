@@ -2054,8 +2054,10 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
         raise AgentError(USAGE, "give acquire, renew or release and a KEY, or a KEY and -- CMD")
     action, key = arguments.words
     # Only that of an attempt of this very session: another's name may begin with ours.
-    inherited = re.fullmatch(rf"{re.escape(name)}/[^/]+/\d+", os.environ.get("GAIA_LOCK_OWNER", ""))
-    owner = arguments.owner or (inherited[0] if inherited else name)
+    inherited = os.environ.get("GAIA_LOCK_OWNER", "")
+    is_attempt = inherited != os.environ.get("GAIA_SESSION")
+    is_ours = is_attempt and re.fullmatch(rf"{re.escape(name)}/[^/]+/\d+", inherited)
+    owner = arguments.owner or (inherited if is_ours else name)
     if action == "acquire":
         answer = HeldLock(client, key, owner, arguments.ttl).acquire(arguments.wait)
     elif not arguments.token:

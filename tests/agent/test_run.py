@@ -1007,10 +1007,12 @@ def test_a_command_that_names_another_session_locks_as_that(server, agent):
     assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ben"
 
 
-@pytest.mark.parametrize("inherited", ["ann/2", "ann/2/t1/1"])
-def test_a_session_inherits_no_owner_from_one_whose_name_begins_with_its_own(server, agent, inherited):
+@pytest.mark.parametrize(
+    ("other", "inherited"), [("ann/2", "ann/2"), ("ann/2", "ann/2/t1/1"), ("ann/gpu/2", "ann/gpu/2")]
+)
+def test_a_session_inherits_no_owner_from_one_whose_name_begins_with_its_own(server, agent, other, inherited):
     server.on("POST locks/k/acquire", HELD)
-    agent.environment |= {"GAIA_SESSION": "ann/2", "GAIA_LOCK_OWNER": inherited}
+    agent.environment |= {"GAIA_SESSION": other, "GAIA_LOCK_OWNER": inherited}
 
     agent("lock", "acquire", "k", "--name", "ann")
 
