@@ -68,6 +68,7 @@ KEPT_HEADERS = (
     "X-Experience-API-Version",
     "X-Gaia-Metrics",
 )
+FAILED = 503  # written down of a request that may have been done and has no answer to keep; never replayed
 UNKEPT_STATUSES = frozenset({401, 403, 408, 413, 415, 429})
 _KEY = re.compile(r"[\x21-\x7e]{1,255}")
 
@@ -209,13 +210,13 @@ async def _look_async(attempt: Attempt, waiting: _Patience) -> Started | HttpRes
 
 
 def _is_free(record: IdempotencyRecord, attempt: Attempt, waiting: _Patience) -> bool:
-    """Whether it is no longer kept, or its request has died. Raises idempotency-mismatch."""
+    """Whether it is no longer kept, or its request has failed or died. Raises idempotency-mismatch."""
     if record.started_at < timezone.now() - KEPT:
         return True
-    # One whose first request died still holds its body: another body is a mismatch, not a new start.
+    # Such a one may have been done, and the log would answer another body with its outcome.
     if bytes(record.body_digest) != attempt.body_digest:
         raise Problem("idempotency-mismatch", f"{HEADER} {attempt.key!r} came before with another body.")
-    return record.answered_at is None and waiting.finds_silent(record)
+    return waiting.finds_silent(record) if record.answered_at is None else record.status == FAILED
 
 
 def answer_with_rows(started: Started, work: Callable[[], HttpResponse]) -> HttpResponse:
@@ -241,7 +242,7 @@ def finish(started: Started, response: HttpResponse) -> None:
 
 
 def abandon(started: Started) -> None:
-    """Forgets that the work was started. Never fails, as `finish`."""
+    """Frees the key for a retry with the same body. Never fails, as `finish`."""
     _settle(_ended(started, None))
 
 
@@ -255,7 +256,7 @@ async def finish_async(started: Started, answer: Rendered | None) -> None:
 
 
 class _Outcome(NamedTuple):
-    """What became of a started request: its answer, or a `status` of None where it is as if never asked."""
+    """What became of a started request: its answer, FAILED, or a `status` of None where it is as if never asked."""
 
     started: Started
     status: int | None
@@ -268,7 +269,9 @@ def _rendered(response: HttpResponse) -> Rendered:
 
 
 def _ended(started: Started, answer: Rendered | None) -> _Outcome:
-    if answer is None or answer.status >= 500 or answer.status in UNKEPT_STATUSES:
+    if answer is None or answer.status >= 500:
+        return _Outcome(started, FAILED, {}, b"")
+    if answer.status in UNKEPT_STATUSES:
         return _Outcome(started, None, {}, b"")
     return _answered(started, answer)
 

@@ -126,7 +126,8 @@ class SecondFactor(ThrottlingMixin, Device):
 class IdempotencyRecord(models.Model):
     """The first answer to one Idempotency-Key of one caller at one address, kept for 24 hours.
 
-    `answered_at` is null while the first request still runs; its process counts `pulse` up meanwhile.
+    `answered_at` is null while the first request still runs; its process counts `pulse` up meanwhile. A `status` of 503
+    says that it failed: the next request with the same body does the work.
     """
 
     id = models.BigAutoField(primary_key=True)

@@ -322,6 +322,25 @@ def test_a_failure_of_ours_is_not_kept():
     assert isinstance(begin(attempt()), Started)
 
 
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(
+    "starts", [begin, lambda one: asyncio.run(idempotency.begin_async(one))], ids=["view", "hot"]
+)
+def test_the_retry_of_a_request_that_failed_must_bring_the_same_body(name, starts, monkeypatch):
+    """The first may have been done, and the log would answer the other body with its outcome."""
+    monkeypatch.setattr(idempotency, "WAIT_S", 0.0)  # nor is anybody waited for
+    asked = attempt(key=name("key"))
+    idempotency.abandon(begin(asked))
+
+    with pytest.raises(Problem) as other_body:
+        starts(replace(asked, body_digest=b"b" * 32))
+    assert isinstance(starts(asked), Started)
+    with pytest.raises(Problem) as meanwhile:
+        starts(asked)
+
+    assert (other_body.value.slug, meanwhile.value.slug) == ("idempotency-mismatch", "overloaded")
+
+
 @pytest.mark.django_db
 def test_a_process_that_died_at_work_is_succeeded(silence):
     leave_at_work(attempt())
@@ -537,7 +556,7 @@ async def test_who_hangs_up_while_the_record_is_made_leaves_the_key_free(name):
     await asyncio.wait([beginning])
 
     assert beginning.cancelled()
-    assert await idempotency._start_together(asked)
+    assert isinstance(await idempotency._look_async(asked, idempotency._Patience()), Started)
 
 
 @pytest.mark.django_db(transaction=True)
