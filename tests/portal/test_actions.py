@@ -328,19 +328,25 @@ def test_the_page_of_a_pupil_says_all_there_is_in_one_note(as_alice, classroom, 
     assert page.count(f'name="also" value="{other.pk}"') == page.count("/alerts/") // 2
 
 
-def test_good_news_on_the_page_of_a_pupil_is_no_struggle(as_alice, classroom):
+@pytest.mark.parametrize(
+    ("alert_type", "family", "words"),
+    [("recovered", "recovery", "Back on track"), ("help", "help", "Hand up for")],
+)
+def test_good_news_or_a_raised_hand_on_the_page_of_a_pupil_is_no_struggle(
+    as_alice, classroom, alert_type, family, words
+):
     services.raise_alert(
         classroom=classroom,
         student_id="s-0",
         app_name="fractions-lab",
-        alert_type="recovered",
+        alert_type=alert_type,
         severity="info",
-        details={"reason": "8 of the last 10 answers right again", "family": "recovery"},
+        details={"reason": "what happened", "family": family},
     )
 
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
 
-    assert "Back on track: 8 of the last 10 answers right again" in page
+    assert re.search(f"{words}[^:<]*: what happened", page)
     assert "Struggle signal for" not in page
 
 
