@@ -8,7 +8,7 @@ TESTS ?= tests
 WORKERS ?= 3
 # Counting the lines that were run takes a fifth of the time. Continuous integration does it; COVER=1 does it anywhere.
 COVER ?= $(CI)
-# For every Python supported: 3.11.0 needs what later ones have built in, and the newest has no wheels of its releases.
+# For every Python supported: 3.11.0 needs what later ones have built in, the newest needs releases that 3.11 cannot have.
 LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11.0 --generate-hashes --no-header
 
 # Settings may be given to make as well: make run PORT=8080 NODES=3 DEMO=quiet, make test PG=16
