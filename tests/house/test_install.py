@@ -7,7 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
-from importlib.metadata import distributions
+from importlib.metadata import distribution, distributions
 from pathlib import Path
 
 import pytest
@@ -44,10 +44,9 @@ def test_the_lock_has_what_each_supported_python_needs(python: str) -> None:
     on_it = {"python_version": python, "python_full_version": f"{python}.0", "extra": ""}
     pins = [pin for pin in LOCKED if not pin.marker or pin.marker.evaluate(on_it)]
     locked = {pin.name: str(pin.specifier).removeprefix("==") for pin in pins}
-    known = [one for one in distributions() if locked.get(canonicalize_name(one.name)) == one.version]
-    assert known
+    of_both = {pin.name for pin in pins if not pin.marker or pin.marker.evaluate()}
     missing = []
-    for installed in known:
+    for installed in map(distribution, of_both):
         for needed in map(Requirement, installed.requires or []):
             version = locked.get(canonicalize_name(needed.name))
             if needed.marker and not needed.marker.evaluate(on_it):

@@ -329,11 +329,14 @@ def test_the_page_of_a_pupil_says_all_there_is_in_one_note(as_alice, classroom, 
 
 
 @pytest.mark.parametrize(
-    ("alert_type", "family", "words"),
-    [("recovered", "recovery", "Back on track"), ("help", "help", "Hand up for")],
+    ("alert_type", "family", "reason", "words"),
+    [
+        ("recovered", "recovery", "8 of the last 10 answers right again", "Back on track"),
+        ("help", "help", "Asked for help", r"Hand up for \d+\ss"),
+    ],
 )
 def test_good_news_or_a_raised_hand_on_the_page_of_a_pupil_is_no_struggle(
-    as_alice, classroom, alert_type, family, words
+    as_alice, classroom, alert_type, family, reason, words
 ):
     services.raise_alert(
         classroom=classroom,
@@ -341,12 +344,12 @@ def test_good_news_or_a_raised_hand_on_the_page_of_a_pupil_is_no_struggle(
         app_name="fractions-lab",
         alert_type=alert_type,
         severity="info",
-        details={"reason": "what happened", "family": family},
+        details={"reason": reason, "family": family},
     )
 
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
 
-    assert re.search(f"{words}[^:<]*: what happened", page)
+    assert re.search(f"{words}: {reason}", page)
     assert "Struggle signal for" not in page
 
 
