@@ -214,6 +214,15 @@ def test_erased_are_a_back_tests_examples_of_that_pupil_and_no_others(kept):
     assert "p0" not in str(list(BackTest.objects.values_list("result")))
 
 
+def test_a_back_tests_example_is_exported_also_where_it_is_all_that_is_kept(db):
+    mine, other = ({"student_id": student_id, "family": "error_streak"} for student_id in ("p0", "p1"))
+    test = BackTest.objects.create(wish={}, result={"examples": {"new": [other], "lost": [other, mine]}})
+
+    lines = [line for line in exported("p0") if line["record"] != "look"]
+
+    assert lines == [{"record": "example", "back_test_id": str(test.pk), "change": "lost", **mine}]
+
+
 def test_erased_is_the_checkpoint_of_a_class_that_the_pupil_was_taken_out_of(kept):
     Enrollment.objects.filter(student_id="p0").delete()
 

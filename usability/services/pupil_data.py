@@ -104,8 +104,9 @@ def erase_late_examples(result: dict[str, Any]) -> None:
 
 
 def is_known(student_id: str) -> bool:
-    """Whether anything is kept about such a pupil, be it the name in a card about a class."""
-    return any(rows.exists() for _, rows in _kept(student_id)) or _cards_naming(student_id).exists()
+    """Whether anything is kept about such a pupil, be it the name in a card about a class or in a back-test."""
+    naming = _cards_naming(student_id), _tests_showing(student_id)
+    return any(rows.exists() for rows in (*dict(_kept(student_id)).values(), *naming))
 
 
 def _kept(student_id: str) -> list[tuple[str, QuerySet[Any]]]:
@@ -134,6 +135,19 @@ def _lines(student_id: str) -> Generator[bytes, None, None]:
             yield msgspec.json.encode({"record": kind, **_plain(row)}) + b"\n"
     for card in _in_parts(_cards_naming(student_id).order_by("id")):
         yield msgspec.json.encode({"record": "mention", **_mention(card, student_id)}) + b"\n"
+    for test in _in_parts(_tests_showing(student_id).order_by("id")):
+        for example in _examples(test, student_id):
+            yield msgspec.json.encode({"record": "example", **example}) + b"\n"
+
+
+def _examples(test: Any, student_id: str) -> list[dict[str, Any]]:
+    """What a back-test shows of the pupil: an alert that other parameters would have raised, lost or moved."""
+    return [
+        {"back_test_id": test.pk, "change": change, **one}
+        for change, shown in test.result["examples"].items()
+        for one in shown
+        if one["student_id"] == student_id
+    ]
 
 
 def _mention(card: Any, student_id: str) -> dict[str, Any]:
@@ -218,14 +232,19 @@ def _erase_mentions(student_id: str) -> Iterator[tuple[str, int]]:
         yield "mention", len(keys)
 
 
-def _erase_examples(student_id: str) -> Iterator[tuple[str, int]]:
-    """What back-tests show of the pupil as examples; their counts name nobody and stay."""
+def _tests_showing(student_id: str) -> QuerySet[BackTest]:
     of_pupil = Q()
     for kind in ("new", "lost", "moved"):
         of_pupil |= Q(**{f"result__examples__{kind}__contains": [{"student_id": student_id}]})
-    for key in list(BackTest.objects.filter(of_pupil).values_list("pk", flat=True)):
+    return BackTest.objects.filter(of_pupil)
+
+
+def _erase_examples(student_id: str) -> Iterator[tuple[str, int]]:
+    """What back-tests show of the pupil as examples; their counts name nobody and stay."""
+    tests = _tests_showing(student_id)
+    for key in list(tests.values_list("pk", flat=True)):
         with transaction.atomic():
-            test = BackTest.objects.select_for_update().filter(of_pupil, pk=key).first()
+            test = tests.select_for_update().filter(pk=key).first()
             if test is not None:
                 examples = test.result["examples"]
                 test.result["examples"] = {
