@@ -675,7 +675,7 @@ class DistributedTask(Stamped):
         )
 
     def __str__(self) -> str:
-        return f"{self.task_type} {self.pk}"
+        return f"{self.task_type} {self.idempotency_key}"
 
     def is_expired(self, now: datetime | None = None) -> bool:
         """Whether a live claim is past its time."""

@@ -6,7 +6,6 @@ have a key of two columns, which Django's lists cannot show; their page is our o
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable
 from typing import Any
@@ -19,6 +18,7 @@ from django.urls import URLPattern, path, reverse
 from django.utils.text import get_text_list
 
 from coordination import selectors, services
+from coordination.admin.audit import lines_of
 from coordination.admin.window import Window, badge
 from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown
 from coordination.models import CoordinationEvent, ProjectionState
@@ -137,7 +137,7 @@ class ClusterAdmin(Window):
             "opts": self.opts,
             "title": "Audit log",
             "asked": asked,
-            "events": [(event, _data(event)) for event in found],
+            "lines": lines_of(request, found),
             "older": found[-1] if len(found) == EVENTS_SHOWN else None,
             "watermark": selectors.projected_revision(),
         }
@@ -152,19 +152,6 @@ def _failure(words: str, error: CoordinationError) -> str:
     """Without an answer the change may have been made."""
     known = "It is not known whether this was done" if isinstance(error, OutcomeUnknown) else words
     return f"{known}: {error}."
-
-
-def _data(event: CoordinationEvent) -> str:
-    """The facts of an event in a line: names and values, without the empty ones and what its subject says."""
-    facts = {
-        name: value for name, value in event.data.items() if value not in (None, "", [], {}, event.subject)
-    }
-    if "session_name" in facts:
-        facts.pop("session_id", None)
-    return " · ".join(
-        f"{name} {value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
-        for name, value in facts.items()
-    )
 
 
 def sentence_of(status: services.ClusterStatus | None) -> str:

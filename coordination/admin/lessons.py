@@ -9,8 +9,8 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import services
-from coordination.admin.window import Window, badge
-from coordination.models import Lesson, Project, SessionAffinity
+from coordination.admin.window import Window, badge, way_to, way_to_history
+from coordination.models import DistributedTask, Lesson, Project, SessionAffinity
 
 
 @admin.register(Lesson)
@@ -25,6 +25,17 @@ class LessonAdmin(Window):
     search_help_text = "Title or project."
     ordering = ("-priority", "created_at")
     actions = ("archive", "open_again")
+
+    def actions_for(self, lesson: Lesson) -> list[str]:
+        """Into the archive, or out of it."""
+        return ["open_again" if lesson.status == "archived" else "archive"]
+
+    def ways_from(self, request: HttpRequest, lesson: Lesson) -> list[tuple[str, str]]:
+        """Its tasks and its history."""
+        return [
+            *way_to(request, DistributedTask, "Its tasks", "distributedtask_changelist", lesson=lesson.pk),
+            *way_to_history(request, lesson.pk),
+        ]
 
     @admin.display(description="status", ordering="status")
     def state(self, lesson: Lesson) -> SafeString:

@@ -10,7 +10,7 @@ from django.utils import timezone
 from coordination import selectors, services
 from coordination.access import Caller
 from coordination.admin.sessions import left
-from coordination.admin.window import Window, seen_in
+from coordination.admin.window import Window, seen_in, way_to_history
 from coordination.errors import CoordinationError
 from coordination.models import DistributedLock
 
@@ -26,6 +26,10 @@ class LockAdmin(Window):
     list_filter = ("acquired_at",)
     ordering = ("expires_at",)
     actions = ("force_release",)
+
+    def ways_from(self, request: HttpRequest, lock: DistributedLock) -> list[tuple[str, str]]:
+        """Who has held it."""
+        return way_to_history(request, lock.lock_key)
 
     @admin.display(description="ends", ordering="expires_at")
     def ends(self, lock: DistributedLock) -> str:

@@ -17,12 +17,21 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import selectors, services
-from coordination.admin.window import Window, badge
+from coordination.admin.window import Window, badge, way_to_history
 from coordination.errors import NotAvailable
 from coordination.models import ClaudeSession, SessionAffinity, SessionStatus, TaskAttempt
 
 ORDER = ("failed", "draining", "paused", "busy", "idle", "offline")
 ATTEMPTS_SHOWN = 50
+FITTING = {
+    "idle": ["pause", "drain", "mark_failed"],
+    "busy": ["pause", "drain", "mark_failed"],
+    "paused": ["resume", "drain", "mark_failed"],
+    "draining": ["resume", "mark_failed"],
+    "failed": ["resume"],
+    "offline": [],
+}
+"""By status, the actions that change something."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,9 +127,9 @@ class SessionAdmin(Window):
     list_select_related = ("lesson",)
     search_fields = ("session_name__icontains", "lesson__title__icontains")
     search_help_text = "Name of the session or title of its lesson."
-    readonly_fields = ("average",)
+    readonly_fields = ("state", "health", "average")
     fieldsets = (
-        ("Now", {"fields": ("status", "health_status", "lesson", "last_heartbeat", "lease_expires_at")}),
+        ("Now", {"fields": ("state", "health", "lesson", "last_heartbeat", "lease_expires_at")}),
         (
             "Work",
             {
@@ -155,6 +164,14 @@ class SessionAdmin(Window):
         rank = Case(*ranks, output_field=IntegerField())
         left_at = Case(When(status="offline", then=F("last_heartbeat")))
         return super().get_queryset(request).order_by(rank, left_at.desc(), "session_name")
+
+    def actions_for(self, session: ClaudeSession) -> list[str]:
+        """By its status."""
+        return FITTING[session.status]
+
+    def ways_from(self, request: HttpRequest, session: ClaudeSession) -> list[tuple[str, str]]:
+        """Its leases and what was done to it."""
+        return way_to_history(request, session.session_name)
 
     def get_urls(self) -> list[URLPattern]:
         """The counters alone, for refreshing them."""

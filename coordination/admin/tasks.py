@@ -17,11 +17,11 @@ from django.utils.text import Truncator
 
 from coordination import selectors, services
 from coordination.access import Caller
-from coordination.admin.window import ROWS_MOST, Window, badge
+from coordination.admin.window import ROWS_MOST, Window, badge, way_to_history
 from coordination.errors import CoordinationError, NotAvailable, NotFound
 from coordination.machine.scoring import MAX_CANDIDATES
 from coordination.models import DistributedTask, TaskAttempt
-from gaia_site.window import StepFilter
+from gaia_site.window import StepFilter, as_text
 
 KEY_SHOWN = 28
 """Characters of a key in the list."""
@@ -103,25 +103,26 @@ class TaskAdmin(Window):
     search_help_text = "Beginning of the key, id, lesson, or name of the claiming session."
     show_facets = admin.ShowFacets.NEVER  # each would count all tasks
     ordering = ("-created_at", "-id")
+    readonly_fields = ("state", "timeout", "how_far", "payload", "handed_in")
     fieldsets = (
         (
             "What",
-            {"fields": ("task_type", "idempotency_key", "lesson", ("priority", "timeout_s"), "task_data")},
+            {"fields": ("task_type", "idempotency_key", "lesson", ("priority", "timeout"))},
         ),
         (
             "Now",
             {
                 "fields": (
-                    "status",
+                    "state",
                     ("claimed_by", "claimed_at", "claim_expires_at"),
-                    ("progress", "progress_note"),
+                    "how_far",
                     ("retry_count", "max_retries", "run_after"),
                     "error_message",
                     "completed_at",
-                    "result",
                 )
             },
         ),
+        ("Asked and answered", {"fields": ("payload", "handed_in")}),
         (
             "Who may take it, and when",
             {
@@ -145,6 +146,17 @@ class TaskAdmin(Window):
         """A list needs no payloads, which may be megabytes each."""
         return super().get_queryset(request).defer("task_data", "result")
 
+    def actions_for(self, task: DistributedTask) -> list[str]:
+        """Completed is for good."""
+        if not task.is_final():
+            return ["cancel"]
+        return [] if task.status == "completed" else ["requeue"]
+
+    def ways_from(self, request: HttpRequest, task: DistributedTask) -> list[tuple[str, str]]:
+        """The explanation while there is something to explain, and its history."""
+        why = f"Why {task.get_status_display()}?", reverse("admin:coordination_task_explain", args=[task.pk])
+        return [*([] if task.is_final() else [why]), *way_to_history(request, task.pk)]
+
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[DistributedTask], search_term: str
     ) -> tuple[QuerySet[DistributedTask], bool]:
@@ -163,6 +175,26 @@ class TaskAdmin(Window):
     def state(self, task: DistributedTask) -> SafeString:
         """The status as a badge."""
         return badge(task.status)
+
+    @admin.display(description="time-out")
+    def timeout(self, task: DistributedTask) -> str:
+        """Of one attempt."""
+        return f"{task.timeout_s:.10g} s" if task.timeout_s else "none"
+
+    @admin.display(description="progress")
+    def how_far(self, task: DistributedTask) -> str:
+        """What its holder said last."""
+        return f"{task.progress:.0f} %" + (f": {task.progress_note}" if task.progress_note else "")
+
+    @admin.display(description="task data")
+    def payload(self, task: DistributedTask) -> SafeString | str:
+        """What is asked."""
+        return as_text(task.task_data)
+
+    @admin.display(description="result")
+    def handed_in(self, task: DistributedTask) -> SafeString | str:
+        """What came of it."""
+        return as_text(task.result)
 
     @admin.display(description="retries", ordering="retry_count")
     def retries(self, task: DistributedTask) -> str:

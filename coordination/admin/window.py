@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any
+from urllib.parse import urlencode
 
-from django.contrib import messages
+from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
+from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import selectors
 from coordination.access import Caller, caller_in_admin
 from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown, RejectedError
+from coordination.models import ProjectionState
 from gaia_site import window
 from gaia_site.icons import icon
 
@@ -27,6 +31,8 @@ ROWS_MOST = 2_000
 """Of a verb on tasks, where "select all" may mean millions, and of one that asks for a reason: each is a field of its form."""
 PART_MOST = 200
 """Commands of one post: the calls of agents wait while it is applied."""
+SHOWN_S = 1.0
+"""How long the page after a verb waits for the rows to show it."""
 
 BADGES = {
     "idle": ("badge-calm", "check"),
@@ -68,6 +74,20 @@ def seen_in(request: HttpRequest) -> int:
     """The revision that the rows showed when `Window.ask` put its question; 0 before that."""
     seen = request.POST.get("seen", "")
     return int(seen) if re.fullmatch(r"[0-9]{1,19}", seen) else 0
+
+
+def way_to(
+    request: HttpRequest, model: type[Model], words: str, page: str, **query: object
+) -> list[tuple[str, str]]:
+    """For `ways_from`: to a page of this model's admin, such as "lesson_changelist"; none for who may not see it."""
+    if not admin.site.get_model_admin(model).has_view_permission(request):
+        return []
+    return [(words, f"{reverse(f'admin:coordination_{page}')}?{urlencode(query)}")]
+
+
+def way_to_history(request: HttpRequest, subject: object) -> list[tuple[str, str]]:
+    """To what the audit log has of one subject."""
+    return way_to(request, ProjectionState, "Its history", "events", subject=subject)
 
 
 class Window(window.Window):
@@ -118,6 +138,8 @@ class Window(window.Window):
         if untold := refusals[REFUSALS_TOLD:]:
             messages.warning(request, f"And {len(untold)} more, which stay as they were.")
         if changed:
+            with suppress(NotAvailable):  # the verb is done, whether or not the rows follow
+                selectors.wait_until_projected(selectors.applied_revision(), SHOWN_S)
             name = self.opts.verbose_name if changed == 1 else self.opts.verbose_name_plural
             messages.success(request, f"{changed} {name} {'was' if changed == 1 else 'were'} {done}.")
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from django.contrib.auth import get_user_model
+from django.contrib.auth.models import Permission
 from django.contrib.messages import get_messages
 from django.db import OperationalError, connection
 from django.template.loader import render_to_string
@@ -372,8 +373,6 @@ def test_without_a_cluster_an_action_says_that_nothing_was_changed(client, opera
 
 
 def test_somebody_who_may_only_look_gets_no_actions(client, fleet):
-    from django.contrib.auth.models import Permission
-
     user = get_user_model().objects.create_user("looker", is_staff=True)
     user.user_permissions.add(Permission.objects.get(codename="view_claudesession"))
     client.force_login(user)
@@ -381,6 +380,53 @@ def test_somebody_who_may_only_look_gets_no_actions(client, fleet):
     text = page(client, "coordination_claudesession_changelist")
 
     assert "mark_failed" not in text
+
+
+def test_somebody_who_may_only_look_has_no_buttons_and_no_ways_to_what_is_closed_to_them(client, fleet):
+    user = get_user_model().objects.create_user("looker", is_staff=True)
+    user.user_permissions.add(Permission.objects.get(codename="view_claudesession"))
+    client.force_login(user)
+    address = reverse("admin:coordination_claudesession_change", args=[fleet[0].pk])
+
+    assert "row-tools" not in client.get(address).content.decode()
+    assert client.post(address, {"action": "pause", "select_across": "1"}).status_code == 403
+
+
+def test_the_button_of_a_row_that_has_gone_meanwhile_changes_nothing(client, operator, fleet):
+    address = reverse("admin:coordination_distributedlock_change", args=["released"])
+
+    answer = client.post(address, {"action": "force_release", "select_across": "1"}, follow=True)
+
+    assert "That lock is gone: nothing was changed." in answer.content.decode()
+
+
+def test_a_lesson_leads_to_its_tasks(client, operator, fleet):
+    DistributedTask.objects.create(idempotency_key="of-no-lesson", task_type="survey")
+    lesson = client.get(reverse("admin:coordination_lesson_change", args=[fleet[0].lesson_id]))
+
+    tasks = client.get(dict(lesson.context["ways"])["Its tasks"])
+
+    assert [task.idempotency_key for task in tasks.context["cl"].result_list] == ["k1"]
+
+
+def test_a_task_shows_what_is_asked_value_by_value_and_a_result_that_is_false(client, operator, fleet):
+    task = DistributedTask.objects.create(
+        idempotency_key="k2", task_type="survey", task_data={"a": "<b>", "c": 1}, result=False
+    )
+
+    text = page(client, "coordination_distributedtask_change", task.pk)
+
+    assert "<pre>{\n  &quot;a&quot;: &quot;&lt;b&gt;&quot;,\n  &quot;c&quot;: 1\n}</pre>" in text
+    assert "<pre>false</pre>" in text
+
+
+def test_a_deeply_nested_payload_does_not_swell_the_page(client, operator, fleet):
+    nested = [0] * 100_000
+    for _ in range(60):
+        nested = [nested]
+    task = DistributedTask.objects.create(idempotency_key="k2", task_type="survey", task_data={"a": nested})
+
+    assert len(page(client, "coordination_distributedtask_change", task.pk)) < 400_000
 
 
 JUST_JOINED_S = 0.0
@@ -442,6 +488,56 @@ def test_the_audit_log_goes_on_within_one_entry(client, operator):
     second = page(client, "coordination_events", kind="of_a_batch", before=older)
 
     assert re.findall(r">7\.([0-9]+)<", first + second) == [str(n) for n in reversed(range(150))]
+
+
+@pytest.fixture
+def history(fleet):
+    """Something has happened to one row of each kind, and to some that have none."""
+    CoordinationEvent.objects.all().delete()
+    task, lesson = DistributedTask.objects.get(), fleet[0].lesson
+    DistributedLock.objects.update(lock_key="src/a_b?.py")
+    happened = [
+        ("task_claimed", task.pk),
+        ("session_failed", "east/2"),
+        ("affinity_changed", lesson.pk),
+        ("lock_acquired", "src/a_b?.py"),
+        ("task_deleted", "no-uuid"),
+        ("lock_released", "east/2"),
+        ("term_started", "cluster"),
+    ]
+    CoordinationEvent.objects.bulk_create(
+        CoordinationEvent(
+            raft_index=100 - place,
+            sequence=0,
+            kind=kind,
+            subject=str(subject),
+            data={"attempt": 2, "expires_ms": 122_394},
+            occurred_at=timezone.now(),
+        )
+        for place, (kind, subject) in enumerate(happened)
+    )
+
+
+def test_the_audit_log_and_the_pages_of_its_subjects_lead_to_each_other(client, operator, history):
+    lines = client.get(reverse("admin:coordination_events")).context["lines"]
+
+    assert [line.subject for line in lines if line.address] == ["bug_fix k1", "east/2", "Docs", "src/a_b?.py"]
+    assert [line.subject for line in lines if not line.address] == ["no-uuid", "east/2", "cluster"]
+    assert {line.facts for line in lines} == {"attempt 2"}
+    for line in lines[:4]:
+        back = client.get(dict(client.get(line.address).context["ways"])["Its history"])
+        assert back.context["lines"][0] == line
+
+
+def test_the_audit_log_names_no_row_to_somebody_who_may_not_see_it(client, history):
+    user = get_user_model().objects.create_user("looker", is_staff=True)
+    user.user_permissions.add(Permission.objects.get(codename="view_projectionstate"))
+    client.force_login(user)
+
+    answer = client.get(reverse("admin:coordination_events"))
+
+    assert not any(line.address for line in answer.context["lines"])
+    assert "Docs" not in answer.content.decode()
 
 
 def test_the_audit_log_is_searched(client, operator, fleet):

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 from urllib.parse import quote
 
 import pytest
+from django.contrib.admin.utils import quote as admin_quote
 from django.contrib.auth import get_user_model
 from django.urls import reverse
 
@@ -74,6 +75,60 @@ def test_sessions_are_paused_resumed_drained_and_failed(site, operator, name):
     ).content.decode()
     assert "stuck" in events
     assert "admin:ops" in events
+
+
+def press(client, model, key, action):
+    """The page after a button of a row's own; a reason is given where one is asked for."""
+    address = reverse(f"admin:coordination_{model}_change", args=[admin_quote(str(key))])
+    assert action in buttons(client.get(address))
+    answer = client.post(address, {"action": action, "select_across": "1"}, follow=True)
+    if not answer.redirect_chain:
+        sent = {"action": action, "_selected_action": key, "confirmed": "1", "reason": "on its page"}
+        answer = client.post(address, sent, follow=True)
+    return answer
+
+
+def buttons(page):
+    return [verb.action for verb in page.context["verbs"]]
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [("pause", "paused"), ("drain", "draining"), ("resume", "idle"), ("mark_failed", "failed")],
+        [("drain", "draining"), ("mark_failed", "failed"), ("resume", "idle")],
+        [("pause", "paused"), ("resume", "idle"), ("pause", "paused"), ("mark_failed", "failed")],
+    ],
+)
+def test_each_button_of_a_session_changes_it_and_the_next_page_shows_that(site, operator, name, steps):
+    session = site.session(name("s"))
+    projected(site)
+
+    for action, status in steps:
+        page = press(operator, "claudesession", session["id"], action)
+
+        assert page.context["original"].status == status
+        assert action not in buttons(page)
+
+
+def test_a_task_is_cancelled_and_requeued_on_its_own_page_and_no_other_with_it(site, operator, name):
+    made, other = site.task(name("t")), site.task(name("t"))
+    projected(site)
+
+    assert buttons(press(operator, "distributedtask", made["id"], "cancel")) == ["requeue"]
+    assert site.agent("GET", f"tasks/{other['id']}?consistency=linearizable").json()["status"] == "pending"
+    assert buttons(press(operator, "distributedtask", made["id"], "requeue")) == ["cancel"]
+
+
+def test_a_lock_that_is_freed_on_its_own_page_leads_to_the_list(site, operator, name):
+    key = name("a_file")
+    site.agent("POST", f"locks/{key}/acquire", {"owner_id": "somebody", "ttl_s": 60})
+    projected(site)
+
+    page = press(operator, "distributedlock", key, "force_release")
+
+    assert page.redirect_chain == [(reverse("admin:coordination_distributedlock_changelist"), 302)]
+    assert "1 lock was freed." in page.content.decode()
 
 
 def test_a_task_is_explained_cancelled_and_requeued(site, operator, name):

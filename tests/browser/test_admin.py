@@ -260,6 +260,22 @@ def test_an_operator_cancels_a_task_with_a_reason_and_requeues_it(desk: Page, de
     wait_until(lambda: answer(demo, f"tasks/{task}")[1]["status"] == "pending")
 
 
+def test_an_operator_cancels_a_task_on_its_own_page_and_finds_that_in_its_history(
+    desk: Page, demo: Demo
+) -> None:
+    task = a_task(demo)
+    wait_until(lambda: is_listed(desk, "distributedtask", task))
+    desk.goto(f"{ADMIN}distributedtask/{task}/change/")
+
+    desk.get_by_role("button", name="Cancel").click()
+    give_reason(desk, "Cancel tasks")
+
+    assert desk.url.endswith(f"{task}/change/")
+    wait_until(lambda: answer(demo, f"tasks/{task}")[1]["status"] == "cancelled")
+    desk.get_by_role("link", name="Its history").click()
+    expect(desk.get_by_role("row", name="task_cancelled")).to_contain_text("Said so in the browser")
+
+
 def test_an_operator_takes_a_lock_from_its_holder_with_a_reason(desk: Page, demo: Demo) -> None:
     key = f"browser-{a_name()}"
     demo.post(f"locks/{key}/acquire", {"owner_id": "somebody", "ttl_s": 120}, key="agent")

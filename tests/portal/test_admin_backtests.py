@@ -245,15 +245,19 @@ def test_a_version_is_back_tested_where_it_holds(operator, classroom, state):
     assert answer.status_code == 302
 
 
-def test_a_version_leads_to_its_list_whatever_its_class_is_called(operator, classroom):
-    classroom.name = "7+8 Maths & Art"
-    classroom.save()
-    row = DetectorProfile.objects.create(classroom=classroom)
+def test_a_version_goes_through_its_states_on_its_own_page(operator, classroom):
+    row = DetectorProfile.objects.create(classroom=classroom, state="draft")
+    address = reverse("admin:usability_detectorprofile_change", args=[row.pk])
 
-    listed = link_on_the_page_of(operator, row, "Change its state")
+    for action, state, offered in (
+        ("put_in_shadow", "shadow", ["make_active", "retire"]),
+        ("make_active", "active", ["retire"]),
+        ("retire", "retired", ["put_in_shadow", "make_active"]),
+    ):
+        page = operator.post(address, {"action": action, "select_across": "1"}, follow=True)
 
-    assert listed.status_code == 200
-    assert list(listed.context["cl"].result_list) == [row]
+        assert page.context["original"].state == state
+        assert [verb.action for verb in page.context["verbs"]] == offered
 
 
 def test_a_draft_tells_all_that_differs_and_promises_no_counts(operator):

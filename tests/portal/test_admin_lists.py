@@ -252,3 +252,19 @@ def test_an_operators_look_at_one_pupil_is_recorded_and_a_list_of_many_is_not(
 
     assert operator.get(reverse(f"admin:{label}_change", args=[row.pk])).status_code == 200
     assert looks.count() == 2
+
+
+@pytest.mark.parametrize(("action", "state"), [("resolve", "resolved"), ("dismiss", "dismissed")])
+def test_an_alert_is_closed_on_its_own_page_and_no_other_with_it(action, state, operator, classroom, alice):
+    for number in range(2):
+        add_rows(classroom, alice, number)
+    alert, other = classroom.alerts.order_by("student_id")
+    address = reverse("admin:usability_teacherdashboardalert_change", args=[alert.pk])
+
+    before = operator.get(address)
+    after = operator.post(address, {"action": action, "select_across": "1"}, follow=True)
+
+    assert action in [verb.action for verb in before.context["verbs"]]
+    assert (after.context["original"].state, after.context["verbs"]) == (state, [])
+    other.refresh_from_db()
+    assert other.is_open

@@ -14,11 +14,10 @@ from django.utils.html import format_html
 from django.utils.timesince import timesince
 
 from gaia_site.keys import principal_in_admin, principal_of_user
-from gaia_site.window import StepFilter
+from gaia_site.window import StepFilter, as_text
 from usability import services
 from usability.admin.growing import Growing
 from usability.admin.learner import OfLearner
-from usability.admin.stored import as_text, numbers_in_words
 from usability.errors import UsabilityError
 from usability.kinds import OPEN_ALERT_STATES
 from usability.models import (
@@ -66,6 +65,21 @@ def each(request: HttpRequest, rows: QuerySet, verb: Callable[..., Any], done: s
             messages.warning(request, f"{row}: {refusal.detail}")
     if taken:
         messages.success(request, f"{taken} {done}.")
+
+
+def numbers_in_words(details: dict[str, Any]) -> str:
+    """What each detector found of an episode, with the thresholds it was held against."""
+    said = []
+    for finding in details.get("findings", ()):
+        thresholds = finding.get("thresholds", {})
+        numbers = ", ".join(
+            f"{name.replace('_', ' ')} {value:g}"
+            + (f" (threshold {thresholds[name]:g})" if name in thresholds else "")
+            for name, value in finding.get("numbers", {}).items()
+        )
+        detector = str(finding.get("detector", "")).replace("_", " ")
+        said.append(f"{detector}: {finding.get('reason', '')}" + (f" – {numbers}" if numbers else ""))
+    return "; ".join(said) or "–"
 
 
 @admin.register(FrustrationEvent)
@@ -116,6 +130,11 @@ class FrustrationEventAdmin(OfLearner, Growing):
             (title, {**part, "fields": [name for name in part["fields"] if name != "explained"]})
             for title, part in self.fieldsets
         ]
+
+    def actions_for(self, event: FrustrationEvent) -> list[str]:
+        """What nobody has done yet."""
+        done = {"acknowledge": event.acknowledged_at, "resolve": event.resolved_at}
+        return [action for action, at in done.items() if at is None]
 
     @admin.display(description="why")
     def reason(self, event: FrustrationEvent) -> str:
@@ -202,10 +221,10 @@ class TeacherDashboardAlertAdmin(OfLearner, Growing):
     search_help_text = "The pseudonym of a pupil or the name of a class, or a part of it."
     ordering = ["-created_at"]
     inlines = [InterventionInline]
-    readonly_fields = ["reason", "found", "held_back", "interrupts", "stored", "about"]
+    readonly_fields = ["reason", "found", "held_back", "interrupts", "stored", "about", "told"]
     fieldsets = [
         ("What it says", {"fields": ["about", "app_name", "alert_type", "severity", "reason", "found"]}),
-        ("Who was told", {"fields": ["classroom", "teacher", "interrupts", "held_back"]}),
+        ("Who was told", {"fields": ["classroom", "told", "interrupts", "held_back"]}),
         ("When", {"fields": [("detected_at", "created_at")]}),
         (
             "What was done",
@@ -230,6 +249,10 @@ class TeacherDashboardAlertAdmin(OfLearner, Growing):
     ]
     actions = ["resolve", "dismiss"]
 
+    def actions_for(self, alert: TeacherDashboardAlert) -> list[str]:
+        """None once it is closed."""
+        return self.actions if alert.is_open else []
+
     @admin.display(description="interrupts", ordering="is_interrupting")
     def interrupts(self, alert: TeacherDashboardAlert) -> str:
         """In words: that an alert only stands in the list is ordinary, and no cross."""
@@ -238,6 +261,10 @@ class TeacherDashboardAlertAdmin(OfLearner, Growing):
     @admin.display(description="pupil")
     def about(self, alert: TeacherDashboardAlert) -> str:
         return alert.student_id or "the whole class"
+
+    @admin.display(description="teachers")
+    def told(self, alert: TeacherDashboardAlert) -> str:
+        return f"{alert.teacher} alone" if alert.teacher_id else "all of the class"
 
     @admin.display(description="why")
     def reason(self, alert: TeacherDashboardAlert) -> str:

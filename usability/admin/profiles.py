@@ -154,7 +154,6 @@ class DetectorProfileAdmin(Window):
             ("Alert budget and quiet hours", {"fields": ["budget", "quiet"]}),
             ("What differs from the defaults", {"fields": ["differences"]}),
             ("In shadow, the last 14 days", {"fields": ["shadow"]}),
-            ("What to do with it", {"fields": ["next_steps"]}),
             ("As stored", {"fields": ["parameters"], "classes": ["collapse"]}),
         ]
 
@@ -162,7 +161,7 @@ class DetectorProfileAdmin(Window):
         """All of a version that is there."""
         if obj is None:
             return []
-        return ["place", "budget", "quiet", "differences", "shadow", "next_steps"]
+        return ["place", "budget", "quiet", "differences", "shadow"]
 
     def get_changeform_initial_data(self, request: HttpRequest) -> dict[str, Any]:
         """A new version begins from another where `from` names it."""
@@ -197,6 +196,25 @@ class DetectorProfileAdmin(Window):
         obj._state.adding = False
 
     # ------------------------------------------------------------ states
+
+    def actions_for(self, row: DetectorProfile) -> list[str]:
+        """One that is active can only retire."""
+        if row.is_active:
+            return ["retire"]
+        leads_to = {
+            "put_in_shadow": ProfileState.SHADOW,
+            "make_active": ProfileState.ACTIVE,
+            "retire": ProfileState.RETIRED,
+        }
+        return [action for action, state in leads_to.items() if state != row.state]
+
+    def ways_from(self, request: HttpRequest, row: DetectorProfile) -> list[tuple[str, str]]:
+        """To the forms that begin from it."""
+        tried = urlencode({"profile": row.pk, "classrooms": row.classroom_id or "", "app_name": row.app_name})
+        return [
+            ("New version from this one", f"{reverse('admin:usability_detectorprofile_add')}?from={row.pk}"),
+            ("Back-test it", f"{reverse('admin:usability_backtest_add')}?{tried}"),
+        ]
 
     @admin.action(description="Put in shadow: count what it would raise", permissions=["add"])
     def put_in_shadow(self, request: HttpRequest, queryset: QuerySet) -> None:
@@ -281,19 +299,6 @@ class DetectorProfileAdmin(Window):
             ),
         )
         return format_html("<ul>{}</ul>", lines)
-
-    @admin.display(description="next")
-    def next_steps(self, row: DetectorProfile) -> SafeString:
-        return format_html(
-            '<a href="{}?from={}">New version from this one</a> · <a href="{}?{}">Back-test it</a> · '
-            '<a href="{}?{}">Change its state in the list</a>',
-            reverse("admin:usability_detectorprofile_add"),
-            row.pk,
-            reverse("admin:usability_backtest_add"),
-            urlencode({"profile": row.pk, "classrooms": row.classroom_id or "", "app_name": row.app_name}),
-            reverse("admin:usability_detectorprofile_changelist"),
-            urlencode({"q": row.classroom.name if row.classroom else row.app_name}),
-        )
 
 
 def _value(named: dict[str, Any], name: str) -> Any:

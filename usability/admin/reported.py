@@ -12,10 +12,9 @@ from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.utils import timezone
 
-from gaia_site.window import StepFilter
+from gaia_site.window import StepFilter, as_text
 from usability.admin.growing import Growing
 from usability.admin.learner import OfLearner
-from usability.admin.stored import as_text
 from usability.ingest.decode import METRIC_TYPES
 from usability.models import App, SatisfactionRating, UsabilityMetric
 
