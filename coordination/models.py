@@ -879,7 +879,7 @@ class SessionAffinity(Stamped, Windowed):
         )
 
     def __str__(self) -> str:
-        return f"{self.session_id} for {self.lesson_id}"
+        return f"{self.session} for {self.lesson or 'any work'}"
 
 
 class CoordinationEventQuerySet(models.QuerySet["CoordinationEvent"]):

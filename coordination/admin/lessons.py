@@ -108,6 +108,7 @@ class AffinityAdmin(Window):
         "time_window_end",
         "last_used",
     )
+    fields = list_display
     list_select_related = ("session", "lesson")
     search_fields = ("session__session_name__icontains", "lesson__title__icontains")
     search_help_text = "Name of the session or title of the lesson."

@@ -80,8 +80,8 @@ class AffinityInline(admin.TabularInline):
         return False
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[SessionAffinity]:
-        """With the lessons' titles."""
-        return super().get_queryset(request).select_related("lesson")
+        """With what a row is called by."""
+        return super().get_queryset(request).select_related("session", "lesson")
 
 
 class AttemptInline(admin.TabularInline):

@@ -103,11 +103,11 @@ class TaskAdmin(Window):
     search_help_text = "Beginning of the key, id, lesson, or name of the claiming session."
     show_facets = admin.ShowFacets.NEVER  # each would count all tasks
     ordering = ("-created_at", "-id")
-    readonly_fields = ("state", "timeout", "how_far", "payload", "handed_in")
+    readonly_fields = ("id", "state", "timeout", "how_far", "payload", "handed_in")
     fieldsets = (
         (
             "What",
-            {"fields": ("task_type", "idempotency_key", "lesson", ("priority", "timeout"))},
+            {"fields": ("task_type", "idempotency_key", "id", "lesson", ("priority", "timeout"))},
         ),
         (
             "Now",
