@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 from django import forms
 from django.apps import apps
 from django.contrib import admin
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.widgets import AdminSplitDateTime
 from django.contrib.auth.models import User
 from django.db import transaction
@@ -19,6 +20,7 @@ from gaia_site.account.admin import PersonAdmin
 from gaia_site.account.factors import still_signed_in
 from gaia_site.keys import issue_key, origins_of, revoke_key
 from gaia_site.models import ApiKey, Scope
+from gaia_site.row_page import RowPage
 
 admin.site.site_title = "GAIA admin"
 apps.get_app_config("axes").verbose_name = "Sign-in attempts"
@@ -70,7 +72,7 @@ class NewKeyForm(forms.ModelForm):
 
 
 @admin.register(ApiKey)
-class ApiKeyAdmin(admin.ModelAdmin):
+class ApiKeyAdmin(RowPage):
     """Who may call the API, and whether they do."""
 
     form = NewKeyForm
@@ -104,6 +106,14 @@ class ApiKeyAdmin(admin.ModelAdmin):
     def has_revoke_permission(self, request: HttpRequest) -> bool:
         """Who may make keys may end them."""
         return self.has_add_permission(request)
+
+    def get_readonly_fields(self, request: HttpRequest, obj: ApiKey | None = None) -> tuple[str, ...]:
+        """Of one that is there, what has become of it."""
+        return ("is_alive", "last_used_at", "revoked_at") if obj else ()
+
+    def actions_for(self, key: ApiKey) -> list[str]:
+        """It is revoked once."""
+        return [] if key.revoked_at else ["revoke"]
 
     @admin.display(description="scopes")
     def scope_list(self, key: ApiKey) -> str:
@@ -143,11 +153,22 @@ class ApiKeyAdmin(admin.ModelAdmin):
         return answer
 
     @admin.action(description="Revoke: refused everywhere within a second", permissions=["revoke"])
-    def revoke(self, request: HttpRequest, keys: QuerySet[ApiKey]) -> None:
-        """Revoke each."""
+    def revoke(self, request: HttpRequest, keys: QuerySet[ApiKey]) -> HttpResponse | None:
+        """Revoke each that is ticked. The button on a key's page asks first: one slip of the hand would stop a fleet."""
         alive = [key for key in keys if key.revoked_at is None]
+        if alive and ACTION_CHECKBOX_NAME not in request.POST:
+            context = {
+                **self.admin_site.each_context(request),
+                "opts": self.opts,
+                "title": "Revoke this key?",
+                "action": "revoke",
+                "rows": alive,
+                "checkbox_name": ACTION_CHECKBOX_NAME,
+            }
+            return TemplateResponse(request, "admin/gaia_site/revoke.html", context)
         for key in alive:
             with transaction.atomic():
                 revoke_key(key)
                 self.log_change(request, key, "Revoked.")
         self.message_user(request, f"{len(alive)} key{'s' if len(alive) != 1 else ''} revoked.")
+        return None

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import json
-from typing import Any, NamedTuple
+from typing import Any
 
-from django.contrib import admin, messages
-from django.contrib.admin.utils import unquote
+from django.contrib import admin
 from django.core.exceptions import ValidationError
 from django.db import connection
 from django.db.models import Q, QuerySet
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import reverse
+from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
+
+from gaia_site.row_page import RowPage
 
 MATCHES_MOST = 1_000
 """Related rows, such as pupils or sessions, in which a search looks on."""
@@ -47,19 +47,8 @@ def _values_of(table: str, column: str) -> list[Any]:
         return [value for (value,) in cursor.fetchall()]
 
 
-class Verb(NamedTuple):
-    """An action as a button. Its description is "word: effect", or the word alone."""
-
-    action: str
-    word: str
-    effect: str
-
-
-class Window(admin.ModelAdmin):
-    """Rows come from the system; a change by hand would contradict it. Actions go through the services.
-
-    The page of a row has those that fit it as buttons.
-    """
+class Window(RowPage):
+    """Rows come from the system; a change by hand would contradict it. Actions go through the services."""
 
     show_full_result_count = False
     list_per_page = 50
@@ -79,43 +68,6 @@ class Window(admin.ModelAdmin):
     def has_act_permission(self, request: HttpRequest) -> bool:
         """Whether the actions of this page are for this person."""
         return request.user.has_perm(f"{self.opts.app_label}.change_{self.opts.model_name}")
-
-    def actions_for(self, row: Any) -> list[str]:
-        """The actions that fit the row as it is shown. Whether one is allowed, its service decides."""
-        return list(self.actions or ())
-
-    def ways_from(self, request: HttpRequest, row: Any) -> list[tuple[str, str]]:
-        """Words and addresses of the pages that tell more about the row."""
-        return []
-
-    def render_change_form(
-        self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
-    ) -> HttpResponse:
-        """The page of a row, under its buttons."""
-        if (row := kwargs.get("obj")) is not None:
-            fitting = self.actions_for(row)
-            context["verbs"] = [
-                Verb(action, *str(description).partition(": ")[::2])
-                for _, action, description in self.get_actions(request).values()
-                if action in fitting
-            ]
-            context["ways"] = self.ways_from(request, row)
-        return super().render_change_form(request, context, *args, **kwargs)
-
-    def change_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> HttpResponse:
-        """The page of a row, or what one of its buttons does; then that page again, or the list if the row is gone."""
-        if request.method != "POST" or request.POST.get("action") not in self.get_actions(request):
-            return super().change_view(request, object_id, *args, **kwargs)
-        to_list = HttpResponseRedirect(
-            reverse(f"admin:{self.opts.app_label}_{self.opts.model_name}_changelist")
-        )
-        row = self.get_object(request, unquote(object_id))
-        if row is None:
-            messages.warning(request, f"That {self.opts.verbose_name} is gone: nothing was changed.")
-            return to_list
-        rows = self.get_queryset(request).filter(pk=row.pk)
-        answer = self.response_action(request, rows) or HttpResponseRedirect(request.get_full_path())
-        return answer if rows.exists() else to_list
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str

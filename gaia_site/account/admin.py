@@ -18,9 +18,10 @@ from gaia_site import spreadsheets
 from gaia_site.account import invitations
 from gaia_site.account.factors import held, lock_out, remove_factor, still_signed_in
 from gaia_site.models import SecondFactor
+from gaia_site.row_page import RowPage
 
 
-class PersonAdmin(UserAdmin):
+class PersonAdmin(RowPage, UserAdmin):
     """Django's own, with the second factor."""
 
     list_display = (*UserAdmin.list_display, "second_factor_state")
@@ -38,6 +39,10 @@ class PersonAdmin(UserAdmin):
             with still_signed_in(request) if user == request.user else held(user):
                 return super().get_object(request, object_id, from_field)  # None: deleted meanwhile
         return user
+
+    def actions_for(self, user: User) -> list[str]:
+        """A factor that is not there cannot be removed."""
+        return [action for action in self.actions if user.has_factor or action != "remove_second_factor"]
 
     @transaction.atomic
     def user_change_password(self, request: HttpRequest, id: str, form_url: str = "") -> HttpResponse:  # noqa: A002

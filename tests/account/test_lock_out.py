@@ -31,6 +31,17 @@ def test_the_question_names_the_keys_that_would_end_and_ends_nothing(ada, as_ada
     assert principal_of(secret).user == ada
 
 
+def test_she_is_locked_out_on_her_own_page_too(ada, as_ada, admin_client):
+    page = f"{USERS}{ada.pk}/change/"
+
+    assert "Lock out?" in admin_client.post(page, {"action": "lock_out", "select_across": 1}).text
+    assert is_signed_in(as_ada)
+    answer = admin_client.post(page, {"action": "lock_out", "_selected_action": ada.pk, "confirmed": 1})
+
+    assert answer["Location"] == page
+    assert not is_signed_in(as_ada)
+
+
 def test_neither_password_nor_login_opens_any_more(ada, as_ada, admin_client):
     lock_out(admin_client, ada, confirmed=1)
 

@@ -643,6 +643,24 @@ def test_a_key_is_revoked_from_the_list(client, operator, secret_of):
         principal_of(secret)
 
 
+def test_the_page_of_a_key_asks_before_it_revokes_and_then_says_that_it_is_revoked(
+    client, operator, secret_of
+):
+    secret = secret_of("agent")
+    key = ApiKey.objects.get()
+    address = reverse("admin:gaia_site_apikey_change", args=[key.pk])
+
+    assert "never used" in client.post(address, {"action": "revoke", "select_across": "1"}).text
+    assert principal_of(secret)
+    after = client.post(
+        address, {"action": "revoke", "_selected_action": key.pk, "confirmed": "1"}, follow=True
+    )
+
+    with pytest.raises(Problem):
+        principal_of(secret)
+    assert (after.context["verbs"], "icon-no" in after.text) == ([], True)
+
+
 def test_who_revoked_a_key_stands_in_its_history(client, operator, secret_of):
     secret_of("agent")
     key = ApiKey.objects.get()

@@ -339,6 +339,20 @@ def test_an_operator_erases_pupils_after_being_asked(kept, as_operator):
     assert pupil_data.is_known("p2")
 
 
+def test_the_page_of_a_pupil_names_the_class_and_erases_that_pupil_alone(kept, as_operator):
+    pupil, other = (Student.objects.get(student_id=student_id) for student_id in ("p0", "p1"))
+    address = reverse("admin:usability_student_change", args=[pupil.pk])
+
+    assert f">{pupil.enrollments.get().classroom.name}</a>" in as_operator.get(address).text
+    assert "Erase for good" in as_operator.post(address, {"action": "erase_data", "select_across": "1"}).text
+    answer = as_operator.post(
+        address, {"action": "erase_data", "_selected_action": [pupil.pk, other.pk], "confirmed": "1"}
+    )
+
+    assert answer["Location"] == reverse("admin:usability_student_changelist")
+    assert (pupil_data.is_known("p0"), pupil_data.is_known("p1")) == (False, True)
+
+
 def test_who_chooses_more_than_are_erased_at_once_is_told(kept, as_operator, monkeypatch):
     monkeypatch.setattr("usability.admin.roster.PUPILS_AT_ONCE", 2)
 

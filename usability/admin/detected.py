@@ -11,13 +11,13 @@ from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.html import format_html
-from django.utils.timesince import timesince
 
 from gaia_site.keys import principal_in_admin, principal_of_user
 from gaia_site.window import StepFilter, as_text
 from usability import services
 from usability.admin.growing import Growing
 from usability.admin.learner import OfLearner
+from usability.detection.words import duration
 from usability.errors import UsabilityError
 from usability.kinds import OPEN_ALERT_STATES
 from usability.models import (
@@ -163,7 +163,7 @@ class FrustrationEventAdmin(OfLearner, Growing):
     @admin.display(description="lasted")
     def lasted(self, event: FrustrationEvent) -> str:
         end = event.ended_at or event.resolved_at
-        return timesince(event.detected_at, end) if end else "open"
+        return duration(max(0, round((end - event.detected_at).total_seconds() * 1000))) if end else "open"
 
     @admin.action(description="Acknowledge", permissions=["act"])
     def acknowledge(self, request: HttpRequest, queryset: QuerySet) -> None:

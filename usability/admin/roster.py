@@ -19,9 +19,13 @@ from django.db.models.functions import Coalesce
 from django.http import HttpRequest, HttpResponseRedirect, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 from django.template.response import TemplateResponse
+from django.urls import reverse
 from django.utils import timezone
+from django.utils.html import format_html_join
+from django.utils.safestring import SafeString
 
 from gaia_site.keys import principal_in_admin
+from gaia_site.row_page import RowPage
 from usability import services
 from usability.admin.chosen import ChosenForm, ChosenInline, save_changed
 from usability.admin.learner import OfLearner
@@ -234,7 +238,7 @@ class ClassroomAdmin(RosterAdmin):
 
 
 @admin.register(Student)
-class StudentAdmin(OfLearner, RosterAdmin):
+class StudentAdmin(OfLearner, RowPage, RosterAdmin):
     look = "view_student"
     list_display = ["student_id", "display_name", "school", "first_seen_app", "created_at"]
     list_filter = [RosteredFilter, "school"]
@@ -245,7 +249,17 @@ class StudentAdmin(OfLearner, RosterAdmin):
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
         """A pseudonym stays: all that is kept of the pupil is found by it."""
-        return ["student_id"] if obj else []
+        return ["student_id", "classes"] if obj else []
+
+    @admin.display(description="classes")
+    def classes(self, pupil: Student) -> SafeString | str:
+        """Each with the way to its page, where pupils are put in and taken out."""
+        now_in = pupil.enrollments.current().values_list("classroom_id", "classroom__name")
+        pages = [
+            (reverse("admin:usability_classroom_change", args=[key]), name)
+            for key, name in now_in.order_by("classroom__name")
+        ]
+        return format_html_join(", ", '<a href="{}">{}</a>', pages) or "none"
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         """Nobody deletes the row alone: what apps reported would stay. `erase_data` takes all of it."""

@@ -1,0 +1,62 @@
+"""The admin's page of one row, with the actions of its list as buttons: `templates/admin/change_form.html`."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from django.contrib import admin, messages
+from django.contrib.admin.utils import unquote
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.urls import reverse
+
+
+class Verb(NamedTuple):
+    """An action as a button. Its description is "word: effect", or the word alone."""
+
+    action: str
+    word: str
+    effect: str
+
+
+class RowPage(admin.ModelAdmin):
+    """A button calls the action as the list does, with this row alone and by the same permissions."""
+
+    def actions_for(self, row: Any) -> list[str]:
+        """The actions that fit the row as it is shown. Whether one is allowed, its service decides."""
+        return list(self.actions or ())
+
+    def ways_from(self, request: HttpRequest, row: Any) -> list[tuple[str, str]]:
+        """Words and addresses of the pages that tell more about the row."""
+        return []
+
+    def render_change_form(
+        self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
+    ) -> HttpResponse:
+        """The page of a row, under its buttons."""
+        if (row := kwargs.get("obj")) is not None:
+            fitting = self.actions_for(row)
+            context["verbs"] = [
+                Verb(action, *str(description).partition(": ")[::2])
+                for _, action, description in self.get_actions(request).values()
+                if action in fitting
+            ]
+            context["ways"] = self.ways_from(request, row)
+        return super().render_change_form(request, context, *args, **kwargs)
+
+    def change_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> HttpResponse:
+        """The page of a row, or what one of its buttons does; then that page again, or the list if the row is gone."""
+        if "action" not in request.POST:
+            return super().change_view(request, object_id, *args, **kwargs)
+        if request.POST["action"] not in self.get_actions(request):
+            raise PermissionDenied
+        to_list = HttpResponseRedirect(
+            reverse(f"admin:{self.opts.app_label}_{self.opts.model_name}_changelist")
+        )
+        row = self.get_object(request, unquote(object_id))
+        if row is None:
+            messages.warning(request, f"That {self.opts.verbose_name} is gone: nothing was changed.")
+            return to_list
+        rows = self.get_queryset(request).filter(pk=row.pk)
+        answer = self.response_action(request, rows) or HttpResponseRedirect(request.get_full_path())
+        return answer if rows.exists() else to_list
