@@ -11,7 +11,7 @@ from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 
@@ -26,6 +26,8 @@ from gaia_site.window import StepFilter, as_text
 KEY_SHOWN = 28
 """Characters of a key in the list."""
 ERROR_SHOWN = 80
+RELATED_SHOWN = 100
+"""Tasks listed on the page of another: all its dependencies, but not the ten thousand that may wait for it."""
 WAY_OUT = "To free it, mark that session as failed, or cancel the task and requeue it."
 
 
@@ -34,6 +36,23 @@ def name_of(task: DistributedTask) -> SafeString:
     key = task.idempotency_key
     shown = key if len(key) <= KEY_SHOWN else f"…{key[-KEY_SHOWN:]}"
     return format_html('<span class="sub">{}</span>{}', task.task_type, shown)
+
+
+def _listed(tasks: QuerySet[DistributedTask]) -> SafeString | str:
+    """Each with its status and the way to its page, oldest first."""
+    shown = list(tasks.only("task_type", "idempotency_key", "status").order_by("id")[:RELATED_SHOWN])
+    if not shown:
+        return "–"
+    lines = format_html_join(
+        "",
+        '<li>{} <a href="{}">{}</a></li>',
+        (
+            (badge(task.status), reverse("admin:coordination_distributedtask_change", args=[task.pk]), task)
+            for task in shown
+        ),
+    )
+    more = tasks.count() - len(shown)
+    return format_html("<ul>{}</ul>{}", lines, f"and {more} more" if more > 0 else "")
 
 
 class AttemptInline(admin.TabularInline):
@@ -103,7 +122,16 @@ class TaskAdmin(Window):
     search_help_text = "Beginning of the key, id, lesson, or name of the claiming session."
     show_facets = admin.ShowFacets.NEVER  # each would count all tasks
     ordering = ("-created_at", "-id")
-    readonly_fields = ("id", "state", "timeout", "how_far", "payload", "handed_in")
+    readonly_fields = (
+        "id",
+        "state",
+        "timeout",
+        "how_far",
+        "payload",
+        "handed_in",
+        "dependencies",
+        "needed_by",
+    )
     fieldsets = (
         (
             "What",
@@ -128,7 +156,9 @@ class TaskAdmin(Window):
             {
                 "fields": (
                     ("required_capabilities", "required_tier", "target_session"),
-                    ("depends_on", "on_dependency_failure"),
+                    "dependencies",
+                    "on_dependency_failure",
+                    "needed_by",
                 )
             },
         ),
@@ -195,6 +225,16 @@ class TaskAdmin(Window):
     def handed_in(self, task: DistributedTask) -> SafeString | str:
         """What came of it."""
         return as_text(task.result)
+
+    @admin.display(description="depends on")
+    def dependencies(self, task: DistributedTask) -> SafeString | str:
+        """What must be done before it."""
+        return _listed(task.depends_on.all())
+
+    @admin.display(description="needed by")
+    def needed_by(self, task: DistributedTask) -> SafeString | str:
+        """What depends on it."""
+        return _listed(task.dependants.all())
 
     @admin.display(description="retries", ordering="retry_count")
     def retries(self, task: DistributedTask) -> str:

@@ -420,6 +420,25 @@ def test_a_task_shows_what_is_asked_value_by_value_and_a_result_that_is_false(cl
     assert "<pre>false</pre>" in text
 
 
+def test_a_task_leads_to_those_before_and_after_it_and_reads_none_of_their_payloads(
+    client, operator, fleet, monkeypatch
+):
+    monkeypatch.setattr("coordination.admin.tasks.RELATED_SHOWN", 2)
+    first, middle, *later = (
+        DistributedTask.objects.create(idempotency_key=f"step-{number}", task_type="survey")
+        for number in range(5)
+    )
+    middle.depends_on.add(first)
+    middle.dependants.add(*later)
+
+    with CaptureQueriesContext(connection) as asked:
+        text = page(client, "coordination_distributedtask_change", middle.pk)
+
+    assert re.findall(r'/change/">survey (step-.)</a></li>', text) == ["step-0", "step-2", "step-3"]
+    assert "and 1 more" in text
+    assert not [one for one in asked if "depends_on" in one["sql"] and "task_data" in one["sql"]]
+
+
 def test_a_deeply_nested_payload_does_not_swell_the_page(client, operator, fleet):
     nested = [0] * 100_000
     for _ in range(60):
