@@ -44,6 +44,24 @@ call, and then be repeated for 24 hours: the answer is the first one, marked `Id
 Lists answer `{"next", "previous", "results"}`; follow `next` until it is null.
 """
 
+NOUNS = {
+    "sessions": "An agent registers, keeps its lease with heartbeats, and says goodbye. Its claims and locks end with its lease.",
+    "tasks": "Enqueue, claim, then complete or fail with the `claim_token`. One session has a task at a time.",
+    "locks": "Held for a time, waited for in order. Each grant has a `fencing_token` greater than all before it.",
+    "lessons": "Tasks that belong together, and how far they are.",
+    "affinities": "How well a session suits a lesson. Its tasks go to that session sooner.",
+    "events": "What has happened to sessions, tasks, locks and lessons, in the order of the log.",
+    "cluster": "The Raft nodes, and changes to them.",
+    "metrics": "What learners do in an app. The answer comes once it is stored.",
+    "apps": "What else an app needs: tokens for its pages, the answer to a raised hand, and what it has sent wrong.",
+    "ratings": "How learners liked a sitting.",
+    "alerts": "What a teacher is told, and does about it.",
+    "frustration-events": "Episodes of struggle as detection found them, with their evidence.",
+    "classrooms": "A teacher's classes, now and over time.",
+    "students": "One learner over time.",
+}
+"""The document's tags, in the order in which a newcomer needs them."""
+
 
 class ProblemSerializer(serializers.Serializer):
     """RFC 9457."""

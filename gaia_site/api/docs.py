@@ -14,7 +14,7 @@ from django.template.loader import render_to_string
 from django.views.generic import View
 from drf_spectacular.generators import SchemaGenerator
 
-from gaia_site.schema import DESCRIPTION
+from gaia_site.schema import DESCRIPTION, NOUNS
 
 VERBS = ("get", "post", "put", "patch", "delete")
 
@@ -24,6 +24,7 @@ def schema() -> dict[str, Any]:
     """The OpenAPI 3.1 document as plain data; made once a process, for it follows from the code alone."""
     made = SchemaGenerator().get_schema(request=None, public=True)
     made["info"]["description"] = DESCRIPTION
+    made["tags"] = [{"name": name, "description": about} for name, about in NOUNS.items()]
     return msgspec.json.decode(msgspec.json.encode(made, enc_hook=str))
 
 
@@ -82,18 +83,17 @@ class Section:
     """The calls of one noun."""
 
     name: str
+    about: str
     operations: list[Operation] = field(default_factory=list)
 
 
 def sections(document: Mapping[str, Any]) -> list[Section]:
-    """The document by noun, in its own order."""
-    found: dict[str, Section] = {}
+    """The document by noun, in the order of its tags."""
+    found = {tag["name"]: Section(tag["name"], tag["description"]) for tag in document["tags"]}
     for path, item in document["paths"].items():
         for verb in VERBS:
             if verb in item:
-                operation = _operation(document, path, verb, item[verb])
-                name = (item[verb].get("tags") or ["other"])[0]
-                found.setdefault(name, Section(name)).operations.append(operation)
+                found[item[verb]["tags"][0]].operations.append(_operation(document, path, verb, item[verb]))
     return list(found.values())
 
 

@@ -281,6 +281,14 @@ def test_the_documentation_page_needs_nothing_from_elsewhere(client):
     assert [one for pair in linked for one in pair if "//" in one and "//testserver" not in one] == []
 
 
+def test_every_call_stands_under_a_noun_that_is_explained_and_every_noun_has_calls():
+    document = docs.schema()
+
+    used = {tag for item in document["paths"].values() for call in item.values() for tag in call["tags"]}
+
+    assert used == {tag["name"] for tag in document["tags"]}
+
+
 def test_the_documentation_page_is_made_once(client, monkeypatch):
     first = client.get("/api/docs").content
     monkeypatch.setattr(docs, "sections", None)
