@@ -111,7 +111,7 @@ class ApiKeyAdmin(RowPage):
         """Of one that is there, what has become of it."""
         return ("is_alive", "last_used_at", "revoked_at") if obj else ()
 
-    def actions_for(self, key: ApiKey) -> list[str]:
+    def actions_for(self, request: HttpRequest, key: ApiKey) -> list[str]:
         """It is revoked once."""
         return [] if key.revoked_at else ["revoke"]
 

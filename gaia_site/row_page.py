@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 from django.contrib import admin, messages
+from django.contrib.admin.options import TO_FIELD_VAR
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
 
 
-class Verb(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Verb:
     """An action as a button. Its description is "word: effect", or the word alone."""
 
     action: str
@@ -19,15 +22,28 @@ class Verb(NamedTuple):
     effect: str
 
 
+@dataclass(frozen=True, slots=True)
+class Way:
+    """A link beside the buttons."""
+
+    words: str
+    address: str
+
+
+def _verb(action: str, description: str) -> Verb:
+    word, _, effect = description.partition(": ")
+    return Verb(action, word, effect)
+
+
 class RowPage(admin.ModelAdmin):
     """A button calls the action as the list does, with this row alone and by the same permissions."""
 
-    def actions_for(self, row: Any) -> list[str]:
+    def actions_for(self, request: HttpRequest, row: Any) -> list[str]:
         """The actions that fit the row as it is shown. Whether one is allowed, its service decides."""
         return list(self.actions or ())
 
-    def ways_from(self, request: HttpRequest, row: Any) -> list[tuple[str, str]]:
-        """Words and addresses of the pages that tell more about the row."""
+    def ways_from(self, request: HttpRequest, row: Any) -> list[Way]:
+        """To the pages that go on from the row, as far as they open to this person."""
         return []
 
     def render_change_form(
@@ -35,9 +51,9 @@ class RowPage(admin.ModelAdmin):
     ) -> HttpResponse:
         """The page of a row, under its buttons."""
         if (row := kwargs.get("obj")) is not None:
-            fitting = self.actions_for(row)
+            fitting = self.actions_for(request, row)
             context["verbs"] = [
-                Verb(action, *str(description).partition(": ")[::2])
+                _verb(action, str(description))
                 for _, action, description in self.get_actions(request).values()
                 if action in fitting
             ]
@@ -48,12 +64,17 @@ class RowPage(admin.ModelAdmin):
         """The page of a row, or what one of its buttons does; then that page again, or the list if the row is gone."""
         if "action" not in request.POST:
             return super().change_view(request, object_id, *args, **kwargs)
-        if request.POST["action"] not in self.get_actions(request):
+        by_field = request.GET.get(TO_FIELD_VAR)  # Django's own links name a pupil by the pseudonym
+        if (
+            not self.has_view_or_change_permission(request)
+            or request.POST["action"] not in self.get_actions(request)
+            or (by_field and not self.to_field_allowed(request, by_field))
+        ):
             raise PermissionDenied
         to_list = HttpResponseRedirect(
             reverse(f"admin:{self.opts.app_label}_{self.opts.model_name}_changelist")
         )
-        row = self.get_object(request, unquote(object_id))
+        row = self.get_object(request, unquote(object_id), by_field or None)
         if row is None:
             messages.warning(request, f"That {self.opts.verbose_name} is gone: nothing was changed.")
             return to_list

@@ -11,6 +11,7 @@ from django.utils.safestring import SafeString
 from coordination import services
 from coordination.admin.window import Window, badge, way_to, way_to_history
 from coordination.models import DistributedTask, Lesson, Project, SessionAffinity
+from gaia_site.row_page import Way
 
 
 @admin.register(Lesson)
@@ -26,11 +27,11 @@ class LessonAdmin(Window):
     ordering = ("-priority", "created_at")
     actions = ("archive", "open_again")
 
-    def actions_for(self, lesson: Lesson) -> list[str]:
+    def actions_for(self, request: HttpRequest, lesson: Lesson) -> list[str]:
         """Into the archive, or out of it."""
         return ["open_again" if lesson.status == "archived" else "archive"]
 
-    def ways_from(self, request: HttpRequest, lesson: Lesson) -> list[tuple[str, str]]:
+    def ways_from(self, request: HttpRequest, lesson: Lesson) -> list[Way]:
         """Its tasks and its history."""
         return [
             *way_to(request, DistributedTask, "Its tasks", "distributedtask_changelist", lesson=lesson.pk),

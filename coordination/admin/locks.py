@@ -13,6 +13,7 @@ from coordination.admin.sessions import left
 from coordination.admin.window import Window, seen_in, way_to_history
 from coordination.errors import CoordinationError
 from coordination.models import DistributedLock
+from gaia_site.row_page import Way
 
 
 @admin.register(DistributedLock)
@@ -27,7 +28,7 @@ class LockAdmin(Window):
     ordering = ("expires_at",)
     actions = ("force_release",)
 
-    def ways_from(self, request: HttpRequest, lock: DistributedLock) -> list[tuple[str, str]]:
+    def ways_from(self, request: HttpRequest, lock: DistributedLock) -> list[Way]:
         """Who has held it."""
         return way_to_history(request, lock.lock_key)
 

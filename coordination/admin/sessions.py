@@ -20,6 +20,7 @@ from coordination import selectors, services
 from coordination.admin.window import Window, badge, way_to_history
 from coordination.errors import NotAvailable
 from coordination.models import ClaudeSession, SessionAffinity, SessionStatus, TaskAttempt
+from gaia_site.row_page import Way
 
 ORDER = ("failed", "draining", "paused", "busy", "idle", "offline")
 ATTEMPTS_SHOWN = 50
@@ -165,11 +166,11 @@ class SessionAdmin(Window):
         left_at = Case(When(status="offline", then=F("last_heartbeat")))
         return super().get_queryset(request).order_by(rank, left_at.desc(), "session_name")
 
-    def actions_for(self, session: ClaudeSession) -> list[str]:
+    def actions_for(self, request: HttpRequest, session: ClaudeSession) -> list[str]:
         """By its status."""
         return FITTING[session.status]
 
-    def ways_from(self, request: HttpRequest, session: ClaudeSession) -> list[tuple[str, str]]:
+    def ways_from(self, request: HttpRequest, session: ClaudeSession) -> list[Way]:
         """Its leases and what was done to it."""
         return way_to_history(request, session.session_name)
 

@@ -21,6 +21,7 @@ from coordination.admin.window import ROWS_MOST, Window, badge, way_to_history
 from coordination.errors import CoordinationError, NotAvailable, NotFound
 from coordination.machine.scoring import MAX_CANDIDATES
 from coordination.models import DistributedTask, TaskAttempt
+from gaia_site.row_page import Way
 from gaia_site.window import StepFilter, as_text
 
 KEY_SHOWN = 28
@@ -176,15 +177,17 @@ class TaskAdmin(Window):
         """A list needs no payloads, which may be megabytes each."""
         return super().get_queryset(request).defer("task_data", "result")
 
-    def actions_for(self, task: DistributedTask) -> list[str]:
+    def actions_for(self, request: HttpRequest, task: DistributedTask) -> list[str]:
         """Completed is for good."""
         if not task.is_final():
             return ["cancel"]
         return [] if task.status == "completed" else ["requeue"]
 
-    def ways_from(self, request: HttpRequest, task: DistributedTask) -> list[tuple[str, str]]:
+    def ways_from(self, request: HttpRequest, task: DistributedTask) -> list[Way]:
         """The explanation while there is something to explain, and its history."""
-        why = f"Why {task.get_status_display()}?", reverse("admin:coordination_task_explain", args=[task.pk])
+        why = Way(
+            f"Why {task.get_status_display()}?", reverse("admin:coordination_task_explain", args=[task.pk])
+        )
         return [*([] if task.is_final() else [why]), *way_to_history(request, task.pk)]
 
     def get_search_results(

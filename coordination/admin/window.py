@@ -24,6 +24,7 @@ from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown,
 from coordination.models import ProjectionState
 from gaia_site import window
 from gaia_site.icons import icon
+from gaia_site.row_page import Way
 
 REASON_MOST = 500
 REFUSALS_TOLD = 5
@@ -76,16 +77,14 @@ def seen_in(request: HttpRequest) -> int:
     return int(seen) if re.fullmatch(r"[0-9]{1,19}", seen) else 0
 
 
-def way_to(
-    request: HttpRequest, model: type[Model], words: str, page: str, **query: object
-) -> list[tuple[str, str]]:
+def way_to(request: HttpRequest, model: type[Model], words: str, page: str, **query: object) -> list[Way]:
     """For `ways_from`: to a page of this model's admin, such as "lesson_changelist"; none for who may not see it."""
     if not admin.site.get_model_admin(model).has_view_permission(request):
         return []
-    return [(words, f"{reverse(f'admin:coordination_{page}')}?{urlencode(query)}")]
+    return [Way(words, f"{reverse(f'admin:coordination_{page}')}?{urlencode(query)}")]
 
 
-def way_to_history(request: HttpRequest, subject: object) -> list[tuple[str, str]]:
+def way_to_history(request: HttpRequest, subject: object) -> list[Way]:
     """To what the audit log has of one subject."""
     return way_to(request, ProjectionState, "Its history", "events", subject=subject)
 

@@ -40,9 +40,10 @@ class PersonAdmin(RowPage, UserAdmin):
                 return super().get_object(request, object_id, from_field)  # None: deleted meanwhile
         return user
 
-    def actions_for(self, user: User) -> list[str]:
-        """A factor that is not there cannot be removed."""
-        return [action for action in self.actions if user.has_factor or action != "remove_second_factor"]
+    def actions_for(self, request: HttpRequest, user: User) -> list[str]:
+        """None of them is for oneself."""
+        fits = {"invite": user.is_active, "remove_second_factor": user.has_factor, "lock_out": True}
+        return [action for action in self.actions if fits[action] and user != request.user]
 
     @transaction.atomic
     def user_change_password(self, request: HttpRequest, id: str, form_url: str = "") -> HttpResponse:  # noqa: A002

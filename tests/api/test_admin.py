@@ -102,6 +102,10 @@ def fleet(db):
     return sessions
 
 
+def way(answer, words):
+    return next(one.address for one in answer.context["ways"] if one.words == words)
+
+
 def page(client, name, *args, **query):
     answer = client.get(reverse(f"admin:{name}", args=args), query)
     assert answer.status_code == 200, answer
@@ -404,7 +408,7 @@ def test_a_lesson_leads_to_its_tasks(client, operator, fleet):
     DistributedTask.objects.create(idempotency_key="of-no-lesson", task_type="survey")
     lesson = client.get(reverse("admin:coordination_lesson_change", args=[fleet[0].lesson_id]))
 
-    tasks = client.get(dict(lesson.context["ways"])["Its tasks"])
+    tasks = client.get(way(lesson, "Its tasks"))
 
     assert [task.idempotency_key for task in tasks.context["cl"].result_list] == ["k1"]
 
@@ -544,8 +548,9 @@ def test_the_audit_log_and_the_pages_of_its_subjects_lead_to_each_other(client, 
     assert [line.subject for line in lines if not line.address] == ["no-uuid", "east/2", "cluster"]
     assert {line.facts for line in lines} == {"attempt 2"}
     for line in lines[:4]:
-        back = client.get(dict(client.get(line.address).context["ways"])["Its history"])
+        back = client.get(way(client.get(line.address), "Its history"))
         assert back.context["lines"][0] == line
+        assert f">{line.event.subject}<" in back.text  # what the search takes
 
 
 def test_the_audit_log_names_no_row_to_somebody_who_may_not_see_it(client, history):

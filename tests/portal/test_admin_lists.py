@@ -8,6 +8,8 @@ import pytest
 from django.apps import apps
 from django.contrib import admin
 from django.contrib.admin.templatetags.admin_urls import admin_urlname
+from django.contrib.auth import get_user_model
+from django.contrib.auth.models import Permission
 from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
@@ -24,7 +26,7 @@ from coordination.models import (
     TaskAttempt,
 )
 from usability import services, snapshots
-from usability.models import Student, StudentAccess
+from usability.models import DetectorProfile, Student, StudentAccess
 
 pytestmark = pytest.mark.django_db
 
@@ -268,3 +270,50 @@ def test_an_alert_is_closed_on_its_own_page_and_no_other_with_it(action, state, 
     assert (after.context["original"].state, after.context["verbs"]) == (state, [])
     other.refresh_from_db()
     assert other.is_open
+
+
+@pytest.mark.parametrize(
+    ("permission", "label", "action"),
+    [
+        ("delete_student", "usability.student", "export_data"),
+        ("add_detectorprofile", "usability.detectorprofile", "make_active"),
+        ("delete_user", "auth.user", "delete_selected"),
+    ],
+)
+def test_no_button_works_for_somebody_who_may_not_see_the_row(
+    permission, label, action, client, classroom, alice
+):
+    DetectorProfile.objects.create(classroom=classroom, state="draft")
+    Student.objects.get_or_create(student_id="s-0")
+    row = apps.get_model(label).objects.first()
+    blind = get_user_model().objects.create_user("blind", is_staff=True)
+    blind.user_permissions.add(Permission.objects.get(codename=permission))
+    client.force_login(blind)
+
+    answer = client.post(
+        reverse(admin_urlname(row._meta, "change"), args=[row.pk]),
+        {"action": action, "select_across": "1", "post": "yes"},
+    )
+
+    assert answer.status_code == 403
+
+
+@pytest.mark.parametrize(("field", "status"), [("student_id", 200), ("display_name", 403)])
+def test_a_button_takes_the_pupil_whom_the_address_names_by_pseudonym(field, status, operator):
+    pupil = Student.objects.create(student_id="by-pseudonym", display_name="Named")
+    address = reverse("admin:usability_student_change", args=[getattr(pupil, field)])
+
+    answer = operator.post(f"{address}?_to_field={field}", {"action": "erase_data", "select_across": "1"})
+
+    assert answer.status_code == status
+    assert status == 403 or answer.context["rows"] == [pupil]
+
+
+def test_a_person_has_the_buttons_that_can_do_something(operator, alice):
+    def buttons(user):
+        page = operator.get(reverse("admin:auth_user_change", args=[user.pk]))
+        return [verb.action for verb in page.context["verbs"]]
+
+    assert buttons(alice) == ["invite", "lock_out"]
+    assert buttons(get_user_model().objects.create_user("gone", is_active=False)) == ["lock_out"]
+    assert buttons(get_user_model().objects.get(username="operator")) == []

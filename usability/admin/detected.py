@@ -11,13 +11,13 @@ from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.html import format_html
+from django.utils.timesince import timesince
 
 from gaia_site.keys import principal_in_admin, principal_of_user
 from gaia_site.window import StepFilter, as_text
 from usability import services
 from usability.admin.growing import Growing
 from usability.admin.learner import OfLearner
-from usability.detection.words import duration
 from usability.errors import UsabilityError
 from usability.kinds import OPEN_ALERT_STATES
 from usability.models import (
@@ -131,7 +131,7 @@ class FrustrationEventAdmin(OfLearner, Growing):
             for title, part in self.fieldsets
         ]
 
-    def actions_for(self, event: FrustrationEvent) -> list[str]:
+    def actions_for(self, request: HttpRequest, event: FrustrationEvent) -> list[str]:
         """What nobody has done yet."""
         done = {"acknowledge": event.acknowledged_at, "resolve": event.resolved_at}
         return [action for action, at in done.items() if at is None]
@@ -163,7 +163,10 @@ class FrustrationEventAdmin(OfLearner, Growing):
     @admin.display(description="lasted")
     def lasted(self, event: FrustrationEvent) -> str:
         end = event.ended_at or event.resolved_at
-        return duration(max(0, round((end - event.detected_at).total_seconds() * 1000))) if end else "open"
+        if end is None:
+            return "open"
+        seconds = max(0, round((end - event.detected_at).total_seconds()))
+        return f"{seconds} s" if seconds < 120 else timesince(event.detected_at, end)
 
     @admin.action(description="Acknowledge", permissions=["act"])
     def acknowledge(self, request: HttpRequest, queryset: QuerySet) -> None:
@@ -249,7 +252,7 @@ class TeacherDashboardAlertAdmin(OfLearner, Growing):
     ]
     actions = ["resolve", "dismiss"]
 
-    def actions_for(self, alert: TeacherDashboardAlert) -> list[str]:
+    def actions_for(self, request: HttpRequest, alert: TeacherDashboardAlert) -> list[str]:
         """None once it is closed."""
         return self.actions if alert.is_open else []
 

@@ -20,6 +20,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
 from gaia_site.keys import principal_in_admin
+from gaia_site.row_page import Way
 from gaia_site.window import Window
 from usability.admin.app_filter import AppFilter
 from usability.backtest.wish import parameters
@@ -197,7 +198,7 @@ class DetectorProfileAdmin(Window):
 
     # ------------------------------------------------------------ states
 
-    def actions_for(self, row: DetectorProfile) -> list[str]:
+    def actions_for(self, request: HttpRequest, row: DetectorProfile) -> list[str]:
         """One that is active can only retire."""
         if row.is_active:
             return ["retire"]
@@ -208,13 +209,16 @@ class DetectorProfileAdmin(Window):
         }
         return [action for action, state in leads_to.items() if state != row.state]
 
-    def ways_from(self, request: HttpRequest, row: DetectorProfile) -> list[tuple[str, str]]:
+    def ways_from(self, request: HttpRequest, row: DetectorProfile) -> list[Way]:
         """To the forms that begin from it."""
         tried = urlencode({"profile": row.pk, "classrooms": row.classroom_id or "", "app_name": row.app_name})
-        return [
-            ("New version from this one", f"{reverse('admin:usability_detectorprofile_add')}?from={row.pk}"),
-            ("Back-test it", f"{reverse('admin:usability_backtest_add')}?{tried}"),
-        ]
+        ways = {
+            "detectorprofile": Way(
+                "New version from this one", f"{reverse('admin:usability_detectorprofile_add')}?from={row.pk}"
+            ),
+            "backtest": Way("Back-test it", f"{reverse('admin:usability_backtest_add')}?{tried}"),
+        }
+        return [way for model, way in ways.items() if request.user.has_perm(f"usability.add_{model}")]
 
     @admin.action(description="Put in shadow: count what it would raise", permissions=["add"])
     def put_in_shadow(self, request: HttpRequest, queryset: QuerySet) -> None:

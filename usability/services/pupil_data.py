@@ -105,8 +105,11 @@ def erase_late_examples(result: dict[str, Any]) -> None:
 
 def is_known(student_id: str) -> bool:
     """Whether anything is kept about such a pupil, be it the name in a card about a class or in a back-test."""
-    naming = _cards_naming(student_id), _tests_showing(student_id)
-    return any(rows.exists() for rows in (*dict(_kept(student_id)).values(), *naming))
+    return (
+        any(rows.exists() for _, rows in _kept(student_id))
+        or _cards_naming(student_id).exists()
+        or _tests_showing(student_id).exists()
+    )
 
 
 def _kept(student_id: str) -> list[tuple[str, QuerySet[Any]]]:
