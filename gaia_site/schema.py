@@ -46,7 +46,7 @@ Lists answer `{"next", "previous", "results"}`; follow `next` until it is null.
 
 NOUNS = {
     "sessions": "An agent registers, keeps its lease with heartbeats, and says goodbye. Its claims and locks end with its lease.",
-    "tasks": "Enqueue, claim, then complete or fail with the `claim_token`. One session has a task at a time.",
+    "tasks": "Enqueue, claim, then complete or fail with the `claim_token`. A task is with one session at a time.",
     "locks": "Held for a time, waited for in order. Each grant has a `fencing_token` greater than all before it.",
     "lessons": "Tasks that belong together, and how far they are.",
     "affinities": "How well a session suits a lesson. Its tasks go to that session sooner.",

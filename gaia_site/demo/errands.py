@@ -34,7 +34,7 @@ class Errands:
         """The body of `POST tasks` for the files. Keys come from the lesson, so a retry enqueues nothing twice."""
         return [
             {
-                "idempotency_key": f"{lesson_id}:{task_type}:{path}",
+                "idempotency_key": f"{lesson_id[-8:]}:{task_type}:{path}",
                 "task_type": task_type,
                 "task_data": {"path": path},
                 "lesson_id": lesson_id,
@@ -48,7 +48,7 @@ class Errands:
     def survey(self, lesson_id: str, depends_on: list[str]) -> dict[str, Any]:
         """The body of `POST tasks` for what waits for all the others."""
         return {
-            "idempotency_key": f"{lesson_id}:survey",
+            "idempotency_key": f"{lesson_id[-8:]}:survey",
             "task_type": "survey",
             "task_data": {"folder": self.folder},
             "lesson_id": lesson_id,
