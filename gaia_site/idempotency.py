@@ -101,10 +101,14 @@ class Attempt:
 
 
 class Started(NamedTuple):
-    """This process shall do the work and then call :func:`finish` or :func:`abandon`."""
+    """This process shall do the work and then call :func:`finish` or :func:`abandon`.
+
+    `is_successor`: an earlier request had the key, and may have been done.
+    """
 
     record_id: int
     started_at: datetime
+    is_successor: bool = False
 
 
 def new_request_id() -> bytes:
@@ -195,7 +199,8 @@ def _look(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None
         return _start(attempt)
     if _is_free(record, attempt, waiting):
         now = timezone.now()
-        return Started(record.pk, now) if _TAKE_OVER.run(_to_take([(record, attempt)], now)) else None
+        is_taken = _TAKE_OVER.run(_to_take([(record, attempt)], now))
+        return Started(record.pk, now, is_successor=True) if is_taken else None
     return None if record.answered_at is None else _replay(record)
 
 
@@ -269,7 +274,7 @@ def _rendered(response: HttpResponse) -> Rendered:
 
 
 def _ended(started: Started, answer: Rendered | None) -> _Outcome:
-    if answer is None or answer.status >= 500:
+    if answer is None or answer.status >= 500 or (answer.status in UNKEPT_STATUSES and started.is_successor):
         return _Outcome(started, FAILED, {}, b"")
     if answer.status in UNKEPT_STATUSES:
         return _Outcome(started, None, {}, b"")
@@ -519,7 +524,10 @@ def _to_take(overdue: list[_Overdue], now: datetime) -> list[tuple[object, ...]]
 async def _take_over_all(overdue: list[_Overdue]) -> list[Started | None]:
     now = timezone.now()
     taken = {int(place) for (place,) in await _TAKE_OVER.run_async(_to_take(overdue, now))}
-    return [Started(record.pk, now) if place in taken else None for place, (record, _) in enumerate(overdue)]
+    return [
+        Started(record.pk, now, is_successor=True) if place in taken else None
+        for place, (record, _) in enumerate(overdue)
+    ]
 
 
 _take_over_together = Folded(_take_over_all)

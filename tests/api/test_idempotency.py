@@ -341,6 +341,28 @@ def test_the_retry_of_a_request_that_failed_must_bring_the_same_body(name, start
     assert (other_body.value.slug, meanwhile.value.slug) == ("idempotency-mismatch", "overloaded")
 
 
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(
+    "starts", [begin, lambda one: asyncio.run(idempotency.begin_async(one))], ids=["view", "hot"]
+)
+def test_a_key_that_failed_keeps_its_body_though_its_retry_is_refused(name, starts):
+    asked = attempt(key=name("key"))
+    idempotency.abandon(begin(asked))
+
+    finish(starts(asked), response(Problem("permission-denied")))
+
+    with pytest.raises(Problem, match="idempotency-mismatch"):
+        starts(replace(asked, body_digest=b"b" * 32))
+    assert isinstance(starts(asked), Started)
+
+
+@pytest.mark.django_db
+def test_a_key_that_was_only_refused_is_free_for_any_body():
+    finish(begin(attempt()), response(Problem("payload-too-large")))
+
+    assert isinstance(begin(attempt(body_digest=b"b" * 32)), Started)
+
+
 @pytest.mark.django_db
 def test_a_process_that_died_at_work_is_succeeded(silence):
     leave_at_work(attempt())
@@ -566,7 +588,7 @@ async def test_all_whose_process_died_take_their_keys_over_together_and_each_key
     dead = await idempotency._start_all(attempts)
     # Not by the clock: with a short SILENT_S a slow commit would look like a second death.
     monkeypatch.setattr(
-        idempotency._Patience, "finds_silent", lambda _, record: (record.pk, record.started_at) in dead
+        idempotency._Patience, "finds_silent", lambda _, record: Started(record.pk, record.started_at) in dead
     )
 
     async def worked(one: Attempt) -> Started | None:
