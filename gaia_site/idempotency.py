@@ -37,7 +37,7 @@ from uuid_utils import uuid4
 
 from gaia_site.background import Folded, hand_back_connection, in_database_aside
 from gaia_site.models import IdempotencyRecord
-from gaia_site.problems import Problem, Rendered, invalid
+from gaia_site.problems import Problem, Rendered, invalid, render
 from gaia_site.statements import Row, Statement
 
 log = logging.getLogger("gaia.api")
@@ -69,6 +69,8 @@ KEPT_HEADERS = (
     "X-Gaia-Metrics",
 )
 FAILED = 503  # written down of a request that may have been done and has no answer to keep; never replayed
+_FAILURE = render(Problem("overloaded", f"The last request with this {HEADER} failed. Ask again."))
+"""Written with it for an earlier version beside us, which replays whatever it finds."""
 UNKEPT_STATUSES = frozenset({401, 403, 408, 413, 415, 429})
 _KEY = re.compile(r"[\x21-\x7e]{1,255}")
 
@@ -275,7 +277,7 @@ def _rendered(response: HttpResponse) -> Rendered:
 
 def _ended(started: Started, answer: Rendered | None) -> _Outcome:
     if answer is None or answer.status >= 500 or (answer.status in UNKEPT_STATUSES and started.is_successor):
-        return _Outcome(started, FAILED, {}, b"")
+        return _Outcome(started, FAILED, _FAILURE.headers, _FAILURE.body)
     if answer.status in UNKEPT_STATUSES:
         return _Outcome(started, None, {}, b"")
     return _answered(started, answer)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import signal
 import threading
 import time
@@ -361,6 +362,17 @@ def test_a_key_that_was_only_refused_is_free_for_any_body():
     finish(begin(attempt()), response(Problem("payload-too-large")))
 
     assert isinstance(begin(attempt(body_digest=b"b" * 32)), Started)
+
+
+@pytest.mark.django_db
+def test_an_earlier_version_that_replays_a_failure_tells_a_problem_and_when_to_ask_again():
+    idempotency.abandon(begin(attempt()))
+
+    answer = idempotency._replay(IdempotencyRecord.objects.get(key=attempt().kept_key))
+
+    assert (answer.status_code, answer["Content-Type"]) == (503, "application/problem+json")
+    assert answer["Retry-After"] == "1"
+    assert json.loads(answer.content)["type"] == "overloaded"
 
 
 @pytest.mark.django_db
