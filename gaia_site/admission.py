@@ -17,12 +17,15 @@ from typing import Any
 
 from gaia_site.background import BEFORE_WAITING
 from gaia_site.hot import Application, Receive, Scope, Send
+from gaia_site.keys import has_known_key
 from gaia_site.problems import Problem
 from gaia_site.telemetry import REQUESTS_SHED, REQUESTS_WAITING
 
 AREAS = ("api", "xapi", "admin", "sign-in", "static", "healthz", "readyz", "metrics")
 """By how an address begins; all others are the portal's. Each has its own gate: no teacher waits behind agents, and no
 dashboard behind passwords."""
+AREAS_OF_KEYS = ("api", "xapi")
+"""These have a second gate, for keys that are known to be good: who makes up keys cannot fill that one."""
 WAIT_MOST_S = 10.0
 REFUSED_AFTER_S = 5.0
 """Where there is no room. A client that asks again as soon as it is refused would keep the event loop busy with refusing."""
@@ -146,6 +149,7 @@ class Admission:
     def __init__(self, django: Application) -> None:
         self._django = django
         self._gates = {area: Gate() for area in (*AREAS, "portal")}
+        self._gates_of_known_keys = {area: Gate() for area in AREAS_OF_KEYS}
         for area in self._gates:
             # Of a series that begins with its first burst Prometheus sees no increase.
             REQUESTS_SHED.labels(area)
@@ -155,7 +159,7 @@ class Admission:
         slow client holds nothing.
         """
         loop, area = asyncio.get_running_loop(), _area_of(scope["path"])
-        gate, ticket = self._gates[area], Ticket(_flow_of(scope), loop.create_future())
+        gate, ticket = self._gate_of(scope, area), Ticket(_flow_of(scope), loop.create_future())
         size_bytes = 0
 
         async def receive_in_turn() -> dict[str, Any]:
@@ -188,6 +192,11 @@ class Admission:
             async with asyncio.timeout(REFUSED_AFTER_S):
                 await receive()
         raise _shed(area)
+
+    def _gate_of(self, scope: Scope, area: str) -> Gate:
+        authorization = dict(scope["headers"]).get(b"authorization", b"").decode("latin-1")
+        is_known = area in AREAS_OF_KEYS and has_known_key(authorization)
+        return (self._gates_of_known_keys if is_known else self._gates)[area]
 
 
 async def _hangs_up_waiting(ticket: Ticket, receive: Receive, area: str) -> bool:

@@ -126,12 +126,15 @@ class _Known:
 
 
 _cache: OrderedDict[str, _Known] = OrderedDict()
+_refused: OrderedDict[str, _Known] = OrderedDict()
+"""Prefixes that open nothing are kept apart: anybody can make up enough of them to push all others out."""
 _readings = Readings()
 
 
 def forget_keys() -> None:
     """Empties this process's memory of keys (after a change made in this very process, and in tests)."""
     _cache.clear()
+    _refused.clear()
 
 
 # --- issuing -------------------------------------------------------------------------------------
@@ -191,7 +194,7 @@ def _digest(secret: str) -> bytes:
 def principal_of(secret: str) -> Principal:
     """The caller a bearer credential names. Raises not-authenticated. Asks the database when due."""
     prefix = _prefix(secret)
-    known = _cache.get(prefix)
+    known = _recall(prefix)
     if known is None or time.monotonic() - known.read_at_s >= CACHE_S:
         try:
             (known,) = _read_all([prefix])
@@ -204,10 +207,23 @@ def principal_of(secret: str) -> Principal:
 async def principal_of_async(secret: str) -> Principal:
     """:func:`principal_of` for code in the event loop; the common case touches no thread."""
     prefix = _prefix(secret)
-    known = _cache.get(prefix)
+    known = _recall(prefix)
     age_s = math.inf if known is None else time.monotonic() - known.read_at_s
     found = await _readings.fresher(prefix, age_s, CACHE_S, lambda: _read_in_time(prefix))
     return _judge(secret, found or known)
+
+
+def has_known_key(authorization: str) -> bool:
+    """Whether an Authorization header bears an API key that was good when this process last looked, however long ago.
+
+    Asks nobody, and so opens nothing. A session token is none: any pupil holds one.
+    """
+    try:
+        secret = bearer(authorization) or ""
+        known = _cache.get(_prefix(secret))
+    except Problem:
+        return False
+    return known is not None and hmac.compare_digest(_digest(secret), known.digest)
 
 
 async def _read_in_time(prefix: str) -> _Known:
@@ -230,15 +246,21 @@ def _prefix(secret: str) -> str:
 
 
 def _remember(prefix: str, known: _Known) -> _Known:
-    _cache[prefix] = known
-    _cache.move_to_end(prefix)
-    while len(_cache) > CACHE_SIZE:
-        _cache.popitem(last=False)
+    memory, other = (_refused, _cache) if known.principal is None else (_cache, _refused)
+    other.pop(prefix, None)
+    memory[prefix] = known
+    memory.move_to_end(prefix)
+    while len(memory) > CACHE_SIZE:
+        memory.popitem(last=False)
     return known
 
 
+def _recall(prefix: str) -> _Known | None:
+    return _cache.get(prefix) or _refused.get(prefix)
+
+
 def _stale(prefix: str, error: Exception) -> _Known:
-    known = _cache.get(prefix)
+    known = _recall(prefix)
     if known is None or time.monotonic() - known.read_at_s > STALE_LIMIT_S:
         raise Problem("overloaded", "Keys cannot be checked: the database is not available.") from error
     return known

@@ -236,6 +236,34 @@ def test_what_was_last_known_of_a_key_stands_without_the_database_but_not_for_ev
         principal_of(secret)
 
 
+def test_keys_that_are_made_up_push_no_good_one_out_of_memory(owner, monkeypatch, django_assert_num_queries):
+    monkeypatch.setattr(keys, "CACHE_SIZE", 3)
+    monkeypatch.setattr(keys, "CACHE_S", 60.0)
+    _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
+    principal_of(secret)
+
+    for number in range(5):
+        refused(f"gaia_{number:012}_x")
+
+    with django_assert_num_queries(0):
+        principal_of(secret)
+        refused(f"gaia_{4:012}_x")
+
+
+def test_a_key_is_known_to_be_good_from_its_first_use_until_it_is_refused(owner, monkeypatch):
+    monkeypatch.setattr(keys, "CACHE_S", 0.0)
+    key, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"])
+    known = [keys.has_known_key(f"Bearer {secret}")]
+
+    token, _ = issue_session_token(principal_of(secret), student_id="s", app_name="maths", ttl_s=60)
+    known += [keys.has_known_key(f"Bearer {shown}") for shown in (secret, secret + "x", token, "")]
+    ApiKey.objects.filter(pk=key.pk).update(revoked_at=timezone.now())
+    refused(secret)
+
+    assert known == [False, True, False, False, False]
+    assert not keys.has_known_key(f"Bearer {secret}")
+
+
 def test_the_command_prints_a_key_that_opens(owner, capsys):
     call_command("create_api_key", "--name", "ci", "--owner", "rosa", "--scope", "agent", "metrics:read")
 

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from gaia_site import admission
 from gaia_site.admission import Admission, Gate, Ticket
 from gaia_site.background import BEFORE_WAITING
+from gaia_site.keys import issue_key, principal_of
 from gaia_site.problems import Problem
 
 
@@ -34,12 +35,13 @@ class Site:
             await send({"type": "http.response.start"})
         await self.may_end.acquire()
 
-    async def ask(self, callers, path="/api/v1/tasks", method="POST", **body):
+    async def ask(self, callers, path="/api/v1/tasks", method="POST", key="", **body):
         """A request for each letter; what the last of them reads from."""
         for caller in callers:
             messages = asyncio.Queue()
             messages.put_nowait({"type": "http.request", **body})
-            scope = {"path": path, "method": method, "headers": [], "client": (caller, 1)}
+            headers = [(b"authorization", f"Bearer {key}".encode())] if key else []
+            scope = {"path": path, "method": method, "headers": headers, "client": (caller, 1)}
             self.calls.append(asyncio.create_task(self._admission(scope, messages.get, asyncio.Queue().put)))
         await self.end(0)
         return messages
@@ -161,6 +163,31 @@ async def test_credentials_that_are_made_up_for_each_request_leave_room_for_othe
         gate.enter(Ticket(("there", number), asyncio.Future()), 1)
 
     assert gate.enter(Ticket(("here", 0), asyncio.Future()), 1)
+
+
+@pytest.fixture
+def known_key(admin_user):
+    _, secret = issue_key(name="k", owner=admin_user, scopes=["agent"])
+    principal_of(secret)
+    return secret
+
+
+async def test_keys_that_are_made_up_keep_none_waiting_that_is_known_to_be_good(site, known_key):
+    for number in range(40):
+        await site.ask("abc", key=f"{known_key}{number}", body=bytes(100 * admission.PLACE_BYTES))
+    flood = len(site.begun)
+
+    await site.ask("a", key=known_key)
+
+    assert len(site.begun) == flood + 1
+
+
+async def test_a_good_key_buys_no_seat_where_keys_open_nothing(site, known_key):
+    await site.ask("ab" * 3, reverse("portal:sign-in"))
+
+    await site.ask("c", reverse("portal:sign-in"), key=known_key)
+
+    assert "c" not in site.begun
 
 
 @pytest.mark.parametrize("order", [list, sorted], ids=["together", "one after the other"])
