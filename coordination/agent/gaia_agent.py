@@ -17,8 +17,8 @@ and claim tokens) is kept in GAIA_STATE_DIR, by default ~/.local/state/gaia-agen
 
 `run` gives CMD the task as JSON on its standard input, and in its environment GAIA_TASK_ID, GAIA_TASK_TYPE,
 GAIA_TASK_ATTEMPT, GAIA_CLAIM_TOKEN, GAIA_LESSON_ID, GAIA_SESSION, GAIA_LOCK_OWNER (with --parallel one of its
-own, whose locks do not end with the session) and GAIA_PROGRESS_FILE, to which it may write lines such as "40 half
-of it is done".
+own, whose locks do not end with the session), GAIA_LOCK_SESSION (the session for which that holds) and
+GAIA_PROGRESS_FILE, to which it may write lines such as "40 half of it is done".
 
 Exit status 0 completes the task: what CMD wrote to standard output is the result, as JSON if it parses, else as
 {"output": its last 64,000 characters}. JSON is never cut: more than a result holds (1 MiB, written compactly)
@@ -931,6 +931,7 @@ class Work:
             "GAIA_LESSON_ID": str(self.task.get("lesson_id") or ""),
             **speaking_for(session_name),
             "GAIA_LOCK_OWNER": lock_owner,
+            "GAIA_LOCK_SESSION": session_name,
             "GAIA_PROGRESS_FILE": str(self._progress_path),
         }
 
@@ -1908,6 +1909,14 @@ def speaking_for(session_name: str) -> dict[str, str]:
     return {"GAIA_SESSION": session_name, "CODEX_SESSION_ID": ""}
 
 
+def lock_owner_of(session_name: str) -> str:
+    """GAIA_LOCK_OWNER where it was made for this session, else the session's name."""
+    # The `run` of an earlier version does not say for which.
+    made_for = os.environ.get("GAIA_LOCK_SESSION") or os.environ.get("GAIA_SESSION")
+    inherited = os.environ.get("GAIA_LOCK_OWNER")
+    return inherited if inherited and made_for == session_name else session_name
+
+
 def own_name(given: str) -> str:
     """The session's name. Codex lets no hook set a variable, but tells its commands the conversation."""
     conversation = conversation_of(os.environ.get("CODEX_SESSION_ID", ""))
@@ -2053,11 +2062,7 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
     if len(arguments.words) != 2 or arguments.words[0] not in ("acquire", "renew", "release"):
         raise AgentError(USAGE, "give acquire, renew or release and a KEY, or a KEY and -- CMD")
     action, key = arguments.words
-    # Only that of an attempt of this very session: another's name may begin with ours.
-    inherited = os.environ.get("GAIA_LOCK_OWNER", "")
-    is_attempt = inherited != os.environ.get("GAIA_SESSION")
-    is_ours = is_attempt and re.fullmatch(rf"{re.escape(name)}/[^/]+/\d+", inherited)
-    owner = arguments.owner or (inherited if is_ours else name)
+    owner = arguments.owner or lock_owner_of(name)
     if action == "acquire":
         answer = HeldLock(client, key, owner, arguments.ttl).acquire(arguments.wait)
     elif not arguments.token:

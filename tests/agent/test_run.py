@@ -1019,6 +1019,25 @@ def test_a_session_inherits_no_owner_from_one_whose_name_begins_with_its_own(ser
     assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ann"
 
 
+def test_nor_where_the_command_names_its_session_by_the_variable(server, agent):
+    server.works(task(1)).on("POST locks/k/acquire", HELD)
+    server.on("DELETE sessions/ann/gpu/2", {})
+    command = ["env", "GAIA_SESSION=ann", sys.executable, str(CLIENT), "lock", "acquire", "k"]
+
+    agent("run", "--name", "ann/gpu/2", "--max-tasks", "1", "--", *command)
+
+    assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ann"
+
+
+def test_the_command_of_a_worker_of_an_earlier_version_keeps_its_own_owner(server, agent):
+    server.on("POST locks/k/acquire", HELD)
+    agent.environment |= {"GAIA_SESSION": "ann", "GAIA_LOCK_OWNER": "ann/t1/1"}
+
+    agent("lock", "acquire", "k")
+
+    assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ann/t1/1"
+
+
 def test_a_command_runs_under_a_lock_and_its_exit_status_is_ours(server, agent):
     server.on("POST locks/k/acquire", HELD)
     program = "import os, sys; sys.exit(int(os.environ['GAIA_FENCING_TOKEN']))"
