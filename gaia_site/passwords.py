@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from django.contrib.auth.backends import ModelBackend
+from django.contrib.auth.backends import BaseBackend, ModelBackend
 from django.contrib.auth.hashers import (
     Argon2PasswordHasher,
     PBKDF2PasswordHasher,
@@ -68,6 +68,8 @@ class Backend(ModelBackend):
             return None
         is_right = check_password(password, user.password, partial(_hash_anew, user))
         return user if is_right and self.user_can_authenticate(user) else None
+
+    aauthenticate = BaseBackend.aauthenticate  # calls the above; ModelBackend's does the work itself
 
 
 def _hash_anew(user: User, password: str) -> None:

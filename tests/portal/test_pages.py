@@ -12,6 +12,7 @@ from threading import Barrier, BrokenBarrierError, Event, Semaphore
 from zoneinfo import ZoneInfo
 
 import pytest
+from asgiref.sync import async_to_sync
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
 from django.core.exceptions import PermissionDenied
 from django.db import connection, connections
@@ -20,6 +21,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from gaia_site import passwords, problems, sign_in
+from gaia_site.account import factors
 from gaia_site.passwords import Backend
 from gaia_site.settings import PASSWORD_HASHERS
 from usability import services
@@ -74,6 +76,25 @@ def test_a_sign_in_leaves_the_database_to_others_while_the_password_is_hashed(
 
     assert b"sign-in-error" in answer.content
     assert held == [None]
+
+
+@pytest.mark.parametrize("asks", [Backend().authenticate, async_to_sync(Backend().aauthenticate)])
+def test_a_hash_that_is_made_anew_undoes_no_lock_out_of_that_moment(alice, settings, asks):
+    settings.PASSWORD_HASHERS = PASSWORD_HASHERS
+    alice.password = PBKDF2PasswordHasher().encode("a-long-password-1", "some-salt", iterations=1)
+    alice.save()
+    lock_outs = [lambda: factors.lock_out(alice, by=alice)]
+
+    def locked_out_before_a_write(execute, sql, *more):
+        if sql.startswith("UPDATE") and lock_outs:
+            lock_outs.pop()()
+        return execute(sql, *more)
+
+    with connection.execute_wrapper(locked_out_before_a_write):
+        asks(None, username="alice", password="a-long-password-1")
+
+    alice.refresh_from_db()
+    assert not alice.has_usable_password()
 
 
 def test_a_password_of_an_earlier_version_signs_in_and_is_hashed_anew(client, alice, settings):
