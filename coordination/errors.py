@@ -7,6 +7,9 @@ import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+WAIT_WAS_OVER = "the wait of this request for its lock was over before it was repeated"
+"""The detail by which a node tells that from a wait in vain."""
+
 
 class CoordinationError(Exception):
     """The family."""

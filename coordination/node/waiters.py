@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from coordination.errors import CoordinationError
+from coordination.errors import WAIT_WAS_OVER, CoordinationError
 from coordination.log.protocol import WAIT_MS_MAX
 from coordination.machine import events as happened
 from coordination.machine.commands import LockAcquire, LockWaitCancel, TaskClaim
@@ -295,8 +295,9 @@ class WaitingLocks:
         try:
             (outcome,) = await self._proposer.submit([command])
             state = _state_of(outcome)
-            if state == "expired":  # a repeated request whose wait was over before
-                return self._refused(command, outcome.revision)
+            if state == "expired":
+                # Web may ask anew. Here it may be a stray copy, whose caller has been refused and must get no lock.
+                return msgspec.structs.replace(self._refused(command, outcome.revision), detail=WAIT_WAS_OVER)
             if state != "queued":
                 return outcome
             async with asyncio.timeout(command.wait_ms / 1000 + GRACE_S):

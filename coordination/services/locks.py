@@ -1,15 +1,31 @@
 """Locks: one holder a key, a fencing token with each change of holder, waiters in order."""
 
-from collections.abc import Mapping
+import time
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
+import msgspec
+
 from coordination.access import Caller
+from coordination.errors import WAIT_WAS_OVER
 from coordination.machine import commands
-from coordination.machine.outcomes import LockAnswer
+from coordination.machine.outcomes import LockAnswer, Rejected
 from coordination.services.sessions import metadata_text
-from coordination.services.submitting import Outcome, accepted, id_or_fresh, in_ms, submit, submit_async, verb
+from coordination.services.submitting import (
+    Outcome,
+    accepted,
+    id_or_fresh,
+    in_ms,
+    sub_id,
+    submit,
+    submit_async,
+    verb,
+)
+
+WAITS_MOST = 20
+"""Of one request that is cut off and repeated; each that is over costs the next repetition a command."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +70,10 @@ def acquire_lock(
     A renewal without metadata leaves what the lock has.
     Raises RejectedError `conflict` with `owner_id` and `expires_at` where somebody else holds it.
     """
-    command = _acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)
-    (outcome,) = submit([command], by, wait_s=wait_s)
+    for command in _waits_of(_acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)):
+        (outcome,) = submit([command], by, wait_s=command.wait_ms / 1000)
+        if not _was_over(outcome):
+            break
     return _held(outcome)
 
 
@@ -69,9 +87,29 @@ async def acquire_lock_async(
     metadata: Mapping[str, Any] | None = None,
 ) -> HeldLock:
     """As `acquire_lock`, from an event loop; cancelled, it leaves the queue."""
-    command = _acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)
-    (outcome,) = await submit_async([command], by, wait_s=wait_s)
+    for command in _waits_of(_acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)):
+        (outcome,) = await submit_async([command], by, wait_s=command.wait_ms / 1000)
+        if not _was_over(outcome):
+            break
     return _held(outcome)
+
+
+def _waits_of(command: commands.LockAcquire) -> Iterator[commands.LockAcquire]:
+    """The command, then the same for the time that is left, under ids that follow from its own.
+
+    Who is cut off leaves the queue, and the log remembers that as the outcome. A repetition goes through the same ids, and
+    so finds a lock that was granted under one of them.
+    """
+    ends_s = time.monotonic() + command.wait_ms / 1000
+    yield command
+    for number in range(1, WAITS_MOST):
+        # Never 0: only for a request that waits does a node look after what the log remembers of a wait.
+        left_ms = max(1, round((ends_s - time.monotonic()) * 1000))
+        yield msgspec.structs.replace(command, request_id=sub_id(command.request_id, number), wait_ms=left_ms)
+
+
+def _was_over(outcome: Outcome) -> bool:
+    return isinstance(outcome, Rejected) and outcome.detail == WAIT_WAS_OVER
 
 
 def _acquire_command(

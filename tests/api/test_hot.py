@@ -158,6 +158,21 @@ def test_a_lock_is_not_handed_to_somebody_who_hung_up(site, name, has_key):
     assert site.agent("POST", f"{path}/acquire", {"owner_id": "third", "ttl_s": 1}).status == 200
 
 
+def test_who_was_cut_off_waiting_for_a_lock_waits_again_under_the_same_key(site, name):
+    path, key = f"locks/{name('lock')}", name("key")
+    held = site.agent("POST", f"{path}/acquire", {"owner_id": "first", "ttl_s": 60}).json()
+    body = {"owner_id": "second", "ttl_s": 60, "wait_s": 20}
+    for _ in range(2):
+        hang_up(site, f"{path}/acquire", body, key=key)
+
+    with ThreadPoolExecutor(1) as pool:
+        asking = pool.submit(site.agent, "POST", f"{path}/acquire", body, key=key)
+        eventually(lambda: waiting(site, "locks") == 1, what="a wait")
+        site.agent("POST", f"{path}/release", {"owner_id": "first", "fencing_token": held["fencing_token"]})
+
+    assert (asking.result().status, asking.result().json()["owner_id"]) == (200, "second")
+
+
 def test_the_waits_of_a_key_end_with_it_and_those_of_another_go_on(site, name):
     key, secret = site.passing_key("agent")
     passing, session, kind = Caller(site.url, secret), site.session(name("s")), name("t")
