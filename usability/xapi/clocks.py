@@ -28,6 +28,17 @@ LAG_KNOWN_FOR = dt.timedelta(hours=1)
 HELP_LAG_LIMIT = dt.timedelta(hours=2)
 """A request for help that lags less is of now: a needless call costs less than a lost one. Covers a wrong summer time."""
 
+# Pupil by pupil, back along `statement_of_student` to the first that fits. The planner is told neither the times nor the
+# app: by statistics of before the lesson nobody has sent in the last hour, and it would read that hour of everybody.
+_LAST_LAGS = """
+SELECT pupil, lag FROM unnest(%s::text[]) pupil, LATERAL (
+  SELECT stored - timestamp_given FROM xapi_statement
+  WHERE student_id = pupil AND student_id <> '' AND stored BETWEEN (SELECT %s::timestamptz) AND (SELECT %s::timestamptz)
+    AND (app_name = %s) IS TRUE AND timestamp_given IS NOT NULL AND body #>> '{authority,account,name}' = %s
+  ORDER BY stored DESC LIMIT 1
+) last (lag)
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class Clock:
@@ -78,10 +89,7 @@ def _earlier_lags(
     """Of each pupil, the lag of the last statement that a token brought `STEADY_FOR` or longer ago."""
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT DISTINCT ON (student_id) student_id, stored - timestamp_given FROM xapi_statement"
-            " WHERE student_id = ANY(%s) AND student_id <> '' AND stored BETWEEN %s AND %s AND app_name = %s"
-            " AND timestamp_given IS NOT NULL AND body #>> '{authority,account,name}' = %s"
-            " ORDER BY student_id, stored DESC",
+            _LAST_LAGS,
             [list(student_ids), now - LAG_KNOWN_FOR, now - STEADY_FOR, app_name, account],
         )
         return dict(cursor.fetchall())

@@ -92,8 +92,10 @@ def check_day(*, app_name: str, student_ids: Collection[str]) -> None:
     _take_turns(app_name, student_ids)
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT FROM xapi_statement WHERE student_id = ANY(%s) AND student_id <> '' AND app_name = %s"
-            " AND stored > %s GROUP BY student_id HAVING count(*) >= %s OR sum(size_bytes) >= %s",
+            # The planner is told neither the app nor the time, or it may read the day of everybody by their indexes.
+            "SELECT FROM unnest(%s::text[]) pupil, LATERAL (SELECT FROM xapi_statement"
+            " WHERE student_id = pupil AND student_id <> '' AND (app_name = %s) IS TRUE"
+            " AND stored > (SELECT %s::timestamptz) HAVING count(*) >= %s OR sum(size_bytes) >= %s) full_day",
             [list(student_ids), app_name, timezone.now() - dt.timedelta(days=1), DAY_LIMIT, DAY_LIMIT_BYTES],
         )
         is_full = cursor.rowcount > 0
