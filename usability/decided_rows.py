@@ -23,7 +23,7 @@ _LINK_OWN = """
 UPDATE usability_helprequest r SET alert_id = n.alert FROM unnest(%s::uuid[], %s::uuid[]) AS n(alert, request)
 WHERE r.id = n.request AND r.alert_id IS NULL
 """
-# By `begin_lesson`, from another class.
+# By `services.hands`, from another class.
 _LINK_BROUGHT = """
 UPDATE usability_helprequest r SET alert_id = n.alert
 FROM unnest(%s::uuid[], %s::uuid[], %s::text[], %s::text[]) AS n(alert, room, student, app)

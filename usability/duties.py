@@ -1,4 +1,4 @@
-"""What the detection workers do besides: snapshots, effects, expiry, upkeep of the metrics' days, back-tests.
+"""What the detection workers do besides: snapshots, effects, expiry, hands of moved pupils, upkeep of the metrics' days, back-tests.
 
 Each duty belongs to the holder of partitions, so it is done by one worker; each is safe to repeat.
 """
@@ -35,6 +35,7 @@ from usability.models import (
     TeacherDashboardAlert,
 )
 from usability.services.alerts import expire_alerts
+from usability.services.hands import pass_on_hands
 from usability.services.pupil_data import erase_gone
 from usability.stream_partition import partition_of
 from usability.worker import REBUILD
@@ -64,6 +65,7 @@ EFFECTS_EVERY = dt.timedelta(seconds=30)
 EPISODES_A_ROUND = 10_000
 EPISODES_A_STEP = 100
 EXPIRY_EVERY = dt.timedelta(seconds=30)
+HANDS_EVERY = dt.timedelta(seconds=5)
 UPKEEP_EVERY = dt.timedelta(hours=1)
 HOURS_EVERY = dt.timedelta(seconds=2)
 # Each search for rows that the stream has missed reads all that was stored since, and detection waits for it.
@@ -112,6 +114,7 @@ class Duties:
             every = dt.timedelta() if self._left.get("effects") else EFFECTS_EVERY
             duties["effects"] = (every, lambda: self._measure_effects(now))
             duties["expiry"] = (EXPIRY_EVERY, lambda: expire_alerts(now=now))
+            duties["hands"] = (HANDS_EVERY, lambda: pass_on_hands(now=now))
             duties["upkeep"] = (UPKEEP_EVERY, lambda: upkeep(now))
             every = OLD_ROWS_EVERY if self._has_old_rows else UPKEEP_EVERY
             duties["old rows"] = (every, lambda: self._forget_old_rows(now))

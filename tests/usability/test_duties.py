@@ -63,7 +63,7 @@ class UntilItRests(threading.Event):
 
 
 def all_turns(duties, room, now, *, held):
-    return [duties.step(held=held, classroom_ids=[room.pk], now=now) for _ in range(10)]
+    return [duties.step(held=held, classroom_ids=[room.pk], now=now) for _ in range(11)]
 
 
 def test_each_duty_that_is_due_is_done_once(room, alice, raised):

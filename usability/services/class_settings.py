@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
-from django.db.models import F
 from django.utils import timezone
 
 from usability.access import get_classroom
@@ -23,8 +22,8 @@ from usability.push import hint_after_commit
 from usability.querysets import LESSON_LENGTH
 from usability.selectors.classrooms import pupils_of
 from usability.selectors.signals import name_of
+from usability.services.hands import ask_again
 from usability.services.looks import record_looks
-from usability.services.metrics import record_metrics
 from usability.services.numbering import take_seq
 from usability.services.profiles import save_version
 
@@ -45,37 +44,14 @@ def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None)
         classroom = _set(classroom_id, who, lesson_begun_at=now, lesson_ends_at=now + LESSON_LENGTH)
         pupils = pupils_of(classroom.pk)
         record_looks(who, student_ids=pupils, action="begin_lesson")
-        _ask_again(classroom, pupils, now)
-    return classroom
-
-
-def _ask_again(classroom: Classroom, pupils: list[str], now: dt.datetime) -> None:
-    """Requests for help that wait in another class are made here too, as metrics: so they end as any other does.
-
-    The card there stays, for the tap may be a mistake. The pupil's screen follows the one here.
-    """
-    waiting = list(
-        HelpRequest.objects.select_for_update(of=["self"], skip_locked=True)
-        .filter(student__in=pupils, requested_at__gte=now - HAND_STILL_UP, done_at=None)
-        .filter(alert__state=AlertState.NEW)
-        .exclude(classroom=classroom)
-        .values_list("pk", "student_id", "app_name")
-    )
-    cards = {(one.student_id, one.app_name): one for one in classroom.alerts.open().filter(alert_type="help")}
-    # By hand and not by request: a button in a loop makes thousands.
-    hands: dict[tuple[str, str], list[Any]] = {}
-    for key, student_id, app_name in waiting:
-        hands.setdefault((student_id, app_name), []).append(key)
-    for hand, keys in hands.items():
-        HelpRequest.objects.filter(pk__any=keys).update(
-            classroom=classroom, alert=cards.get(hand, F("alert"))
+        waiting = HelpRequest.objects.filter(
+            student__in=pupils,
+            requested_at__gte=now - HAND_STILL_UP,
+            done_at=None,
+            alert__state=AlertState.NEW,
         )
-    record_metrics(
-        [
-            {"student_id": student_id, "app_name": app_name, "metric_type": "help_request", "metric_value": 1}
-            for student_id, app_name in hands.keys() - cards.keys()
-        ]
-    )
+        ask_again(waiting.exclude(classroom=classroom), classroom.pk)
+    return classroom
 
 
 def end_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -> Classroom:
