@@ -3,6 +3,7 @@
 import gc
 import tracemalloc
 import zlib
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -12,7 +13,10 @@ from bench import detection as bench
 from tests.detection.lesson import START_MS, Pupil, run
 from usability.detection import classroom
 from usability.detection.answer_times import ITEMS_KEPT, times_of, with_time
+from usability.detection.packing import has_references
+from usability.detection.phrases import PHRASES
 from usability.detection.policy import DEFAULT
+from usability.detection.student import Record
 from usability.simulator import KINDS
 
 PUPIL_BYTES = 4096
@@ -24,10 +28,39 @@ def lesson():
     return bench.lesson(seed=1, struggles=len(KINDS))[0]
 
 
+def all_wrong(observations):
+    wrong = bench.ANSWERS["all wrong"]
+    return [replace(one, **wrong) if one.metric_type == "answer" else one for one in observations]
+
+
+def forbid_decompressing(monkeypatch):
+    monkeypatch.delattr(zlib, "decompress")
+    monkeypatch.delattr(zlib, "decompressobj")
+
+
+@pytest.fixture
+def crowded(monkeypatch):
+    """A pupil with an open episode, whose desk counts as one of the very largest."""
+    monkeypatch.setattr(classroom, "LARGE_BYTES", 0)
+    return run(Pupil().answers("-----").does(100, "keypress"), until_s=110)[0]
+
+
 @pytest.mark.no_cover
 @pytest.mark.parametrize("name_chars", [None, 100])
 def test_no_pupil_of_a_lesson_ever_takes_more_than_four_kibibytes(lesson, name_chars):
     in_memory, encoded, one_desk = bench.largest_sizes(bench.as_stored(lesson, name_chars))
+
+    assert one_desk <= PUPIL_BYTES
+    assert encoded <= in_memory <= PUPIL_BYTES * len(bench.PUPILS)
+
+
+@pytest.mark.no_cover
+@pytest.mark.parametrize(("seed", "name_chars"), [(1, None), (1, 100), (2, 100)])
+def test_four_kibibytes_also_hold_where_all_answers_are_wrong(seed, name_chars):
+    """The second lesson has the largest pupil of the first three."""
+    observations = all_wrong(bench.lesson(seed=seed, struggles=len(KINDS))[0])
+
+    in_memory, encoded, one_desk = bench.largest_sizes(bench.as_stored(observations, name_chars))
 
     assert one_desk <= PUPIL_BYTES
     assert encoded <= in_memory <= PUPIL_BYTES * len(bench.PUPILS)
@@ -71,11 +104,49 @@ def test_a_desk_that_is_compressed_for_its_size_comes_back_as_it_was(monkeypatch
     assert large.unpacked() == usual.unpacked()
 
 
+def test_a_desk_that_refers_to_its_record_comes_back_as_it_was(crowded, monkeypatch):
+    (large,) = crowded.desks.values()
+    monkeypatch.undo()
+
+    (usual,) = run(Pupil().answers("-----").does(100, "keypress"), until_s=110)[0].desks.values()
+
+    assert has_references(large.payload)
+    assert large.unpacked() == usual.unpacked()
+
+
+def test_a_snapshot_is_read_without_the_phrases_as_earlier_versions_do(crowded):
+    (desk,) = crowded.desks.values()
+
+    ((_, payload, _, record, _),) = msgspec.msgpack.decode(classroom.encode(crowded))["desks"]
+
+    assert has_references(desk.record)
+    assert (
+        msgspec.msgpack.decode(zlib.decompress(payload), type=classroom.Desk).seen_ms
+        == desk.unpacked().seen_ms
+    )
+    assert msgspec.msgpack.decode(zlib.decompress(record), type=Record) == desk.unpacked().student.record
+
+
+def test_a_desk_from_a_snapshot_is_as_small_as_it_was(crowded):
+    (desk,) = crowded.desks.values()
+
+    (restored,) = classroom.decode(classroom.encode(crowded)).desks.values()
+
+    assert len(restored.payload) + len(restored.record) <= len(desk.payload) + len(desk.record)
+
+
+def test_each_phrase_is_one_that_detection_uses():
+    files = Path(classroom.__file__).parent.rglob("*.py")
+    source = "".join(file.read_text() for file in files if file.name != "phrases.py")
+
+    assert [phrase for phrase in msgspec.msgpack.decode(PHRASES) if phrase not in source] == []
+
+
 def test_strokes_leave_the_record_compressed(monkeypatch):
     pupil = Pupil().answers("+-+")
     state, _ = run(pupil, until_s=100)
     strokes = pupil.does(101, "keypress", 3).does(102, "backspace").observations[-2:]
-    monkeypatch.delattr(zlib, "decompress")
+    forbid_decompressing(monkeypatch)
 
     after, decisions = classroom.step(state, strokes, now_ms=START_MS + 105_000)
 
@@ -85,7 +156,7 @@ def test_strokes_leave_the_record_compressed(monkeypatch):
 
 def test_open_episodes_are_looked_for_in_no_record_that_has_none(monkeypatch):
     state, _ = run(Pupil().answers("+-+"), until_s=100)
-    monkeypatch.delattr(zlib, "decompress")
+    forbid_decompressing(monkeypatch)
 
     assert classroom.open_episodes(state) == []
 
@@ -97,7 +168,7 @@ def test_an_app_too_many_is_refused_without_opening_the_records_of_the_others(mo
         pupil.does(1, "help_request")
     state, _ = run(pupil, until_s=10)
     pupil.app_name = "one-more"
-    monkeypatch.delattr(zlib, "decompress")
+    forbid_decompressing(monkeypatch)
 
     after, _ = classroom.step(state, pupil.does(10, "keypress").observations[-1:], now_ms=START_MS + 12_000)
 

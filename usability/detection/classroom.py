@@ -15,6 +15,7 @@ passes the receipt stamp of the last entry it has read as `now_ms`.
 Size. Between steps a desk is two strings of bytes: as Python's objects it is five times as large. A step unpacks
 the desks it needs, and packs those it has changed. The pupil's record is always compressed. The rest is needed at
 each observation, so it is compressed only while the desk would take more than 4 KiB, as with several open episodes.
+A record with episodes is compressed beside their usual phrases, and the rest of the very largest desks beside the record.
 """
 
 import math
@@ -24,7 +25,7 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping
 from functools import partial
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -44,7 +45,8 @@ from usability.detection.kinds import (
     SignalFamily,
 )
 from usability.detection.observations import Observation
-from usability.detection.packing import compressed, encoded
+from usability.detection.packing import compressed, decompressed, encoded, has_references
+from usability.detection.phrases import PHRASES
 from usability.detection.policy import DEFAULT, EpisodePolicy, Profile
 from usability.detection.practice import NO_NORMS, Norms, learned
 from usability.detection.registry import DETECTORS
@@ -59,6 +61,7 @@ BACKLOG_GAP_MS = 5_000  # and is given so long for the next batch before the sil
 PENDING_LIMIT = 5000  # observations of one pupil waiting for their turn
 AT_ONCE_IDS = 16
 LARGE_BYTES = 3700  # of payload and record; with the key and the objects around them that is nearly 4 KiB
+EPISODES_BYTES = 120  # of those, left for what the class notes of a pupil's open episodes
 APPS_A_PUPIL = 32  # each thing a pupil does is told to all their desks
 APPS_WITH_NORMS = 64  # of a class, those used last: an app may put its build into its name
 ACTIVE_MS = 300_000  # a pupil counts as active for so long after the last activity
@@ -66,6 +69,7 @@ CARD_REPEATED_MS = 60_000  # a class card that does not change is told again, fo
 RECOVERY_MS = 900_000  # a positive card only so long after an episode
 
 Key = tuple[str, str]  # student id, app name
+T = TypeVar("T")
 
 
 class EpisodeOpened(msgspec.Struct, frozen=True, tag=True):
@@ -181,8 +185,8 @@ class Desk(msgspec.Struct, array_like=True, gc=False):
         student.kept_record, student.plan = b"", None
         payload = encoded(self)
         student.kept_record, student.plan = record, plan
-        is_large = len(payload) + len(record) > LARGE_BYTES
-        return PackedDesk(key, compressed(payload) if is_large else payload, is_large, record, plan)
+        is_large = len(payload) + len(record) + student.has_episode * EPISODES_BYTES > LARGE_BYTES
+        return PackedDesk(key, _shrunk(payload, record) if is_large else payload, is_large, record, plan)
 
 
 class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -196,9 +200,35 @@ class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def unpacked(self) -> Desk:
         """A desk of the caller's own, which may be changed."""
-        desk = _DESK.decode(zlib.decompress(self.payload) if self.is_compressed else self.payload)
+        desk = _DESK.decode(self._whole_payload() if self.is_compressed else self.payload)
         desk.student.kept_record, desk.student.plan = self.record, self.plan
         return desk
+
+    def stored(self) -> "PackedDesk":
+        """As it is in a snapshot: each part can be read by itself, also by a version with other phrases or none."""
+        payload, record = self.payload, self.record
+        if self.is_compressed and has_references(payload):
+            payload = compressed(self._whole_payload())
+        if has_references(record):
+            record = compressed(decompressed(record, beside=PHRASES))
+        return PackedDesk(self.key, payload, self.is_compressed, record)
+
+    def _whole_payload(self) -> bytes:
+        if has_references(self.payload):
+            return decompressed(self.payload, beside=_known_from(self.record))
+        return zlib.decompress(self.payload)
+
+
+def _shrunk(payload: bytes, record: bytes) -> bytes:
+    """Most of its ids and names stand in the record too. To refer to those takes several times as long, so it comes last."""
+    alone = compressed(payload)
+    if len(alone) + len(record) <= LARGE_BYTES:
+        return alone
+    return compressed(payload, beside=_known_from(record))
+
+
+def _known_from(record: bytes) -> bytes:
+    return PHRASES + decompressed(record, beside=PHRASES)
 
 
 _DESK = msgspec.msgpack.Decoder(Desk)
@@ -298,7 +328,7 @@ def encode(state: ClassroomState) -> bytes:
             "room": msgspec.structs.replace(
                 state, desks={}, apps_of={}, agenda=[], cards={}, cards_closed_ms={}
             ),
-            "desks": [msgspec.structs.replace(desk, plan=None) for desk in state.desks.values()],
+            "desks": [desk.stored() for desk in state.desks.values()],
             "cards": list(state.cards.values()),
             "cards_closed": list(state.cards_closed_ms.items()),
         }
@@ -314,8 +344,9 @@ def decode(payload: bytes) -> ClassroomState | None:
             return None
         state = stored.room
         for desk in stored.desks:
-            desk.unpacked().student.take_out()  # what cannot be read is refused now, and breaks no step later
-            _add(state, desk)
+            whole = desk.unpacked()
+            whole.student.take_out()  # what cannot be read is refused now, and breaks no step later
+            _add(state, whole.packed(desk.key) if whole.student.has_episode else desk)
     except (msgspec.DecodeError, zlib.error):
         return None
     state.cards = {card.topic: card for card in stored.cards}
@@ -323,13 +354,19 @@ def decode(payload: bytes) -> ClassroomState | None:
     return state
 
 
-def _add(state: ClassroomState, desk: PackedDesk) -> None:
-    """Put a desk into the class, on its agenda and among its pupil's. `apps_of` is shared with earlier states."""
-    student_id, app_name = desk.key
-    state.desks[desk.key] = desk
-    insort(state.agenda, (desk.unpacked().due_ms, desk.key))
-    own = sorted((*state.apps_of.get(student_id, ()), app_name))
-    state.apps_of = state.apps_of | {student_id: tuple(own)}
+def _add(state: ClassroomState, desk: PackedDesk) -> Key:
+    """Put a desk into the class, on its agenda and among its pupil's; its key. `apps_of` is shared with earlier states."""
+    student_id, app_name = key = desk.key[0], _shared(desk.key[1], (name for _, name in state.desks))
+    state.desks[key] = msgspec.structs.replace(desk, key=key)
+    insort(state.agenda, (desk.unpacked().due_ms, key))
+    own = tuple(sorted((*state.apps_of.get(student_id, ()), app_name)))
+    state.apps_of = state.apps_of | {student_id: _shared(own, state.apps_of.values())}
+    return key
+
+
+def _shared(value: T, known: Iterable[T]) -> T:
+    """An equal one that is in memory already, if any: classmates use the same apps."""
+    return next((one for one in known if one == value), value)
 
 
 class _Stored(msgspec.Struct):
@@ -373,13 +410,14 @@ class _Room:
         app_profiles: Mapping[str, Profile],
         controls: Controls,
     ) -> None:
+        self.budget = state.budget or full(profile.budget)
         self.state = ClassroomState(
             state.classroom_id,
             state.clock_ms,
             dict(state.desks),
             state.apps_of,  # this and the times of items seldom change, and are copied then
             list(state.agenda),
-            state.budget or full(profile.budget),
+            self.budget,
             dict(state.told),
             dict(state.cards),
             dict(state.cards_closed_ms),
@@ -387,7 +425,6 @@ class _Room:
             dict(state.norms),
             state.item_times,
         )
-        self.budget = state.budget or full(profile.budget)
         self.roster = roster
         self.profile = profile
         self.controls = controls
@@ -427,7 +464,7 @@ class _Room:
         if known := self.state.desks.get(key):
             key = known.key
         elif self._make_room(observation.student_id):
-            _add(self.state, Desk(StudentState(*key)).packed(key))
+            key = _add(self.state, Desk(StudentState(*key)).packed(key))
         else:
             return
         desk = self._desk(key)
@@ -492,7 +529,7 @@ class _Room:
             happenings = self._run_timers(student, horizon_ms, plan)
             if happenings:
                 self._tell(desk, happenings)
-        if _forget_at(desk) <= clock_ms:
+        if desk.seen_ms + engine.FORGET_MS <= clock_ms:
             self._forget(key, desk)
             return
         self._schedule(key, desk)
@@ -801,11 +838,6 @@ def _settles_at(observation: Observation) -> int:
     """The clock time from which an observation may be folded."""
     ordered_ms, gathered_ms = observation.at_ms + REORDER_MS, observation.received_ms + GATHER_MS
     return ordered_ms if ordered_ms > gathered_ms else gathered_ms
-
-
-def _forget_at(desk: Desk) -> int:
-    """The clock time at which a silent pupil's state is dropped."""
-    return desk.seen_ms + engine.FORGET_MS
 
 
 def topics_of(episode: Episode) -> tuple[Topic, ...]:

@@ -7,7 +7,6 @@ number in a field typed `float` comes back as a fraction; any other wrong type, 
 breaks the room.
 """
 
-import zlib
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -15,7 +14,8 @@ import msgspec
 from usability.detection.detector import COUNTS
 from usability.detection.episodes import FamilyState
 from usability.detection.kinds import ANSWER, SignalFamily
-from usability.detection.packing import compressed, encoded
+from usability.detection.packing import compressed, decompressed, encoded
+from usability.detection.phrases import PHRASES
 from usability.detection.practice import NO_PRACTICE, Practice
 from usability.detection.registry import DETECTORS
 from usability.detection.strip import StripPoint
@@ -102,7 +102,7 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
     def record(self) -> Record:
         """The record, to be read or changed. To fetch it and put it away takes as long as four observations."""
         if isinstance(self.kept_record, bytes):
-            self.kept_record = _RECORD.decode(zlib.decompress(self.kept_record))
+            self.kept_record = _RECORD.decode(decompressed(self.kept_record, beside=PHRASES))
         return self.kept_record
 
     def take_out(self) -> None:
@@ -114,7 +114,8 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
         if type(self.kept_notes) is Notes:
             self.kept_notes = encoded(self.kept_notes)
         if not isinstance(self.kept_record, bytes):
-            self.kept_record = compressed(encoded(self.kept_record))
+            phrases = PHRASES if self.has_episode else b""
+            self.kept_record = compressed(encoded(self.kept_record), beside=phrases)
         return self.kept_record
 
     def states_with(self, name: str) -> msgspec.Struct:
