@@ -39,19 +39,26 @@ APP = "simulated-maths"
 BATCH_EVERY_S = 2.0
 # The pupils take turns, and the batches of one turn go in one request: the web process is not what is measured.
 TURNS = 40
+BATCH_MOST = 5_000  # the API takes no more, and a turn that comes late has more
 # Until then the worker sets its rooms up, and the pupils look for their seats.
 WARM_UP_S = 25.0
 LOOK_S = 10.0
 
 
 class Look(NamedTuple):
-    """A stretch of the worker's work, and what it held at the end."""
+    """A stretch of the worker's work."""
 
     lasted_s: float
     used_s: float
     observations: float
+
+
+class Held(NamedTuple):
+    """What the worker holds. `waiting` are the rows among it that were read and are not folded yet."""
+
     state_bytes: int
     all_bytes: int
+    waiting: int
 
 
 async def send(demo: dict[str, Any], student_ids: list[str]) -> None:
@@ -65,8 +72,10 @@ async def send(demo: dict[str, Any], student_ids: list[str]) -> None:
     for turn in count():
         await asyncio.sleep(began_s + turn * BATCH_EVERY_S / TURNS - time.time())
         now_ms = round(time.time() * 1000)
-        if metrics := [metric for lesson in lessons[turn % TURNS] for metric in lesson.until(now_ms)]:
-            status, answer = await connection.post(METRICS, msgspec.json.encode(metrics))
+        metrics = [metric for lesson in lessons[turn % TURNS] for metric in lesson.until(now_ms)]
+        for begin in range(0, len(metrics), BATCH_MOST):
+            batch = metrics[begin : begin + BATCH_MOST]
+            status, answer = await connection.post(METRICS, msgspec.json.encode(batch))
             assert status == 202, answer
 
 
@@ -92,19 +101,26 @@ def work(worker: Worker, seconds: float) -> None:
 
 
 def look(worker: Worker) -> Look:
-    """Let it work for a while, then count what it holds."""
+    """Let it work for a while."""
     read, used_s, began_s = observations_read(), time.process_time(), time.monotonic()
     work(worker, LOOK_S)
     return Look(
         lasted_s=time.monotonic() - began_s,
         used_s=time.process_time() - used_s,
         observations=observations_read() - read,
-        state_bytes=size_in_memory([room.state for room in worker.rooms.values()]),
-        all_bytes=size_in_memory(worker),
     )
 
 
-def measure(seconds: float) -> list[Look]:
+def held_by(worker: Worker) -> Held:
+    """For the end alone: the worker stands still for seconds, and what it does and holds next would be that backlog's."""
+    return Held(
+        state_bytes=size_in_memory([room.state for room in worker.rooms.values()]),
+        all_bytes=size_in_memory(worker),
+        waiting=sum(len(room.waiting) for room in worker.rooms.values()),
+    )
+
+
+def measure(seconds: float) -> tuple[list[Look], Held]:
     """Imports follow the set-up of Django."""
     django.setup()
     from django.conf import settings  # noqa: PLC0415
@@ -116,17 +132,17 @@ def measure(seconds: float) -> list[Look]:
         worker = Worker("bench", redis_url=settings.GAIA.redis_url, clock=timezone.now, sweeper=sweeper)
         spare_the_collector()
         work(worker, WARM_UP_S)
-        return [look(worker) for _ in range(math.ceil(seconds / LOOK_S))]
+        return [look(worker) for _ in range(math.ceil(seconds / LOOK_S))], held_by(worker)
 
 
-def tell(looks: list[Look], classes: int) -> None:
+def tell(looks: list[Look], held: Held, classes: int) -> None:
     rates = [round(one.observations / one.used_s) for one in looks]
     share = sum(one.used_s for one in looks) / sum(one.lasted_s for one in looks)
     report("folding", "observations", rates, "1/s of CPU time", classes=classes, of_a_core=round(share, 2))
     pupils = classes * PUPILS_A_CLASS
-    beside = max(one.all_bytes - one.state_bytes for one in looks)
-    report("folding", "state, at most", [max(one.state_bytes for one in looks) // pupils], "bytes a pupil")
-    report("folding", "beside the state, at most", [beside // pupils], "bytes a pupil")
+    beside = (held.all_bytes - held.state_bytes) // pupils
+    report("folding", "state at the end", [held.state_bytes // pupils], "bytes a pupil")
+    report("folding", "beside the state at the end", [beside], "bytes a pupil", waiting_rows=held.waiting)
 
 
 def main() -> None:
@@ -140,11 +156,11 @@ def main() -> None:
         pupils = multiprocessing.Process(target=pupils_at_work, args=(demo, list(chain(*classes.values()))))
         pupils.start()
         try:
-            looks = measure(options.seconds)
+            looks, held = measure(options.seconds)
             assert pupils.is_alive(), "the pupils have stopped sending"
         finally:
             pupils.kill()
-    tell(looks, options.classes)
+    tell(looks, held, options.classes)
 
 
 if __name__ == "__main__":
