@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from datetime import timedelta
 
 import pytest
 from django.apps import apps
@@ -26,7 +27,7 @@ from coordination.models import (
     TaskAttempt,
 )
 from usability import services, snapshots
-from usability.models import DetectorProfile, Student, StudentAccess
+from usability.models import DetectorProfile, FrustrationEvent, Student, StudentAccess
 
 pytestmark = pytest.mark.django_db
 
@@ -317,3 +318,24 @@ def test_a_person_has_the_buttons_that_can_do_something(operator, alice):
     assert buttons(alice) == ["invite", "lock_out"]
     assert buttons(get_user_model().objects.create_user("gone", is_active=False)) == ["lock_out"]
     assert buttons(get_user_model().objects.get(username="operator")) == []
+
+
+@pytest.mark.parametrize(("lasted_s", "words"), [(42, "42 s"), (3 * 86_400, "3\N{NO-BREAK SPACE}days")])
+def test_a_signal_is_seen_and_then_resolved_on_its_own_page(lasted_s, words, operator, classroom):
+    now = timezone.now()
+    event = services.record_event(
+        student_id="s-0",
+        app_name="fractions-lab",
+        event_type="accuracy",
+        severity="high",
+        details={},
+        detected_at=now - timedelta(seconds=lasted_s),
+    )
+    FrustrationEvent.objects.filter(pk=event.pk).update(ended_at=now)
+    address = reverse("admin:usability_frustrationevent_change", args=[event.pk])
+
+    for action, left in (("acknowledge", ["resolve"]), ("resolve", [])):
+        page = operator.post(address, {"action": action, "select_across": "1"}, follow=True)
+
+        assert [verb.action for verb in page.context["verbs"]] == left
+    assert f">{words}<" in page.text
