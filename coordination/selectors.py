@@ -32,6 +32,8 @@ from coordination.models import (
 from gaia_site.background import Folded, hand_back_connection
 from gaia_site.statements import Statement
 
+WRITE_SHOWN_S = 1.0
+"""How long the answer to a write waits for the rows to show it."""
 PROJECTION_WAIT_S = 5.0
 _POLL_S = 0.005
 

@@ -13,7 +13,6 @@ from django.contrib.auth.models import User
 from django.db import transaction
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 from django.utils import timezone
 
 from gaia_site.account.admin import PersonAdmin
@@ -141,14 +140,9 @@ class ApiKeyAdmin(RowPage):
 
     def response_add(self, request: HttpRequest, obj: ApiKey, post_url_continue: Any = None) -> HttpResponse:
         """The one page that shows the secret; it goes into no message, cookie or log."""
-        context = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "title": "The new key",
-            "key": obj,
-            "secret": request.issued_secret,
-        }
-        answer = TemplateResponse(request, "admin/gaia_site/key.html", context)
+        answer = self.page(
+            request, "admin/gaia_site/key.html", "The new key", key=obj, secret=request.issued_secret
+        )
         answer.headers["Cache-Control"] = "no-store"
         return answer
 
@@ -157,15 +151,9 @@ class ApiKeyAdmin(RowPage):
         """Revoke each that is ticked. The button on a key's page asks first: one slip of the hand would stop a fleet."""
         alive = [key for key in keys if key.revoked_at is None]
         if alive and ACTION_CHECKBOX_NAME not in request.POST:
-            context = {
-                **self.admin_site.each_context(request),
-                "opts": self.opts,
-                "title": "Revoke this key?",
-                "action": "revoke",
-                "rows": alive,
-                "checkbox_name": ACTION_CHECKBOX_NAME,
-            }
-            return TemplateResponse(request, "admin/gaia_site/revoke.html", context)
+            return self.question(
+                request, "admin/gaia_site/revoke.html", "Revoke this key?", alive, action="revoke"
+            )
         for key in alive:
             with transaction.atomic():
                 revoke_key(key)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from django.contrib import admin, messages
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.options import TO_FIELD_VAR
+from django.contrib.admin.templatetags.admin_urls import admin_urlname
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.response import TemplateResponse
 from django.urls import reverse
 
 
@@ -46,6 +50,17 @@ class RowPage(admin.ModelAdmin):
         """To the pages that go on from the row, as far as they open to this person."""
         return []
 
+    def page(self, request: HttpRequest, template: str, title: str, **more: object) -> HttpResponse:
+        """One of our own in the admin's frame."""
+        context = {**self.admin_site.each_context(request), "opts": self.opts, "title": title, **more}
+        return TemplateResponse(request, template, context)
+
+    def question(
+        self, request: HttpRequest, template: str, title: str, rows: Sequence[Any], **more: object
+    ) -> HttpResponse:
+        """The page that asks before an action, and whose form posts these rows back."""
+        return self.page(request, template, title, rows=rows, checkbox_name=ACTION_CHECKBOX_NAME, **more)
+
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
     ) -> HttpResponse:
@@ -71,9 +86,7 @@ class RowPage(admin.ModelAdmin):
             or (by_field and not self.to_field_allowed(request, by_field))
         ):
             raise PermissionDenied
-        to_list = HttpResponseRedirect(
-            reverse(f"admin:{self.opts.app_label}_{self.opts.model_name}_changelist")
-        )
+        to_list = HttpResponseRedirect(reverse(admin_urlname(self.opts, "changelist")))
         row = self.get_object(request, unquote(object_id), by_field or None)
         if row is None:
             messages.warning(request, f"That {self.opts.verbose_name} is gone: nothing was changed.")

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django.contrib import admin
+from django.contrib.admin.templatetags.admin_urls import admin_urlname
 from django.contrib.admin.utils import quote
 from django.db.models import Model
 from django.http import HttpRequest
@@ -71,7 +72,7 @@ def _rows(request: HttpRequest, word: str, subjects: set[str]) -> dict[str, Mode
 def _line(event: CoordinationEvent, row: Any) -> Line:
     if row is None:
         return Line(event, event.subject, "", _facts(event))
-    address = reverse(f"admin:coordination_{type(row).__name__.lower()}_change", args=[quote(row.pk)])
+    address = reverse(admin_urlname(row._meta, "change"), args=[quote(row.pk)])
     return Line(event, str(row), address, _facts(event))
 
 

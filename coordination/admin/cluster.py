@@ -13,7 +13,6 @@ from typing import Any
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
 from django.utils.text import get_text_list
 
@@ -53,18 +52,17 @@ class ClusterAdmin(Window):
             status = services.cluster_status()
         except NotAvailable as error:
             messages.error(request, f"No answer from the cluster: {error.detail}.")
-        context = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "title": "Cluster",
-            "status": status,
-            "sentence": sentence_of(status),
-            "members": [(member, badge(member.role)) for member in status.members] if status else [],
-            "is_reachable": status is not None and any(member.address for member in status.members),
-            "projected": ProjectionState.objects.first(),
-            "may_act": self.has_act_permission(request),
-        }
-        return TemplateResponse(request, "admin/coordination/cluster.html", context)
+        return self.page(
+            request,
+            "admin/coordination/cluster.html",
+            "Cluster",
+            status=status,
+            sentence=sentence_of(status),
+            members=[(member, badge(member.role)) for member in status.members] if status else [],
+            is_reachable=status is not None and any(member.address for member in status.members),
+            projected=ProjectionState.objects.first(),
+            may_act=self.has_act_permission(request),
+        )
 
     def transfer_view(self, request: HttpRequest) -> HttpResponse:
         """Hands leadership to the member that was chosen."""
@@ -102,13 +100,12 @@ class ClusterAdmin(Window):
         node_id = request.POST.get("node_id", "")
         if request.method == "POST" and _NODE_ID.fullmatch(node_id):
             if not request.POST.get("confirmed"):
-                context = {
-                    **self.admin_site.each_context(request),
-                    "opts": self.opts,
-                    "title": f"Remove {node_id}?",
-                    "node_id": node_id,
-                }
-                return TemplateResponse(request, "admin/coordination/cluster_remove.html", context)
+                return self.page(
+                    request,
+                    "admin/coordination/cluster_remove.html",
+                    f"Remove {node_id}?",
+                    node_id=node_id,
+                )
             self._change(
                 request, lambda: services.remove_member(node_id), f"{node_id} is no member any more."
             )
@@ -132,16 +129,15 @@ class ClusterAdmin(Window):
         if before := re.fullmatch(r"([0-9]{1,18})\.([0-9]{1,9})", request.GET.get("before", "")):
             rows = rows.filter(pk__lt=tuple(map(int, before.groups())))
         found = list(rows.order_by("-raft_index", "-sequence")[:EVENTS_SHOWN])
-        context = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "title": "Audit log",
-            "asked": asked,
-            "lines": lines_of(request, found),
-            "older": found[-1] if len(found) == EVENTS_SHOWN else None,
-            "watermark": selectors.projected_revision(),
-        }
-        return TemplateResponse(request, "admin/coordination/events.html", context)
+        return self.page(
+            request,
+            "admin/coordination/events.html",
+            "Audit log",
+            asked=asked,
+            lines=lines_of(request, found),
+            older=found[-1] if len(found) == EVENTS_SHOWN else None,
+            watermark=selectors.projected_revision(),
+        )
 
     def _check_view(self, request: HttpRequest) -> None:
         if not self.has_view_permission(request):

@@ -9,7 +9,6 @@ from uuid import UUID
 from django.contrib import admin, messages
 from django.db.models import QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
@@ -52,7 +51,7 @@ def _listed(tasks: QuerySet[DistributedTask]) -> SafeString | str:
             for task in shown
         ),
     )
-    more = tasks.count() - len(shown)
+    more = tasks.count() - len(shown) if len(shown) == RELATED_SHOWN else 0
     return format_html("<ul>{}</ul>{}", lines, f"and {more} more" if more > 0 else "")
 
 
@@ -266,19 +265,18 @@ class TaskAdmin(Window):
             explained = services.explain_task(task_id)
         except NotAvailable as error:
             messages.error(request, f"No answer from the cluster: {error.detail}.")
-        context = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "title": f"Why {task.idempotency_key} is {task.get_status_display()}",
-            "task": task,
-            "state": badge(task.status),
-            "explained": explained,
-            "answer": answer_of(explained) if explained else "",
-            "way_out": WAY_OUT,
-            "candidates": _candidates(explained or {}),
-            "most": MAX_CANDIDATES,
-        }
-        return TemplateResponse(request, "admin/coordination/explain.html", context)
+        return self.page(
+            request,
+            "admin/coordination/explain.html",
+            f"Why {task.idempotency_key} is {task.get_status_display()}",
+            task=task,
+            state=badge(task.status),
+            explained=explained,
+            answer=answer_of(explained) if explained else "",
+            way_out=WAY_OUT,
+            candidates=_candidates(explained or {}),
+            most=MAX_CANDIDATES,
+        )
 
     @admin.action(description="Requeue: try again, retries counted anew", permissions=["act"])
     def requeue(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> None:

@@ -10,10 +10,8 @@ from typing import Any
 from urllib.parse import urlencode
 
 from django.contrib import admin, messages
-from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -32,8 +30,6 @@ ROWS_MOST = 2_000
 """Of a verb on tasks, where "select all" may mean millions, and of one that asks for a reason: each is a field of its form."""
 PART_MOST = 200
 """Commands of one post: the calls of agents wait while it is applied."""
-SHOWN_S = 1.0
-"""How long the page after a verb waits for the rows to show it."""
 
 BADGES = {
     "idle": ("badge-calm", "check"),
@@ -138,7 +134,7 @@ class Window(window.Window):
             messages.warning(request, f"And {len(untold)} more, which stay as they were.")
         if changed:
             with suppress(NotAvailable):  # the verb is done, whether or not the rows follow
-                selectors.wait_until_projected(selectors.applied_revision(), SHOWN_S)
+                selectors.wait_until_projected(selectors.applied_revision(), selectors.WRITE_SHOWN_S)
             name = self.opts.verbose_name if changed == 1 else self.opts.verbose_name_plural
             messages.success(request, f"{changed} {name} {'was' if changed == 1 else 'were'} {done}.")
 
@@ -149,18 +145,16 @@ class Window(window.Window):
         reason = request.POST.get("reason", "").replace("\0", "").strip()[:REASON_MOST]
         if request.POST.get("confirmed") and reason:
             return reason
-        context = {
-            **self.admin_site.each_context(request),
-            "opts": self.opts,
-            "title": title,
-            "warning": warning,
-            "verb": verb,
-            "action": action,
-            "rows": list(rows[:ROWS_MOST]),
-            "count": rows.count(),
-            "checkbox_name": ACTION_CHECKBOX_NAME,
-            "is_missing": bool(request.POST.get("confirmed")),
-            "reason_most": REASON_MOST,
-            "seen": seen_in(request) or selectors.projected_revision(),
-        }
-        return TemplateResponse(request, "admin/coordination/ask.html", context)
+        return self.question(
+            request,
+            "admin/coordination/ask.html",
+            title,
+            list(rows[:ROWS_MOST]),
+            warning=warning,
+            verb=verb,
+            action=action,
+            count=rows.count(),
+            is_missing=bool(request.POST.get("confirmed")),
+            reason_most=REASON_MOST,
+            seen=seen_in(request) or selectors.projected_revision(),
+        )

@@ -24,7 +24,6 @@ from gaia_site.problems import Problem, field_errors, invalid, validation
 AGENTS = ("agent", "admin")
 """The scopes that most calls ask for."""
 MIN_INDEX_WAIT_S = 5.0
-WRITE_SHOWN_S = 1.0
 
 Row = TypeVar("Row")
 
@@ -88,7 +87,7 @@ class CoordinationEndpoint(Endpoint):
     def as_written(self, revision: int, read: Callable[[], Row]) -> Row:
         """What `read` gives once the rows show `revision`, or as it is after a moment where they lag."""
         with suppress(NotAvailable):  # The write itself is done: its answer does not hang on the rows.
-            selectors.wait_until_projected(revision, WRITE_SHOWN_S)
+            selectors.wait_until_projected(revision, selectors.WRITE_SHOWN_S)
         return read()
 
     def check_items(

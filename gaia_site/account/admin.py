@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from django.conf import settings
 from django.contrib import admin, messages
-from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.auth.admin import UserAdmin
 from django.contrib.auth.hashers import UNUSABLE_PASSWORD_PREFIX
 from django.contrib.auth.models import User
 from django.db import transaction
 from django.db.models import Exists, OuterRef, QuerySet
 from django.http import HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 from django.urls import reverse
 
 from gaia_site import spreadsheets
@@ -73,8 +71,13 @@ class PersonAdmin(RowPage, UserAdmin):
         links = [f"{page}#{code}" for code in invitations.invite(rows, by=request.user)]
         if is_one:
             days = settings.PASSWORD_RESET_TIMEOUT // 86_400
-            return self._page(
-                request, "invitation", "The invitation", invited=rows[0], link=links[0], days=days
+            return self.page(
+                request,
+                "admin/gaia_site/invitation.html",
+                "The invitation",
+                invited=rows[0],
+                link=links[0],
+                days=days,
             )
         lines = (
             (user.username, user.first_name, user.last_name, user.email, link)
@@ -113,10 +116,4 @@ class PersonAdmin(RowPage, UserAdmin):
         return None
 
     def _ask(self, request: HttpRequest, action: str, title: str, rows: list[User]) -> HttpResponse:
-        return self._page(
-            request, action, title, action=action, rows=rows, checkbox_name=ACTION_CHECKBOX_NAME
-        )
-
-    def _page(self, request: HttpRequest, template: str, title: str, **more: object) -> HttpResponse:
-        context = {**self.admin_site.each_context(request), "opts": self.opts, "title": title, **more}
-        return TemplateResponse(request, f"admin/gaia_site/{template}.html", context)
+        return self.question(request, f"admin/gaia_site/{action}.html", title, rows, action=action)

@@ -12,13 +12,11 @@ from zoneinfo import available_timezones
 from asgiref.sync import sync_to_async
 from django import forms
 from django.contrib import admin, messages
-from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.db import DatabaseError, IntegrityError
 from django.db.models import Count, OuterRef, QuerySet, Subquery
 from django.db.models.functions import Coalesce
 from django.http import HttpRequest, HttpResponseRedirect, StreamingHttpResponse
 from django.http.response import HttpResponseBase
-from django.template.response import TemplateResponse
 from django.urls import reverse
 from django.utils import timezone
 from django.utils.html import format_html_join
@@ -296,18 +294,8 @@ class StudentAdmin(OfLearner, RowPage, RosterAdmin):
                     request,
                     f"These are the first {len(pupils)} of the {chosen} chosen: erase the others afterwards.",
                 )
-            return TemplateResponse(
-                request,
-                "admin/usability/erase.html",
-                {
-                    **self.admin_site.each_context(request),
-                    "title": "Erase all data of "
-                    + ("1 pupil" if len(pupils) == 1 else f"{len(pupils)} pupils"),
-                    "opts": self.opts,
-                    "rows": pupils,
-                    "checkbox_name": ACTION_CHECKBOX_NAME,
-                },
-            )
+            title = "Erase all data of " + ("1 pupil" if len(pupils) == 1 else f"{len(pupils)} pupils")
+            return self.question(request, "admin/usability/erase.html", title, pupils)
         ends_s = time.monotonic() + ERASE_S
         for number, pupil in enumerate(pupils):
             for _ in services.erase_pupil(pupil.student_id, who=principal_in_admin(request.user)):
