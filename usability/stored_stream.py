@@ -250,8 +250,8 @@ class StoredStream:
 
         Raises django.db.Error if the rows are away.
         """
+        at_s = self._monotonic_s()  # it stands for `now`, however long Redis takes
         streamed = self._reader.read(block_ms)
-        at_s = self._monotonic_s()
         self._floods.pass_time(at_s)
         rows = self._fresh(_of_classes(streamed, classroom_ids))
         READ.labels("stream").inc(len(rows))
@@ -280,6 +280,11 @@ class StoredStream:
             rows = self._fresh_among(self._search(classroom_ids, since, now)(), classroom_ids, since)
             self.settled, self._is_missing_rows = now - SETTLE, False
             return rows
+        return self._swept(classroom_ids, now, at_s) + self._polled(classroom_ids, now, at_s)
+
+    def _swept(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float) -> list[StreamRow]:
+        """What the sweep under way has found, once it is done; or none, and the next is begun if it is due."""
+        is_due = at_s - self._swept_at_s >= SWEEP_EVERY_S
         # No room's clock gets further ahead of a row that was missed than a successor looks back from its checkpoint.
         if (sweep := self._under_way) and (is_due or sweep.found.done()):
             self._under_way = None
@@ -290,6 +295,10 @@ class StoredStream:
             self._swept_at_s, since = at_s, self._unsettled_since(now)
             found = self._sweeper.submit(returning_connection, self._search(classroom_ids, since, now))
             self._under_way = _Sweep(found, since, now)
+        return []
+
+    def _polled(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float) -> list[StreamRow]:
+        """What has come since the last poll, while there is no stream."""
         if self._reader.is_up or at_s - self._polled_at_s < POLL_EVERY_S:
             return []
         # From the last poll on, however long ago: what a later row has overtaken comes too late for detection.

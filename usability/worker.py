@@ -187,7 +187,7 @@ class Worker:
         self.held: dict[int, Holding] = {}
         self.rooms: dict[uuid.UUID, Room] = {}
         self._to_set_up: dict[uuid.UUID, float] = {}
-        self._unread_since: dt.datetime | None = None
+        self._read_until: dt.datetime | None = None
         self._clock = clock
         self._monotonic_s = monotonic_s
         self._block_ms = block_ms
@@ -215,7 +215,7 @@ class Worker:
 
     def forget(self) -> None:
         """Drop what is in memory; rows and leases stay, and the next step begins from them."""
-        self.held, self.rooms, self._to_set_up = {}, {}, {}
+        self.held, self.rooms, self._to_set_up, self._read_until = {}, {}, {}, None
         for gauge in (HELD, ROOMS, WAITING):
             gauge.set(0)
         self._stream.follow(())
@@ -243,7 +243,7 @@ class Worker:
             self._renew(now)
         self._set_up_next(now)
         self._catch_up(now)
-        rows = self._read(now)
+        rows = self._read(self._clock())
         is_behind = any(room.left_behind_s is not None for room in self._awake())
         if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
@@ -382,12 +382,13 @@ class Worker:
         """
         waiting = self._waiting()
         if waiting >= WAITING_MAX:
-            self._unread_since = self._unread_since or now
+            self._read_until = self._read_until or now
             return []
-        self._unread_since = None
         following = {one: room for one, room in self.rooms.items() if room.unread_after is None}
         has_work = any(room.waiting for room in self._awake())
         rows = self._stream.read(following, now, block_ms=0 if has_work else self._block_ms)
+        # A read sees what comes while it waits for the stream, but not what comes during a slow query or a pause.
+        self._read_until = min(self._clock(), now + dt.timedelta(milliseconds=self._block_ms))
         queues = {key: following[uuid.UUID(bytes=key)].waiting for key in {row.classroom_id for row in rows}}
         for row in rows:
             queues[row.classroom_id].append(row)
@@ -428,7 +429,7 @@ class Worker:
 
         A room takes its new state only after the commit. One that could not be written folds the same slice again.
         """
-        until_ms = to_ms((self._unread_since or now) - LAG)  # no clock passes what has not been read
+        until_ms = to_ms(self._read_until - LAG)  # no clock passes what has not been read
         awake = self._awake()
         working = [room for room in awake if room.has_work(until_ms)]
         self._prepare(working, now)

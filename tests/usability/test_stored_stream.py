@@ -9,20 +9,17 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
-import msgspec
 import pytest
 from django.utils import timezone
-from usability_lessons import Clock, Lesson
+from usability_lessons import Clock, Lesson, hand_over
 
 from usability import floods
-from usability.ingest.stream import FIELD, VERSION, key_of
+from usability.ingest.stream import FIELD, key_of
 from usability.models import UsabilityMetric
 from usability.stored_stream import SWEEP_EVERY_S, StoredStream, StreamReader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-    import redis
 
     from tests.broker import OwnRedis
 
@@ -32,26 +29,6 @@ pytestmark = pytest.mark.usefixtures("days")
 @pytest.fixture
 def lesson(room):
     return Lesson(room, timezone.now() - dt.timedelta(seconds=30))
-
-
-def hand_over(client: redis.Redis, rows: list[UsabilityMetric], number: int, partition: int = 3) -> None:
-    """What a web process writes after its commit."""
-    packed = [
-        (
-            row.id.bytes,
-            row.classroom_id.bytes,
-            row.student_id,
-            row.app_name,
-            row.metric_type,
-            row.metric_value,
-            int(row.timestamp.timestamp() * 1_000_000),
-            None,
-            row.metadata,
-        )
-        for row in rows
-    ]
-    payload = msgspec.msgpack.encode((VERSION, b"web", number, packed))
-    client.xadd(key_of(partition), {FIELD: payload})
 
 
 def kept(rows: list[UsabilityMetric]) -> list[UsabilityMetric]:
@@ -329,6 +306,19 @@ def test_without_redis_a_worker_that_stood_still_gets_no_row_before_an_earlier_o
         found = stream.read([lesson.classroom.pk], clock(), block_ms=0)
 
     assert ids(found) == {row.id for row in rows}
+
+
+def test_without_redis_the_read_that_ends_a_sweep_polls_too(transactional_db, lesson):
+    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk]
+    with ThreadPoolExecutor(1) as sweeper:
+        stream = StoredStream(None, clock.monotonic_s, sweeper)
+        stream.read(classes, clock(), block_ms=0)
+        clock.now = lesson.at(30 + SWEEP_EVERY_S)
+        stream.read(classes, clock(), block_ms=0)
+        (meanwhile,) = kept([lesson.does(50, "p1", "hint")])
+        clock.now = lesson.at(60)
+
+        assert ids(stream.read(classes, clock(), block_ms=0)) == {meanwhile.id}
 
 
 def test_an_entry_nobody_can_read_stops_nothing(own_redis, lesson):

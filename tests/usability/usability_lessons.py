@@ -7,13 +7,18 @@ import uuid
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from usability import services
 from usability.ingest.copy import ids_from
+from usability.ingest.stream import FIELD, VERSION, key_of
 from usability.models import DetectorProfile, UsabilityMetric
 from usability.worker import Worker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
+
+    import redis
 
 APP = "fractions-lab"
 
@@ -112,7 +117,7 @@ def run_until(
     end: dt.datetime,
     *,
     step_s: float = 5.0,
-    before_step: Callable[[dt.datetime], None] = lambda _now: None,
+    before_step: Callable[[dt.datetime], object] = lambda _now: None,
 ) -> None:
     """Step the worker with the clock moving on. However long the steps, it decides the same."""
     while clock.now < end:
@@ -121,14 +126,35 @@ def run_until(
         worker.step()
 
 
-def arriving(rows: Iterable[UsabilityMetric]) -> Callable[[dt.datetime], None]:
-    """Stores each row when the clock has reached its receipt."""
+def arriving(rows: Iterable[UsabilityMetric]) -> Callable[[dt.datetime], list[UsabilityMetric]]:
+    """Stores each row when the clock has reached its receipt, and tells which it has stored."""
     waiting = sorted(rows, key=lambda row: row.received_at)
 
-    def store(now: dt.datetime) -> None:
+    def store(now: dt.datetime) -> list[UsabilityMetric]:
         due = [row for row in waiting if row.received_at <= now]
         if due:
             UsabilityMetric.objects.bulk_create(due)
             del waiting[: len(due)]
+        return due
 
     return store
+
+
+def hand_over(client: redis.Redis, rows: list[UsabilityMetric], number: int, partition: int = 3) -> None:
+    """What a web process writes after its commit."""
+    packed = [
+        (
+            row.id.bytes,
+            row.classroom_id.bytes,
+            row.student_id,
+            row.app_name,
+            row.metric_type,
+            row.metric_value,
+            int(row.timestamp.timestamp() * 1_000_000),
+            None,
+            row.metadata,
+        )
+        for row in rows
+    ]
+    payload = msgspec.msgpack.encode((VERSION, b"web", number, packed))
+    client.xadd(key_of(partition), {FIELD: payload})

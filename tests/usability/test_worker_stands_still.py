@@ -1,0 +1,85 @@
+"""A worker may stand still anywhere, behind a slow query or in a paused machine. What it has not read is no silence."""
+
+from __future__ import annotations
+
+import datetime as dt
+import itertools
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from django.db import connection, transaction
+from redis.connection import Connection
+from usability_lessons import Clock, Lesson, arriving, hand_over, run_until, worker_at
+
+from usability.models import FrustrationEvent
+from usability.stream_partition import partition_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tests.broker import OwnRedis
+
+STILL_AT_S, STILL_FOR_S = 110, 40
+
+
+def work(lesson: Lesson) -> None:
+    """All type now and then. p1 thinks until the worker stands still, and a little longer; p2 goes wrong meanwhile."""
+    for seconds in range(5, 170, 10):
+        for student_id in ("p0", "p2", "p3", "p4", "p5"):
+            lesson.does(seconds, student_id, "keypress", 5)
+        if not 10 < seconds < STILL_AT_S:
+            lesson.does(seconds, "p1", "keypress", 5)
+    lesson.answers("p2", "------", begin_s=STILL_AT_S + 1, every_s=7, item="8")
+
+
+def told(lesson: Lesson, broker: OwnRedis | None, *, still_after: int | None) -> tuple[list[Any], bool]:
+    """The events of a worker that stands still after that answer of a server, in one step; and whether it had so many."""
+    clock, answers = Clock(lesson.begin), itertools.count()
+    partition = partition_of(classroom_id=str(lesson.classroom.pk), student_id="")
+    store, numbers = arriving(lesson.rows), itertools.count(1)
+
+    def ingest(now: dt.datetime) -> None:
+        if (rows := store(now)) and broker:
+            hand_over(broker.client, rows, next(numbers), partition)
+
+    def answered(ask: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        answer = ask(*args, **kwargs)
+        if next(answers) == still_after:
+            clock.now += dt.timedelta(seconds=STILL_FOR_S)
+            ingest(clock.now)
+        return answer
+
+    worker = worker_at(clock, redis_url=broker.url if broker else None)
+    with transaction.atomic():
+        run_until(worker, clock, lesson.at(STILL_AT_S - 10), step_s=50, before_step=ingest)
+        clock.now = lesson.at(STILL_AT_S)
+        ingest(clock.now)
+        read = Connection.read_response
+        with connection.execute_wrapper(answered), pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Connection, "read_response", lambda *args, **named: answered(read, *args, **named))
+            worker.step()
+        has_stood = clock.now > lesson.at(STILL_AT_S)
+        run_until(worker, clock, lesson.at(190), step_s=40, before_step=ingest)
+        events = list(
+            FrustrationEvent.objects.order_by("id").values_list(
+                "student_id", "event_type", "detected_at", "ended_at", "revision"
+            )
+        )
+        worker.stop()
+        transaction.set_rollback(True)
+    return events, has_stood
+
+
+@pytest.mark.parametrize("has_redis", [True, False])
+def test_wherever_in_a_step_a_worker_stands_still_it_tells_the_same(lesson, own_redis, has_redis):
+    broker = own_redis if has_redis else None
+    work(lesson)
+    expected, _ = told(lesson, broker, still_after=None)
+    assert {event[:2] for event in expected} == {("p1", "pause"), ("p2", "accuracy")}
+
+    for answer in itertools.count():
+        events, has_stood = told(lesson, broker, still_after=answer)
+        if not has_stood:
+            break
+        assert events == expected, answer
+    assert answer > 10
