@@ -320,6 +320,8 @@ class WaitingLocks:
     async def _leave(self, command: LockAcquire, turn: asyncio.Future[Recorded]) -> None:
         if self._waiting.get(command.request_id) is not turn:
             return  # its repetition has taken its place
+        if self._replica.read(lambda state: _has_left_queue(state, command)):
+            return  # a cancellation names the owner alone, and would end the wait of a later request of theirs
         cancel = LockWaitCancel(lock_key=command.lock_key, owner_id=command.owner_id, actor=command.actor)
         await asyncio.shield(self._proposer.submit([cancel]))
 
@@ -370,6 +372,13 @@ def _held_by(state: State, command: LockAcquire) -> Accepted | None:
     if lock is None or lock.owner_id != command.owner_id:
         return None
     return Accepted(revision=state.revision, value=held(state, lock))
+
+
+def _has_left_queue(state: State, command: LockAcquire) -> bool:
+    """Whether the request was decided, and has no place any more."""
+    lock = state.locks.get(command.lock_key)
+    is_queued = lock is not None and any(one.request_id == command.request_id for one in lock.waiters)
+    return not is_queued and state.remembers(command.request_id) is not None
 
 
 def _holder(state: State, lock_key: str) -> dict[str, str | int]:

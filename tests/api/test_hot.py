@@ -22,6 +22,7 @@ from django.db import connection, transaction
 from urllib3.exceptions import ReadTimeoutError
 
 from coordination.log.client import node_client
+from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import TaskClaim, TaskEnqueue, TaskSpec
 from coordination.projection.writer import take_turn
 from gaia_site import hot, throttling
@@ -171,6 +172,38 @@ def test_who_was_cut_off_waiting_for_a_lock_waits_again_under_the_same_key(site,
         site.agent("POST", f"{path}/release", {"owner_id": "first", "fencing_token": held["fencing_token"]})
 
     assert (asking.result().status, asking.result().json()["owner_id"]) == (200, "second")
+
+
+def test_the_end_of_an_owners_earlier_wait_for_a_lock_leaves_the_later_one_its_place(site, name):
+    """So `gaia_agent.py lock --wait` keeps its place: it sends each call before the last is over."""
+    path, (key, secret) = f"locks/{name('lock')}", site.passing_key("agent")
+    held = site.agent("POST", f"{path}/acquire", {"owner_id": "first", "ttl_s": 60}).json()
+    eventually(lambda: waiting(site, "locks") == 0, what="no other waits")
+
+    def queued():
+        locks = decode_snapshot(node_client().state()).locks
+        (lock,) = (one for one in locks if one.lock_key == held["lock_key"])
+        return [(waiter.owner_id, waiter.ttl_ms // 1000) for waiter in lock.waiters]
+
+    def ask(caller, owner_id, ttl_s):
+        body = {"owner_id": owner_id, "ttl_s": ttl_s, "wait_s": 20}
+        asking = pool.submit(caller, "POST", f"{path}/acquire", body)
+        eventually(lambda: (owner_id, ttl_s) in queued(), what="a wait")
+        return asking
+
+    def release(lock):
+        site.agent("POST", f"{path}/release", {field: lock[field] for field in ("owner_id", "fencing_token")})
+
+    with ThreadPoolExecutor(3) as pool:
+        ask(Caller(site.url, secret), "second", 60)
+        ask(site.agent, "third", 60)
+        later = ask(site.agent, "second", 61)
+        revoke_key(key)
+        eventually(lambda: waiting(site, "locks") <= 2, what="the end of the earlier wait")
+
+        assert queued() == [("second", 61), ("third", 60)]
+        release(held)
+        release(later.result().json())
 
 
 def test_the_waits_of_a_key_end_with_it_and_those_of_another_go_on(site, name):
