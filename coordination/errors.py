@@ -7,8 +7,9 @@ import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-WAIT_WAS_OVER = "the wait of this request for its lock was over before it was repeated"
-"""The detail by which a node tells that from a wait in vain."""
+WAIT_WAS_OVER = "wait_was_over"
+"""In the `data` of a refusal: the wait for a lock was over before the request was repeated, and web may ask anew. No
+`RejectionCode`, for an earlier web cannot read an answer with one that it does not know."""
 
 
 class CoordinationError(Exception):

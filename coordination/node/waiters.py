@@ -296,8 +296,7 @@ class WaitingLocks:
             (outcome,) = await self._proposer.submit([command])
             state = _state_of(outcome)
             if state == "expired":
-                # Web may ask anew. Here it may be a stray copy, whose caller has been refused and must get no lock.
-                return msgspec.structs.replace(self._refused(command, outcome.revision), detail=WAIT_WAS_OVER)
+                return self._was_over(command, outcome.revision)
             if state != "queued":
                 return outcome
             async with asyncio.timeout(command.wait_ms / 1000 + GRACE_S):
@@ -333,6 +332,12 @@ class WaitingLocks:
             detail=f"waited for lock {command.lock_key} in vain",
             data={"lock_key": command.lock_key, **holder},
         )
+
+    def _was_over(self, command: LockAcquire, revision: int) -> Rejected:
+        """Web may ask anew. Here it may be a stray copy, whose caller has been refused and must get no lock."""
+        refusal = self._refused(command, revision)
+        detail = "the wait of this request for its lock was over before it was repeated"  # an earlier web goes by this
+        return msgspec.structs.replace(refusal, detail=detail, data=refusal.data | {WAIT_WAS_OVER: 1})
 
     def note(self, recorded: Recorded) -> None:
         """A lock's event: it may be somebody's turn."""

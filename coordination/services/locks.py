@@ -109,7 +109,7 @@ def _waits_of(command: commands.LockAcquire) -> Iterator[commands.LockAcquire]:
 
 
 def _was_over(outcome: Outcome) -> bool:
-    return isinstance(outcome, Rejected) and outcome.detail == WAIT_WAS_OVER
+    return isinstance(outcome, Rejected) and WAIT_WAS_OVER in outcome.data
 
 
 def _acquire_command(
