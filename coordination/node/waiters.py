@@ -25,7 +25,7 @@ from coordination.machine.commands import LockAcquire, LockWaitCancel, TaskClaim
 from coordination.machine.events import Recorded
 from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Accepted, ClaimAnswer, LockAnswer, Rejected
-from coordination.machine.rules.locks import held
+from coordination.machine.rules.locks import CANCELLED, held
 from coordination.machine.rules.tasks import finds_nothing
 from coordination.machine.state import State
 from coordination.node import meters
@@ -301,6 +301,8 @@ class WaitingLocks:
                 return outcome
             async with asyncio.timeout(command.wait_ms / 1000 + GRACE_S):
                 recorded = await turn
+            if isinstance(recorded.event, happened.LockWaitExpired) and recorded.event.reason == CANCELLED:
+                return self._was_over(command, recorded.revision)  # by the node that had it before
             return _held(recorded) or self._refused(command, recorded.revision)
         except TimeoutError:
             await self._leave(command, turn)

@@ -11,6 +11,7 @@ from coordination.access import Caller
 from coordination.errors import InvalidError, NotFound, RejectedError
 from coordination.log.client import node_client
 from coordination.machine.codec import decode_snapshot
+from coordination.machine.commands import LockWaitCancel
 from coordination.machine.policy import Policy
 from coordination.machine.scoring import affinity_now
 from coordination.models import (
@@ -148,6 +149,19 @@ def test_waiting_in_vain_names_the_holder():
 
     assert (refused.value.code, refused.value.data["owner_id"]) == ("conflict", "a")
     assert waiters(key) == 0
+
+
+def test_a_wait_goes_on_though_the_node_that_had_it_before_cancels_it_late():
+    key = fresh("lock")
+    held = services.acquire_lock(key, "a", ttl_s=60, by=CALLER)
+    asking = beside(services.acquire_lock, key, "b", ttl_s=60, wait_s=20, by=CALLER)
+    eventually(lambda: waiters(key) == 1, what="a waiter")
+
+    node_client().submit([LockWaitCancel(lock_key=key, owner_id="b")])
+    eventually(lambda: waiters(key) == 1 or asking.done(), what="a new wait")
+    services.release_lock(key, "a", held.fencing_token, by=CALLER)
+
+    assert asking.result().owner_id == "b"
 
 
 def test_a_forced_release_needs_a_reason_and_is_recorded():

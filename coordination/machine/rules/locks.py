@@ -9,6 +9,9 @@ from coordination.machine.state import Lock, State
 from .decision import MAX_ID, MAX_METADATA, MAX_TEXT, Decision, Refusal, invalid, is_id
 from .lock_passing import expire_lock, free_lock
 
+CANCELLED = "wait cancelled"
+"""The reason of a wait that ended because a node took its caller to be gone."""
+
 
 def acquire(state: State, command: LockAcquire) -> Decision:
     """Take a free lock, renew one's own, or wait for another's where waiting was asked for."""
@@ -96,7 +99,7 @@ def cancel_wait(state: State, command: LockWaitCancel) -> Decision:
         lock_key=command.lock_key,
         owner_id=command.owner_id,
         request_id=mine[0].request_id,
-        reason="wait cancelled",
+        reason=CANCELLED,
     )
     return Done()
 
