@@ -187,12 +187,12 @@ class Events(CoordinationEndpoint):
         """A page, or the stream."""
         self.only("after_index", "limit", *(parameter.name for parameter in READ_PARAMETERS))
         after = whole_number(request.query_params, "after_index")
+        limit = whole_number(request.query_params, "limit", least=1, most=LIMIT_MOST) or LIMIT_DEFAULT
+        revision = self.read_index()
         if EVENT_STREAM in request.headers.get("Accept", ""):
             secret = bearer(request.headers.get("Authorization", ""))
             who = partial(principal_now, secret, request.session.session_key)
-            return self._stream(self._resume_at(after), who)
-        limit = whole_number(request.query_params, "limit", least=1, most=LIMIT_MOST) or LIMIT_DEFAULT
-        revision = self.read_index()
+            return self._stream(self._resume_at(after), revision, who)
         found, has_more = events_after(after or 0, limit)
         last = found[-1].raft_index if found else (after or 0)
         body = {
@@ -212,8 +212,10 @@ class Events(CoordinationEndpoint):
             return int(last_seen)
         return after
 
-    def _stream(self, after: int | None, who: Callable[[], Awaitable[Principal]]) -> StreamingHttpResponse:
-        begin = self.index_of_rows() if after is None else after
+    def _stream(
+        self, after: int | None, revision: int, who: Callable[[], Awaitable[Principal]]
+    ) -> StreamingHttpResponse:
+        begin = revision if after is None else after
         return StreamingHttpResponse(
             _messages(begin, who, self.request.scope["ending"], is_known=after is not None),
             content_type=f"{EVENT_STREAM}; charset=utf-8",

@@ -278,6 +278,14 @@ def test_a_stream_that_ends_before_its_first_event_has_told_where_to_go_on(site,
         assert any(missed.encode() in block for block in chain([first], blocks))
 
 
+@pytest.mark.parametrize("query", ["limit=0", "consistency=strong", "min_index=x"])
+def test_a_stream_names_a_wrong_parameter_as_a_page_does(site, query):
+    answer = site.agent("GET", f"events?{query}", timeout_s=5, Accept="text/event-stream")
+
+    assert answer.status == 400
+    assert answer.json()["errors"][0]["loc"] == ["query", query.partition("=")[0]]
+
+
 def test_a_revoked_key_loses_its_stream(site):
     key, secret = site.passing_key("agent")
     stream = opened_stream(site, Authorization=f"Bearer {secret}")
