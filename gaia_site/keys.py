@@ -132,7 +132,7 @@ _readings = Readings()
 
 
 def forget_keys() -> None:
-    """Empties this process's memory of keys (after a change made in this very process, and in tests)."""
+    """Empties this process's memory of keys, for tests."""
     _cache.clear()
     _refused.clear()
 
@@ -181,7 +181,7 @@ def revoke_key(key: ApiKey) -> None:
     ApiKey.objects.filter(pk=key.pk, revoked_at=None).update(
         revoked_at=timezone.now(), updated_at=timezone.now()
     )
-    forget_keys()
+    _cache.pop(key.prefix, None)
 
 
 def _digest(secret: str) -> bytes:

@@ -264,6 +264,16 @@ def test_a_key_is_known_to_be_good_from_its_first_use_until_it_is_refused(owner,
     assert not keys.has_known_key(f"Bearer {secret}")
 
 
+def test_the_revocation_of_one_key_leaves_the_others_known(owner):
+    (leaked, its), (_, another) = (issue_key(name=name, owner=owner, scopes=["agent"]) for name in "ab")
+    for secret in (its, another):
+        principal_of(secret)
+
+    revoke_key(leaked)
+
+    assert [keys.has_known_key(f"Bearer {secret}") for secret in (its, another)] == [False, True]
+
+
 def test_the_command_prints_a_key_that_opens(owner, capsys):
     call_command("create_api_key", "--name", "ci", "--owner", "rosa", "--scope", "agent", "metrics:read")
 
