@@ -17,9 +17,11 @@ from django.urls import reverse
 from django.utils import timezone
 
 from coordination import services
+from coordination.admin import audit
 from coordination.admin.cluster import sentence_of
 from coordination.admin.tasks import answer_of
 from coordination.errors import NotAvailable, OutcomeUnknown
+from coordination.machine.events import AnyEvent
 from coordination.models import (
     ClaudeSession,
     CoordinationEvent,
@@ -551,6 +553,17 @@ def test_the_audit_log_and_the_pages_of_its_subjects_lead_to_each_other(client, 
         back = client.get(way(client.get(line.address), "Its history"))
         assert back.context["lines"][0] == line
         assert f">{line.event.subject}<" in back.text  # what the search takes
+
+
+def test_the_audit_log_shows_no_milliseconds_but_durations_and_times_of_day():
+    """A new field of an event is one of these, or a moment of the logical clock and to be left out."""
+    fields = {name for kind in AnyEvent.__args__ if kind.audited for name in kind.__struct_fields__}
+
+    assert fields >= audit._OF_THE_LOGICAL_CLOCK
+    assert {name for name in fields - audit._OF_THE_LOGICAL_CLOCK if name.endswith("_ms")} == {
+        *("ahead_ms", "duration_ms", "extended_ms", "lease_ms", "ttl_ms"),
+        *("stamp_ms", "window_end_ms", "window_start_ms"),
+    }
 
 
 def test_the_audit_log_names_no_row_to_somebody_who_may_not_see_it(client, history):
