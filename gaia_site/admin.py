@@ -7,7 +7,6 @@ from typing import Any, ClassVar
 from django import forms
 from django.apps import apps
 from django.contrib import admin
-from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.contrib.admin.widgets import AdminSplitDateTime
 from django.contrib.auth.models import User
 from django.db import transaction
@@ -150,7 +149,8 @@ class ApiKeyAdmin(RowPage):
     def revoke(self, request: HttpRequest, keys: QuerySet[ApiKey]) -> HttpResponse | None:
         """Revoke each that is ticked. The button on a key's page asks first: one slip of the hand would stop a fleet."""
         alive = [key for key in keys if key.revoked_at is None]
-        if alive and ACTION_CHECKBOX_NAME not in request.POST:
+        is_on_its_page = "object_id" in request.resolver_match.kwargs
+        if alive and is_on_its_page and not request.POST.get("confirmed"):
             return self.question(
                 request, "admin/gaia_site/revoke.html", "Revoke this key?", alive, action="revoke"
             )

@@ -698,6 +698,18 @@ def test_the_page_of_a_key_asks_before_it_revokes_and_then_says_that_it_is_revok
     assert (after.context["verbs"], "icon-no" in after.text) == ([], True)
 
 
+def test_the_page_of_a_key_asks_also_where_its_form_names_the_key(client, operator, secret_of):
+    secret = secret_of("agent")
+    key = ApiKey.objects.get()
+
+    client.post(
+        reverse("admin:gaia_site_apikey_change", args=[key.pk]),
+        {"action": "revoke", "_selected_action": key.pk},
+    )
+
+    assert principal_of(secret)
+
+
 def test_who_revoked_a_key_stands_in_its_history(client, operator, secret_of):
     secret_of("agent")
     key = ApiKey.objects.get()
