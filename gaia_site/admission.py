@@ -8,16 +8,20 @@ The terms are those of Kubernetes' API Priority and Fairness (KEP-1040).
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Hashable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from django.conf import settings
+from django.http import parse_cookie
+
 from gaia_site.background import BEFORE_WAITING
 from gaia_site.hot import Application, Receive, Scope, Send
-from gaia_site.keys import has_known_key
+from gaia_site.keys import has_good_token, has_known_key
+from gaia_site.logins import is_known_login
 from gaia_site.problems import Problem
 from gaia_site.telemetry import REQUESTS_SHED, REQUESTS_WAITING
 
@@ -25,7 +29,7 @@ AREAS = ("api", "xapi", "admin", "sign-in", "static", "healthz", "readyz", "metr
 """By how an address begins; all others are the portal's. Each has its own gate: no teacher waits behind agents, and no
 dashboard behind passwords."""
 AREAS_OF_KEYS = ("api", "xapi")
-"""These have a second gate, for keys that are known to be good: who makes up keys cannot fill that one."""
+"""Elsewhere a key or a pupil's token opens nothing."""
 WAIT_MOST_S = 10.0
 REFUSED_AFTER_S = 5.0
 """Where there is no room. A client that asks again as soon as it is refused would keep the event loop busy with refusing."""
@@ -148,9 +152,8 @@ class Admission:
 
     def __init__(self, django: Application) -> None:
         self._django = django
-        self._gates = {area: Gate() for area in (*AREAS, "portal")}
-        self._gates_of_known_keys = {area: Gate() for area in AREAS_OF_KEYS}
-        for area in self._gates:
+        self._gates: dict[tuple[str, str], Gate] = defaultdict(Gate)
+        for area in (*AREAS, "portal"):
             # Of a series that begins with its first burst Prometheus sees no increase.
             REQUESTS_SHED.labels(area)
 
@@ -159,7 +162,8 @@ class Admission:
         slow client holds nothing.
         """
         loop, area = asyncio.get_running_loop(), _area_of(scope["path"])
-        gate, ticket = self._gate_of(scope, area), Ticket(_flow_of(scope), loop.create_future())
+        gate = self._gates[area, _proof_of(scope, area)]
+        ticket = Ticket(_flow_of(scope), loop.create_future())
         size_bytes = 0
 
         async def receive_in_turn() -> dict[str, Any]:
@@ -193,11 +197,6 @@ class Admission:
                 await receive()
         raise _shed(area)
 
-    def _gate_of(self, scope: Scope, area: str) -> Gate:
-        authorization = dict(scope["headers"]).get(b"authorization", b"").decode("latin-1")
-        is_known = area in AREAS_OF_KEYS and has_known_key(authorization)
-        return (self._gates_of_known_keys if is_known else self._gates)[area]
-
 
 async def _hangs_up_waiting(ticket: Ticket, receive: Receive, area: str) -> bool:
     """Wait for its seat; whether the client left before. Raises overloaded."""
@@ -224,6 +223,20 @@ def _shed(area: str) -> Problem:
 def _area_of(path: str) -> str:
     first = path[1:].partition("/")[0]
     return first if first in AREAS else "portal"
+
+
+def _proof_of(scope: Scope, area: str) -> str:
+    """What kind of credentials it bears that are known to be good; empty for none. Each kind has a gate of its own in
+    an area, which who makes them up cannot fill. No query is made, and nothing is opened by this.
+    """
+    headers = dict(scope["headers"])
+    if area in AREAS_OF_KEYS and (authorization := headers.get(b"authorization", b"").decode("latin-1")):
+        if has_known_key(authorization):
+            return "key"
+        return "token" if has_good_token(authorization) else ""
+    cookies = parse_cookie(headers.get(b"cookie", b"").decode("latin-1"))
+    is_login = area != "sign-in" and is_known_login(cookies.get(settings.SESSION_COOKIE_NAME, ""))
+    return "login" if is_login else ""
 
 
 def _flow_of(scope: Scope) -> tuple[str, Hashable]:

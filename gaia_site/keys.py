@@ -218,12 +218,29 @@ def has_known_key(authorization: str) -> bool:
 
     Asks nobody, and so opens nothing. A session token is none: any pupil holds one.
     """
+    secret = _credential_in(authorization)
     try:
-        secret = bearer(authorization) or ""
         known = _cache.get(_prefix(secret))
     except Problem:
         return False
     return known is not None and hmac.compare_digest(_digest(secret), known.digest)
+
+
+def has_good_token(authorization: str) -> bool:
+    """Whether it bears a session token that we signed and that is not over. Its key may be: this opens nothing either."""
+    try:
+        return _signed_claims(_credential_in(authorization), settings.SECRET_KEY).expires_at_s > time.time()
+    except Problem:
+        return False
+
+
+def _credential_in(authorization: str) -> str:
+    """The password of HTTP Basic, as the record store takes it, or else what follows the scheme."""
+    scheme, _, rest = authorization.partition(" ")
+    if scheme.lower() == "basic":
+        with suppress(ValueError):
+            return base64.b64decode(rest.strip(), validate=True).decode().partition(":")[2]
+    return rest.strip()
 
 
 async def _read_in_time(prefix: str) -> _Known:

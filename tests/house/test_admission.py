@@ -2,17 +2,22 @@
 
 import asyncio
 import weakref
+from base64 import b64encode
 from collections import Counter
+from datetime import timedelta
+from functools import partial
 
 import pytest
 from django.urls import reverse
+from django.utils import timezone
 from hypothesis import given
 from hypothesis import strategies as st
 
 from gaia_site import admission
 from gaia_site.admission import Admission, Gate, Ticket
 from gaia_site.background import BEFORE_WAITING
-from gaia_site.keys import issue_key, principal_of
+from gaia_site.keys import issue_key, issue_session_token, principal_of
+from gaia_site.logins import SessionStore
 from gaia_site.problems import Problem
 
 
@@ -35,12 +40,13 @@ class Site:
             await send({"type": "http.response.start"})
         await self.may_end.acquire()
 
-    async def ask(self, callers, path="/api/v1/tasks", method="POST", key="", **body):
+    async def ask(self, callers, path="/api/v1/tasks", method="POST", key="", shows=None, **body):
         """A request for each letter; what the last of them reads from."""
         for caller in callers:
             messages = asyncio.Queue()
             messages.put_nowait({"type": "http.request", **body})
             headers = [(b"authorization", f"Bearer {key}".encode())] if key else []
+            headers += [(name.encode(), value.encode()) for name, value in (shows or {}).items()]
             scope = {"path": path, "method": method, "headers": headers, "client": (caller, 1)}
             self.calls.append(asyncio.create_task(self._admission(scope, messages.get, asyncio.Queue().put)))
         await self.end(0)
@@ -188,6 +194,54 @@ async def test_a_good_key_buys_no_seat_where_keys_open_nothing(site, known_key):
     await site.ask("c", reverse("portal:sign-in"), key=known_key)
 
     assert "c" not in site.begun
+
+
+@pytest.fixture
+def credentials(admin_user, admin_client, settings):
+    """Headers that this process can tell to be good, and some that look like them."""
+    _, secret = issue_key(name="k", owner=admin_user, scopes=["metrics:write"])
+    pupil = partial(issue_session_token, principal_of(secret), student_id="s", app_name="maths", ttl_s=60)
+    token, old = pupil()[0], pupil(now=timezone.now() - timedelta(minutes=2))[0]
+    login, stranger, ended = admin_client.session.session_key, SessionStore(), SessionStore()
+    stranger.create()
+    ended.update(admin_client.session)
+    ended.create()
+    SessionStore(ended.session_key).load()
+    ended.delete()
+    for session_key in (login, stranger.session_key, ended.session_key):
+        SessionStore(session_key).load()
+    cookie = f"theme=dark; {settings.SESSION_COOKIE_NAME}="
+    return {
+        "basic": {"authorization": f"Basic {b64encode(f'app:{secret}'.encode()).decode()}"},
+        "token": {"authorization": f"Bearer {token}"},
+        "cmi5": {"authorization": f"Basic {token}"},
+        "login": {"cookie": cookie + login},
+        "forged token": {"authorization": f"Bearer {token}x"},
+        "old token": {"authorization": f"Bearer {old}"},
+        "no base64": {"authorization": "Basic é"},
+        "not signed in": {"cookie": cookie + stranger.session_key},
+        "signed out": {"cookie": cookie + ended.session_key},
+    }
+
+
+async def test_good_credentials_of_every_kind_pass_a_crowd_and_others_do_not(site, credentials):
+    for path in ("/xapi/statements", "/classes/", reverse("portal:sign-in")):
+        await site.ask("ab" * 3, path)
+        for kind, shows in credentials.items():
+            await site.ask([f"{kind} at {path}"], path, shows=shows)
+
+    assert [caller for caller in site.begun if caller not in "ab"] == [
+        *(f"{kind} at /xapi/statements" for kind in ("basic", "token", "cmi5", "login")),
+        "login at /classes/",
+    ]
+
+
+async def test_pupils_keep_no_key_waiting(site, credentials):
+    await site.ask("ab" * 3, "/xapi/statements", shows=credentials["token"])
+
+    await site.ask("c", "/xapi/statements", shows=credentials["basic"])
+
+    assert "c" in site.begun
 
 
 @pytest.mark.parametrize("order", [list, sorted], ids=["together", "one after the other"])
