@@ -215,11 +215,12 @@ class Client:
         log: Callable[..., None],
         timeout_s: float = CALL_TIMEOUT_S,
     ) -> None:
-        parts = urllib.parse.urlsplit(url)
-        if parts.scheme not in ("http", "https") or not parts.hostname:
+        if not _is_site(url):
             raise AgentError(USAGE, f"GAIA_URL must be http://… or https://…, not {url!r}")
         if not key.strip():
             raise AgentError(DENIED, "set GAIA_KEY, or give --key: a key with the scope agent")
+        if not re.fullmatch(r"[ -~]+", key.strip()):
+            raise AgentError(DENIED, "GAIA_KEY holds more than a key: a second line, or a sign beyond ASCII")
         self.url = url.rstrip("/")
         self._connections = Connections(self.url)
         self._key = key.strip()
@@ -301,6 +302,16 @@ class Client:
             raise OSError(f"it redirects to {place}" if place else "what answers there is not GAIA")
         self._was_reached |= answer.status < 300
         return answer.status, _seconds(answer.headers.get("Retry-After")), body
+
+
+def _is_site(url: str) -> bool:
+    """Whether a connection to it can be tried."""
+    try:
+        parts = urllib.parse.urlsplit(url)
+        host, port = (parts.hostname or "").encode("idna"), parts.port
+    except ValueError:
+        return False
+    return parts.scheme in ("http", "https") and bool(host) and port != 0
 
 
 def _sleep(pause_s: float, stop: Callable[[], bool]) -> None:

@@ -450,6 +450,8 @@ def test_a_goodbye_that_fails_keeps_only_tokens_that_may_still_hold(server, agen
         (["lock", "a", "b", "--", "true"], "give one KEY"),
         (["register", "--metadata", "{"], "--metadata must be JSON"),
         (["register", "--url", "ftp://x"], "must be http"),
+        (["register", "--url", "http://x:80o", "--retry-s", "0"], "must be http"),
+        (["register", "--url", "https://.example"], "must be http"),
         (["claim", "--max", "0"], "must be at least 1"),
     ],
 )
@@ -458,6 +460,16 @@ def test_wrong_usage_is_explained(agent, words, told):
 
     assert done.returncode == gaia_agent.USAGE
     assert told in done.stderr
+
+
+@pytest.mark.parametrize("key", ["“gaia_secret”", "made:\ngaia_secret"])
+def test_a_key_that_no_header_can_hold_is_refused_and_not_shown(agent, key):
+    agent.environment["GAIA_KEY"] = key
+
+    done = agent("status")
+
+    assert done.returncode == gaia_agent.DENIED
+    assert "gaia_secret" not in done.stderr
 
 
 @pytest.mark.parametrize(
