@@ -218,8 +218,8 @@ def has_known_key(authorization: str) -> bool:
 
     Asks nobody, and so opens nothing. A session token is none: any pupil holds one.
     """
-    secret = _credential_in(authorization)
     try:
+        secret = basic_or_bearer(authorization)
         known = _cache.get(_prefix(secret))
     except Problem:
         return False
@@ -229,18 +229,9 @@ def has_known_key(authorization: str) -> bool:
 def has_good_token(authorization: str) -> bool:
     """Whether it bears a session token that we signed and that is not over. Its key may be: this opens nothing either."""
     try:
-        return _signed_claims(_credential_in(authorization), settings.SECRET_KEY).expires_at_s > time.time()
+        return _signed_claims(basic_or_bearer(authorization), settings.SECRET_KEY).expires_at_s > time.time()
     except Problem:
         return False
-
-
-def _credential_in(authorization: str) -> str:
-    """The password of HTTP Basic, as the record store takes it, or else what follows the scheme."""
-    scheme, _, rest = authorization.partition(" ")
-    if scheme.lower() == "basic":
-        with suppress(ValueError):
-            return base64.b64decode(rest.strip(), validate=True).decode().partition(":")[2]
-    return rest.strip()
 
 
 async def _read_in_time(prefix: str) -> _Known:
@@ -514,6 +505,28 @@ def bearer(authorization: str) -> str | None:
     if scheme.lower() != "bearer" or not credential.strip():
         raise Problem("not-authenticated", "Send Authorization: Bearer <api key>.")
     return credential.strip()
+
+
+def basic_or_bearer(authorization: str) -> str:
+    """As `bearer`, or the password of HTTP Basic (RFC 7617), which the record store takes too. Raises Problem for none."""
+    scheme, _, rest = authorization.partition(" ")
+    if scheme.lower() == "basic":
+        # cmi5 content puts its auth-token behind the word as it got it. Base64 has no underscore.
+        if rest.strip().startswith(f"{TOKEN_MARK}_"):
+            return rest.strip()
+        try:
+            _, colon, password = base64.b64decode(rest.strip(), validate=True).decode().partition(":")
+        except ValueError as error:
+            raise Problem("not-authenticated", "Not the credentials of HTTP Basic.") from error
+        if not colon:
+            raise Problem("not-authenticated", "HTTP Basic needs a user name, a colon and an API key.")
+        return password
+    secret = bearer(authorization)
+    if secret is None:
+        raise Problem(
+            "not-authenticated", "Send HTTP Basic with an API key as password, or the key as Bearer."
+        )
+    return secret
 
 
 # --- DRF -----------------------------------------------------------------------------------------

@@ -9,8 +9,6 @@ xAPI 1.0.3, part three, sections 1, 3 and 4; IEEE 9274.1.1, section 4.1.
 
 from __future__ import annotations
 
-import base64
-import binascii
 import re
 from collections.abc import Mapping
 from contextlib import nullcontext
@@ -26,7 +24,7 @@ from django.views.decorators.csrf import csrf_exempt
 
 from gaia_site import cors, throttling
 from gaia_site.bodies import LIMIT_BYTES, check_declared_size, inflate, too_large
-from gaia_site.keys import TOKEN_MARK, Principal, bearer, principal_of
+from gaia_site.keys import Principal, basic_or_bearer, principal_of
 from gaia_site.models import Scope
 from gaia_site.problems import FieldError, Problem, from_exception, response, validation
 from usability.xapi import pupils, versions
@@ -299,32 +297,11 @@ def _refused(loc: tuple[str | int, ...], msg: str, call: Call) -> Problem:
 def _caller(call: Call) -> Principal:
     """The caller by its key. Raises not-authenticated; who has no key is counted by address."""
     try:
-        return principal_of(_secret(call.headers.get("authorization", "")))
+        return principal_of(basic_or_bearer(call.headers.get("authorization", "")))
     except Problem as problem:
         if problem.status == 401:
             throttling.take("anonymous", f"address:{call.request.META.get('REMOTE_ADDR', '')}").check()
         raise
-
-
-def _secret(authorization: str) -> str:
-    scheme, _, rest = authorization.partition(" ")
-    if scheme.lower() == "basic":
-        # cmi5 content puts its auth-token behind the word as it got it. Base64 has no underscore.
-        if rest.strip().startswith(f"{TOKEN_MARK}_"):
-            return rest.strip()
-        try:
-            _, colon, password = base64.b64decode(rest.strip(), validate=True).decode().partition(":")
-        except (binascii.Error, ValueError) as error:
-            raise Problem("not-authenticated", "Not the credentials of HTTP Basic.") from error
-        if not colon:
-            raise Problem("not-authenticated", "HTTP Basic needs a user name, a colon and an API key.")
-        return password
-    secret = bearer(authorization)
-    if secret is None:
-        raise Problem(
-            "not-authenticated", "Send HTTP Basic with an API key as password, or the key as Bearer."
-        )
-    return secret
 
 
 def json_answer(value: Any, headers: Mapping[str, str] | None = None) -> HttpResponse:
