@@ -76,6 +76,7 @@ DONE, UNEXPECTED, USAGE, NOTHING, REFUSED, STALE, DENIED, UNREACHED, MISSING, IN
 PERMANENT_FAILURE = 100  # CMD's way to say that another attempt is of no use
 NOT_NOW = os.EX_TEMPFAIL  # and that neither it nor the task is at fault (sysexits.h)
 
+LOCK_TTL_S = 60.0
 CALL_TIMEOUT_S = 30.0
 CONNECTION_KEPT_S = 15.0  # longer than from one heartbeat to the next, shorter than servers keep one
 REPEATABLE = ("/heartbeat", "/renew", "/start")
@@ -1827,7 +1828,12 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
 
 def _add_lock_options(lock: argparse.ArgumentParser) -> None:
     lock.add_argument("words", nargs="+", metavar="[acquire|renew|release] KEY")
-    lock.add_argument("--ttl", type=float, default=60.0, metavar="S", help="how long it holds (default 60)")
+    lock.add_argument(
+        "--ttl",
+        type=float,
+        metavar="S",
+        help=f"how long it holds (default {LOCK_TTL_S:g}; renewed, as long as before)",
+    )
     lock.add_argument("--wait", type=float, default=0.0, metavar="S", help="queue up to S seconds for it")
     lock.add_argument(
         "--owner",
@@ -2062,10 +2068,13 @@ def perform_goodbye(session: Session, arguments: argparse.Namespace, printer: Pr
 
 def perform_lock(client: Client, name: str, arguments: argparse.Namespace, printer: Printer) -> int:
     """`lock`, in its four forms."""
+    if "" in arguments.words:  # as a shell variable that is not set
+        raise AgentError(USAGE, "the KEY of a lock is empty")
+    ttl_s = LOCK_TTL_S if arguments.ttl is None else arguments.ttl
     if arguments.command:
         if len(arguments.words) != 1:
             raise AgentError(USAGE, "give one KEY before --")
-        arguments.lock_key = arguments.words[0]
+        arguments.lock_key, arguments.ttl = arguments.words[0], ttl_s
         # One of its own, so that two commands of one session exclude each other.
         arguments.owner = arguments.owner or f"{name}/{os.getpid()}-{uuid.uuid4().hex[:8]}"
         with contextlib.closing(Watchdog()) as watchdog:
@@ -2075,12 +2084,12 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
     action, key = arguments.words
     owner = arguments.owner or lock_owner_of(name)
     if action == "acquire":
-        answer = HeldLock(client, key, owner, arguments.ttl).acquire(arguments.wait)
+        answer = HeldLock(client, key, owner, ttl_s).acquire(arguments.wait)
     elif not arguments.token:
         raise AgentError(USAGE, f"{action} needs the fencing --token")
     else:
         body = {"owner_id": owner, "fencing_token": arguments.token}
-        if action == "renew":
+        if action == "renew" and arguments.ttl is not None:
             body["ttl_s"] = arguments.ttl
         answer = client("POST", f"locks/{_in_path(key)}/{action}", body)
     state = "released" if action == "release" else "held"

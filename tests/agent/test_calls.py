@@ -447,6 +447,7 @@ def test_a_goodbye_that_fails_keeps_only_tokens_that_may_still_hold(server, agen
         (["run", "wc", "-l"], "unknown here: wc -l; a command to run stands after --"),
         (["lock", "k"], "give acquire, renew or release"),
         (["lock", "renew", "k"], "needs the fencing --token"),
+        (["lock", "", "--", "true"], "KEY of a lock is empty"),
         (["lock", "a", "b", "--", "true"], "give one KEY"),
         (["register", "--metadata", "{"], "--metadata must be JSON"),
         (["register", "--url", "ftp://x"], "must be http"),

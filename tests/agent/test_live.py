@@ -216,7 +216,7 @@ def test_two_commands_under_one_lock_do_not_overlap(live, tmp_path):
 def test_a_lock_by_hand(live):
     key = f"app/[id]/Übung #2 at 50%?{uuid.uuid4().hex}"
 
-    held = json.loads(live("lock", "acquire", key, "--ttl", "30", "--json").stdout)
+    held = json.loads(live("lock", "acquire", key, "--ttl", "3600", "--json").stdout)
     other = live("lock", "acquire", key, "--owner", "somebody-else")
     token = str(held["fencing_token"])
     renewed = json.loads(live("lock", "renew", key, "--token", token, "--json").stdout)
@@ -227,6 +227,7 @@ def test_a_lock_by_hand(live):
 
     assert other.returncode == gaia_agent.REFUSED
     assert (renewed["fencing_token"], renewed["renewed_count"]) == (held["fencing_token"], 1)
+    assert renewed["expires_at"] >= held["expires_at"]
     assert (released.returncode, again.returncode) == (0, gaia_agent.STALE)
 
 
