@@ -223,6 +223,18 @@ def test_a_back_tests_example_is_exported_also_where_it_is_all_that_is_kept(db):
     assert lines == [{"record": "example", "back_test_id": str(test.pk), "change": "lost", **mine}]
 
 
+@pytest.mark.parametrize("words", [["export", ""], ["erase", "", "--yes"]])
+def test_an_empty_pseudonym_is_no_pupil(db, words):
+    XapiDocument.objects.create(
+        kind="activity_profile", owner_key="0" * 32, document_id="d", content=b"", updated_at=timezone.now()
+    )
+
+    with pytest.raises(CommandError, match="Nothing is kept"):
+        call_command("pupil", *words)
+
+    assert XapiDocument.objects.exists()
+
+
 def test_erased_is_the_checkpoint_of_a_class_that_the_pupil_was_taken_out_of(kept):
     Enrollment.objects.filter(student_id="p0").delete()
 
