@@ -161,6 +161,16 @@ def test_the_search_reads_no_metrics_but_those_of_requests(other_room, hand, has
     assert most_read("usability_metrics", lambda: pass_on_hands(now=timezone.now())) < 10
 
 
+def test_the_search_does_not_compare_each_request_of_a_button_in_a_loop_with_each(other_room, hand):
+    presses = 300
+    services.record_metrics([ASKS] * presses + [ASKS | {"metric_value": 0}])
+    Enrollment.objects.filter(student="p1").update(classroom=other_room, seat="")
+
+    read = most_read("usability_helprequest", lambda: pass_on_hands(now=timezone.now()))
+
+    assert read < 10 * presses
+
+
 def test_a_hand_stays_where_its_pupil_only_joins_one_more_class(other_room, hand):
     Enrollment.objects.create(student_id="p1", classroom=other_room)
 

@@ -54,11 +54,9 @@ def pass_on_hands(*, now: dt.datetime) -> int:
     They are looked for, not told: a move may be an import, or two forms of the admin with a pause between them.
     """
     waiting = _left_behind(now)
-    later = HelpRequest.objects.filter(
-        student=OuterRef("student"), app_name=OuterRef("app_name"), pk__gt=OuterRef("pk")
-    )
     # The latest request says how a hand stands: the pupil may have asked again, and been heard.
-    hands = list(waiting.filter(~Exists(later)).values_list("student_id", "app_name")[:HANDS_A_CALL])
+    latest = _latest_requests(set(waiting.values_list("student_id", flat=True)))
+    hands = list(waiting.filter(pk__in=latest).values_list("student_id", "app_name")[:HANDS_A_CALL])
     roster = Roster(places_of({student_id for student_id, _ in hands}))
     passed_on = 0
     for student_id, app_name in hands:
@@ -66,6 +64,12 @@ def pass_on_hands(*, now: dt.datetime) -> int:
             with transaction.atomic():
                 passed_on += ask_again(waiting.filter(student=student_id, app_name=app_name), classroom_id)
     return passed_on
+
+
+def _latest_requests(student_ids: set[str]) -> list[uuid.UUID]:
+    """Of each in each app. Asked by itself: within another query the planner may compare each request with each."""
+    requests = HelpRequest.objects.filter(student__in=student_ids).order_by("student_id", "app_name", "-pk")
+    return list(requests.distinct("student_id", "app_name").values_list("pk", flat=True))
 
 
 def _left_behind(now: dt.datetime) -> QuerySet[HelpRequest]:
