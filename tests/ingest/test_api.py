@@ -629,6 +629,15 @@ def test_a_request_that_came_too_late_for_an_alert_runs_out_too(
     assert told == {"state": "sent", **more}
 
 
+def test_taking_a_request_back_is_no_request_that_runs_out(world: World) -> None:
+    long_ago = timezone.now() - dt.timedelta(minutes=16)
+    recorded("ada", metric_type="help_request", metric_value=0, timestamp=long_ago.isoformat())
+
+    told = world.app("GET", f"help-requests/{HelpRequest.objects.get().pk}").json()
+
+    assert told == {"state": "done"}
+
+
 def test_an_app_sees_its_health(world: World) -> None:
     hour = NOW.replace(minute=0, second=0, microsecond=0)
     for measure, label, count in (

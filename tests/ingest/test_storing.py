@@ -186,6 +186,14 @@ async def test_a_request_for_help_gets_an_id_that_can_be_asked_about(ingest: Ing
     assert (await sync_to_async(UsabilityMetric.objects.with_id)(asked.id)).metric_type == "help_request"
 
 
+async def test_taking_a_request_back_waits_for_nobody(ingest: Ingest) -> None:
+    answer = await sent(ingest, metric(metric_type="help_request", metric_value=0))
+
+    (help_id,) = answer.body["help_requests"]
+    taken_back = await HelpRequest.objects.aget(id=help_id)
+    assert (taken_back.state, taken_back.is_unanswered) == ("done", False)
+
+
 async def test_a_repeated_request_for_help_is_told_the_same_id(ingest: Ingest) -> None:
     caller = app_key("maths")
     batch = {"batch_id": "h-1", "metrics": [metric(metric_type="help_request", metric_value=1)]}

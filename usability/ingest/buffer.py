@@ -491,10 +491,10 @@ class GroupCommit:
             ],
         )
         await connection.execute(
-            "INSERT INTO usability_helprequest (id, student_id, app_name, classroom_id, requested_at)"
-            " SELECT c.id, c.student, c.app, r.id, to_timestamp(c.at_us / 1e6)"
-            " FROM unnest(%s::uuid[], %s::text[], %s::text[], %s::uuid[], %s::bigint[])"
-            "   AS c (id, student, app, classroom, at_us)"
+            "INSERT INTO usability_helprequest (id, student_id, app_name, classroom_id, requested_at, done_at)"
+            " SELECT c.id, c.student, c.app, r.id, to_timestamp(c.at_us / 1e6), CASE WHEN c.is_back THEN now() END"
+            " FROM unnest(%s::uuid[], %s::text[], %s::text[], %s::uuid[], %s::bigint[], %s::bool[])"
+            "   AS c (id, student, app, classroom, at_us, is_back)"
             " LEFT JOIN usability_classroom r ON r.id = c.classroom",
             [
                 [call.id.hex() for call in calls],
@@ -502,6 +502,7 @@ class GroupCommit:
                 [call.app_name for call in calls],
                 [call.classroom.hex() if call.classroom else None for call in calls],
                 [call.at_us for call in calls],
+                [call.is_taking_back for call in calls],
             ],
         )
 

@@ -47,13 +47,17 @@ _encode_json = msgspec.json.Encoder().encode
 
 @dataclass(frozen=True, slots=True)
 class HelpCall:
-    """A learner asked for help; the row is made in the transaction that stores the metric."""
+    """A learner asked for help or took that back; the row is made in the transaction that stores the metric.
+
+    Taking back has a row too, which is done from the start: the latest row says how a pupil's hand stands.
+    """
 
     id: bytes
     student_id: str
     app_name: str
     classroom: bytes | None
     at_us: int
+    is_taking_back: bool
 
     @property
     def uuid(self) -> uuid.UUID:
@@ -162,7 +166,7 @@ class Encoder:
                 (metric_id, classroom, student_id, app_name, metric_type, value, at, session_id, metadata)
             )
             if metric_type == "help_request":
-                help_calls.append(HelpCall(metric_id, student_id, app_name, classroom, at))
+                help_calls.append(HelpCall(metric_id, student_id, app_name, classroom, at, value <= 0))
         parts = {partition: packed(some) for partition, some in entries.items()}
         # Afterwards, for the caller has prepared for those alone that were `unplaced`.
         if max(len(texts), len(placed)) > _MEMORY_LIMIT:

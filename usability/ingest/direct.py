@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from django.db import IntegrityError, connection, transaction
+from django.db.models.functions import Now
 from psycopg.errors import CheckViolation
 
 from usability import partitions
@@ -94,6 +95,7 @@ def _keep_help_calls(calls: list[HelpCall]) -> None:
             app_name=call.app_name,
             classroom_id=call.classroom_uuid,
             requested_at=dt.datetime.fromtimestamp(call.at_us / 1e6, tz=dt.UTC),
+            done_at=Now() if call.is_taking_back else None,
         )
         for call in calls
     )

@@ -15,7 +15,7 @@ from django.db.models import Exists, F, OuterRef, Q
 
 from usability.ingest.roster import Roster, places_of
 from usability.kinds import AlertState
-from usability.models import HELP_RUNS_OUT, Enrollment, HelpRequest, TeacherDashboardAlert, UsabilityMetric
+from usability.models import HELP_RUNS_OUT, Enrollment, HelpRequest, TeacherDashboardAlert
 from usability.services.metrics import record_metrics
 
 if TYPE_CHECKING:
@@ -75,20 +75,11 @@ def _latest_requests(student_ids: set[str]) -> list[uuid.UUID]:
 def _left_behind(now: dt.datetime) -> QuerySet[HelpRequest]:
     """Requests to which nobody is on the way, of pupils who have a class and no longer the one in which they asked."""
     places = Enrollment.objects.current().filter(student=OuterRef("student"))
-    since = now - HELP_RUNS_OUT
-    # Taking a request back has a row without a card as well. Only its metric tells it from one that has no card yet.
-    asking = UsabilityMetric.objects.filter(
-        student_id=OuterRef("student_id"),
-        timestamp=OuterRef("requested_at"),
-        id=OuterRef("pk"),
-        timestamp__gte=since,
-        metric_value__gt=0,
-    )
     return HelpRequest.objects.filter(
-        Q(Exists(asking), alert=None) | Q(alert__state__in=(AlertState.NEW, AlertState.ACKNOWLEDGED)),
+        Q(alert=None) | Q(alert__state__in=(AlertState.NEW, AlertState.ACKNOWLEDGED)),
         Exists(places),
         ~Exists(places.filter(classroom=OuterRef("classroom"))),
-        requested_at__gte=since,
+        requested_at__gte=now - HELP_RUNS_OUT,
         classroom__isnull=False,
         done_at=None,
     )
