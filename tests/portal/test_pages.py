@@ -43,6 +43,15 @@ from usability.stream_partition import partition_of
 pytestmark = pytest.mark.django_db
 
 
+def test_an_address_that_is_cut_short_leads_to_the_page_above(as_alice, classroom):
+    of_class = f"/classes/{classroom.pk}/"
+    cut = ("/classes", "/classes/", of_class[:-1], f"{of_class}students", f"{of_class}students/")
+
+    led_to = [as_alice.get(address).get("Location") for address in cut]
+
+    assert led_to == ["/", "/", of_class, of_class, of_class]
+
+
 def test_it_asks_for_a_sign_in(client):
     answer = client.get("/")
 

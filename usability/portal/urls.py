@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from django.urls import path, register_converter
-from django.urls.converters import PathConverter
+from django.urls import path, re_path, register_converter
+from django.urls.converters import PathConverter, UUIDConverter
+from django.views.generic import RedirectView
 
 from usability.models import ID_PATTERN
 from usability.portal import class_pages, views
@@ -39,5 +40,11 @@ urlpatterns = [
         "classes/<uuid:classroom_id>/fragment/<pupil:student_id>/",
         views.student_fragment,
         name="student-fragment",
+    ),
+    # What is left of an address that somebody has cut short.
+    re_path(r"^classes/?\Z", RedirectView.as_view(pattern_name="portal:classes")),
+    re_path(
+        rf"^classes/(?P<classroom_id>{UUIDConverter.regex})(?:/students/?)?\Z",
+        RedirectView.as_view(pattern_name="portal:live"),
     ),
 ]
