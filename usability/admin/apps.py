@@ -9,7 +9,6 @@ from django import forms
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
-from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
 from django.utils import timezone
 from django.utils.html import format_html
@@ -111,14 +110,8 @@ class AppHealthCountAdmin(Growing):
         """Every app with its counts, those with refused metrics first."""
         span, since, until = self._span(request)
         apps = selectors.health_of_apps(who=principal_in_admin(request.user), since=since, until=until)
-        context = {
-            "title": "Health of the apps",
-            "apps": apps,
-            "span": span,
-            "since": since,
-            "most": ITEMS_SHOWN,
-        }
-        return self._page(request, "apps", context)
+        context = {"apps": apps, "spans": SPANS, "span": span, "since": since, "most": ITEMS_SHOWN}
+        return self.page(request, "admin/usability/apphealthcount/apps.html", "Health of the apps", **context)
 
     def app_view(self, request: HttpRequest, app_name: str) -> HttpResponse:
         """One app: what was refused, hour by hour and with advice, and where clicks did nothing."""
@@ -130,7 +123,6 @@ class AppHealthCountAdmin(Growing):
             raise Http404 from error
         refused = selectors.refusals(app_name, who=who, since=since, until=until)
         context = {
-            "title": f"Health of {app_name}",
             "health": health,
             "reasons": [
                 (reason, count, ADVICE.get(reason, NO_METRIC)) for reason, count in health.rejected.items()
@@ -141,10 +133,13 @@ class AppHealthCountAdmin(Growing):
                 ("Rage clicks: three within a second at one place", health.rage_clicks),
                 ("Error clicks: a script failed within 0.1 s", health.error_clicks),
             ],
+            "spans": SPANS,
             "span": span,
             "since": since,
         }
-        return self._page(request, "app", context)
+        return self.page(
+            request, "admin/usability/apphealthcount/app.html", f"Health of {app_name}", **context
+        )
 
     def _span(self, request: HttpRequest) -> tuple[str, Any, Any]:
         if not self.has_view_permission(request):
@@ -153,7 +148,3 @@ class AppHealthCountAdmin(Growing):
         span = asked if asked in SPANS else DEFAULT_SPAN
         until = timezone.now()
         return span, hour_of(until - SPANS[span]), until
-
-    def _page(self, request: HttpRequest, name: str, context: dict[str, Any]) -> HttpResponse:
-        shared = {**self.admin_site.each_context(request), "opts": self.opts, "spans": list(SPANS)}
-        return TemplateResponse(request, f"admin/usability/apphealthcount/{name}.html", {**shared, **context})

@@ -204,21 +204,14 @@ class BackTestAdmin(Window):
         except ValueError:
             raise Http404(object_id) from None
         row = self._row(request, key)
-        context = {
-            **self.admin_site.each_context(request),
-            **_result_context(row),
-            "opts": self.opts,
-            "title": str(row).capitalize(),
-            "may_save": request.user.has_perm("usability.add_detectorprofile"),
-        }
-        return render(request, "admin/usability/backtest/result.html", context)
+        return self.page(
+            request, "admin/usability/backtest/result.html", str(row).capitalize(), **_result_context(row)
+        )
 
     def state_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
         """The part of the page that changes while it runs."""
-        row = self._row(request, key)
-        may_save = request.user.has_perm("usability.add_detectorprofile")
         return render(
-            request, "admin/usability/backtest/_state.html", {**_result_context(row), "may_save": may_save}
+            request, "admin/usability/backtest/_state.html", _result_context(self._row(request, key))
         )
 
     @method_decorator(require_POST)
