@@ -50,7 +50,7 @@ class Outcome:
 
 
 class Replay:
-    """Folds chunks as they come; `outcome` ends it. Snoozes and pauses of then are not stored: none is assumed."""
+    """Folds chunks as they come; `outcome` ends it. No snooze, pause or dismissal of then is assumed."""
 
     def __init__(self, classroom_id: str, policy: RoomPolicy, time_zone: str) -> None:
         self._policy = policy
