@@ -145,7 +145,6 @@ def a_profile(**changed):
         "note": "",
         "alerts_per_10_min": "1",
         "alert_burst": "3",
-        "quiet_hours": "[]",
         "parameters": '{"error_streak": {"warn": 4}}',
         **changed,
     }
@@ -179,9 +178,6 @@ def test_a_new_version_takes_the_place_of_the_one_in_its_state(operator, state):
         ("parameters", '{"episodes": {"hold_s": -1}}', "episodes.hold_s"),
         ("parameters", "[1]", "An object such as"),
         ("parameters", "{", "Enter a valid JSON"),
-        ("quiet_hours", '[{"from": "12:00"}]', "A list of"),
-        ("quiet_hours", '[{"day": [1], "from": "12:00", "until": "13:00"}]', "A list of"),
-        ("quiet_hours", '[{"from": "noon", "until": "13:00"}]', "quiet_hours"),
         ("alert_burst", "-1", "greater than or equal to 0"),
     ],
 )
@@ -193,6 +189,60 @@ def test_a_profile_that_detection_would_refuse_is_told_at_its_field(operator, fi
     assert list(errors) == [field]
     assert said in str(errors[field])
     assert not DetectorProfile.objects.exists()
+
+
+def quiet_lines(*lines):
+    """As a browser sends them: each is from, until and the days that are ticked."""
+    ticked = {f"quiet_hours_{line}_{day}": "on" for line, one in enumerate(lines, 1) for day in one[2]}
+    return {
+        "quiet_hours_from": [one[0] for one in lines],
+        "quiet_hours_until": [one[1] for one in lines],
+        **ticked,
+    }
+
+
+def test_quiet_hours_are_lines_of_times_and_days(operator):
+    lines = quiet_lines(("12:00", "13:00", [1, 5]), ("", "", [1, 2]), ("22:00", "06:00", [7]))
+
+    operator.post(reverse("admin:usability_detectorprofile_add"), a_profile(**lines))
+
+    assert DetectorProfile.objects.get().quiet_hours == [
+        {"days": [1, 5], "from": "12:00", "until": "13:00"},
+        {"days": [7], "from": "22:00", "until": "06:00"},
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        (("12:00", "", [1]), "Line 2 needs two times"),
+        (("noon", "13:00", [1]), "Line 2 needs two times"),
+        (("12:00", "13:00", []), "Line 2 needs at least one day"),
+        (("12:00", "13:00", [8]), "Line 2 needs at least one day"),
+    ],
+)
+def test_a_line_of_quiet_hours_that_is_not_whole_is_told_and_nothing_typed_is_lost(operator, line, said):
+    lines = quiet_lines(("09:30", "09:50", [3]), line)
+
+    answer = operator.post(reverse("admin:usability_detectorprofile_add"), a_profile(**lines))
+
+    errors = answer.context["adminform"].form.errors
+    assert list(errors) == ["quiet_hours"]
+    assert said in str(errors["quiet_hours"])
+    assert 'value="09:30"' in answer.content.decode()
+    assert not DetectorProfile.objects.exists()
+
+
+@pytest.mark.parametrize(
+    ("days", "ticked"), [({"days": [2, 6]}, "26"), ({"days": []}, "1234567"), ({}, "1234567")]
+)
+def test_a_new_version_begins_with_the_quiet_hours_of_the_other(operator, days, ticked):
+    row = DetectorProfile.objects.create(quiet_hours=[{"from": "12:00", "until": "13:00", **days}])
+
+    page = link_on_the_page_of(operator, row, "New version from this one").content.decode()
+
+    assert re.findall(r'name="quiet_hours_\w+" value="([^"]+)"', page) == ["12:00", "13:00"]
+    assert "".join(re.findall(r'name="quiet_hours_1_(\d)" checked', page)) == ticked
 
 
 def test_a_version_is_shown_in_words_and_moved_by_an_action(operator, classroom, alice):

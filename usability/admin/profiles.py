@@ -23,6 +23,7 @@ from gaia_site.keys import principal_in_admin
 from gaia_site.row_page import Way
 from gaia_site.window import Window
 from usability.admin.app_filter import AppFilter
+from usability.admin.quiet_hours import DAYS, QuietHoursField
 from usability.backtest.wish import parameters
 from usability.detection.policy import DEFAULT, InvalidProfile, to_dict
 from usability.errors import UsabilityError
@@ -62,11 +63,13 @@ class ProfileForm(forms.ModelForm):
             ' "episodes": {"hold_s": 40}}. All names stand below.'
         ),
     )
-    quiet_hours = forms.JSONField(
+    quiet_hours = QuietHoursField(
         required=False,
-        initial=list,
-        widget=forms.Textarea(attrs={"rows": 3, "class": "vLargeTextField mono", "spellcheck": "false"}),
-        help_text='[{"days": [1, 5], "from": "12:00", "until": "13:00"}], in the school’s zone; Monday is 1.',
+        label="Nothing interrupts",
+        help_text=(
+            "In the school’s own time zone. An earlier “until” is of the next day; the same time twice is a whole day."
+            " A line without times is left out."
+        ),
     )
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -89,15 +92,6 @@ class ProfileForm(forms.ModelForm):
             raise ValidationError('An object such as {"error_streak": {"warn": 4}}.')
         return found
 
-    def clean_quiet_hours(self) -> list[Any]:
-        """A list, empty where there are none."""
-        found = self.cleaned_data["quiet_hours"] or []
-        if not isinstance(found, list) or not all(
-            isinstance(one, dict) and one.keys() - {"days"} == {"from", "until"} for one in found
-        ):
-            raise ValidationError('A list of {"days": [1..7], "from": "12:00", "until": "13:00"}.')
-        return found
-
     def clean(self) -> dict[str, Any]:
         """The whole profile as detection would take it."""
         found = super().clean() or self.cleaned_data
@@ -108,11 +102,8 @@ class ProfileForm(forms.ModelForm):
             profile_of(row)
         except InvalidProfile as wrong:
             for place, message in wrong.errors:
-                first = place[0] if place else ""
-                field = {"quiet_hours": "quiet_hours", "budget": "alert_burst"}.get(first, "parameters")
+                field = "alert_burst" if place and place[0] == "budget" else "parameters"
                 self.add_error(field, f"{'.'.join(place) or 'profile'}: {message}")
-        except (TypeError, AttributeError):
-            self.add_error("quiet_hours", "Days are whole numbers from 1 to 7.")
         return found
 
 
@@ -173,8 +164,13 @@ class DetectorProfileAdmin(Window):
         )
         if row is None:
             return initial
-        names = ("classroom", "app_name", "alerts_per_10_min", "alert_burst", "quiet_hours", "parameters")
-        return {**initial, **{name: getattr(row, name) for name in names}, "classroom": row.classroom_id}
+        initial |= {
+            name: getattr(row, name)
+            for name in ("app_name", "alerts_per_10_min", "alert_burst", "parameters")
+        }
+        # Stored without days, a stretch holds on all.
+        quiet_hours = [{**one, "days": one.get("days") or list(DAYS)} for one in row.quiet_hours]
+        return {**initial, "classroom": row.classroom_id, "quiet_hours": quiet_hours}
 
     def add_view(
         self, request: HttpRequest, form_url: str = "", extra_context: dict[str, Any] | None = None

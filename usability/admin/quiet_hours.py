@@ -1,0 +1,55 @@
+"""A profile's quiet hours in a form: a line for each stretch, with its two times and its days."""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+from typing import Any
+
+from django import forms
+from django.template.loader import render_to_string
+from django.utils.dates import WEEKDAYS_ABBR
+from django.utils.safestring import SafeString
+
+from usability.services.class_settings import CLOCK
+
+DAYS = {day + 1: name for day, name in WEEKDAYS_ABBR.items()}
+EMPTY_LINE = {"from": "", "until": "", "days": [1, 2, 3, 4, 5]}
+EMPTY_LINES = 3
+
+Stretches = list[dict[str, Any]]
+
+
+class QuietHoursWidget(forms.Widget):
+    """The stretches that there are, and empty lines for more."""
+
+    use_fieldset = True
+
+    def render(self, name: str, value: Stretches | None, *args: Any, **kwargs: Any) -> SafeString:
+        """By a template of the site, which the renderer of forms does not know."""
+        lines = [*(value or ()), *[EMPTY_LINE] * EMPTY_LINES]
+        return render_to_string(
+            "admin/usability/_quiet_hours.html", {"name": name, "lines": lines, "days": DAYS}
+        )
+
+    def value_from_datadict(self, data: Any, files: Any, name: str) -> Stretches:
+        """The lines that have a time."""
+        times = zip_longest(data.getlist(f"{name}_from"), data.getlist(f"{name}_until"), fillvalue="")
+        return [
+            {"days": [day for day in DAYS if f"{name}_{line}_{day}" in data], "from": start, "until": end}
+            for line, (start, end) in enumerate(times, 1)
+            if start or end
+        ]
+
+
+class QuietHoursField(forms.Field):
+    """Its value is what a profile stores."""
+
+    widget = QuietHoursWidget
+
+    def validate(self, value: Stretches) -> None:
+        """Each line is whole."""
+        for line, one in enumerate(value, 1):
+            if not (CLOCK.fullmatch(one["from"]) and CLOCK.fullmatch(one["until"])):
+                raise forms.ValidationError(f"Line {line} needs two times, such as 12:00 and 13:00.")
+            if not one["days"]:
+                raise forms.ValidationError(f"Line {line} needs at least one day.")
