@@ -494,6 +494,19 @@ def test_quiet_hours_that_an_admin_has_set_for_every_day_stay(as_alice, alice, c
     assert kept == {"days": [1, 2, 3, 4, 5, 6, 7], "from": "16:00", "until": "07:00"}
 
 
+def test_quiet_hours_beyond_the_one_stretch_of_the_form_are_told(as_alice, alice, classroom):
+    address = reverse("portal:settings", args=[classroom.pk])
+    stretches = [{"from": "12:00", "until": "13:00"}, {"days": [1, 5], "from": "16:00", "until": "07:00"}]
+    without = as_alice.get(address).content.decode()
+
+    save_version(who=alice, classroom=None, changes={"quiet_hours": stretches})
+
+    assert "Quiet as well" not in without
+    assert (
+        "Quiet as well, as set by an admin: 16:00–07:00 (Mon, Fri)." in as_alice.get(address).content.decode()
+    )
+
+
 def test_a_budget_of_next_to_nothing_is_the_least_there_is(as_alice, classroom):
     assert save(as_alice, classroom, alerts="1e-310").status_code == 302
     assert profile_of(DetectorProfile.objects.get()).budget.interval_s == LONGEST_INTERVAL_S

@@ -252,7 +252,7 @@ class DetectorProfileAdmin(Window):
 
     @admin.display(description="quiet hours")
     def quiet(self, row: DetectorProfile) -> str:
-        return quiet_in_words(row) or "none"
+        return quiet_in_words(row.quiet_hours) or "none"
 
     @admin.display(description="differences")
     def differences(self, row: DetectorProfile) -> SafeString | str:

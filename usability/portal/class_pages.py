@@ -23,7 +23,7 @@ from usability.portal import trend_charts, words
 from usability.portal.doors import teacher_page
 from usability.portal.forms import CUSTOM, BudgetForm, RulesForm, initial_of
 from usability.selectors.live import ROOM_ROWS, places_of, room_of
-from usability.selectors.settings import ClassSettings
+from usability.selectors.settings import ClassSettings, quiet_in_words
 from usability.selectors.trends import EXPORTED_MOST, end_of
 
 PAUSE_MINUTES_MAX = 120
@@ -153,6 +153,7 @@ def _page(request: HttpRequest, found: ClassSettings, *, status: int = 200, **mo
             else (name, _("As set by an admin"), _("Parameters no choice above has; they stay as they are."))
             for name, _label in form.fields["preset"].choices
         ],
+        "more_quiet_hours": quiet_in_words(found.quiet_hours[1:]),
         "preview": _preview(request, found.classroom.pk, found.alerts_per_10_min, found.alert_burst),
         "history": [(version, [_change_words(one) for one in version.changes]) for version in found.history],
         "seats": [(one, typed.get(one.student_id, one.seat)) for one in found.pupils],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -135,7 +135,7 @@ def _changes(before: DetectorProfile, after: DetectorProfile) -> list[tuple[str,
     if (before.alerts_per_10_min, before.alert_burst) != (after.alerts_per_10_min, after.alert_burst):
         found.append(("budget", _budget(before), _budget(after)))
     if before.quiet_hours != after.quiet_hours:
-        found.append(("quiet_hours", quiet_in_words(before), quiet_in_words(after)))
+        found.append(("quiet_hours", quiet_in_words(before.quiet_hours), quiet_in_words(after.quiet_hours)))
     if _tuned(before.parameters) != _tuned(after.parameters):
         found.append(("preset", preset_of(before.parameters), "custom"))
     elif preset_of(before.parameters) != preset_of(after.parameters):
@@ -153,10 +153,10 @@ def _budget(row: DetectorProfile) -> str:
     return f"{row.alerts_per_10_min:g}/{row.alert_burst}"
 
 
-def quiet_in_words(row: DetectorProfile) -> str:
-    """Its quiet hours, with their days unless it is all of them."""
+def quiet_in_words(quiet_hours: Iterable[Mapping[str, Any]]) -> str:
+    """Stretches as a profile stores them, with their days unless it is all of them."""
     said = []
-    for one in row.quiet_hours:
+    for one in quiet_hours:
         days = [str(name) for day, name in WEEKDAYS_ABBR.items() if day + 1 in (one.get("days") or ())]
         on = f" ({', '.join(days)})" if 0 < len(days) < len(WEEKDAYS_ABBR) else ""
         said.append(f"{one.get('from')}–{one.get('until')}{on}")
