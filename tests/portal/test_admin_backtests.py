@@ -102,6 +102,20 @@ def test_wrong_input_is_told_at_its_field(operator, classroom, wrong_answers, fi
     assert not BackTest.objects.exists()
 
 
+def test_an_alert_that_would_come_sooner_is_told_in_words(operator, classroom, wrong_answers):
+    operator.post(reverse(ADD), asked(classroom, wrong_answers))
+    queue.run_next(processes=1)
+    row = BackTest.objects.get()
+    row.result["examples"]["moved"] = [row.result["examples"]["lost"][0] | {"shift_s": -137}]
+    row.result["difference"]["starts_interrupting"] = 1
+    row.save()
+
+    page = operator.get(reverse("admin:usability_backtest_change", args=[row.pk])).content.decode()
+
+    assert ">137 s earlier<" in page
+    assert "1 alert would start interrupting" in page
+
+
 def test_the_candidate_is_kept_as_a_version(operator, classroom, wrong_answers):
     operator.post(reverse(ADD), asked(classroom, wrong_answers))
     queue.run_next(processes=1)
