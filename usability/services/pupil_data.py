@@ -105,9 +105,8 @@ def erase_late_examples(result: dict[str, Any]) -> None:
 
 def is_known(student_id: str) -> bool:
     """Whether anything is kept about such a pupil, be it the name in a card about a class or in a back-test."""
-    if (
-        not student_id
-    ):  # stands for nobody in the record store and in back-tests: those rows are the apps' own
+    # The empty id stands for nobody in the record store and in back-tests: those rows are the apps' own.
+    if not student_id:
         return False
     return (
         any(rows.exists() for _, rows in _kept(student_id))
