@@ -17,8 +17,9 @@ from urllib.parse import quote
 import msgspec
 from django.core.exceptions import PermissionDenied, RequestDataTooBig, SuspiciousOperation
 from django.db import DataError, InterfaceError, OperationalError
-from django.http import Http404, HttpRequest, HttpResponse
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.http.multipartparser import MultiPartParserError
+from django.urls import is_valid_path
 from django.views import csrf, defaults
 from rest_framework import exceptions as drf
 
@@ -265,9 +266,12 @@ def permission_denied(request: HttpRequest, exception: Exception) -> HttpRespons
 
 
 def page_not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
-    """`handler404`."""
+    """`handler404`. Who typed a page's address without its last slash is led there."""
     if is_api(request):
         return response(nothing_here(), request.path)
+    path = request.path_info
+    if request.method in ("GET", "HEAD") and not path.endswith("/") and is_valid_path(f"{path}/"):
+        return HttpResponseRedirect(request.get_full_path(force_append_slash=True))
     return defaults.page_not_found(request, exception)
 
 

@@ -47,9 +47,24 @@ def test_an_address_that_is_cut_short_leads_to_the_page_above(as_alice, classroo
     of_class = f"/classes/{classroom.pk}/"
     cut = ("/classes", "/classes/", of_class[:-1], f"{of_class}students", f"{of_class}students/")
 
-    led_to = [as_alice.get(address).get("Location") for address in cut]
+    led_to = [as_alice.get(address, follow=True).redirect_chain[-1][0] for address in cut]
 
     assert led_to == ["/", "/", of_class, of_class, of_class]
+
+
+@pytest.mark.parametrize(
+    ("address", "led_to"),
+    [
+        ("/admin", "/admin/"),
+        ("/sign-in?next=/x", "/sign-in/?next=/x"),
+        ("/nothing", None),
+        ("/%2Felsewhere.example", None),
+    ],
+)
+def test_a_page_is_found_without_its_last_slash(client, address, led_to):
+    answer = client.get(address)
+
+    assert (answer.status_code, answer.get("Location")) == (302 if led_to else 404, led_to)
 
 
 def test_it_asks_for_a_sign_in(client):

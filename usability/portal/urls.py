@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from django.urls import path, re_path, register_converter
-from django.urls.converters import PathConverter, UUIDConverter
+from django.urls import path, register_converter
+from django.urls.converters import PathConverter
 from django.views.generic import RedirectView
 
 from usability.models import ID_PATTERN
@@ -42,9 +42,6 @@ urlpatterns = [
         name="student-fragment",
     ),
     # What is left of an address that somebody has cut short.
-    re_path(r"^classes/?\Z", RedirectView.as_view(pattern_name="portal:classes")),
-    re_path(
-        rf"^classes/(?P<classroom_id>{UUIDConverter.regex})(?:/students/?)?\Z",
-        RedirectView.as_view(pattern_name="portal:live"),
-    ),
+    path("classes/", RedirectView.as_view(pattern_name="portal:classes")),
+    path("classes/<uuid:classroom_id>/students/", RedirectView.as_view(pattern_name="portal:live")),
 ]
