@@ -12,6 +12,7 @@ import datetime as dt
 import logging
 import time
 import uuid
+from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
@@ -65,7 +66,7 @@ class StreamReader:
         self._monotonic_s = monotonic_s
         self._client: redis.Redis | None = None
         self._positions: dict[int, str] = {}
-        self._numbers: dict[tuple[int, bytes], int] = {}
+        self._numbers: defaultdict[int, dict[bytes, int]] = defaultdict(dict)  # by partition and origin
         self._retry_at_s = self._probed_at_s = float("-inf")
         self.is_up = False
         self.has_gap = False
@@ -141,11 +142,14 @@ class StreamReader:
             log.warning("stream_entry_unreadable", extra={"partition": partition})
             self.has_gap = True
             return []
-        last = self._numbers.get((partition, entry.origin))
-        if last is not None and entry.number != last + 1:
+        numbers = self._numbers[partition]
+        if entry.origin not in numbers:
+            # The web process whose place it takes may have ended between a commit and its hand-over.
+            self.has_gap |= bool(numbers)
+        elif entry.number != numbers[entry.origin] + 1:
             GAPS.inc()
             self.has_gap = True
-        self._numbers[(partition, entry.origin)] = entry.number
+        numbers[entry.origin] = entry.number
         return entry.rows
 
     def _connect(self) -> bool:

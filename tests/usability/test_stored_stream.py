@@ -102,6 +102,18 @@ def test_a_hand_over_that_was_lost_is_found_in_the_rows(own_redis, lesson):
     assert len(found) == 3
 
 
+def test_what_a_killed_web_process_did_not_hand_over_is_not_overtaken_by_its_successor(own_redis, lesson):
+    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk]
+    stream = StoredStream(own_redis.url, clock.monotonic_s)
+    stream.follow([3])
+    hand_over(own_redis.client, kept([lesson.does(27, "p1", "answer")]), 1)
+    stream.read(classes, clock(), block_ms=0)
+    lost, later = kept([lesson.does(28, "p1", "answer"), lesson.does(29, "p1", "answer")])
+    hand_over(own_redis.client, [later], 1, origin=b"its successor")
+
+    assert ids(stream.read(classes, clock(), block_ms=0)) == {lost.id, later.id}
+
+
 def test_a_row_put_in_by_hand_whose_id_is_no_time_holds_up_no_other(lesson):
     clock = Clock(timezone.now())
     by_hand, other = (lesson.does(n, "p1", "hint", delay_s=30 - n) for n in (1, 2))

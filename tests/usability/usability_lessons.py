@@ -140,7 +140,14 @@ def arriving(rows: Iterable[UsabilityMetric]) -> Callable[[dt.datetime], list[Us
     return store
 
 
-def hand_over(client: redis.Redis, rows: list[UsabilityMetric], number: int, partition: int = 3) -> None:
+def hand_over(
+    client: redis.Redis,
+    rows: list[UsabilityMetric],
+    number: int,
+    partition: int = 3,
+    *,
+    origin: bytes = b"web",
+) -> None:
     """What a web process writes after its commit."""
     packed = [
         (
@@ -156,5 +163,5 @@ def hand_over(client: redis.Redis, rows: list[UsabilityMetric], number: int, par
         )
         for row in rows
     ]
-    payload = msgspec.msgpack.encode((VERSION, b"web", number, packed))
+    payload = msgspec.msgpack.encode((VERSION, origin, number, packed))
     client.xadd(key_of(partition), {FIELD: payload})
