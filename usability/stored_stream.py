@@ -227,6 +227,8 @@ class StoredStream:
     def follow(self, partitions: Collection[int]) -> None:
         """Hand on rows of these partitions from now on. Call it before reading what is stored of them."""
         self._reader.follow(partitions)
+        if not partitions:  # no later sweep has to reach back to this moment, however long ago it will be
+            self.settled = self._under_way = None
 
     def sweep_from(self, moment: dt.datetime) -> None:
         """Let the next read sweep the rows received since `moment`, where that is earlier than planned."""

@@ -39,7 +39,7 @@ from prometheus_client import Counter, Gauge, Histogram
 from usability import decisions, ownership
 from usability.detection import classroom as room_fold
 from usability.ingest.rows import SETTLE, classrooms_heard, least_id, next_rows_of_class
-from usability.ingest.stream import StreamRow, observation_of
+from usability.ingest.stream import KEEP_MS, StreamRow, observation_of
 from usability.models import Classroom, DetectionWorker, RoomCheckpoint
 from usability.ownership import CLOCK_AHEAD, Fenced, Holding
 from usability.policies import REBUILD, RoomPolicy, from_ms, room_policies, to_ms
@@ -79,8 +79,11 @@ TURNS_S = 0.1
 # While so many wait, a room that is far behind, by so many, leaves the stream; and no more are read by page.
 BUSY_ROWS = 50_000
 FAR_BEHIND_ROWS = 5_000
-# With so many waiting all the same, nothing more is read: the stream and the rows keep them meanwhile.
+# With so many waiting all the same, every room leaves it that has more than a slice, and no other is set up.
 WAITING_MAX = 250_000
+# Who has not read for so long begins anew, as a successor does. The stream has dropped entries by then, and a sweep would
+# fetch all of them at once.
+STOOD_STILL_S = KEEP_MS / 1000
 # The longest that one step brings rooms into memory, and how many at most.
 SET_UP_S = 0.5
 SET_UP_ROOMS = 100
@@ -181,18 +184,19 @@ class Worker:
         clock: Callable[[], dt.datetime],
         monotonic_s: Callable[[], float] = time.monotonic,
         block_ms: int = BLOCK_MS,
+        stood_still_s: float = STOOD_STILL_S,
         sweeper: Executor | None = None,
     ) -> None:
         self.name = name
         self.held: dict[int, Holding] = {}
         self.rooms: dict[uuid.UUID, Room] = {}
         self._to_set_up: dict[uuid.UUID, float] = {}
-        self._read_until: dt.datetime | None = None
         self._clock = clock
         self._monotonic_s = monotonic_s
         self._block_ms = block_ms
+        self._stood_still_s = stood_still_s
         self._stream = StoredStream(redis_url, monotonic_s, sweeper)
-        self._renewed_s = self._stepped_s = self._policies_s = self._cursor_s = float("-inf")
+        self._renewed_s = self._read_s = self._stepped_s = self._policies_s = self._cursor_s = float("-inf")
 
     def step(self) -> bool:
         """Do what is due; whether there was work. Raises django.db.Error after forgetting all state."""
@@ -215,7 +219,7 @@ class Worker:
 
     def forget(self) -> None:
         """Drop what is in memory; rows and leases stay, and the next step begins from them."""
-        self.held, self.rooms, self._to_set_up, self._read_until = {}, {}, {}, None
+        self.held, self.rooms, self._to_set_up = {}, {}, {}
         for gauge in (HELD, ROOMS, WAITING):
             gauge.set(0)
         self._stream.follow(())
@@ -238,17 +242,23 @@ class Worker:
         return [one for one, room in self.rooms.copy().items() if room.worked_s >= since_s]
 
     def _step(self) -> bool:
+        if self.rooms and self._monotonic_s() - self._read_s > self._stood_still_s:
+            log.warning("worker_stood_still", extra={"worker": self.name})
+            self.forget()
         now = self._clock()
         if self._is_due("_renewed_s", ownership.RENEW_EVERY_S if self.held else ownership.ASK_EVERY_S):
             self._renew(now)
         self._set_up_next(now)
         self._catch_up(now)
-        rows = self._read(self._clock())
+        self._read_s, asked_at = self._monotonic_s(), self._clock()
+        rows = self._read(asked_at)
         is_behind = any(room.left_behind_s is not None for room in self._awake())
         if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
-        began_s = self._monotonic_s()
-        has_written = self._fold(self._clock())
+        began_s, now = self._monotonic_s(), self._clock()
+        # A read sees what comes while it waits for the stream, but not what comes during a slow query or a pause.
+        read_until = min(now, asked_at + dt.timedelta(milliseconds=self._block_ms))
+        has_written = self._fold(now, to_ms(read_until - LAG))
         if rows or has_written:
             STEP_SECONDS.observe(self._monotonic_s() - began_s)
         return bool(rows) or has_written or is_behind
@@ -354,11 +364,16 @@ class Worker:
         return [room for room in self.rooms.values() if room.rests_until_s <= at_s]
 
     def _catch_up(self, now: dt.datetime) -> None:
-        """Read the next page of one room that is behind: they take turns."""
+        """Read the next page of one room that is behind, or of several while these are short: they take turns."""
         behind = [room for room in self.rooms.values() if room.unread_after is not None]
-        ready = [room for room in behind if not room.waiting]
-        if ready and sum(len(room.waiting) for room in behind) < BUSY_ROWS:
-            self._read_page(min(ready, key=attrgetter("paged_s")), now)
+        if sum(len(room.waiting) for room in behind) >= BUSY_ROWS:
+            return
+        read, ends_s = 0, self._monotonic_s() + TURNS_S
+        for room in sorted((room for room in behind if not room.waiting), key=attrgetter("paged_s")):
+            self._read_page(room, now)
+            read += len(room.waiting)
+            if read >= FEW_ROWS or self._monotonic_s() >= ends_s:
+                return
 
     def _read_page(self, room: Room, now: dt.datetime) -> None:
         """After the last page the room follows the stream.
@@ -376,25 +391,20 @@ class Worker:
         room.paged_s = self._monotonic_s()
 
     def _read(self, now: dt.datetime) -> list[StreamRow]:
-        """What is new, sorted into the rooms that follow the stream; nothing while enough waits already.
+        """What is new, sorted into the rooms that follow the stream.
 
         Other rooms miss nothing: what is handed on here is stored, and is read with their pages.
         """
-        waiting = self._waiting()
-        if waiting >= WAITING_MAX:
-            self._read_until = self._read_until or now
-            return []
         following = {one: room for one, room in self.rooms.items() if room.unread_after is None}
         has_work = any(room.waiting for room in self._awake())
         rows = self._stream.read(following, now, block_ms=0 if has_work else self._block_ms)
-        # A read sees what comes while it waits for the stream, but not what comes during a slow query or a pause.
-        self._read_until = min(self._clock(), now + dt.timedelta(milliseconds=self._block_ms))
         queues = {key: following[uuid.UUID(bytes=key)].waiting for key in {row.classroom_id for row in rows}}
         for row in rows:
             queues[row.classroom_id].append(row)
-        if waiting + len(rows) >= BUSY_ROWS:
+        if (waiting := self._waiting()) >= BUSY_ROWS:
+            too_many = FAR_BEHIND_ROWS if waiting < WAITING_MAX else SLICE_AT_LEAST + 1
             for room in following.values():
-                if len(room.waiting) >= FAR_BEHIND_ROWS:
+                if len(room.waiting) >= too_many:
                     room.unread_after, room.has_followed = least_id(self._stream.settled), True
                     log.warning("room_far_behind", extra={"classroom": str(room.classroom_id)})
         return rows
@@ -424,12 +434,11 @@ class Worker:
 
     # ------------------------------------------------------------ folding and writing
 
-    def _fold(self, now: dt.datetime) -> bool:
-        """Fold a slice of what waits in each room and write what was decided; whether there was any to write.
+    def _fold(self, now: dt.datetime, until_ms: int) -> bool:
+        """Fold a slice of what waits in each room, and time up to `until_ms`; write what was decided; whether there was any to write.
 
         A room takes its new state only after the commit. One that could not be written folds the same slice again.
         """
-        until_ms = to_ms(self._read_until - LAG)  # no clock passes what has not been read
         awake = self._awake()
         working = [room for room in awake if room.has_work(until_ms)]
         self._prepare(working, now)

@@ -436,21 +436,67 @@ def test_a_class_that_never_catches_up_lets_another_do_so(room, other_room, monk
     assert told(student_id="q0")
 
 
-def test_what_an_overfull_worker_has_not_read_is_found_by_its_successor(room, other_room, monkeypatch):
+def test_an_overfull_worker_reads_on_for_the_classes_that_keep_up(room, other_room, monkeypatch):
     in_miniature(monkeypatch)
     lesson = Lesson(room, begin_of_lesson())
     keys(lesson, "p0", 3_500, begin_s=7)
     other = Lesson(other_room, lesson.begin)
     other.does(13, "q0", "help_request")
     clock = Clock(lesson.begin)
-    first = worker_at(clock)
-    run_until(first, clock, lesson.at(42), step_s=6, before_step=arriving(lesson.rows + other.rows))
-    assert not told(student_id="q0")
-    first.stop()
 
-    run_until(worker_at(clock, "w2"), clock, lesson.at(45), step_s=1)
+    run_until(
+        worker_at(clock), clock, lesson.at(18), step_s=6, before_step=arriving(lesson.rows + other.rows)
+    )
 
     assert told(student_id="q0")
+
+
+def test_more_than_is_folded_of_many_classes_fills_no_memory_and_loses_nothing(room, monkeypatch):
+    """None of them is far behind. Each step has the time for one slice."""
+    begin, lessons = begin_of_lesson(), []
+    for number in range(10):
+        classroom = Classroom.objects.create(school=room.school, name=f"class {number}")
+        pupil = Student.objects.create(student_id=f"r{number}", school=room.school)
+        Enrollment.objects.create(student=pupil, classroom=classroom)
+        lessons.append(lesson := Lesson(classroom, begin))
+        keys(lesson, pupil.student_id, 200, begin_s=1, within_s=40)
+        lesson.answers(pupil.student_id, "------", every_s=6, item="8")
+    store, clock, waited = arriving(row for lesson in lessons for row in lesson.rows), Clock(begin), []
+    worker = worker_at(clock)
+
+    def note(now: dt.datetime) -> None:
+        store(now)
+        waited.append(sum(len(one.waiting) for one in worker.rooms.values()))
+
+    with monkeypatch.context() as patch:
+        bounds = {"STEP_ROWS": 20, "SLICE_AT_LEAST": 2, "BUSY_ROWS": 50, "PAGE_ROWS": 50, "WAITING_MAX": 100}
+        for name, bound in (bounds | {"TURNS_S": 0}).items():
+            patch.setattr(worker_module, name, bound)
+        run_until(worker, clock, lessons[0].at(60), step_s=1, before_step=note)
+    run_until(worker, clock, lessons[0].at(90), before_step=store)
+    found = told()
+    begin_again(worker)
+    clock = Clock(lessons[0].at(89))
+    run_until(worker_at(clock, "w2"), clock, lessons[0].at(90), step_s=1)
+
+    assert 100 < max(waited) < 250
+    assert len(found) >= 10
+    assert found == told()
+
+
+def test_a_worker_that_stood_still_for_minutes_reads_what_it_has_missed_by_page(room, monkeypatch):
+    lesson = Lesson(room, begin_of_lesson())
+    for student_id in ("p0", "p1", "p2", "p3", "p4"):
+        keys(lesson, student_id, 200, begin_s=10, within_s=240)
+    clock = Clock(lesson.begin)
+    in_miniature(monkeypatch)
+    worker = worker_module.Worker("w1", redis_url=None, clock=clock, monotonic_s=clock.monotonic_s)
+    run_until(worker, clock, lesson.at(5))
+    lesson.store()
+
+    run_until(worker, clock, lesson.at(305), step_s=300)
+
+    assert 0 < len(worker.rooms[room.pk].waiting) <= worker_module.PAGE_ROWS
 
 
 def test_while_a_room_is_behind_its_partition_is_not_said_to_be_judged(room, monkeypatch):

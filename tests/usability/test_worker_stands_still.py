@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from tests.broker import OwnRedis
 
-STILL_AT_S, STILL_FOR_S = 110, 40
+STILL_AT_S, STILL_FOR_S = 110, 25
 
 
 def work(lesson: Lesson) -> None:
@@ -51,7 +51,7 @@ def told(lesson: Lesson, broker: OwnRedis | None, *, still_after: int | None) ->
 
     worker = worker_at(clock, redis_url=broker.url if broker else None)
     with transaction.atomic():
-        run_until(worker, clock, lesson.at(STILL_AT_S - 10), step_s=50, before_step=ingest)
+        run_until(worker, clock, lesson.at(STILL_AT_S - 10), step_s=25, before_step=ingest)
         clock.now = lesson.at(STILL_AT_S)
         ingest(clock.now)
         read = Connection.read_response
@@ -59,7 +59,7 @@ def told(lesson: Lesson, broker: OwnRedis | None, *, still_after: int | None) ->
             patch.setattr(Connection, "read_response", lambda *args, **named: answered(read, *args, **named))
             worker.step()
         has_stood = clock.now > lesson.at(STILL_AT_S)
-        run_until(worker, clock, lesson.at(190), step_s=40, before_step=ingest)
+        run_until(worker, clock, lesson.at(185), step_s=25, before_step=ingest)
         events = list(
             FrustrationEvent.objects.order_by("id").values_list(
                 "student_id", "event_type", "detected_at", "ended_at", "revision"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import math
 import uuid
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -108,7 +109,15 @@ def quiet(begin: str, end: str, *days: int) -> tuple[dict[str, Any]]:
 
 
 def worker_at(clock: Clock, name: str = "w1", redis_url: str | None = None) -> Worker:
-    return Worker(name, redis_url=redis_url, clock=clock, monotonic_s=clock.monotonic_s, block_ms=1)
+    """One that keeps what it has in memory, however far the clock is moved between two steps."""
+    return Worker(
+        name,
+        redis_url=redis_url,
+        clock=clock,
+        monotonic_s=clock.monotonic_s,
+        block_ms=1,
+        stood_still_s=math.inf,
+    )
 
 
 def run_until(
