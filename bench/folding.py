@@ -4,7 +4,8 @@ Calm simulated pupils send at the measured rate, each every two seconds as gaia.
 runs in this process, where its objects can be counted. Its time includes the stream, the sweeps, the policies, the decisions
 and the checkpoints; it does not include the duties, or the time of PostgreSQL and Redis. The states are as young as the
 run: `bench.detection` has them at their largest. Goals: 50,000 observations a second; 4 KiB a pupil.
-Run: python -m bench.folding [--classes 200] [--seconds 60]
+With --stall it stands still for so many seconds at the end, and the figures are how long it then takes to catch up, and with how much memory.
+Run: python -m bench.folding [--classes 200] [--seconds 60] [--stall 0]
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import django
 import msgspec
+import psutil
 from prometheus_client import REGISTRY
 
 from bench.connection import Connection
@@ -43,6 +45,8 @@ BATCH_MOST = 5_000  # the API takes no more, and a turn that comes late has more
 # Until then the worker sets its rooms up, and the pupils look for their seats.
 WARM_UP_S = 25.0
 LOOK_S = 10.0
+CAUGHT_UP_MS = 2_000
+CATCHES_UP_MOST_S = 600.0
 
 
 class Look(NamedTuple):
@@ -120,7 +124,23 @@ def held_by(worker: Worker) -> Held:
     )
 
 
-def measure(seconds: float) -> tuple[list[Look], Held]:
+def stall(worker: Worker, seconds: float) -> None:
+    """It has caught up when it has all its rooms again, and no clock of theirs is behind."""
+    rooms, most_bytes = len(worker.rooms), 0
+    time.sleep(seconds)
+    began_s = time.monotonic()
+    while time.monotonic() - began_s < CATCHES_UP_MOST_S:
+        work(worker, 0.5)
+        most_bytes = max(most_bytes, psutil.Process().memory_info().rss)
+        oldest_ms = min(room.state.clock_ms for room in worker.rooms.values())
+        if len(worker.rooms) >= rooms and time.time() * 1000 - oldest_ms < CAUGHT_UP_MS:
+            break
+    about = {"rooms": rooms, "stall_s": seconds}
+    report("folding", "caught up after a stall", [round(time.monotonic() - began_s, 1)], "s", **about)
+    report("folding", "memory meanwhile", [most_bytes >> 20], "MiB", **about)
+
+
+def measure(options: argparse.Namespace) -> None:
     """Imports follow the set-up of Django."""
     django.setup()
     from django.conf import settings  # noqa: PLC0415
@@ -132,7 +152,11 @@ def measure(seconds: float) -> tuple[list[Look], Held]:
         worker = Worker("bench", redis_url=settings.GAIA.redis_url, clock=timezone.now, sweeper=sweeper)
         spare_the_collector()
         work(worker, WARM_UP_S)
-        return [look(worker) for _ in range(math.ceil(seconds / LOOK_S))], held_by(worker)
+        looks = [look(worker) for _ in range(math.ceil(options.seconds / LOOK_S))]
+        if options.stall:
+            stall(worker, options.stall)
+        else:
+            tell(looks, held_by(worker), options.classes)
 
 
 def tell(looks: list[Look], held: Held, classes: int) -> None:
@@ -149,6 +173,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--classes", type=int, default=200)
     parser.add_argument("--seconds", type=float, default=60.0, help="40 at least: ids are kept for a minute")
+    parser.add_argument("--stall", type=float, default=0.0)
     options = parser.parse_args()
     with running_system(FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):
         classes = new_classes(system.run_file()["database_url"], options.classes)
@@ -156,11 +181,10 @@ def main() -> None:
         pupils = multiprocessing.Process(target=pupils_at_work, args=(demo, list(chain(*classes.values()))))
         pupils.start()
         try:
-            looks, held = measure(options.seconds)
+            measure(options)
             assert pupils.is_alive(), "the pupils have stopped sending"
         finally:
             pupils.kill()
-    tell(looks, held, options.classes)
 
 
 if __name__ == "__main__":

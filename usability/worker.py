@@ -12,8 +12,8 @@ that are missing. Redis only makes it quicker; without it rows are polled.
 No class stalls the others. A step folds a bounded slice of what waits, shared out among the rooms, so leases
 are renewed in time whatever the backlog. Rooms that keep up are folded in every step; those that do not take turns in
 the time that is left, as sparse and heavy flows do in RFC 8290, 3. A room that is far behind leaves the stream and reads
-its rows page by page. A flood from one pupil is passed over (usability.floods), and an observation that a detector
-cannot take is left out alone.
+its rows page by page, so no overload fills the memory. A flood from one pupil is passed over (usability.floods), and an
+observation that a detector cannot take is left out alone.
 
 Most classes of a city have no lesson at any one time. Such a room's clock is moved now and then, and nothing is read for it.
 """
@@ -74,8 +74,10 @@ LAST_PAGE_ROWS = 100_000
 # classes less than they send meanwhile.
 STEP_ROWS = 8_000
 SLICE_AT_LEAST = 100
-# How long rooms that are behind are folded in one step. What comes for another room waits for it.
+# How long one step folds rooms that are behind, and how long it reads their pages. What comes for another room waits for it.
 TURNS_S = 0.1
+# Their slices are a step's rows shared among so many at most: each has its whole class unpacked and packed, however short.
+TURNS_SHARING = 8
 # While so many wait, a room that is far behind, by so many, leaves the stream; and no more are read by page.
 BUSY_ROWS = 50_000
 FAR_BEHIND_ROWS = 5_000
@@ -364,7 +366,7 @@ class Worker:
         return [room for room in self.rooms.values() if room.rests_until_s <= at_s]
 
     def _catch_up(self, now: dt.datetime) -> None:
-        """Read the next page of one room that is behind, or of several while these are short: they take turns."""
+        """Read the next pages of rooms that are behind, as many as a step has time for and folds: they take turns."""
         behind = [room for room in self.rooms.values() if room.unread_after is not None]
         if sum(len(room.waiting) for room in behind) >= BUSY_ROWS:
             return
@@ -372,7 +374,7 @@ class Worker:
         for room in sorted((room for room in behind if not room.waiting), key=attrgetter("paged_s")):
             self._read_page(room, now)
             read += len(room.waiting)
-            if read >= FEW_ROWS or self._monotonic_s() >= ends_s:
+            if read >= STEP_ROWS or self._monotonic_s() >= ends_s:
                 return
 
     def _read_page(self, room: Room, now: dt.datetime) -> None:
@@ -445,7 +447,9 @@ class Worker:
         is_cursor_due = self._is_due("_cursor_s", CURSOR_EVERY_S)
         rooms = [room for room in (awake if is_cursor_due else working) if room.classroom_id in self.rooms]
         most = max(SLICE_AT_LEAST, STEP_ROWS // max(1, sum(1 for room in working if room.waiting)))
-        folded = [one for room in self._in_turn(rooms) if (one := self._fold_room(room, until_ms, most))]
+        in_a_turn = max(most, STEP_ROWS // TURNS_SHARING)
+        slices = ((room, most if room.left_behind_s is None else in_a_turn) for room in self._in_turn(rooms))
+        folded = [one for room, size in slices if (one := self._fold_room(room, until_ms, size))]
         folded = _amended(folded)
         judged = rooms if is_cursor_due else [one.room for one in folded if one.decisions]
         if partitions := {room.partition for room in judged}:

@@ -347,6 +347,7 @@ def test_a_successor_tells_of_a_quiet_class_before_it_has_read_the_backlogs_of_o
     room, other_room, monkeypatch
 ):
     monkeypatch.setattr(worker_module, "FEW_ROWS", 25)
+    monkeypatch.setattr(worker_module, "STEP_ROWS", 80)
     begin = begin_of_lesson()
     for student_id in ("r0", "r1", "r2", "r3"):
         busy_class(room.school, student_id, begin).store()
