@@ -603,6 +603,20 @@ def test_a_ranking_from_between_two_that_came_before_it_replaces_neither(key: Ca
 
 
 @pytest.mark.django_db
+def test_a_ranking_that_is_sent_again_does_not_replace_a_later_one(key: Callable[..., str]) -> None:
+    """With its first `sendTime` it would be dated as if the sensor's clock were slow."""
+    secret, first = key(), envelope(ranked_ago(1))
+    posted("caliper", first, secret)
+    posted("caliper", envelope(ranked_ago(5)), secret)
+
+    again = posted("caliper", first, secret)
+
+    assert SatisfactionRating.objects.get().rating == 5
+    assert UsabilityMetric.objects.count() == 2
+    assert again.json()["duplicate"]
+
+
+@pytest.mark.django_db
 def test_ratings_cost_as_many_queries_however_many_they_are(key: Callable[..., str]) -> None:
     secret, asked = key(), []
     for number in (2, 60):

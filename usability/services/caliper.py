@@ -66,7 +66,10 @@ def _record(
             judge_values([made for _, made in one.metrics], received_at=received_at, rules=rules)
             for one in envelopes
         ]
-        names = [one.name if made.metrics else None for one, made in zip(envelopes, judged, strict=True)]
+        names = [
+            one.name if made.metrics or one.ratings else None
+            for one, made in zip(envelopes, judged, strict=True)
+        ]
         are_new = direct.claim(f"c:{owner}", names)
         new, decoded = list(compress(envelopes, are_new)), Decoded.joined(compress(judged, are_new))
         ratings = [SatisfactionRating(**asdict(rating)) for one in new for rating in one.ratings]
