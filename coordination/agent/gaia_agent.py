@@ -332,11 +332,13 @@ class Patience:
         self._tries = 0
 
     def next_pause_s(self, retry_after_s: float) -> float | None:
-        """None where the deadline would pass."""
+        """None where no pause fits before the deadline."""
+        left_s = self._until - time.monotonic()
+        if left_s < max(retry_after_s, BACKOFF_FIRST_S):
+            return None
         ceiling = min(BACKOFF_MOST_S, BACKOFF_FIRST_S * 2 ** min(self._tries, 20))  # no float holds 2**1024
         self._tries += 1
-        pause_s = max(retry_after_s, random.uniform(0, ceiling))
-        return pause_s if time.monotonic() + pause_s <= self._until else None
+        return max(retry_after_s, random.uniform(0, min(ceiling, left_s)))
 
 
 def _is_from_gaia(refusal: dict[str, Any]) -> bool:

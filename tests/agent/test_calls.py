@@ -526,6 +526,16 @@ def test_patience_doubles_heeds_the_server_and_ends():
     assert patience.next_pause_s(101.0) is None
 
 
+def test_patience_lasts_for_as_long_as_a_pause_fits():
+    """It ended with the first pause that was drawn too long: a lock of a minute counted as lost with 25 s left."""
+    patience = gaia_agent.Patience(5.0)
+
+    pauses = [patience.next_pause_s(0.0) for _ in range(100)]
+
+    assert None not in pauses
+    assert max(pauses) <= 5.0
+
+
 def test_who_waits_for_ever_still_does_after_a_night_without_a_server():
     patience = gaia_agent.Patience(float("inf"))
 
