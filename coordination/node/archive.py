@@ -64,7 +64,7 @@ def save(backup: bytes, path: Path) -> None:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
-    except OSError:
+    except BaseException:
         path.unlink()
         raise
 

@@ -128,6 +128,15 @@ def test_a_backup_that_does_not_reach_the_disk_leaves_no_file(tmp_path, monkeypa
     assert not (tmp_path / "backup").exists()
 
 
+def test_a_backup_that_is_interrupted_leaves_no_file_in_the_way_of_the_next(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=KeyboardInterrupt))
+
+    with pytest.raises(KeyboardInterrupt):
+        save(packed(Machine().snapshot()), tmp_path / "backup")
+
+    assert not (tmp_path / "backup").exists()
+
+
 def test_a_file_restored_under_another_name_is_another_cluster(tmp_path, settings):
     save(packed(Machine().snapshot()), tmp_path / "backup")
 
