@@ -31,6 +31,7 @@ from coordination.services import (
     take_snapshot,
     transfer_leadership,
 )
+from gaia_site.arguments import not_empty
 
 
 class Command(BaseCommand):
@@ -61,7 +62,9 @@ class Command(BaseCommand):
         )
         back.add_argument("file", type=Path)
         back.add_argument(
-            "--name", default="", help="the same on every node, and a new one each time this file is restored"
+            "--name",
+            type=not_empty,
+            help="the same on every node, and a new one each time this file is restored",
         )
         inspect = parts.add_parser("inspect-journal", parents=[json_flag], help="list a journal's records")
         inspect.add_argument("data_dir", type=Path, nargs="?")
@@ -149,7 +152,8 @@ def _restore(options: dict[str, Any]) -> list[dict[str, Any]]:
             "restore nothing: start this one empty"
         )
     data_dir = settings.GAIA.cluster_data_dir
-    restored = restore(options["file"].read_bytes(), data_dir, settings.GAIA.cluster_node_id, options["name"])
+    name = options["name"] or ""
+    restored = restore(options["file"].read_bytes(), data_dir, settings.GAIA.cluster_node_id, name)
     return [
         {
             "data_dir": str(data_dir),

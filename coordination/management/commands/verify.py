@@ -17,6 +17,7 @@ from coordination.verify.faults import KINDS
 from coordination.verify.history import HistoryDamaged
 from coordination.verify.network import NetworkFailed, enter_namespaces
 from coordination.verify.traffic import Refused
+from gaia_site.arguments import not_empty
 from gaia_site.embedded.binaries import EmbeddedServerError
 
 NODES_MOST = 9
@@ -54,7 +55,9 @@ class Command(BaseCommand):
             help="begin as that version, upgrade under traffic",
         )
         parser.add_argument("--keep", action="store_true", help="keep the data of a run that held")
-        parser.add_argument("--against", metavar="URL", help="beside a running system: no faults, own names")
+        parser.add_argument(
+            "--against", metavar="URL", type=not_empty, help="beside a running system: no faults, own names"
+        )
         parser.add_argument("--key", help="API key for --against, with the scope agent")
         parser.add_argument(
             "--check", metavar="FOLDER", type=Path, help="judge an earlier run's record again"

@@ -12,6 +12,7 @@ from django.core.exceptions import ValidationError
 from django.core.management.base import BaseCommand, CommandError
 from django.utils import timezone
 
+from gaia_site.arguments import not_empty
 from gaia_site.keys import issue_key
 from gaia_site.models import Scope
 
@@ -35,7 +36,7 @@ class Command(BaseCommand):
         )
         parser.add_argument("--owner", help="user name it acts for; default: the first superuser")
         parser.add_argument(
-            "--app", default="", help="the app a metrics:write key writes for; default: every app"
+            "--app", type=not_empty, help="the app a metrics:write key writes for; default: every app"
         )
         parser.add_argument(
             "--origin",
@@ -59,7 +60,7 @@ class Command(BaseCommand):
                 name=options["name"],
                 owner=_owner(options["owner"]),
                 scopes=options["scope"],
-                app_name=options["app"],
+                app_name=options["app"] or "",
                 allowed_origins=options["origin"],
                 expires_at=timezone.now() + timedelta(days=days) if days else None,
             )

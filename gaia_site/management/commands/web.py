@@ -13,6 +13,7 @@ from django.core.management.base import BaseCommand
 from twisted.internet import asyncioreactor, task
 
 from gaia_site import monitor
+from gaia_site.arguments import not_empty
 from gaia_site.runtime import allow_all_files
 
 SWITCH_S = 0.0005
@@ -30,7 +31,9 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Where to listen."""
-        parser.add_argument("--host", default=settings.GAIA.host, help="address to listen at (default: HOST)")
+        parser.add_argument(
+            "--host", type=not_empty, default=settings.GAIA.host, help="address to listen at (default: HOST)"
+        )
         parser.add_argument("--port", default=settings.GAIA.port, type=int, help="port (default: PORT)")
         parser.add_argument("--fd", type=int, help="descriptor of a socket that listens already, instead")
 

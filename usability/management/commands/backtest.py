@@ -12,6 +12,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils import timezone
 from django.utils.dateparse import parse_date, parse_datetime
 
+from gaia_site.arguments import not_empty
 from usability.backtest import queue, shadow
 from usability.backtest.run import CANDIDATE, LIMIT_S, PRESENT, TooLongError, run
 from usability.backtest.wish import Wish, WishError, make_wish
@@ -31,16 +32,17 @@ class Command(BaseCommand):
         parser.add_argument(
             "--classroom", action="append", default=[], help="id of a class, may be repeated; or all"
         )
-        parser.add_argument("--app", default="", help="only metrics of this app")
+        parser.add_argument("--app", type=not_empty, help="only metrics of this app")
         parser.add_argument(
-            "--since", default="", help="RFC 3339 or a date (UTC); default: a week before --until"
+            "--since", type=not_empty, help="RFC 3339 or a date (UTC); default: a week before --until"
         )
-        parser.add_argument("--until", default="", help="RFC 3339 or a date (UTC); default: now")
+        parser.add_argument("--until", type=not_empty, help="RFC 3339 or a date (UTC); default: now")
         parser.add_argument(
-            "--profile", default="", help="id of a stored profile, or balanced, later, earlier"
+            "--profile", type=not_empty, help="id of a stored profile, or balanced, later, earlier"
         )
         parser.add_argument(
             "--set",
+            type=not_empty,
             action="append",
             default=[],
             dest="changes",
@@ -106,8 +108,8 @@ def _wish(options: dict[str, Any]) -> Wish:
             classrooms=options["classroom"],
             since=since,
             until=until,
-            app_name=options["app"],
-            profile=options["profile"],
+            app_name=options["app"] or "",
+            profile=options["profile"] or "",
             changes=options["changes"],
         )
     except WishError as wrong:
@@ -117,7 +119,7 @@ def _wish(options: dict[str, Any]) -> Wish:
     return wish
 
 
-def _moment(field: str, text: str, errors: list[tuple[str, str]]) -> dt.datetime | None:
+def _moment(field: str, text: str | None, errors: list[tuple[str, str]]) -> dt.datetime | None:
     if not text:
         return None
     try:

@@ -12,6 +12,7 @@ from django.core.exceptions import ValidationError
 from django.core.management.base import BaseCommand, CommandError
 from django.utils import timezone
 
+from gaia_site.arguments import not_empty
 from usability.importing import Imported, import_metrics
 from usability.models import Enrollment
 from usability.partitions import RETENTION_DAYS, oldest_kept
@@ -44,9 +45,15 @@ class Command(BaseCommand):
         parser.add_argument("file", type=Path, help="NDJSON metrics or attempt sequences, plain or .gz")
         parser.add_argument("--speed", type=float, default=1.0, help="how many recorded seconds pass in one")
         parser.add_argument("--import", action="store_true", dest="is_import", help="store, do not play")
-        parser.add_argument("--url", help="of the site; default: the running system of this checkout")
-        parser.add_argument("--key", help="an API key with metrics:write; default: the demonstration's")
-        parser.add_argument("--class", dest="classroom", help="id of a class whose pupils play the recording")
+        parser.add_argument(
+            "--url", type=not_empty, help="of the site; default: the running system of this checkout"
+        )
+        parser.add_argument(
+            "--key", type=not_empty, help="an API key with metrics:write; default: the demonstration's"
+        )
+        parser.add_argument(
+            "--class", type=not_empty, dest="classroom", help="id of a class whose pupils play the recording"
+        )
         parser.add_argument("--app", default="replay", help="app name of attempt sequences")
         parser.add_argument(
             "--every", type=float, default=20.0, help="seconds between attempts of a sequence"
