@@ -12,7 +12,7 @@ COVER ?= $(CI)
 LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11.0 --generate-hashes --no-header
 
 # Settings may be given to make as well: make run PORT=8080 NODES=3 DEMO=quiet, make test PG=16
-export PORT NODES DEMO PG
+# It hands them on by itself. `export` would hand on empty ones too, which hide those of .env.
 # Some environments forbid Python to keep what it compiled; every process of a test would then compile it again.
 unexport PYTHONDONTWRITEBYTECODE
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import signal
@@ -90,6 +91,18 @@ def test_make_run_is_the_command_that_the_tests_start() -> None:
     shown = subprocess.run(["make", "-n", "run"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
 
     assert "manage.py up" in shown
+
+
+def test_make_run_hands_on_the_settings_it_is_given_and_hides_no_others(tmp_path: Path) -> None:
+    (tmp_path / "python").write_text("#!/bin/sh\nenv\n")
+    (tmp_path / "python").chmod(0o700)
+    command = ["make", "-o", "venv", "run", f"BIN={tmp_path}", "NODES=3"]
+
+    done = subprocess.run(
+        command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True, check=True
+    )
+
+    assert re.findall(r"^(?:PORT|NODES|DEMO|PG)=.*", done.stdout, re.MULTILINE) == ["NODES=3"]
 
 
 def test_every_setting_is_documented_with_its_default() -> None:
