@@ -994,7 +994,7 @@ class Worker:
         self._has_stopped = threading.Event()  # until then heartbeats go on: a grace may outlast a lease
         self._stood_down = ""  # "paused" or "failed": wait for the word to go on
         self._is_draining = False  # that word may still come, until the last task is done
-        self._left = arguments.max_tasks or None
+        self._left = arguments.max_tasks
         self._idle_since = time.monotonic()
         self._nothing_at = 0.0  # when the server last said that there is no task
         self._signals: list[int] = []
@@ -1744,7 +1744,9 @@ def build_parser() -> argparse.ArgumentParser:
         "--key", default=os.environ.get("GAIA_KEY", ""), help="default: GAIA_KEY (safer: not in ps)"
     )
     shared.add_argument(
-        "--name", default=os.environ.get("GAIA_SESSION", ""), help="default: GAIA_SESSION, else this host's"
+        "--name",
+        default=os.environ.get("GAIA_SESSION") or None,
+        help="default: GAIA_SESSION, else this host's",
     )
     shared.add_argument("--json", action="store_true", help="print JSON")
     shared.add_argument("--retry-s", type=float, default=60.0, help="how long to repeat a call (default 60)")
@@ -1815,7 +1817,7 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
         "--parallel", type=_positive, default=1, dest="max_concurrent", help="tasks at once (default 1)"
     )
     run.add_argument("--task-type", action="append", default=[], help="only these; may be repeated")
-    run.add_argument("--max-tasks", type=int, default=0, help="end after so many tasks (default: never)")
+    run.add_argument("--max-tasks", type=_positive, help="end after so many tasks (default: never)")
     run.add_argument(
         "--idle-exit", type=float, default=None, metavar="S", help="end after S seconds without a task"
     )
@@ -1839,7 +1841,6 @@ def _add_lock_options(lock: argparse.ArgumentParser) -> None:
     lock.add_argument("--wait", type=float, default=0.0, metavar="S", help="queue up to S seconds for it")
     lock.add_argument(
         "--owner",
-        default="",
         help="default: the session's name, or its GAIA_LOCK_OWNER; with CMD one of its own",
     )
     lock.add_argument("--token", type=int, default=0, help="the fencing token")
@@ -1950,7 +1951,10 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
         return perform_hook(arguments, printer)
     if not arguments.url:
         raise AgentError(USAGE, "set GAIA_URL, or give --url")
-    name = own_name(arguments.name)
+    for option in ("name", "owner"):  # not left to argparse: a hook must not end with its exit status
+        if getattr(arguments, option, None) == "":  # as a shell variable that is not set
+            raise AgentError(USAGE, f"--{option} is empty: give a value, or leave the option out")
+    name = own_name(arguments.name or "")
     client = Client(arguments.url, arguments.key, retry_s=arguments.retry_s, log=printer.remark)
     if arguments.verb == "mcp":
         return perform_mcp(client, printer)
@@ -2140,7 +2144,7 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         if arguments.event == "Stop" and is_pause(given):
             return DONE
         conversation = conversation_of(str(given.get("session_id", ""))) or "hook"
-        name = conversation_name(conversation, arguments.name)
+        name = conversation_name(conversation, arguments.name or "")
         tell_commands(conversation, name)
         client = Client(
             arguments.url,

@@ -454,6 +454,9 @@ def test_a_goodbye_that_fails_keeps_only_tokens_that_may_still_hold(server, agen
         (["register", "--url", "http://x:80o", "--retry-s", "0"], "must be http"),
         (["register", "--url", "https://.example"], "must be http"),
         (["claim", "--max", "0"], "must be at least 1"),
+        (["run", "--max-tasks", "0"], "must be at least 1"),
+        (["goodbye", "--name", ""], "--name is empty"),
+        (["lock", "acquire", "k", "--owner", ""], "--owner is empty"),
     ],
 )
 def test_wrong_usage_is_explained(agent, words, told):
