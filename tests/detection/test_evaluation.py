@@ -191,6 +191,16 @@ def test_paths_that_were_swapped_leave_the_sequences_as_they_are(tmp_path):
     assert path.read_bytes() == OURS.read_bytes()
 
 
+def test_scores_are_not_written_over_their_sequences(tmp_path):
+    path = tmp_path / "sequences.txt"
+    path.write_bytes(OURS.read_bytes())
+
+    with pytest.raises(CommandError, match="name another file"):
+        call_command("evaluate_detectors", path, "--scores", path)
+
+    assert path.read_bytes() == OURS.read_bytes()
+
+
 def test_sequences_may_begin_as_windows_saves_them_lack_problem_ids_and_end_with_blank_lines(tmp_path):
     path = tmp_path / "few.txt"
     path.write_text("7\n\n3,3,\n1,0,\n\n\n\n\n  \n", encoding="utf-8-sig")

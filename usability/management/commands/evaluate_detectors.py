@@ -26,6 +26,8 @@ class Command(BaseCommand):
         parser.add_argument("--json", action="store_true", help="one JSON line a figure")
 
     def handle(self, *args: Any, **options: Any) -> None:
+        if options["scores"].resolve() == options["path"].resolve():
+            raise CommandError(f"--scores: {options['scores']} holds the sequences; name another file")
         collector = Collector()
         try:
             # Aside at first: a path that is mistyped, or swapped with the other, must not empty a file.
