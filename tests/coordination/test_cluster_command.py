@@ -221,6 +221,14 @@ def test_a_damaged_journal_is_listed_and_fails(tmp_path):
     assert "kind=damaged" in out.getvalue()
 
 
+def test_json_may_be_asked_for_before_the_subcommand(tmp_path):
+    folder, out = journal_in(tmp_path, changed_vote=9), StringIO()
+
+    call_command("cluster", "--json", "inspect-journal", folder, stdout=out)
+
+    assert [json.loads(line) for line in out.getvalue().splitlines()] == said("inspect-journal", folder)
+
+
 def test_a_torn_journal_is_no_failure(tmp_path):
     assert said("inspect-journal", journal_in(tmp_path, changed_vote=3))[-1]["kind"] == "torn"
 

@@ -42,8 +42,11 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         """Declare the subcommands."""
-        json_flag = argparse.ArgumentParser(add_help=False)
-        json_flag.add_argument("--json", action="store_true", help="print JSON, one object a line")
+        about = "print JSON, one object a line"
+        parser.add_argument("--json", action="store_true", help=about)
+        # A subcommand's default would take back what was said before it.
+        json_flag = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
+        json_flag.add_argument("--json", action="store_true", help=about)
         parts = parser.add_subparsers(dest="part", required=True)
         parts.add_parser("status", parents=[json_flag], help="what the leader believes")
         parts.add_parser("members", parents=[json_flag], help="each member, its role and lag")
