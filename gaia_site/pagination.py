@@ -84,13 +84,13 @@ def filtered(
 ) -> QuerySet[Any]:
     """`rows` narrowed by the query's filters; unknown ones and bad values are validation errors.
 
-    django-filter takes an empty value for no filter, and a time without an offset for UTC: both would answer what
+    django-filter takes a blank value for no filter, and a time without an offset for UTC: both would answer what
     was not asked for. Times go on in UTC: PostgreSQL knows no offset of 16 hours or more.
     """
     check_parameters(query, {*filterset.base_filters, *LIST_PARAMETERS, *extra})
     asked = query.dict()
     for name, one in filterset.base_filters.items():
-        if query.get(name) == "":
+        if name in query and not query[name].strip():
             raise invalid(("query", name), "Must not be empty.")
         if isinstance(one, IsoDateTimeFilter) and (at := moment(query, name)):
             asked[name] = at.isoformat()

@@ -237,6 +237,14 @@ def test_a_fraction_is_refused_where_a_whole_number_is_asked_for(site, path, fie
     assert answer.json()["errors"] == [{"loc": ["query", field], "msg": "Enter a whole number."}]
 
 
+@pytest.mark.parametrize("blank", ["", "%20%0A"])
+def test_a_blank_filter_is_refused_and_not_taken_for_none(site, blank):
+    answer = site.agent("GET", f"tasks?claimed_by={blank}")
+
+    assert answer.status == 400, answer.body
+    assert answer.json()["errors"] == [{"loc": ["query", "claimed_by"], "msg": "Must not be empty."}]
+
+
 @pytest.mark.parametrize("path", ["tasks/claim", "tasks", "heartbeats"])
 def test_six_mebibytes_are_413_however_they_come(site, path):
     big = b"[" + b" " * (6 * 1024 * 1024) + b"]"
