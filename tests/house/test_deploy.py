@@ -26,7 +26,7 @@ DECLARED = {variable.name for variable in env.variables()}
 SECRETS = {"SECRET_KEY": "s" * 32, "CLUSTER_SECRET": "c" * 32}
 COUNTING = (
     *("coordination.node.meters", "gaia_site.monitor", "usability.worker", "usability.watching"),
-    *("usability.ingest.buffer", "usability.portal.pacing"),
+    *("usability.duties", "usability.ingest.buffer", "usability.portal.pacing"),
 )
 
 
