@@ -132,7 +132,7 @@ def stall(worker: Worker, seconds: float) -> None:
     while time.monotonic() - began_s < CATCHES_UP_MOST_S:
         work(worker, 0.5)
         most_bytes = max(most_bytes, psutil.Process().memory_info().rss)
-        oldest_ms = min(room.state.clock_ms for room in worker.rooms.values())
+        oldest_ms = min((room.state.clock_ms for room in worker.rooms.values()), default=0)
         if len(worker.rooms) >= rooms and time.time() * 1000 - oldest_ms < CAUGHT_UP_MS:
             break
     about = {"rooms": rooms, "stall_s": seconds}

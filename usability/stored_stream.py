@@ -12,7 +12,6 @@ import datetime as dt
 import logging
 import time
 import uuid
-from collections import defaultdict
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
@@ -26,7 +25,7 @@ from gaia_site import broker
 from gaia_site.background import returning_connection
 from usability import floods
 from usability.ingest.rows import SETTLE, ids_received, rows_with_ids
-from usability.ingest.stream import FIELD, StreamRow, decode_entry, key_of, ms_of
+from usability.ingest.stream import FIELD, KEEP_ENTRIES, StreamRow, decode_entry, key_of, ms_of
 from usability.querysets import OLDEST_THAT_COUNTS
 from usability.seen_ids import SeenIds
 
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("gaia.detection")
 
 ENTRIES_A_READ = 200
-PAGES_A_READ = 20
+PAGES_A_READ = KEEP_ENTRIES // ENTRIES_A_READ  # all there is: the fold takes what was not read for silence
 REDIS_TIMEOUT_S = 2.0
 REDIS_RETRY_S = 2.0
 # A Redis that takes no writes is read without an error, and looks like one to which nobody sends.
@@ -66,7 +65,7 @@ class StreamReader:
         self._monotonic_s = monotonic_s
         self._client: redis.Redis | None = None
         self._positions: dict[int, str] = {}
-        self._numbers: defaultdict[int, dict[bytes, int]] = defaultdict(dict)  # by partition and origin
+        self._numbers: dict[bytes, dict[int, int]] = {}  # by origin and partition
         self._retry_at_s = self._probed_at_s = float("-inf")
         self.is_up = False
         self.has_gap = False
@@ -142,14 +141,14 @@ class StreamReader:
             log.warning("stream_entry_unreadable", extra={"partition": partition})
             self.has_gap = True
             return []
-        numbers = self._numbers[partition]
-        if entry.origin not in numbers:
+        if self._numbers and entry.origin not in self._numbers:
             # The web process whose place it takes may have ended between a commit and its hand-over.
-            self.has_gap |= bool(numbers)
-        elif entry.number != numbers[entry.origin] + 1:
+            self.has_gap = True
+        numbers = self._numbers.setdefault(entry.origin, {})
+        if partition in numbers and entry.number != numbers[partition] + 1:
             GAPS.inc()
             self.has_gap = True
-        numbers[entry.origin] = entry.number
+        numbers[partition] = entry.number
         return entry.rows
 
     def _connect(self) -> bool:
@@ -250,11 +249,16 @@ class StoredStream:
         return new
 
     def read(
-        self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, *, block_ms: int
+        self,
+        classroom_ids: Collection[uuid.UUID],
+        now: dt.datetime,
+        *,
+        block_ms: int,
+        keep_from: dt.datetime | None = None,
     ) -> list[StreamRow]:
         """Rows of these classes not handed on before, in no particular order.
 
-        Raises django.db.Error if the rows are away.
+        `keep_from`: `mark_seen` will be asked of rows received so long ago. Raises django.db.Error if the rows are away.
         """
         at_s = self._monotonic_s()  # it stands for `now`, however long Redis takes
         streamed = self._reader.read(block_ms)
@@ -266,7 +270,7 @@ class StoredStream:
         rows += self._from_rows(classroom_ids, now, at_s)
         if at_s - self._packed_at_s >= PACK_EVERY_S:
             self._packed_at_s = at_s
-            self._pack_seen(now)
+            self._pack_seen(now, keep_from or now)
         return rows
 
     def close(self) -> None:
@@ -354,9 +358,10 @@ class StoredStream:
                 fresh.append(row)
         return fresh
 
-    def _pack_seen(self, now: dt.datetime) -> None:
-        """Ids so old that no sweep looks at them again are dropped."""
-        self._seen.pack(oldest=min(self.settled or now, now) - REMEMBER, newest=now + REMEMBER_AHEAD)
+    def _pack_seen(self, now: dt.datetime, keep_from: dt.datetime) -> None:
+        """Ids so old that no sweep or page has them again are dropped."""
+        oldest = min(min(self.settled or now, now) - REMEMBER, keep_from)
+        self._seen.pack(oldest=oldest, newest=now + REMEMBER_AHEAD)
 
 
 def _of_classes(rows: list[StreamRow], classroom_ids: Collection[uuid.UUID]) -> Iterator[StreamRow]:

@@ -43,6 +43,7 @@ from usability.ingest.stream import KEEP_MS, StreamRow, observation_of
 from usability.models import Classroom, DetectionWorker, RoomCheckpoint
 from usability.ownership import CLOCK_AHEAD, Fenced, Holding
 from usability.policies import REBUILD, RoomPolicy, from_ms, room_policies, to_ms
+from usability.querysets import moment_of
 from usability.stored_stream import StoredStream
 from usability.stream_partition import partition_of
 
@@ -83,9 +84,11 @@ BUSY_ROWS = 50_000
 FAR_BEHIND_ROWS = 5_000
 # With so many waiting all the same, every room leaves it that has more than a slice, and no other is set up.
 WAITING_MAX = 250_000
-# Who has not read for so long begins anew, as a successor does. The stream has dropped entries by then, and a sweep would
+# Who has not read for so long stops, and is its own successor. The stream has dropped entries by then, and a sweep would
 # fetch all of them at once.
 STOOD_STILL_S = KEEP_MS / 1000
+# But no more often: where each reading takes that long it would come to nothing else.
+ANEW_EVERY_S = 300.0
 # The longest that one step brings rooms into memory, and how many at most.
 SET_UP_S = 0.5
 SET_UP_ROOMS = 100
@@ -127,7 +130,7 @@ class Room:
     `repeated_before`: up to there the predecessor had judged, while the room has not caught up with it.
     `has_caught_up`: it has done so once since it was set up, and its stored cards were made those of its state.
     `unread_after`: the id after which its next page begins; None while it follows the stream.
-    `has_followed`: it did so before, and has had all that the stream has handed on.
+    `left_stream_at`: when it last ceased to do so; until then it has had all that the stream has handed on.
     `due_ms`: when time alone next changes its state. `worked_s`: when it last had anything to fold.
     `left_behind_s`: when it had its last slice, if that left rows waiting.
     """
@@ -144,12 +147,20 @@ class Room:
     repeated_before: dt.datetime | None = None
     has_caught_up: bool = False
     unread_after: uuid.UUID | None = None
-    has_followed: bool = False
+    left_stream_at: dt.datetime | None = None
     paged_s: float = float("-inf")
     left_behind_s: float | None = None
     locked_since_s: float | None = None
     rests_until_s: float = float("-inf")
     set_back_s: float = float("-inf")
+
+    @property
+    def had_since(self) -> dt.datetime | None:
+        """From which receipt on its next page may have rows that it got from the stream; None where it cannot."""
+        if self.unread_after is None or self.left_stream_at is None:
+            return None
+        begins_at = moment_of(self.unread_after)
+        return begins_at if begins_at <= self.left_stream_at + SETTLE else None
 
     def has_work(self, until_ms: int) -> bool:
         """Whether a fold up to then would do more than move its clock."""
@@ -198,7 +209,8 @@ class Worker:
         self._block_ms = block_ms
         self._stood_still_s = stood_still_s
         self._stream = StoredStream(redis_url, monotonic_s, sweeper)
-        self._renewed_s = self._read_s = self._stepped_s = self._policies_s = self._cursor_s = float("-inf")
+        self._renewed_s = self._anew_s = self._stepped_s = self._policies_s = self._cursor_s = float("-inf")
+        self._read_s = monotonic_s()
 
     def step(self) -> bool:
         """Do what is due; whether there was work. Raises django.db.Error after forgetting all state."""
@@ -225,7 +237,7 @@ class Worker:
         for gauge in (HELD, ROOMS, WAITING):
             gauge.set(0)
         self._stream.follow(())
-        self._renewed_s = float("-inf")
+        self._renewed_s, self._read_s = float("-inf"), self._monotonic_s()
 
     def stop(self) -> None:
         """Save where it stands and let everything go. A room that has another owner by now is saved by that one."""
@@ -244,14 +256,15 @@ class Worker:
         return [one for one, room in self.rooms.copy().items() if room.worked_s >= since_s]
 
     def _step(self) -> bool:
-        if self.rooms and self._monotonic_s() - self._read_s > self._stood_still_s:
-            log.warning("worker_stood_still", extra={"worker": self.name})
-            self.forget()
         now = self._clock()
         if self._is_due("_renewed_s", ownership.RENEW_EVERY_S if self.held else ownership.ASK_EVERY_S):
             self._renew(now)
         self._set_up_next(now)
         self._catch_up(now)
+        if self._monotonic_s() - self._read_s > self._stood_still_s and self._is_due("_anew_s", ANEW_EVERY_S):
+            log.warning("worker_stood_still", extra={"worker": self.name})
+            self.stop()
+            return True
         self._read_s, asked_at = self._monotonic_s(), self._clock()
         rows = self._read(asked_at)
         is_behind = any(room.left_behind_s is not None for room in self._awake())
@@ -386,7 +399,7 @@ class Worker:
         for most in (PAGE_ROWS, LAST_PAGE_ROWS):
             rows = _unread(room, now, most)
             new = self._stream.mark_seen(rows, now)
-            room.waiting += new if room.has_followed else rows
+            room.waiting += new if room.left_stream_at else rows
             room.unread_after = uuid.UUID(bytes=rows[-1].id) if len(rows) == most else None
             if room.unread_after is None or room.unread_after < least_id(now - SETTLE):
                 break
@@ -399,7 +412,10 @@ class Worker:
         """
         following = {one: room for one, room in self.rooms.items() if room.unread_after is None}
         has_work = any(room.waiting for room in self._awake())
-        rows = self._stream.read(following, now, block_ms=0 if has_work else self._block_ms)
+        keep_from = min(filter(None, (room.had_since for room in self.rooms.values())), default=None)
+        rows = self._stream.read(
+            following, now, block_ms=0 if has_work else self._block_ms, keep_from=keep_from
+        )
         queues = {key: following[uuid.UUID(bytes=key)].waiting for key in {row.classroom_id for row in rows}}
         for row in rows:
             queues[row.classroom_id].append(row)
@@ -407,7 +423,7 @@ class Worker:
             too_many = FAR_BEHIND_ROWS if waiting < WAITING_MAX else SLICE_AT_LEAST + 1
             for room in following.values():
                 if len(room.waiting) >= too_many:
-                    room.unread_after, room.has_followed = least_id(self._stream.settled), True
+                    room.unread_after, room.left_stream_at = least_id(self._stream.settled), now
                     log.warning("room_far_behind", extra={"classroom": str(room.classroom_id)})
         return rows
 

@@ -14,7 +14,7 @@ from django.utils import timezone
 from usability_lessons import Clock, Lesson, hand_over
 
 from usability import floods
-from usability.ingest.stream import FIELD, key_of
+from usability.ingest.stream import FIELD, KEEP_ENTRIES, key_of
 from usability.models import UsabilityMetric
 from usability.stored_stream import SWEEP_EVERY_S, StoredStream, StreamReader
 
@@ -53,6 +53,17 @@ def test_who_has_work_does_not_wait_at_an_empty_stream(own_redis):
 
     assert asked.startswith("XREAD")
     assert "BLOCK" not in asked
+
+
+def test_one_read_takes_all_that_a_stream_keeps(own_redis, lesson):
+    reader = StreamReader(own_redis.url)
+    reader.follow([3])
+    row, pipeline = lesson.does(1, "p1", "hint"), own_redis.client.pipeline()
+    for number in range(KEEP_ENTRIES):
+        hand_over(pipeline, [row], number)
+    pipeline.execute()
+
+    assert len(reader.read(block_ms=0)) == KEEP_ENTRIES
 
 
 def test_a_row_that_comes_by_both_ways_is_handed_on_once(own_redis, lesson):

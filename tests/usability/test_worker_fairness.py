@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import uuid
 from collections import Counter
+from collections.abc import Callable
 
 import psycopg
 import pytest
@@ -485,7 +486,19 @@ def test_more_than_is_folded_of_many_classes_fills_no_memory_and_loses_nothing(r
     assert found == told()
 
 
+def taking(clock: Clock, is_slow: Callable[[str], bool], *, seconds: float) -> Callable[..., object]:
+    """A wrapper of statements under which some take so long."""
+
+    def run(send, sql, *more):
+        if is_slow(sql):
+            clock.now += dt.timedelta(seconds=seconds)
+        return send(sql, *more)
+
+    return run
+
+
 def test_a_worker_that_stood_still_for_minutes_reads_what_it_has_missed_by_page(room, monkeypatch):
+    """Within a step, as behind a lock that a migration has."""
     lesson = Lesson(room, begin_of_lesson())
     for student_id in ("p0", "p1", "p2", "p3", "p4"):
         keys(lesson, student_id, 200, begin_s=10, within_s=240)
@@ -494,10 +507,29 @@ def test_a_worker_that_stood_still_for_minutes_reads_what_it_has_missed_by_page(
     worker = worker_module.Worker("w1", redis_url=None, clock=clock, monotonic_s=clock.monotonic_s)
     run_until(worker, clock, lesson.at(5))
     lesson.store()
+    clock.now = lesson.at(7)
 
-    run_until(worker, clock, lesson.at(305), step_s=300)
+    with connection.execute_wrapper(taking(clock, lambda _sql: clock.now < lesson.at(300), seconds=300)):
+        worker.step()
+    worker.step()
 
     assert 0 < len(worker.rooms[room.pk].waiting) <= worker_module.PAGE_ROWS
+
+
+def test_a_worker_each_of_whose_sweeps_is_like_standing_still_detects_all_the_same(room, monkeypatch):
+    lesson = Lesson(room, begin_of_lesson())
+    keys(lesson, "p0", 150, begin_s=5)
+    lesson.does(8, "p1", "help_request")
+    lesson.store()
+    clock = Clock(lesson.at(30))
+    in_miniature(monkeypatch)
+    worker = worker_module.Worker("w1", redis_url=None, clock=clock, monotonic_s=clock.monotonic_s)
+
+    with connection.execute_wrapper(taking(clock, lambda sql: "string_agg(uuid_send" in sql, seconds=31)):
+        for _ in range(8):
+            worker.step()
+
+    assert told(student_id="p1", event_type="help")
 
 
 def test_while_a_room_is_behind_its_partition_is_not_said_to_be_judged(room, monkeypatch):
@@ -580,7 +612,8 @@ def test_a_room_whose_state_cannot_be_folded_is_built_again_and_the_others_go_on
     assert FrustrationEvent.objects.filter(student_id="p1", event_type="accuracy").count() == 1
 
 
-def test_a_burst_that_takes_a_class_off_the_stream_is_folded_once(room, monkeypatch):
+@pytest.mark.parametrize("step_s", [0.2, 10], ids=["paged soon", "paged minutes later"])
+def test_a_burst_that_takes_a_class_off_the_stream_is_folded_once(room, monkeypatch, step_s):
     in_miniature(monkeypatch)
     lesson = Lesson(room, begin_of_lesson())
     for student_id in ("p0", "p1", "p2", "p3", "p4"):
@@ -594,7 +627,7 @@ def test_a_burst_that_takes_a_class_off_the_stream_is_folded_once(room, monkeypa
 
     run_until(worker, clock, lesson.at(6), step_s=2, before_step=store)
     assert worker.rooms[room.pk].unread_after
-    run_until(worker, clock, lesson.at(14), step_s=0.2)
+    run_until(worker, clock, lesson.at(6 + 40 * step_s), step_s=step_s)
 
     assert len(folded) == len(set(folded)) == 600
     assert worker.rooms[room.pk].unread_after is None
