@@ -512,3 +512,14 @@ def test_a_busy_server_takes_many_connections_in_one_turn(port: int) -> None:
         turns = {int(client.recv(1024).partition(b"\r\n\r\n")[2]) for client in crowd}
 
     assert len(turns) < len(crowd) / 3
+
+
+def test_a_port_that_is_taken_is_told_in_one_line():
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = str(other.getsockname()[1])
+        command = [sys.executable, "manage.py", "web", "--host", "127.0.0.1", "--port", port]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+
+    assert done.returncode == 1
+    assert f"cannot listen at --host 127.0.0.1 --port {port}" in done.stderr
+    assert "Traceback" not in done.stderr

@@ -9,7 +9,7 @@ from typing import Any
 
 import uvloop
 from django.conf import settings
-from django.core.management.base import BaseCommand
+from django.core.management.base import BaseCommand, CommandError
 from twisted.internet import asyncioreactor, task
 
 from gaia_site import monitor
@@ -46,12 +46,18 @@ class Command(BaseCommand):
         from gaia_site.asgi import application, ending  # noqa: PLC0415
         from gaia_site.web_server import WebServer  # noqa: PLC0415
 
-        if options["fd"] is not None:
-            listener = socket.socket(fileno=options["fd"])
-        else:
-            family = socket.AF_INET6 if ":" in options["host"] else socket.AF_INET
-            listener = socket.create_server((options["host"], options["port"]), family=family)
+        listener = _listener(options["host"], options["port"], options["fd"])
         pulse = monitor.Pulse("web")
         task.LoopingCall(pulse.beat).start(BEAT_S)
         monitor.serve(settings.GAIA.metrics_addr, pulse)
         WebServer(application, listener, ending).run()
+
+
+def _listener(host: str, port: int, descriptor: int | None) -> socket.socket:
+    try:
+        if descriptor is not None:
+            return socket.socket(fileno=descriptor)
+        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except (OSError, OverflowError, ValueError) as error:
+        where = f"--host {host} --port {port}" if descriptor is None else f"--fd {descriptor}"
+        raise CommandError(f"cannot listen at {where}: {error}") from error
