@@ -129,7 +129,8 @@ def stall(worker: Worker, seconds: float) -> None:
     rooms, most_bytes = len(worker.rooms), 0
     time.sleep(seconds)
     began_s = time.monotonic()
-    while time.monotonic() - began_s < CATCHES_UP_MOST_S:
+    while True:
+        assert time.monotonic() - began_s < CATCHES_UP_MOST_S, "it does not catch up"
         work(worker, 0.5)
         most_bytes = max(most_bytes, psutil.Process().memory_info().rss)
         oldest_ms = min((room.state.clock_ms for room in worker.rooms.values()), default=0)

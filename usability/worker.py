@@ -261,12 +261,12 @@ class Worker:
             self._renew(now)
         self._set_up_next(now)
         self._catch_up(now)
-        if self._monotonic_s() - self._read_s > self._stood_still_s and self._is_due("_anew_s", ANEW_EVERY_S):
-            log.warning("worker_stood_still", extra={"worker": self.name})
-            self.stop()
+        if self._stop_if_stood_still():
             return True
         self._read_s, asked_at = self._monotonic_s(), self._clock()
         rows = self._read(asked_at)
+        if self._stop_if_stood_still():  # else what the stream still had would overtake what it has dropped
+            return True
         is_behind = any(room.left_behind_s is not None for room in self._awake())
         if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
@@ -277,6 +277,16 @@ class Worker:
         if rows or has_written:
             STEP_SECONDS.observe(self._monotonic_s() - began_s)
         return bool(rows) or has_written or is_behind
+
+    def _stop_if_stood_still(self) -> bool:
+        """Whether it did; the next step begins anew."""
+        if self._monotonic_s() - self._read_s <= self._stood_still_s or not self._is_due(
+            "_anew_s", ANEW_EVERY_S
+        ):
+            return False
+        log.warning("worker_stood_still", extra={"worker": self.name})
+        self.stop()
+        return True
 
     def _is_due(self, what: str, every_s: float) -> bool:
         at_s = self._monotonic_s()
@@ -453,7 +463,7 @@ class Worker:
     # ------------------------------------------------------------ folding and writing
 
     def _fold(self, now: dt.datetime, until_ms: int) -> bool:
-        """Fold a slice of what waits in each room, and time up to `until_ms`; write what was decided; whether there was any to write.
+        """Fold a slice of each room, and its time up to `until_ms`; write what was decided. Whether there was any.
 
         A room takes its new state only after the commit. One that could not be written folds the same slice again.
         """

@@ -8,18 +8,20 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from django.db import connection, transaction
-from redis.connection import Connection
-from usability_lessons import Clock, Lesson, arriving, hand_over, run_until, worker_at
+from redis.connection import AbstractConnection
+from usability_lessons import Clock, Lesson, arriving, hand_over, run_until
 
+from usability.ingest.stream import KEEP_MS
 from usability.models import FrustrationEvent
 from usability.stream_partition import partition_of
+from usability.worker import Worker
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from tests.broker import OwnRedis
 
-STILL_AT_S, STILL_FOR_S = 110, 25
+STILL_AT_S = 110
 
 
 def work(lesson: Lesson) -> None:
@@ -32,34 +34,41 @@ def work(lesson: Lesson) -> None:
     lesson.answers("p2", "------", begin_s=STILL_AT_S + 1, every_s=7, item="8")
 
 
-def told(lesson: Lesson, broker: OwnRedis | None, *, still_after: int | None) -> tuple[list[Any], bool]:
+def told(
+    lesson: Lesson, broker: OwnRedis | None, *, still_after: int | None, for_s: int = 0
+) -> tuple[list[Any], bool]:
     """The events of a worker that stands still after that answer of a server, in one step; and whether it had so many."""
     clock, answers = Clock(lesson.begin), itertools.count()
     partition = partition_of(classroom_id=str(lesson.classroom.pk), student_id="")
     store, numbers = arriving(lesson.rows), itertools.count(1)
 
     def ingest(now: dt.datetime) -> None:
+        if store(now - dt.timedelta(milliseconds=KEEP_MS)):
+            next(numbers)  # the stream keeps that entry no longer
         if (rows := store(now)) and broker:
             hand_over(broker.client, rows, next(numbers), partition)
 
     def answered(ask: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         answer = ask(*args, **kwargs)
         if next(answers) == still_after:
-            clock.now += dt.timedelta(seconds=STILL_FOR_S)
+            clock.now += dt.timedelta(seconds=for_s)
             ingest(clock.now)
         return answer
 
-    worker = worker_at(clock, redis_url=broker.url if broker else None)
+    url = broker.url if broker else None
+    worker = Worker("w1", redis_url=url, clock=clock, monotonic_s=clock.monotonic_s, block_ms=1)
     with transaction.atomic():
         run_until(worker, clock, lesson.at(STILL_AT_S - 10), step_s=25, before_step=ingest)
         clock.now = lesson.at(STILL_AT_S)
         ingest(clock.now)
-        read = Connection.read_response
+        read = AbstractConnection.read_response
         with connection.execute_wrapper(answered), pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Connection, "read_response", lambda *args, **named: answered(read, *args, **named))
+            patch.setattr(
+                AbstractConnection, "read_response", lambda *args, **named: answered(read, *args, **named)
+            )
             worker.step()
         has_stood = clock.now > lesson.at(STILL_AT_S)
-        run_until(worker, clock, lesson.at(185), step_s=25, before_step=ingest)
+        run_until(worker, clock, lesson.at(210), step_s=25, before_step=ingest)
         events = list(
             FrustrationEvent.objects.order_by("id").values_list(
                 "student_id", "event_type", "detected_at", "ended_at", "revision"
@@ -70,15 +79,15 @@ def told(lesson: Lesson, broker: OwnRedis | None, *, still_after: int | None) ->
     return events, has_stood
 
 
-@pytest.mark.parametrize("has_redis", [True, False])
-def test_wherever_in_a_step_a_worker_stands_still_it_tells_the_same(lesson, own_redis, has_redis):
+@pytest.mark.parametrize(("has_redis", "for_s"), [(True, 25), (False, 25), (True, 60)])
+def test_wherever_in_a_step_a_worker_stands_still_it_tells_the_same(lesson, own_redis, has_redis, for_s):
     broker = own_redis if has_redis else None
     work(lesson)
     expected, _ = told(lesson, broker, still_after=None)
     assert {event[:2] for event in expected} == {("p1", "pause"), ("p2", "accuracy")}
 
     for answer in itertools.count():
-        events, has_stood = told(lesson, broker, still_after=answer)
+        events, has_stood = told(lesson, broker, still_after=answer, for_s=for_s)
         if not has_stood:
             break
         assert events == expected, answer
