@@ -269,8 +269,9 @@ def page_not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
     """`handler404`. Who typed a page's address without its last slash is led there."""
     if is_api(request):
         return response(nothing_here(), request.path)
-    path = request.path_info
-    if request.method in ("GET", "HEAD") and not path.endswith("/") and is_valid_path(f"{path}/"):
+    path, tried = request.path_info, request.resolver_match
+    meant = request.method in ("GET", "HEAD") and not path.endswith("/") and is_valid_path(f"{path}/")
+    if meant and (tried is None or meant.route != tried.route):  # the same one would only refuse again
         return HttpResponseRedirect(request.get_full_path(force_append_slash=True))
     return defaults.page_not_found(request, exception)
 
