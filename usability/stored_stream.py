@@ -290,11 +290,12 @@ class StoredStream:
             rows = self._fresh_among(self._search(classroom_ids, since, now)(), classroom_ids, since)
             self.settled, self._is_missing_rows = now - SETTLE, False
             return rows
-        return self._swept(classroom_ids, now, at_s) + self._polled(classroom_ids, now, at_s)
+        return self._swept(classroom_ids, now, at_s, is_due=is_due) + self._polled(classroom_ids, now, at_s)
 
-    def _swept(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float) -> list[StreamRow]:
+    def _swept(
+        self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float, *, is_due: bool
+    ) -> list[StreamRow]:
         """What the sweep under way has found, once it is done; or none, and the next is begun if it is due."""
-        is_due = at_s - self._swept_at_s >= SWEEP_EVERY_S
         # No room's clock gets further ahead of a row that was missed than a successor looks back from its checkpoint.
         if (sweep := self._under_way) and (is_due or sweep.found.done()):
             self._under_way = None

@@ -280,9 +280,8 @@ class Worker:
 
     def _stop_if_stood_still(self) -> bool:
         """Whether it did; the next step begins anew."""
-        if self._monotonic_s() - self._read_s <= self._stood_still_s or not self._is_due(
-            "_anew_s", ANEW_EVERY_S
-        ):
+        has_stood_still = self._monotonic_s() - self._read_s > self._stood_still_s
+        if not (has_stood_still and self._is_due("_anew_s", ANEW_EVERY_S)):
             return False
         log.warning("worker_stood_still", extra={"worker": self.name})
         self.stop()

@@ -226,11 +226,15 @@ def test_a_class_with_a_flood_does_not_keep_the_others_waiting(room, other_room,
 
 def busy_class(school, student_id: str, begin: dt.datetime) -> Lesson:
     """Of one pupil, with a thousand metrics that are not stored yet."""
-    busy = Classroom.objects.create(school=school, name=f"Class of {student_id}")
-    Enrollment.objects.create(student=Student.objects.create(student_id=student_id), classroom=busy)
-    lesson = Lesson(busy, begin)
+    lesson = class_of_one(school, student_id, begin)
     keys(lesson, student_id, 1_000, begin_s=5, within_s=20)
     return lesson
+
+
+def class_of_one(school, student_id: str, begin: dt.datetime) -> Lesson:
+    classroom = Classroom.objects.create(school=school, name=f"Class of {student_id}")
+    Enrollment.objects.create(student=Student.objects.create(student_id=student_id), classroom=classroom)
+    return Lesson(classroom, begin)
 
 
 def fold_slowly(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> list[uuid.UUID]:
@@ -456,13 +460,10 @@ def test_an_overfull_worker_reads_on_for_the_classes_that_keep_up(room, other_ro
 def test_more_than_is_folded_of_many_classes_fills_no_memory_and_loses_nothing(room, monkeypatch):
     """None of them is far behind. Each step has the time for one slice."""
     begin, lessons = begin_of_lesson(), []
-    for number in range(10):
-        classroom = Classroom.objects.create(school=room.school, name=f"class {number}")
-        pupil = Student.objects.create(student_id=f"r{number}", school=room.school)
-        Enrollment.objects.create(student=pupil, classroom=classroom)
-        lessons.append(lesson := Lesson(classroom, begin))
-        keys(lesson, pupil.student_id, 200, begin_s=1, within_s=40)
-        lesson.answers(pupil.student_id, "------", every_s=6, item="8")
+    for student_id in (f"r{number}" for number in range(10)):
+        lessons.append(lesson := class_of_one(room.school, student_id, begin))
+        keys(lesson, student_id, 200, begin_s=1, within_s=40)
+        lesson.answers(student_id, "------", every_s=6, item="8")
     store, clock, waited = arriving(row for lesson in lessons for row in lesson.rows), Clock(begin), []
     worker = worker_at(clock)
 
