@@ -704,7 +704,6 @@ def test_a_row_that_was_never_offered_is_fed_to_the_machine():
 
 def test_a_task_that_is_deleted_while_it_is_fed_is_not_handed_out():
     """The machine once kept it for ever, and an agent got it without its payload."""
-    row = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type=fresh("type"))
 
     def submit(commands):
         if DistributedTask.objects.filter(pk=row.pk).exists():
@@ -712,14 +711,15 @@ def test_a_task_that_is_deleted_while_it_is_fed_is_not_handed_out():
         return node_client().submit(commands)
 
     duty = FeedDuty(lambda: SimpleNamespace(role=LEADER), submit)
-    duty.step()
+    with transaction.atomic():  # the node's own feeder must not see the row: it may be first with it
+        row = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type=fresh("type"))
+        duty.step()
     assert services.explain_task(row.pk) is not None
     selectors.wait_until_projected(services.cluster_status().revision)
 
     duty.step()
 
-    # Where the node's own feeder was first with the row, it is the one that takes it back.
-    eventually(lambda: services.explain_task(row.pk) is None, what="the task to be taken back")
+    assert services.explain_task(row.pk) is None
 
 
 @pytest.mark.parametrize("invalid", [(), (NewTask("", "x"),)], ids=["alone", "beside a bad one"])
