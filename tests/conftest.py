@@ -65,9 +65,9 @@ _provided = _provide_servers()
 django.setup()
 # Hashing a password is slow on purpose. The systems that tests start keep the real one.
 settings.PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
-# On a busy machine a first draw can take the second after which Hypothesis fails a test for slow strategies.
+# On a busy machine any example can take the 200 ms, and a first draw the second, after which Hypothesis fails a test.
 hypothesis.settings.register_profile(
-    "gaia", hypothesis.settings(), suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "gaia", hypothesis.settings(), deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("gaia")
 

@@ -228,13 +228,13 @@ JSON = st.recursive(
 )
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(JSON)
 def test_ordinary_json_passes_unchanged(value):
     assert decode_json(msgspec.json.encode(value)) == value
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(st.binary(max_size=200))
 def test_any_bytes_are_decoded_or_refused_as_a_problem(raw):
     with contextlib.suppress(Problem):

@@ -227,7 +227,6 @@ def test_what_the_site_answers_is_what_the_document_says(site, operation_id):
 def _fuzz(operation, site, checks):
     @settings(
         max_examples=6,
-        deadline=None,
         database=None,
         derandomize=True,
         phases=[Phase.explicit, Phase.generate],

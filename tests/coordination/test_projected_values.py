@@ -4,7 +4,7 @@ import json
 
 import pytest
 from django.db import connection
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from coordination.projection.changes import json_text, text
@@ -22,7 +22,6 @@ VALUES = {
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("kind", VALUES)
-@settings(deadline=None)
 @given(data=st.data())
 def test_an_array_is_read_as_it_was_meant(kind, data):
     values = data.draw(st.lists(st.none() | VALUES[kind]))

@@ -169,7 +169,6 @@ BUSY = [(0, 0, 2), (0, 1, 2), (2, 0, 0), (2, 1, 0), (3, 0, 2), (5, 0, 1), (4, 0,
 
 @settings(
     max_examples=40,
-    deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(steps=steps, parts=st.integers(1, 9))
@@ -554,7 +553,6 @@ wishes = st.lists(
 
 @settings(
     max_examples=60,
-    deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(offers=offers, wishes=wishes)

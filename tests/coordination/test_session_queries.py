@@ -139,7 +139,6 @@ sessions = st.fixed_dictionaries(
 @pytest.mark.operation(13, 15)
 @settings(
     max_examples=60,
-    deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(values=sessions)

@@ -667,7 +667,7 @@ TWO_MAKE_A_LULL = from_dict({"episodes": {"lull_minimum": 2}})
 
 
 @pytest.mark.no_cover
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(lessons(), SEEDS, st.sampled_from([DEFAULT, TWO_MAKE_A_LULL]))
 def test_rebuilding_gives_the_undisturbed_state_however_the_lesson_was_cut_into_steps(lesson, seed, profile):
     rng = random.Random(seed)
@@ -693,7 +693,7 @@ def test_rebuilding_gives_the_undisturbed_state_however_the_lesson_was_cut_into_
 
 
 @pytest.mark.no_cover
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(lessons(), st.integers(-10_000_000_000, 10_000_000_000))
 def test_a_shift_of_all_times_changes_nothing_but_the_times(lesson, shift_ms):
     shifted = [
@@ -708,7 +708,7 @@ def test_a_shift_of_all_times_changes_nothing_but_the_times(lesson, shift_ms):
 
 
 @pytest.mark.no_cover
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(lessons(), SEEDS)
 def test_duplicates_change_nothing(lesson, seed):
     rng = random.Random(seed)
@@ -723,7 +723,7 @@ def test_duplicates_change_nothing(lesson, seed):
 
 
 @pytest.mark.no_cover
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(lessons(), SEEDS)
 def test_delays_within_the_bound_change_nothing(lesson, seed):
     rng = random.Random(seed)
@@ -767,7 +767,7 @@ def coming_and_going(rng):
 
 
 @pytest.mark.no_cover
-@settings(max_examples=12, deadline=None)
+@settings(max_examples=12)
 @given(SEEDS, st.lists(POLICIES, max_size=2))
 def test_saving_the_room_before_each_step_changes_nothing(seed, later):
     policies = [{}, *later]
@@ -790,7 +790,7 @@ WITHOUT_SUCCESS = st.sampled_from(
 
 
 @pytest.mark.no_cover
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(st.data())
 def test_more_evidence_of_errors_never_lowers_severity(data):
     def played(observations: list[Observation]) -> int:

@@ -210,7 +210,7 @@ SENT = st.tuples(
 
 
 @pytest.mark.no_cover
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(st.lists(SENT, min_size=1, max_size=50), st.integers(0, 49), st.sampled_from([DEFAULT, REFERENCE]))
 def test_a_successor_who_reads_the_last_rows_again_counts_none_twice(sent, cut, profile):
     pupil, at_s = Pupil(), 10.0

@@ -1,7 +1,7 @@
 """What a card says can be checked against what the pupil did."""
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.detection.lesson import Pupil, signals_of, told
@@ -15,7 +15,6 @@ ANSWERS = st.lists(
 
 
 @pytest.mark.parametrize("name", ["error_streak", "low_recent_success", "rapid_guess"])
-@settings(deadline=None)
 @given(ANSWERS)
 def test_a_signal_names_an_item_or_a_skill_only_where_all_of_its_answers_had_it(name, answers):
     pupil, at_s = Pupil(), 0

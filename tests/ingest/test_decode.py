@@ -329,7 +329,7 @@ FIELDS = st.dictionaries(
 )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(
     JSON
     | FIELDS
@@ -344,14 +344,14 @@ def test_any_json_is_judged_or_refused_and_never_breaks_the_door(body: Any) -> N
     assert all(is_id(one.student_id, 50) and is_id(one.app_name, 50) for one in decoded.metrics)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(st.binary(max_size=200), st.booleans())
 def test_any_bytes_are_judged_or_refused(body: bytes, lines: bool) -> None:
     with contextlib.suppress(Malformed):
         judged(body, lines=lines)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(st.lists(st.sampled_from(["good", "bad"]), max_size=12))
 def test_the_item_by_item_way_and_the_quick_way_agree(kinds: list[str]) -> None:
     items = [

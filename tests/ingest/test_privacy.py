@@ -260,7 +260,6 @@ def test_text_in_any_place_of_a_request_is_kept_nowhere(watched: Watched) -> Non
 
     @hypothesis_settings(
         max_examples=120,
-        deadline=None,
         database=None,
         suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
     )

@@ -221,7 +221,7 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(steps=STEPS, crash_in=st.integers(1, 30), seed=st.integers(0, 10**6))
 @example(steps=[("reset", 2)], crash_in=1, seed=122216)  # it is on the disk, and has not returned
 def test_whenever_the_power_goes_what_comes_back_was_synced_or_was_being_synced(

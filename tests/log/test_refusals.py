@@ -123,7 +123,7 @@ def test_bytes_that_are_no_message_drop_the_peer(seated) -> None:
     assert seated.facts() == before
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(st.binary(max_size=200))
 def test_any_bytes_are_a_message_or_malformed(data: bytes) -> None:
     try:

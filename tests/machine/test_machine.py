@@ -97,7 +97,7 @@ def any_commands(draw):
     return kind(**fields)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(st.lists(any_commands(), max_size=20))
 def test_odd_values_are_refused_and_the_state_stays_sound(wishes):
     machine = Machine()

@@ -214,5 +214,5 @@ def test_whatever_two_teachers_tap_and_send_again(alice, bob, classroom, monkeyp
 
     run_state_machine_as_test(
         lambda: Lesson(classroom, clients, monkeypatch),
-        settings=settings(max_examples=20, stateful_step_count=25, deadline=None, derandomize=True),
+        settings=settings(max_examples=20, stateful_step_count=25, derandomize=True),
     )

@@ -141,7 +141,6 @@ def count_and_crash(now):
 )
 @settings(
     max_examples=30,
-    deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 def test_any_interleaving_of_late_rows_crashes_and_imports_gives_the_numbers_of_the_rows(

@@ -436,7 +436,6 @@ def named(row: tuple[str, ...]) -> tuple[str, ...]:
 
 @settings(
     max_examples=25,
-    deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(

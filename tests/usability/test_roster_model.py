@@ -361,5 +361,5 @@ def test_no_export_gives_anybody_more_than_the_truth_nor_less_but_by_a_stated_li
 ) -> None:
     run_state_machine_as_test(
         lambda: InformationSystem(tmp_path / "roster.zip"),
-        settings=settings(max_examples=25, stateful_step_count=12, derandomize=True, deadline=None),
+        settings=settings(max_examples=25, stateful_step_count=12, derandomize=True),
     )

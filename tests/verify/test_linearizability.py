@@ -152,14 +152,14 @@ def test_a_long_history_of_many_processes_is_decided_quickly() -> None:
 
 @pytest.mark.no_cover
 @given(seeds)
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 def test_what_a_sequential_model_gives_is_accepted(seed: int) -> None:
     assert is_good(overlapping(random.Random(seed), 60)) is True
 
 
 @pytest.mark.no_cover
 @given(seeds)
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 def test_the_search_agrees_with_the_definition(seed: int) -> None:
     rng = random.Random(seed)
     script = Script()
