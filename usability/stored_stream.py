@@ -222,6 +222,7 @@ class StoredStream:
         self._polled_at_s = float("-inf")
         self._is_missing_rows = True
         self.settled: dt.datetime | None = None  # what was received before has been handed on
+        self.read_until = dt.datetime.fromtimestamp(0, dt.UTC)  # and nearly all that was stored by then
 
     def follow(self, partitions: Collection[int]) -> None:
         """Hand on rows of these partitions from now on. Call it before reading what is stored of them."""
@@ -262,12 +263,16 @@ class StoredStream:
         """
         at_s = self._monotonic_s()  # it stands for `now`, however long Redis takes
         streamed = self._reader.read(block_ms)
+        waited_s = self._monotonic_s() - at_s
         self._floods.pass_time(at_s)
         rows = self._fresh(_of_classes(streamed, classroom_ids))
         READ.labels("stream").inc(len(rows))
         self._is_missing_rows |= self._reader.has_gap
         self._reader.has_gap = False
         rows += self._from_rows(classroom_ids, now, at_s)
+        # A read sees what comes while it waits for the stream, but not what comes during a pause or between two polls.
+        seen_s = min(waited_s, block_ms / 1000) if self._reader.is_up else self._polled_at_s - at_s
+        self.read_until = now + dt.timedelta(seconds=seen_s)
         if at_s - self._packed_at_s >= PACK_EVERY_S:
             self._packed_at_s = at_s
             self._pack_seen(now, keep_from or now)

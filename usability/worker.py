@@ -263,17 +263,15 @@ class Worker:
         self._catch_up(now)
         if self._stop_if_stood_still():
             return True
-        self._read_s, asked_at = self._monotonic_s(), self._clock()
-        rows = self._read(asked_at)
+        self._read_s = self._monotonic_s()
+        rows = self._read(self._clock())
         if self._stop_if_stood_still():  # else what the stream still had would overtake what it has dropped
             return True
         is_behind = any(room.left_behind_s is not None for room in self._awake())
         if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
-        began_s, now = self._monotonic_s(), self._clock()
-        # A read sees what comes while it waits for the stream, but not what comes during a slow query or a pause.
-        read_until = min(now, asked_at + dt.timedelta(milliseconds=self._block_ms))
-        has_written = self._fold(now, to_ms(read_until - LAG))
+        began_s = self._monotonic_s()
+        has_written = self._fold(self._clock(), to_ms(self._stream.read_until - LAG))
         if rows or has_written:
             STEP_SECONDS.observe(self._monotonic_s() - began_s)
         return bool(rows) or has_written or is_behind

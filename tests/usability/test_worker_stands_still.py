@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import connection, transaction
 from redis.connection import AbstractConnection
-from usability_lessons import Clock, Lesson, arriving, hand_over, run_until
+from usability_lessons import Clock, Lesson, arriving, hand_over, run_until, worker_at
 
 from usability.ingest.stream import KEEP_MS
 from usability.models import FrustrationEvent
+from usability.policies import from_ms
+from usability.stored_stream import POLL_EVERY_S
 from usability.stream_partition import partition_of
-from usability.worker import Worker
+from usability.worker import CURSOR_EVERY_S, Worker
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -92,3 +94,18 @@ def test_wherever_in_a_step_a_worker_stands_still_it_tells_the_same(lesson, own_
             break
         assert events == expected, answer
     assert answer > 10
+
+
+def test_without_redis_no_clock_passes_what_came_after_the_last_poll(lesson):
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock)
+    worker.step()
+    clock.now = lesson.at(CURSOR_EVERY_S - 0.2)
+    worker.step()
+    unread = lesson.does(CURSOR_EVERY_S - 0.2, "p1", "keypress", delay_s=0.01)
+    lesson.store()
+    clock.now += dt.timedelta(seconds=POLL_EVERY_S - 0.01)
+
+    worker.step()
+
+    assert lesson.begin < from_ms(worker.rooms[lesson.classroom.pk].state.clock_ms) < unread.received_at
