@@ -25,7 +25,7 @@ from gaia_site import broker
 from gaia_site.background import returning_connection
 from usability import floods
 from usability.ingest.rows import SETTLE, ids_received, rows_with_ids
-from usability.ingest.stream import FIELD, KEEP_ENTRIES, StreamRow, decode_entry, key_of, ms_of
+from usability.ingest.stream import FIELD, KEEP_ENTRIES, KEEP_MS, StreamRow, decode_entry, key_of, ms_of
 from usability.querysets import OLDEST_THAT_COUNTS
 from usability.seen_ids import SeenIds
 
@@ -264,6 +264,9 @@ class StoredStream:
         at_s = self._monotonic_s()  # it stands for `now`, however long Redis takes
         streamed = self._reader.read(block_ms)
         waited_s = self._monotonic_s() - at_s
+        if waited_s > KEEP_MS / 1000:  # what the stream still had would overtake what it has dropped
+            self._is_missing_rows = True
+            return []
         self._floods.pass_time(at_s)
         rows = self._fresh(_of_classes(streamed, classroom_ids))
         READ.labels("stream").inc(len(rows))

@@ -265,7 +265,7 @@ class Worker:
             return True
         self._read_s = self._monotonic_s()
         rows = self._read(self._clock())
-        if self._stop_if_stood_still():  # else what the stream still had would overtake what it has dropped
+        if self._stop_if_stood_still():  # also just before the read, which cannot know of that
             return True
         is_behind = any(room.left_behind_s is not None for room in self._awake())
         if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):

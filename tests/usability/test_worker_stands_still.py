@@ -37,7 +37,12 @@ def work(lesson: Lesson) -> None:
 
 
 def told(
-    lesson: Lesson, broker: OwnRedis | None, *, still_after: int | None, for_s: int = 0
+    lesson: Lesson,
+    broker: OwnRedis | None,
+    *,
+    still_after: int | None,
+    for_s: int = 0,
+    is_again: bool = False,
 ) -> tuple[list[Any], bool]:
     """The events of a worker that stands still after that answer of a server, in one step; and whether it had so many."""
     clock, answers = Clock(lesson.begin), itertools.count()
@@ -59,6 +64,8 @@ def told(
 
     url = broker.url if broker else None
     worker = Worker("w1", redis_url=url, clock=clock, monotonic_s=clock.monotonic_s, block_ms=1)
+    if is_again:  # it begins anew at its first step, and may not do so a second time
+        clock.now = lesson.at(25)
     with transaction.atomic():
         run_until(worker, clock, lesson.at(STILL_AT_S - 10), step_s=25, before_step=ingest)
         clock.now = lesson.at(STILL_AT_S)
@@ -81,15 +88,20 @@ def told(
     return events, has_stood
 
 
-@pytest.mark.parametrize(("has_redis", "for_s"), [(True, 25), (False, 25), (True, 60)])
-def test_wherever_in_a_step_a_worker_stands_still_it_tells_the_same(lesson, own_redis, has_redis, for_s):
+@pytest.mark.parametrize(
+    ("has_redis", "for_s", "is_again"),
+    [(True, 25, False), (False, 25, False), (True, 60, False), (True, 60, True)],
+)
+def test_wherever_in_a_step_a_worker_stands_still_it_tells_the_same(
+    lesson, own_redis, has_redis, for_s, is_again
+):
     broker = own_redis if has_redis else None
     work(lesson)
     expected, _ = told(lesson, broker, still_after=None)
     assert {event[:2] for event in expected} == {("p1", "pause"), ("p2", "accuracy")}
 
     for answer in itertools.count():
-        events, has_stood = told(lesson, broker, still_after=answer, for_s=for_s)
+        events, has_stood = told(lesson, broker, still_after=answer, for_s=for_s, is_again=is_again)
         if not has_stood:
             break
         assert events == expected, answer
