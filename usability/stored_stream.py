@@ -272,7 +272,7 @@ class StoredStream:
         READ.labels("stream").inc(len(rows))
         self._is_missing_rows |= self._reader.has_gap
         self._reader.has_gap = False
-        rows += self._from_rows(classroom_ids, now, at_s)
+        rows += self._from_rows(classroom_ids, now, at_s, waited_s=waited_s)
         # A read sees what comes while it waits for the stream, but not what comes during a pause or between two polls.
         seen_s = min(waited_s, block_ms / 1000) if self._reader.is_up else self._polled_at_s - at_s
         self.read_until = now + dt.timedelta(seconds=seen_s)
@@ -286,16 +286,16 @@ class StoredStream:
         self._reader.close()
 
     def _from_rows(
-        self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float
+        self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float, *, waited_s: float
     ) -> list[StreamRow]:
-        """What the stream has not brought, as far as it is time to look."""
+        """What the stream has not brought, as far as it is time to look. It was read until `waited_s` after `now`."""
         is_due = at_s - self._swept_at_s >= SWEEP_EVERY_S
         if is_due:
             self._reader.go_back(now)
         if self._is_missing_rows or (is_due and self._sweeper is None):
             self._under_way, self._swept_at_s, self._polled_at_s = None, at_s, at_s
-            since = self._unsettled_since(now)
-            rows = self._fresh_among(self._search(classroom_ids, since, now)(), classroom_ids, since)
+            since, until = self._unsettled_since(now), now + dt.timedelta(seconds=waited_s)
+            rows = self._fresh_among(self._search(classroom_ids, since, until)(), classroom_ids, since)
             self.settled, self._is_missing_rows = now - SETTLE, False
             return rows
         return self._swept(classroom_ids, now, at_s, is_due=is_due) + self._polled(classroom_ids, now, at_s)

@@ -125,6 +125,18 @@ def test_what_a_killed_web_process_did_not_hand_over_is_not_overtaken_by_its_suc
     assert ids(stream.read(classes, clock(), block_ms=0)) == {lost.id, later.id}
 
 
+def test_a_hand_over_that_was_lost_while_the_stream_was_waited_for_is_not_overtaken(own_redis, lesson):
+    classes = [lesson.classroom.pk]
+    stream = StoredStream(own_redis.url, itertools.count(0.0, 0.1).__next__)  # so long between two looks
+    stream.follow([3])
+    hand_over(own_redis.client, kept([lesson.does(27, "p1", "answer")]), 1)
+    stream.read(classes, lesson.at(29), block_ms=100)
+    lost, later = kept([lesson.does(30, "p1", "answer", delay_s=delay_s) for delay_s in (0.01, 0.05)])
+    hand_over(own_redis.client, [later], 3)
+
+    assert ids(stream.read(classes, lesson.at(30), block_ms=100)) == {lost.id, later.id}
+
+
 def test_a_row_put_in_by_hand_whose_id_is_no_time_holds_up_no_other(lesson):
     clock = Clock(timezone.now())
     by_hand, other = (lesson.does(n, "p1", "hint", delay_s=30 - n) for n in (1, 2))
