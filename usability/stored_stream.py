@@ -21,11 +21,19 @@ import redis
 from prometheus_client import Counter, Gauge
 from redis.exceptions import RedisError
 
-from gaia_site import broker
 from gaia_site.background import returning_connection
 from usability import floods
 from usability.ingest.rows import SETTLE, ids_received, rows_with_ids
-from usability.ingest.stream import FIELD, KEEP_ENTRIES, KEEP_MS, StreamRow, decode_entry, key_of, ms_of
+from usability.ingest.stream import (
+    FIELD,
+    GONE_MS,
+    KEEP_ENTRIES,
+    KEEP_MS,
+    StreamRow,
+    decode_entry,
+    key_of,
+    ms_of,
+)
 from usability.querysets import OLDEST_THAT_COUNTS
 from usability.seen_ids import SeenIds
 
@@ -41,8 +49,6 @@ ENTRIES_A_READ = 200
 PAGES_A_READ = KEEP_ENTRIES // ENTRIES_A_READ  # all there is: the fold takes what was not read for silence
 REDIS_TIMEOUT_S = 2.0
 REDIS_RETRY_S = 2.0
-# A Redis that takes no writes is read without an error, and looks like one to which nobody sends.
-PROBE_EVERY_S = 1.0
 # Without the stream rows are polled; a poll looks this far behind the last, a sweep as far as commits may lag.
 POLL_EVERY_S = 0.25
 POLL_BACK = dt.timedelta(seconds=2)
@@ -66,7 +72,8 @@ class StreamReader:
         self._client: redis.Redis | None = None
         self._positions: dict[int, str] = {}
         self._numbers: dict[bytes, dict[int, int]] = {}  # by origin and partition
-        self._retry_at_s = self._probed_at_s = float("-inf")
+        self._mark = f"gaia:reader:{uuid.uuid4().hex}"
+        self._retry_at_s = float("-inf")
         self.is_up = False
         self.has_gap = False
 
@@ -97,8 +104,7 @@ class StreamReader:
                 if not more:
                     break
                 rows += more
-            if not rows and self._monotonic_s() - self._probed_at_s >= PROBE_EVERY_S:
-                self._probe()
+            self._probe()
         except (RedisError, OSError) as error:
             self._lose(error)
         return rows
@@ -171,8 +177,12 @@ class StreamReader:
         return True
 
     def _probe(self) -> None:
-        self._probed_at_s = self._monotonic_s()
-        broker.must_take_writes(self._client)
+        """Renew this reader's mark; if that is gone, entries may be. Raises RedisError.
+
+        A Redis that takes no writes, or was emptied, is read without an error and looks like one to which nobody sends.
+        """
+        if self._client.set(self._mark, "", px=GONE_MS, get=True) is None:
+            self.has_gap = True
 
     def _end_of(self, partition: int) -> str:
         newest = self._client.xrevrange(key_of(partition), count=1)

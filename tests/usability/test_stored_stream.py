@@ -137,6 +137,21 @@ def test_a_hand_over_that_was_lost_while_the_stream_was_waited_for_is_not_overta
     assert ids(stream.read(classes, lesson.at(30), block_ms=100)) == {lost.id, later.id}
 
 
+@pytest.mark.parametrize("is_emptied", [True, False])
+def test_the_rows_are_asked_at_once_only_if_redis_was_emptied(own_redis, lesson, is_emptied):
+    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk]
+    stream, another = (StoredStream(own_redis.url, clock.monotonic_s) for _ in range(2))
+    stream.follow([3])
+    stream.read(classes, clock(), block_ms=0)
+    (lost,) = kept([lesson.does(29, "p1", "answer")])
+    if is_emptied:
+        hand_over(own_redis.client, [lost], 1)
+        own_redis.client.flushall()
+    another.follow([4])
+
+    assert ids(stream.read(classes, clock(), block_ms=0)) == ({lost.id} if is_emptied else set())
+
+
 def test_a_row_put_in_by_hand_whose_id_is_no_time_holds_up_no_other(lesson):
     clock = Clock(timezone.now())
     by_hand, other = (lesson.does(n, "p1", "hint", delay_s=30 - n) for n in (1, 2))
