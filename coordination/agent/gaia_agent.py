@@ -31,7 +31,7 @@ lock runs out.
 
 Calls are repeated with the same Idempotency-Key while the server cannot be reached or says "later", for --retry-s
 seconds; after a 500 or a refusal that is not GAIA's own, such as a firewall's, three times at most. With --json
-every command prints JSON (`run`: one object a line).
+every command prints JSON (`run`: one object a line). Seconds may be `inf`, for no limit, but for those of --ttl.
 
 Exit status: 0 done · 1 something unexpected · 2 wrong usage · 3 nothing to claim · 4 refused: name or lock is
 taken, or the state forbids it · 5 lease or token is no longer valid · 6 key missing, wrong or without the scope ·
@@ -91,6 +91,7 @@ LONG_POLL_S = 20.0
 LOCK_OVERLAP_S = 2.0
 LOCK_MARGIN_S = 0.25  # what it takes to notice that a lock runs out, and to kill its command
 LOCK_GRANTS_MOST = 3  # that are over when they arrive
+PROCESS_ID_MOST = 2**31 - 1  # what a pid_t holds
 GOODBYE_RETRY_S = 5.0  # without one the lease runs out
 HOOK_PATIENCE_S = 3.0  # the assistant waits for its hooks
 MCP_CALLS_MOST = 16  # at once
@@ -1749,7 +1750,9 @@ def build_parser() -> argparse.ArgumentParser:
         help="default: GAIA_SESSION, else this host's",
     )
     shared.add_argument("--json", action="store_true", help="print JSON")
-    shared.add_argument("--retry-s", type=float, default=60.0, help="how long to repeat a call (default 60)")
+    shared.add_argument(
+        "--retry-s", type=_duration, default=60.0, help="how long to repeat a call (default 60)"
+    )
 
     profile = argparse.ArgumentParser(add_help=False)
     profile.add_argument("--tier", choices=["high_level", "manager", "worker"])
@@ -1779,13 +1782,15 @@ def build_parser() -> argparse.ArgumentParser:
     _add_run_options(verb("run", "claim tasks and run a command for each", profile, usage=usage))
     claim = verb("claim", "claim tasks and print them")
     claim.add_argument("--max", type=_positive, default=1)
-    claim.add_argument("--wait", type=float, default=0.0, metavar="S", help="wait up to S seconds for a task")
+    claim.add_argument(
+        "--wait", type=_duration, default=0.0, metavar="S", help="wait up to S seconds for a task"
+    )
     claim.add_argument("--task-type", action="append", default=[], help="only these; may be repeated")
     for name, about in (("complete", "report a task as done"), ("fail", "report a task as failed")):
         finish = verb(name, about)
         finish.add_argument("task_id")
         finish.add_argument(
-            "--token", type=int, default=None, help="the claim token; default: the remembered one"
+            "--token", type=_positive, default=None, help="the claim token; default: the remembered one"
         )
         if name == "complete":
             finish.add_argument("--result", default="null", help="JSON, or - to read it from standard input")
@@ -1801,7 +1806,9 @@ def build_parser() -> argparse.ArgumentParser:
     )
     beat = verb("heartbeat", "renew the lease; prints what the session is told")
     beat.add_argument("--progress", action="append", default=[], metavar="TASK:PERCENT[:NOTE]")
-    beat.add_argument("--while", type=int, default=0, metavar="PID", dest="while_pid", help=WHILE_HELP)
+    beat.add_argument(
+        "--while", type=_process_id, default=0, metavar="PID", dest="while_pid", help=WHILE_HELP
+    )
     verb("status", "the session as the cluster sees it")
     verb("goodbye", "leave: claims go back to the queue")
     hook = verb("hook", "print hook settings, or handle one event (its JSON on standard input)", profile)
@@ -1819,14 +1826,17 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
     run.add_argument("--task-type", action="append", default=[], help="only these; may be repeated")
     run.add_argument("--max-tasks", type=_positive, help="end after so many tasks (default: never)")
     run.add_argument(
-        "--idle-exit", type=float, default=None, metavar="S", help="end after S seconds without a task"
+        "--idle-exit", type=_duration, default=None, metavar="S", help="end after S seconds without a task"
     )
-    run.add_argument("--grace-s", type=float, default=10.0, help="from SIGTERM to SIGKILL (default 10)")
+    run.add_argument("--grace-s", type=_duration, default=10.0, help="from SIGTERM to SIGKILL (default 10)")
     run.add_argument(
-        "--drain-s", type=float, default=30.0, help="how long tasks may finish on SIGTERM (default 30)"
+        "--drain-s", type=_duration, default=30.0, help="how long tasks may finish on SIGTERM (default 30)"
     )
     run.add_argument(
-        "--outage-s", type=float, default=3600.0, help="how long exit status 75 is no failure (default 3600)"
+        "--outage-s",
+        type=_duration,
+        default=3600.0,
+        help="how long exit status 75 is no failure (default 3600)",
     )
 
 
@@ -1834,29 +1844,54 @@ def _add_lock_options(lock: argparse.ArgumentParser) -> None:
     lock.add_argument("words", nargs="+", metavar="[acquire|renew|release] KEY")
     lock.add_argument(
         "--ttl",
-        type=float,
+        type=_lifetime,
         metavar="S",
         help=f"how long it holds (default {LOCK_TTL_S:g}; renewed, as long as before)",
     )
-    lock.add_argument("--wait", type=float, default=0.0, metavar="S", help="queue up to S seconds for it")
+    lock.add_argument("--wait", type=_duration, default=0.0, metavar="S", help="queue up to S seconds for it")
     lock.add_argument(
         "--owner",
         help="default: the session's name, or its GAIA_LOCK_OWNER; with CMD one of its own",
     )
-    lock.add_argument("--token", type=int, default=0, help="the fencing token")
+    lock.add_argument("--token", type=_positive, default=0, help="the fencing token")
     lock.add_argument(
         "--grace-s",
-        type=float,
+        type=_duration,
         default=10.0,
         help="from SIGTERM to SIGKILL, while the lock holds (default 10)",
     )
 
 
 def _positive(text: str) -> int:
-    number = int(text)
+    try:
+        number = int(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"must be a whole number, not {text!r}") from None
     if number < 1:
         raise argparse.ArgumentTypeError("must be at least 1")
     return number
+
+
+def _process_id(text: str) -> int:
+    """Not 0 or less, which to `kill` are groups of processes that never end."""
+    if (pid := _positive(text)) > PROCESS_ID_MOST:
+        raise argparse.ArgumentTypeError(f"must be the id of a process, not {pid}")
+    return pid
+
+
+def _duration(text: str) -> float:
+    """Seconds; `inf` is no limit. No time is ever past `nan`, which fails this comparison as all others."""
+    with contextlib.suppress(ValueError):
+        if float(text) >= 0:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"must be seconds, 0 or more, not {text!r}")
+
+
+def _lifetime(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 < float(text) < math.inf:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"must be seconds, more than 0 and with an end, not {text!r}")
 
 
 def split_command(words: list[str]) -> tuple[list[str], list[str]]:

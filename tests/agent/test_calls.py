@@ -455,6 +455,19 @@ def test_a_goodbye_that_fails_keeps_only_tokens_that_may_still_hold(server, agen
         (["register", "--url", "https://.example"], "must be http"),
         (["claim", "--max", "0"], "must be at least 1"),
         (["run", "--max-tasks", "0"], "must be at least 1"),
+        (["claim", "--wait", "nan"], "--wait: must be seconds, 0 or more"),
+        (["claim", "--wait", "soon"], "--wait: must be seconds, 0 or more"),
+        (["status", "--retry-s", "-1"], "--retry-s: must be seconds"),
+        *(
+            (["run", f"--{name}", "nan"], f"--{name}: must be seconds")
+            for name in ("idle-exit", "grace-s", "drain-s", "outage-s")
+        ),
+        *((["lock", "k", f"--{name}", "nan"], f"--{name}: must be seconds") for name in ("wait", "grace-s")),
+        *((["lock", "k", "--ttl", ttl], "--ttl: must be") for ttl in ("nan", "inf", "0", "-1")),
+        (["lock", "release", "k", "--token", "-1"], "--token: must be at least 1"),
+        (["complete", "t1", "--token", "0"], "--token: must be at least 1"),
+        (["claim", "--max", "inf"], "--max: must be a whole number"),
+        *((["heartbeat", "--while", pid], "--while: must be") for pid in ("-1", "0", str(2**31))),
         (["goodbye", "--name", ""], "--name is empty"),
         (["lock", "acquire", "k", "--owner", ""], "--owner is empty"),
     ],
@@ -464,6 +477,13 @@ def test_wrong_usage_is_explained(agent, words, told):
 
     assert done.returncode == gaia_agent.USAGE
     assert told in done.stderr
+
+
+def test_a_wait_may_be_without_end(server, agent):
+    server.works(task(1))
+    agent.register()
+
+    assert agent("claim", "--wait", "inf", "--retry-s", "inf").returncode == gaia_agent.DONE
 
 
 @pytest.mark.parametrize("key", ["“gaia_secret”", "made:\ngaia_secret"])
