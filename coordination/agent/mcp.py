@@ -323,7 +323,8 @@ async def acquire_lock(
     ttl_s: Annotated[
         float,
         Field(
-            description="It is free again after so many seconds, and when your session ends; acquire it again to keep it."
+            allow_inf_nan=False,
+            description="It is free again after so many seconds, and when your session ends; acquire it again to keep it.",
         ),
     ] = 600,
     wait_s: Wait = 0,

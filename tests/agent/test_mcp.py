@@ -463,6 +463,14 @@ def test_arguments_that_a_tool_does_not_have_are_refused(site):
     assert "ttl\n  Extra inputs are not permitted" in converse(site, conversation)
 
 
+@pytest.mark.parametrize("ttl_s", ["nan", "inf"])
+def test_a_time_that_is_no_number_is_refused_by_its_name(site, ttl_s):
+    answer = send(site, "acquire_lock", {"lock_key": "mcp", "owner_id": "ann", "ttl_s": ttl_s})
+
+    assert answer["isError"]
+    assert "ttl_s" in answer["content"][0]["text"]
+
+
 def test_the_argument_that_gemini_adds_to_every_tool_is_not_refused(site, name):
     wish = {"lock_key": name("mcp"), "owner_id": "ann", "wait_for_previous": True}
 
