@@ -115,6 +115,12 @@ def test_a_figure_that_is_not_defined_is_null_in_json(tmp_path):
     assert (tmp_path / "s.csv").read_text().split() == ["student,skill,k,score"]
 
 
+@pytest.mark.parametrize("resamples", [-1, 100_001])
+def test_resamples_are_bounded(tmp_path, resamples):
+    with pytest.raises(CommandError, match="--resamples: from 0 to"):
+        call_command("evaluate_detectors", OURS, scores=tmp_path / "s.csv", resamples=resamples)
+
+
 def test_only_decided_pairs_are_judged_and_only_until_they_are_mastered():
     collector = Collector()
     for score in scores(read_sequences(OURS)):

@@ -13,6 +13,8 @@ from django.core.management.base import BaseCommand, CommandError
 from usability.evaluation import JUDGED_AFTER, Collector, Interval, Quality, quality, scores
 from usability.recordings import RecordingError, read_sequences
 
+RESAMPLES_MOST = 100_000
+
 
 class Command(BaseCommand):
     help = "Runs the wheel-spinning score over attempt sequences; writes a row after each attempt; prints quality."
@@ -26,6 +28,8 @@ class Command(BaseCommand):
         parser.add_argument("--json", action="store_true", help="one JSON line a figure")
 
     def handle(self, *args: Any, **options: Any) -> None:
+        if not 0 <= options["resamples"] <= RESAMPLES_MOST:
+            raise CommandError(f"--resamples: from 0 to {RESAMPLES_MOST}, not {options['resamples']}")
         if options["scores"].resolve() == options["path"].resolve():
             raise CommandError(f"--scores: {options['scores']} holds the sequences; name another file")
         collector = Collector()

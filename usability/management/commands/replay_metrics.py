@@ -61,10 +61,12 @@ class Command(BaseCommand):
         parser.add_argument("--students", type=int, help="only the first so many students of a sequence file")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        if not 0 < options["speed"] <= 10_000:
-            raise CommandError(f"--speed {options['speed']}: must be over 0 and at most 10000")
+        if not 0.001 < options["speed"] <= 10_000:
+            raise CommandError(f"--speed {options['speed']}: must be over 0.001 and at most 10000")
         if not 0 < options["every"] <= 86_400:
             raise CommandError(f"--every {options['every']}: must be over 0 and at most 86400")
+        if options["students"] is not None and options["students"] < 1:
+            raise CommandError(f"--students {options['students']}: must be at least 1")
         try:
             timed = load(
                 options["file"],
