@@ -930,6 +930,7 @@ class Work:
         self.cancelled = threading.Event()  # the claim is void: stop, and report nothing
         self.child: Child | None = None
         self.is_waiting = False  # its command said "not now"
+        self.is_reported = False  # from when the report sets out: only its answer tells why the claim ended
         # What is said of it waits for the server as long as the claim lives: hours of work may depend on it.
         self.patience = {"retry_s": math.inf, "stop": self.cancelled.is_set}
         self._progress_path = folder / f"{self.id}-{self.token}.progress"
@@ -1270,6 +1271,7 @@ class Worker:
 
     def _report(self, work: Work, status: int) -> None:
         assert work.child is not None
+        work.is_reported = True
         if status == 0:
             try:
                 self._session.complete(work.id, work.token, work.child.result(), **work.patience)
@@ -1345,7 +1347,8 @@ class Worker:
         for work in works:
             # It is said with every answer until the claim is gone.
             if directive.get("claim_token") in (None, work.token) and not work.cancelled.is_set():
-                self._tell("cancelled", task=work.id, reason=directive.get("reason", ""))
+                if not work.is_reported:
+                    self._tell("cancelled", task=work.id, reason=directive.get("reason", ""))
                 work.cancelled.set()
 
 

@@ -472,6 +472,26 @@ def test_a_cancelled_task_is_stopped_and_not_reported(server, agent, tmp_path):
     assert not server.heard("POST tasks/t1/complete") + server.heard("POST tasks/t1/fail")
 
 
+@pytest.mark.parametrize(
+    ("command", "verb", "told"), [("true", "complete", "completed"), ("false", "fail", "failed")]
+)
+def test_a_claim_that_its_own_report_has_ended_is_not_told_as_cancelled(server, agent, command, verb, told):
+    beat = "POST sessions/ann/heartbeat"
+
+    def answered_after_a_heartbeat(request):
+        over = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101, "reason": "this claim is over"}
+        server.on(beat, ALIVE | {"directives": [over]})
+        before = len(server.heard(beat))
+        eventually(lambda: server.heard(beat)[before + 1 :], "a heartbeat after that answer")
+        return 200, {}, {"status": told}
+
+    server.works(task(1)).on(f"POST tasks/t1/{verb}", answered_after_a_heartbeat)
+
+    events = agent.begin("run", "--json", "--max-tasks", "1", "--", command).events()
+
+    assert kinds(events) == ["registered", "claimed", told, "goodbye"]
+
+
 def test_a_command_that_ignores_the_request_to_end_is_ended_after_the_grace(server, agent, tmp_path):
     pid = tmp_path / "pid"
     program = (
