@@ -517,10 +517,12 @@ _STORE_RESULTS = Statement(
     "INSERT INTO coordination_taskresult (task_id, claim_token, owner, result, created_at)"
     " SELECT task.id, (one->>1)::bigint, one->>2, one->3, now()"
     " FROM given JOIN coordination_distributedtask AS task ON task.id = (one->>0)::uuid"
+    " WHERE task.status <> 'completed' OR task.claim_token < (one->>1)::bigint"
     " ON CONFLICT DO NOTHING"
 )
 """Before the log is asked, so a stranger's is stored too, beside the owner's. The first of each stays, and the projection
-takes that of the claim that completed, from who may complete it.
+takes that of the claim that completed, from who may complete it. What comes after that nobody would take, unless it is
+of a newer claim, which a restored cluster may have granted.
 """
 
 _ResultRow = tuple[uuid.UUID, int, str, msgspec.Raw]

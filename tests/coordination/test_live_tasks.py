@@ -389,6 +389,17 @@ def test_a_result_under_a_stale_token_never_becomes_the_tasks():
     assert not TaskResult.objects.filter(task_id=late.id).exists()
 
 
+def test_a_completion_that_comes_again_after_its_result_was_taken_leaves_no_second_copy():
+    task = claimed(registered())
+    done = services.complete(task.id, task.claim_token, "done", by=CALLER)
+    task_row(task.id, done.revision)
+
+    again = services.complete(task.id, task.claim_token, "done", by=CALLER)
+
+    assert task_row(task.id, again.revision).result == "done"
+    assert not TaskResult.objects.filter(task_id=task.id).exists()
+
+
 def test_a_batch_of_completions_is_answered_one_by_one():
     session = registered()
     tasks = [claimed(session) for _ in range(2)]
