@@ -516,6 +516,8 @@ def _load_file(path: Path) -> None:
         text = path.read_text(encoding="utf-8-sig")
     except UnicodeDecodeError:
         raise WrongSetting(f"{path} is not UTF-8.") from None  # the cause holds the secrets
+    except OSError as error:
+        raise WrongSetting(f"{path} cannot be read ({error.strerror}).") from error
     for said in parse_stream(io.StringIO(text)):
         if said.error or (said.key and said.value is None):
             written = said.original.string
@@ -583,6 +585,11 @@ def _json_object(path: Path) -> dict[str, Any]:
         content = path.read_bytes()
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return {}
+    except OSError as error:
+        message = (
+            f"GAIA_DATA_DIR is {path.parent}, where nothing can be read ({error.strerror}: {path.name})."
+        )
+        raise WrongSetting(message) from error
     try:
         found = json.loads(content)
     except ValueError as error:

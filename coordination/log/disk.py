@@ -23,6 +23,10 @@ class DirectoryInUse(RuntimeError):
     """Another process has this data directory open."""
 
 
+class DirectoryUnusable(OSError):
+    """The data directory cannot be made, or not be written in."""
+
+
 class DiskFull(RuntimeError):
     """No room. What was synced before is intact and what found no room was taken back: it may be tried again."""
 
@@ -123,9 +127,12 @@ class Folder:
     """A data directory on a real file system, locked for as long as this object lives."""
 
     def __init__(self, path: Path) -> None:
-        path.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._path = path
-        self._lock = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            path.mkdir(parents=True, exist_ok=True, mode=0o700)
+            self._lock = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            raise DirectoryUnusable(f"nothing can be kept in {path} ({error.strerror})") from error
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:

@@ -1166,6 +1166,16 @@ def test_why_a_data_directory_is_refused_is_one_sentence(tmp_path):
     )
 
 
+@pytest.mark.parametrize("variable", ["CLUSTER_DATA_DIR", "GAIA_DATA_DIR"])
+def test_a_data_directory_that_cannot_be_made_is_named_in_one_line(tmp_path, variable):
+    (tmp_path / "file").touch()
+
+    (line,) = refusal_of_a_node(**{variable: str(tmp_path / "file")}).splitlines()
+
+    assert f"nothing can be kept in {tmp_path / 'file'}" in line
+    assert variable in line
+
+
 # The client
 
 

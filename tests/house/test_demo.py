@@ -21,6 +21,7 @@ from django.core.management import call_command
 
 from gaia_site.demo import errand, errands, load, setting
 from gaia_site.demo.errand import ROOT, WrongErrand
+from gaia_site.env import WrongSetting
 from gaia_site.keys import principal_of
 from gaia_site.models import ApiKey
 from gaia_site.problems import Problem
@@ -323,3 +324,11 @@ def test_the_command_names_the_system_that_runs(settings: Any, tmp_path: Path) -
     call_command("demo_setup")
 
     assert json.loads((tmp_path / "demo.json").read_text())["url"] == "http://127.0.0.1:8135"
+
+
+def test_a_data_folder_that_is_a_file_is_named(settings: Any, tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path / "file")
+
+    with pytest.raises(WrongSetting, match="GAIA_DATA_DIR is"):
+        call_command("demo")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import stat
 from pathlib import Path
 
 import pytest
@@ -292,6 +294,21 @@ def test_a_damaged_run_file_is_named(folder: Path) -> None:
     (folder / ".gaia" / "run.json").write_text("{")
 
     with pytest.raises(WrongSetting, match=r"run\.json does not hold JSON"):
+        load(folder)
+
+
+def test_a_data_folder_that_leads_nowhere_is_named(folder: Path) -> None:
+    (folder / ".gaia").symlink_to(".gaia")
+
+    with pytest.raises(WrongSetting, match=r"GAIA_DATA_DIR is .*\.gaia, where nothing can be read"):
+        load(folder)
+
+
+def test_a_file_of_settings_that_cannot_be_read_is_named(folder: Path) -> None:
+    # Nobody can open a socket. Root, whom the tests may run as, can open a file of any mode.
+    os.mknod(folder / ".env", stat.S_IFSOCK | 0o600)
+
+    with pytest.raises(WrongSetting, match=r"\.env cannot be read"):
         load(folder)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
-from coordination.log.disk import DirectoryInUse
+from coordination.log.disk import DirectoryInUse, DirectoryUnusable
 from coordination.log.identity import WrongIdentity
 from coordination.log.journal import JournalDamaged
 from coordination.node.membership import NotAMember
@@ -33,4 +33,8 @@ class Command(BaseCommand):
             code = run_node(settings.GAIA)
         except (NotAMember, WrongIdentity, JournalDamaged, DirectoryInUse) as error:
             raise CommandError(str(error)) from error
+        except DirectoryUnusable as error:
+            raise CommandError(
+                f"{error}: CLUSTER_DATA_DIR, or without it GAIA_DATA_DIR, must be a folder that this account may write"
+            ) from error
         sys.exit(code)

@@ -39,6 +39,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         folder = DataFolder(settings.GAIA.data_dir)
+        folder.make()
         content = folder.read("demo.json")
         if not content:
             raise CommandError("There is no demo.json. Run `manage.py demo_setup` first.")
