@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from django.apps import AppConfig
+from django.contrib.admin import apps as admin_apps
 
 
 class SiteConfig(AppConfig):
@@ -16,3 +17,10 @@ class SiteConfig(AppConfig):
     def ready(self) -> None:
         """Register the system checks."""
         from gaia_site import checks  # noqa: F401, PLC0415  registration is the import's effect
+
+
+class AdminConfig(admin_apps.SimpleAdminConfig):
+    """Django's admin with our site."""
+
+    default = False  # this module's own application is the one above
+    default_site = "gaia_site.admin_site.AdminSite"

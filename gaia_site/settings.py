@@ -21,7 +21,7 @@ CSRF_TRUSTED_ORIGINS = list(GAIA.trusted_origins)
 # The admin's pages are looked for by urls.py, which only web reads: nodes, workers and commands start without them.
 # daphne is run by name; as an installed app it would only replace `runserver`, and load its engine into every command.
 INSTALLED_APPS = [
-    "django.contrib.admin.apps.SimpleAdminConfig",
+    "gaia_site.apps.AdminConfig",
     "django.contrib.auth",
     "django.contrib.contenttypes",
     "django.contrib.sessions",

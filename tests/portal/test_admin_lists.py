@@ -27,7 +27,7 @@ from coordination.models import (
     TaskAttempt,
 )
 from usability import services, snapshots
-from usability.models import DetectorProfile, FrustrationEvent, Student, StudentAccess
+from usability.models import DetectorProfile, FrustrationEvent, Student, StudentAccess, TeacherDashboardAlert
 
 pytestmark = pytest.mark.django_db
 
@@ -339,3 +339,36 @@ def test_a_signal_is_seen_and_then_resolved_on_its_own_page(lasted_s, words, ope
 
         assert [verb.action for verb in page.context["verbs"]] == left
     assert f">{words}<" in page.text
+
+
+@pytest.mark.parametrize("key", ["", " ", "no-key", "\0"])
+@pytest.mark.parametrize(
+    ("page", "action"),
+    [
+        ("usability_teacherdashboardalert", "resolve"),
+        ("auth_user", "lock_out"),
+        ("auth_group", "delete_selected"),
+    ],
+)
+def test_an_action_on_what_can_be_no_row_is_refused(operator, page, action, key):
+    answer = operator.post(reverse(f"admin:{page}_changelist"), {"action": action, "_selected_action": [key]})
+
+    assert answer.status_code == 400
+
+
+@pytest.mark.parametrize(
+    ("across", "status", "resolved"), [(" ", 400, 0), ("", 302, 1), ("0", 302, 1), ("1", 302, 2)]
+)
+def test_an_action_is_for_all_rows_only_where_that_is_said(
+    operator, classroom, alice, across, status, resolved
+):
+    for number in range(2):
+        add_rows(classroom, alice, number)
+    alerts = TeacherDashboardAlert.objects
+
+    answer = operator.post(
+        reverse("admin:usability_teacherdashboardalert_changelist"),
+        {"action": "resolve", "index": 0, "select_across": across, "_selected_action": [alerts.first().pk]},
+    )
+
+    assert (answer.status_code, alerts.filter(state="resolved").count()) == (status, resolved)
