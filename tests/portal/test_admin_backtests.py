@@ -132,6 +132,17 @@ def test_the_candidate_is_kept_as_a_version(operator, classroom, wrong_answers):
     assert made.parameters["detectors"]["error_streak"] == {"enabled": False}
 
 
+@pytest.mark.parametrize("given", [" ", "7b"])
+def test_no_version_is_kept_for_what_is_no_class(operator, classroom, wrong_answers, given):
+    operator.post(reverse(ADD), asked(classroom, wrong_answers))
+    address = reverse("admin:usability_backtest_save", args=[BackTest.objects.get().pk])
+
+    page = operator.post(address, {"classroom": given, "state": "active"}, follow=True)
+
+    assert "There is no such object" in page.text
+    assert not DetectorProfile.objects.exists()
+
+
 def test_back_tests_are_for_operators(as_alice, classroom, wrong_answers):
     assert as_alice.get(reverse(ADD)).status_code == 302
     assert as_alice.post(reverse(ADD), asked(classroom, wrong_answers)).status_code == 302

@@ -40,6 +40,15 @@ def test_a_class_costs_as_many_queries_with_many_pupils_and_teachers(operator, c
     assert queries_of(operator, form_of(classroom)) <= few
 
 
+@pytest.mark.parametrize("given", [" ", "alice"])
+def test_a_teacher_who_is_nobody_is_told_at_the_field(operator, classroom, given):
+    rows = {"teachers-TOTAL_FORMS": 1, "teachers-INITIAL_FORMS": 0, "teachers-0-user": given}
+
+    page = operator.post(form_of(classroom), rows)
+
+    assert "Select a valid choice" in page.text
+
+
 def test_a_session_costs_as_many_queries_with_many_attempts_and_lessons(operator):
     session = ClaudeSession.objects.create(session_name="east/1", tier="worker", provider="claude")
     project = Project.objects.create(name="gaia")

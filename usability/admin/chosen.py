@@ -10,6 +10,8 @@ from django.contrib.admin.widgets import AutocompleteSelect
 from django.db.models import ForeignKey, Model, QuerySet
 from django.http import HttpRequest
 
+from gaia_site.admin_site import can_hold
+
 
 def save_changed(obj: Model, form: forms.ModelForm, *, change: bool) -> None:
     """What was changed in the form and no other column. Raises DatabaseError where the row has gone: it is not made again."""
@@ -25,7 +27,9 @@ class ChosenSelect(AutocompleteSelect):
         """The one that is chosen."""
         key = self.choices.field.prepare_value(self.chosen) if self.chosen else None
         if not self.is_required or value != [str(key)]:
-            return super().optgroups(name, value, attr)
+            # What the form has refused is shown again, and Django would look for it.
+            keys = [one for one in value if can_hold(self.field.target_field, str(one))]
+            return super().optgroups(name, keys, attr)
         label = self.choices.field.label_from_instance(self.chosen)
         return [(None, [self.create_option(name, key, label, selected=True, index=0)], 0)]
 

@@ -10,6 +10,7 @@ import datetime as dt
 from collections.abc import Mapping
 from typing import Any
 
+from django.core.exceptions import ValidationError
 from django.db import connection, transaction
 from django.utils import timezone
 
@@ -122,9 +123,10 @@ def _lock(classroom: Classroom | None) -> None:
 
 def save_candidate(wish: Wish, *, who: Any, classroom_id: Any, state: str, note: str = "") -> DetectorProfile:
     """The parameters a back-test has tried, as a new version for that class (None: for every one) and its app."""
-    classroom = Classroom.objects.filter(pk=classroom_id).first() if classroom_id else None
-    if classroom_id and classroom is None:
-        raise NotFound
+    try:
+        classroom = Classroom.objects.get(pk=classroom_id) if classroom_id else None
+    except (Classroom.DoesNotExist, ValidationError) as error:
+        raise NotFound from error
     try:
         tried = version_of(wish, classroom)
     except WishError as wrong:
