@@ -1827,7 +1827,9 @@ def _add_run_options(run: argparse.ArgumentParser) -> None:
         "--parallel", type=_positive, default=1, dest="max_concurrent", help="tasks at once (default 1)"
     )
     run.add_argument("--task-type", action="append", default=[], help="only these; may be repeated")
-    run.add_argument("--max-tasks", type=_positive, help="end after so many tasks (default: never)")
+    run.add_argument(
+        "--max-tasks", type=_positive, help="end after so many claims, however they end (default: never)"
+    )
     run.add_argument(
         "--idle-exit", type=_duration, default=None, metavar="S", help="end after S seconds without a task"
     )
