@@ -475,6 +475,11 @@ class _Socket(ws_protocol.WebSocketProtocol):  # type: ignore[misc]
         if texts and self.state == self.STATE_OPEN:
             self.sendData(_text_frames(texts))
 
+    def serverSend(self, *message: Any) -> None:  # noqa: N802  daphne's name
+        """Nothing once the closing has begun, of which the application hears only when it is over. autobahn would raise."""
+        if self.state == self.STATE_OPEN:
+            super().serverSend(*message)
+
     def serverClose(self, code: int | None = None) -> None:  # noqa: N802  daphne's name
         """Begin the closing handshake."""
         self.sendCloseFrame(code=code or self.CLOSE_STATUS_CODE_NORMAL)

@@ -448,6 +448,18 @@ async def test_a_socket_whose_client_vanishes_is_over_for_the_application(port: 
     wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
 
 
+def test_what_is_said_to_a_client_that_is_just_closing_is_no_error(port: int) -> None:
+    before = left(port)
+    with socket.create_connection(("127.0.0.1", port), 10) as client:
+        client.sendall(UPGRADE)
+        assert client.recv(1024).startswith(b"HTTP/1.1 101")
+
+        last = (Frame(Opcode.TEXT, b"say this again"), Frame(Opcode.CLOSE, b""))
+        client.sendall(b"".join(frame.serialize(mask=True) for frame in last))
+
+        wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
+
+
 @pytest.mark.parametrize("does_read", [True, False])
 def test_a_socket_has_no_room_until_its_client_reads_or_leaves(port: int, does_read: bool) -> None:
     before = left(port)
