@@ -15,6 +15,8 @@ LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.1
 # It hands them on by itself. `export` would hand on empty ones too, which hide those of .env.
 # Some environments forbid Python to keep what it compiled; every process of a test would then compile it again.
 unexport PYTHONDONTWRITEBYTECODE
+# In a developer's shell it names another project's.
+unexport DJANGO_SETTINGS_MODULE
 
 .PHONY: run test soak bench check clean venv lock
 

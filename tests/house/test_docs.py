@@ -105,6 +105,17 @@ def test_make_run_hands_on_the_settings_it_is_given_and_hides_no_others(tmp_path
     assert re.findall(r"^(?:PORT|NODES|DEMO|PG)=.*", done.stdout, re.MULTILINE) == ["NODES=3"]
 
 
+def test_make_run_hands_on_no_settings_module_of_another_project(tmp_path: Path) -> None:
+    (tmp_path / "python").write_text("#!/bin/sh\nenv\n")
+    (tmp_path / "python").chmod(0o700)
+    command = ["make", "-o", "venv", "run", f"BIN={tmp_path}"]
+    shell = {"PATH": os.environ["PATH"], "DJANGO_SETTINGS_MODULE": "shop.settings"}
+
+    done = subprocess.run(command, cwd=ROOT, env=shell, capture_output=True, text=True, check=True)
+
+    assert "shop.settings" not in done.stdout
+
+
 def test_every_setting_is_documented_with_its_default() -> None:
     table = (ROOT / "docs" / "operating.md").read_text()
 
