@@ -508,6 +508,16 @@ def load(folder: Path, *, after_up: bool = True) -> Environment:
     return _completed(Environment(**values), folder)
 
 
+def forget_other_postgres() -> None:
+    """Without a DATABASE_URL, take PGPORT, PGSERVICE and their like out of this process's environment.
+
+    They are meant for some other server, and libpq would fill in from them what the embedded one's address leaves open.
+    """
+    if not os.environ.get("DATABASE_URL"):
+        for name in [name for name in os.environ if re.fullmatch(r"PG[A-Z_]+", name)]:
+            del os.environ[name]
+
+
 def _load_file(path: Path) -> None:
     """A line that dotenv would pass over stops the start: it may be the one that turns on HTTPS_ONLY."""
     if not path.exists() or path.is_dir():  # some call their virtual environment so

@@ -12,6 +12,7 @@ from gaia_site.database.watched import WatchedConnection
 BASE_DIR = Path(__file__).resolve().parent.parent
 GAIA = env.load(BASE_DIR)
 """Every setting that came from outside, typed: `settings.GAIA.session_lease_timeout_ms`."""
+env.forget_other_postgres()
 
 SECRET_KEY = GAIA.secret_key or ""  # an empty one is refused by Django where a key is needed
 DEBUG = GAIA.debug

@@ -24,6 +24,7 @@ from django.db import OperationalError, connection, transaction
 from django.test import TransactionTestCase
 from psycopg.errors import DeadlockDetected
 
+from gaia_site import env
 from gaia_site.embedded.servers import Servers, servers_in
 from tests.broker import OwnRedis
 
@@ -44,6 +45,7 @@ def _provide_servers() -> tuple[Servers, Path] | None:
     """Start what the environment does not name; the servers and the folder that have to go afterwards."""
     for name, value in _SETTINGS.items():
         os.environ.setdefault(name, value)
+    env.forget_other_postgres()
     if os.environ.get("DATABASE_URL") and os.environ.get("REDIS_URL"):
         if worker := os.environ.get("PYTEST_XDIST_WORKER"):
             server, _, _ = os.environ["REDIS_URL"].partition("?")

@@ -289,6 +289,20 @@ def test_a_new_start_is_not_misled_by_what_an_earlier_one_wrote_down(folder: Pat
     assert load(folder, after_up=False).database_url is None
 
 
+@pytest.mark.parametrize(
+    ("given", "left"),
+    [({}, {"PG"}), ({"DATABASE_URL": "postgresql://db/gaia"}, {"PG", "PGPASSWORD", "DATABASE_URL"})],
+)
+def test_the_variables_of_libpq_are_for_a_given_database_alone(
+    monkeypatch: pytest.MonkeyPatch, given: dict[str, str], left: set[str]
+) -> None:
+    monkeypatch.setattr(os, "environ", {"PG": "16", "PGPASSWORD": "a-password", **given})
+
+    env.forget_other_postgres()
+
+    assert set(os.environ) == left
+
+
 def test_a_damaged_run_file_is_named(folder: Path) -> None:
     (folder / ".gaia").mkdir()
     (folder / ".gaia" / "run.json").write_text("{")

@@ -301,6 +301,12 @@ def test_it_gets_ready_where_the_site_is_given_another_name(up: Callable[..., Up
     assert status_of(f"{system.url}/readyz") == 200
 
 
+def test_it_gets_ready_in_a_shell_that_is_set_up_for_another_postgres(up: Callable[..., Up]) -> None:
+    system = up(PGPORT="5433", PGSERVICE="shop", PGOPTIONS="--search_path=shop").wait_until_ready()
+
+    assert status_of(f"{system.url}/readyz") == 200
+
+
 def test_an_ipv6_host_stands_in_brackets() -> None:
     environment = dataclasses.replace(env.load(ROOT), host="::1", port=8000)
 
