@@ -145,6 +145,11 @@ class Connections:
         self._idle: list[tuple[float, http.client.HTTPConnection]] = []
         self._lock = threading.Lock()
 
+    @property
+    def way(self) -> str:
+        """Words for a message that name the proxy; none where there is none."""
+        return f" through the proxy {self._proxy.netloc}" if self._proxy else ""
+
     def exchange(
         self, method: str, path: str, data: bytes | None, headers: dict[str, str], timeout_s: float
     ) -> tuple[http.client.HTTPResponse, bytes]:
@@ -270,7 +275,8 @@ class Client:
             except (OSError, http.client.HTTPException) as error:
                 if isinstance(error, PermissionError) and os.environ.get("CODEX_SANDBOX_NETWORK_DISABLED"):
                     raise AgentError(UNREACHED, SANDBOXED) from error
-                problem, retry_after_s = AgentError(UNREACHED, f"{self.url} was not reached: {error}"), 0.0
+                reason = f"{self.url} was not reached{self._connections.way}: {error}"
+                problem, retry_after_s = AgentError(UNREACHED, reason), 0.0
             else:
                 if status < 400:
                     return answer

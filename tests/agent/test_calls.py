@@ -217,6 +217,15 @@ def test_a_password_of_a_proxy_need_not_be_escaped(server, agent):
     assert base64.b64decode(heard.headers["Proxy-Authorization"].split()[1]) == b"ann:a/b#c?[d"
 
 
+def test_a_proxy_that_is_in_the_way_is_named_without_its_password(server, agent):
+    agent.environment |= {"http_proxy": "http://ann:a-password@127.0.0.1:9", "no_proxy": ""}
+
+    done = agent("status", "--retry-s", "0")
+
+    assert f"{server.url} was not reached through the proxy 127.0.0.1:9: " in done.stderr
+    assert "a-password" not in done.stderr
+
+
 def test_a_site_that_is_exempt_is_reached_without_the_proxy(server, agent):
     server.on("GET sessions/ann", {"status": "idle"} | SEEN)
     agent.environment |= {"http_proxy": "http://127.0.0.1:9", "no_proxy": "127.0.0.1"}
