@@ -61,6 +61,13 @@ def _provide_servers() -> tuple[Servers, Path] | None:
     return servers, folder
 
 
+def _forget_proxies() -> None:
+    """All that tests call is on this machine, where no proxy finds it."""
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        del os.environ[name]
+
+
+_forget_proxies()
 # While this file is imported: pytest reads the conftest.py of every folder named on its command line before it
 # calls pytest_configure, and those import models.
 _provided = _provide_servers()

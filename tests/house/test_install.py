@@ -14,7 +14,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tests.running import ROOT
+from tests.running import ROOT, inherited
 
 LOCKED = [
     Requirement(line)
@@ -36,6 +36,22 @@ def test_an_environment_whose_making_was_cut_short_is_made_anew(tmp_path: Path) 
 
     assert done.returncode == 0, done.stderr
     assert (checkout / ".venv" / ".installed").exists()
+
+
+def test_the_tests_run_in_a_shell_with_a_proxy_and_another_postgres() -> None:
+    one = "tests/agent/test_calls.py::test_calls_share_a_connection_until_the_server_ends_it_or_it_is_old"
+    shell = inherited() | {"http_proxy": "http://127.0.0.1:9", "no_proxy": "", "PGPORT": "5433"}
+
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", one],
+        cwd=ROOT,
+        env=shell,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
