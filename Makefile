@@ -46,7 +46,7 @@ bench: venv
 check: venv
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
-	@$(BIN)/mypy
+	@$(BIN)/python -m mypy
 	@$(BIN)/python -m pytest -q tests/house/test_doors.py
 
 venv: $(INSTALLED)

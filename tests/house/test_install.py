@@ -54,6 +54,16 @@ def test_the_tests_run_in_a_shell_with_a_proxy_and_another_postgres() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_make_check_calls_no_script_that_knows_where_the_checkout_once_was() -> None:
+    command = ["make", "-n", "-o", "venv", "check"]
+
+    shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+
+    programs = {Path(sys.executable).with_name(name) for name in re.findall(r"\.venv/bin/(\w+)", shown)}
+    assert programs
+    assert [program.name for program in programs if program.read_bytes().startswith(b"#!")] == []
+
+
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
 def test_the_lock_has_what_each_supported_python_needs(python: str) -> None:
     """As far as the releases tell that are installed here."""
