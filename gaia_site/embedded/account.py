@@ -198,9 +198,12 @@ def owned_folder(path: Path, identity: Identity) -> Path:
 
 
 def socket_folder(account: Account) -> Path:
-    """A private folder whose socket paths are short enough: below the data, or else in /tmp."""
+    """A private folder whose socket paths can be used: below the data, or else in /tmp.
+
+    They must be short, and without a comma, which for libpq parts one host from the next.
+    """
     beside = account.folder / "run"
-    if len(os.fsencode(str(beside) + _SOCKET_NAME)) <= _SOCKET_PATH_BYTES:
+    if len(os.fsencode(str(beside) + _SOCKET_NAME)) <= _SOCKET_PATH_BYTES and "," not in str(beside):
         return owned_folder(beside, account.identity)
     owner = os.geteuid() if account.identity.uid is None else account.identity.uid
     short = Path(f"/tmp/gaia-{os.geteuid()}-{_digest(account.folder)}")  # noqa: S108 - checked to be ours

@@ -336,6 +336,16 @@ def deep(folder: Path) -> Path:
     return made
 
 
+def test_a_path_with_a_comma_puts_the_sockets_elsewhere(folder: Path) -> None:
+    checkout = folder / "Acme, Inc"
+    checkout.mkdir(mode=0o711)
+
+    sockets = socket_folder(choose_account(checkout, 18))
+    sockets.rmdir()
+
+    assert sockets.parent == Path("/tmp")
+
+
 def test_a_path_too_long_for_a_socket_puts_the_sockets_elsewhere(deep: Path) -> None:
     servers = servers_in(deep, overrides=SMALL)
     servers.start()
