@@ -21,7 +21,7 @@ from twisted.internet.error import ConnectionDone, ConnectionLost
 from twisted.internet.interfaces import IAddress, ITransport
 from twisted.python.failure import Failure
 from uvicorn import Config
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 from uvicorn.server import ServerState
 from zope.interface import implementer
 
@@ -79,6 +79,7 @@ class Http(HttpToolsProtocol):
     _ends_when_whole = False
     _deadline: asyncio.TimerHandle | None = None
     _reading: asyncio.TimerHandle | None = None
+    _running: RequestResponseCycle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """The first request has to come."""
@@ -86,9 +87,12 @@ class Http(HttpToolsProtocol):
         self._end_in(REQUEST_TIMEOUT_S)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """No deadline outlives its connection."""
+        """No deadline outlives its connection. uvicorn tells the newest request, which may wait behind the one that runs."""
         self._no_end()
         self._expect_nothing()
+        if self._running is not None and not self._running.response_complete:
+            self._running.disconnected = True
+            self._running.message_event.set()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
@@ -188,6 +192,10 @@ class Http(HttpToolsProtocol):
             self._end_after_answers()
         else:
             super().handle_websocket_upgrade()
+
+    def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
+        self._running = cycle
+        super()._start_asgi_task(cycle, app)
 
     def _is_answer_owed(self) -> bool:
         if self.cycle is None or self.cycle.response_complete:
@@ -457,8 +465,8 @@ class _Socket(ws_protocol.WebSocketProtocol):  # type: ignore[misc]
         return super().onConnect(request)
 
     def onClose(self, *how: Any) -> None:  # noqa: N802
-        """Of a handshake that autobahn has refused daphne knows nothing, and would fail."""
-        if hasattr(self, "server"):
+        """Of a handshake that autobahn has refused daphne knows nothing, and one that it has refused it soon forgets."""
+        if hasattr(self, "server") and self in self.server.connections:
             super().onClose(*how)
 
     def onFrameBegin(self) -> None:  # noqa: N802
@@ -475,10 +483,12 @@ class _Socket(ws_protocol.WebSocketProtocol):  # type: ignore[misc]
         if texts and self.state == self.STATE_OPEN:
             self.sendData(_text_frames(texts))
 
-    def serverSend(self, *message: Any) -> None:  # noqa: N802  daphne's name
-        """Nothing once the closing has begun, of which the application hears only when it is over. autobahn would raise."""
-        if self.state == self.STATE_OPEN:
-            super().serverSend(*message)
+    def handle_reply(self, message: dict[str, Any]) -> None:
+        """Nothing once the closing has begun, of which the application hears only when it is over. autobahn would raise
+        for a message, and an acceptance would open the socket again.
+        """
+        if self.state in (self.STATE_CONNECTING, self.STATE_OPEN):
+            super().handle_reply(message)
 
     def serverClose(self, code: int | None = None) -> None:  # noqa: N802  daphne's name
         """Begin the closing handshake."""

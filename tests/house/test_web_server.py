@@ -99,9 +99,14 @@ SERVER = """
     async def echo(scope, receive, send):
         global left
         await receive()
+        protocol = scope["send_texts"].__self__
         if scope["path"] == "/no" or scope["root_path"]:
             await send({"type": "websocket.close", "code": 4403})
+            if scope["query_string"] == b"forget":  # as daphne does each second with those that are over
+                del protocol.server.connections[protocol]
             return
+        if scope["path"] == "/dropped":  # as at the end of its time, or for a second handshake
+            protocol.dropConnection()
         await send({"type": "websocket.accept"})
         await send({"type": "websocket.send", "text": scope["query_string"].decode() + " " + scope["client"][0]})
         if scope["path"] == "/many":
@@ -328,6 +333,18 @@ def test_the_application_learns_that_a_client_hung_up(port: int) -> None:
     wait_for(lambda: left(port) == before + 1, "the application to be told", 5)
 
 
+@pytest.mark.parametrize("answered", [0, 1])
+def test_a_request_learns_that_a_client_hung_up_also_with_another_behind_it(port: int, answered: int) -> None:
+    """uvicorn tells only the last that it has read."""
+    before = left(port)
+    paths = [b"/any"] * answered + [b"/wait", b"/any"]
+    with socket.create_connection(("127.0.0.1", port), 10) as client:
+        client.sendall(b"".join(b"GET %b HTTP/1.1\r\nHost: x\r\n\r\n" % path for path in paths))
+        assert not answered or client.recv(1024).startswith(b"HTTP/1.1 200")
+
+    wait_for(lambda: left(port) == before + 1, "the application to be told", 5)
+
+
 def large_answer(port: int) -> socket.socket:
     """A client that has asked for much; whether it reads is up to the test."""
     client = socket.create_connection(("127.0.0.1", port), 10)
@@ -422,10 +439,15 @@ def test_no_client_says_where_the_site_is_mounted(port: int) -> None:
         assert client.recv(1024).startswith(b"HTTP/1.1 101")
 
 
-def test_a_malformed_handshake_is_400_and_no_error_of_ours(port: int) -> None:
+@pytest.mark.parametrize(
+    ("handshake", "status"),
+    [(UPGRADE[:-2] + b"Origin: http://[\r\n\r\n", 400), (UPGRADE.replace(b"GET /", b"GET /no?forget"), 403)],
+    ids=["malformed", "refused and forgotten"],
+)
+def test_a_handshake_that_fails_is_no_error_of_ours(port: int, handshake: bytes, status: int) -> None:
     before = urllib3.request("GET", f"http://127.0.0.1:{port}/errors").data
 
-    assert said(port, UPGRADE[:-2] + b"Origin: http://[\r\n\r\n").startswith(b"HTTP/1.1 400")
+    assert said(port, handshake).startswith(b"HTTP/1.1 %d" % status)
 
     assert urllib3.request("GET", f"http://127.0.0.1:{port}/errors").data == before
 
@@ -446,6 +468,15 @@ async def test_a_socket_whose_client_vanishes_is_over_for_the_application(port: 
         link._response.connection.transport.abort()
 
     wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
+
+
+def test_a_socket_that_is_dropped_before_it_is_accepted_is_over_for_the_application(port: int) -> None:
+    """It was opened again, and its application waited for ever."""
+    before = left(port)
+    with socket.create_connection(("127.0.0.1", port), 10) as client:
+        client.sendall(UPGRADE.replace(b"GET /", b"GET /dropped"))
+
+        wait_for(lambda: left(port) == before + 1, "the application to be told", 5)
 
 
 def test_what_is_said_to_a_client_that_is_just_closing_is_no_error(port: int) -> None:
