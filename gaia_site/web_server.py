@@ -90,6 +90,7 @@ class Http(HttpToolsProtocol):
         """No deadline outlives its connection. uvicorn tells the newest request, which may wait behind the one that runs."""
         self._no_end()
         self._expect_nothing()
+        self._unset_keepalive_if_required()  # after a reset uvicorn does not, and the timer keeps the last request
         if self._running is not None and not self._running.response_complete:
             self._running.disconnected = True
             self._running.message_event.set()

@@ -26,6 +26,7 @@ from tests.running import free_port, status_of, wait_for
 ROOT = Path(__file__).resolve().parents[2]
 SERVER = """
     import asyncio
+    import gc
     import os
     import socket
     import sys
@@ -84,6 +85,10 @@ SERVER = """
             body = str(os.getpid()).encode()
         if scope["path"] == "/errors":
             body = str(len(errors)).encode()
+        if scope["path"] == "/kept":
+            gc.collect()
+            lost = [one for one in gc.get_objects() if type(one) is web_server.Http and one not in one.connections]
+            body = " ".join(str(one.client[1]) for one in lost if one.client).encode()
         if scope["path"] == "/turns":
             body = str(turns).encode()
         if scope["path"] == "/large":
@@ -343,6 +348,16 @@ def test_a_request_learns_that_a_client_hung_up_also_with_another_behind_it(port
         assert not answered or client.recv(1024).startswith(b"HTTP/1.1 200")
 
     wait_for(lambda: left(port) == before + 1, "the application to be told", 5)
+
+
+def test_nothing_is_kept_of_a_connection_that_was_reset(port: int) -> None:
+    """uvicorn's timer kept each, with its last request, for as long as it would have waited for another."""
+    with socket.create_connection(("127.0.0.1", port), 10) as client:
+        client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+        client.recv(1)  # the rest is not read, so its end is a reset
+        _, own_port = client.getsockname()
+
+    assert b"%d" % own_port not in urllib3.request("GET", f"http://127.0.0.1:{port}/kept").data.split()
 
 
 def large_answer(port: int) -> socket.socket:
