@@ -173,6 +173,7 @@ def test_who_reads_metrics_alone_learns_no_name(alice, secret_of, everything):
     told = b"".join(answer.content for answer in answers)
     assert b"p1" in told
     assert [name for name in ("Bartek", "Wolski", "Alice", "alice") if name.encode() in told] == []
+    assert answers[0].json()["pupil"]["seat"] == ""
 
 
 def test_who_reads_metrics_alone_opens_no_class(alice, secret_of, room):
@@ -254,13 +255,23 @@ def test_a_request_for_help_is_seen_by_the_pupils_teachers_and_its_own_app(calle
 
 
 def test_an_alert_for_one_teacher_alone_is_not_shown_to_another(room, alice, bob, raised):
-    TeacherDashboardAlert.objects.filter(pk=raised().pk).update(teacher=bob)
+    began = timezone.now()
+    event = services.record_event(
+        student_id="p1", app_name=APP, event_type="accuracy", severity="high", details={}, detected_at=began
+    )
+    TeacherDashboardAlert.objects.filter(pk=raised(event=event).pk).update(teacher=bob)
 
     def shown_to(who):
-        signals = selectors.live_class(room.pk, who=who).signals
-        return [access.visible_alerts(who).count(), len(signals), len(selectors.struggling(room.pk, who=who))]
+        (why,) = selectors.student_why("p1", who=who).classes
+        return [
+            access.visible_alerts(who).count(),
+            len(selectors.live_class(room.pk, who=who).signals),
+            len(selectors.struggling(room.pk, who=who)),
+            len(list(selectors.exported_signals(room.pk, who=who, since=began, until=timezone.now()))),
+            sum(one.recorded is not None for one in why.explanations),
+        ]
 
-    assert (shown_to(alice), shown_to(bob)) == ([0, 0, 0], [1, 1, 1])
+    assert (shown_to(alice), shown_to(bob)) == ([0] * 5, [1] * 5)
     (to_all_sockets,) = news_of_seats([Known(room.pk)])
     assert to_all_sockets.known.seats["p1"].state == "silent"
 

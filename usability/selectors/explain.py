@@ -142,7 +142,7 @@ def student_why(
         raise UsabilityError("overloaded", "Other classes are being judged just now; try again.")
     try:
         found = [
-            _in_class(room, student_id, at, now, app_name)
+            _in_class(room, student_id, who, at, now, app_name)
             for room in rooms.order_by("is_archived", "created_at", "pk")[:CLASSES_LIMIT]
         ]
     finally:
@@ -151,12 +151,12 @@ def student_why(
 
 
 def _in_class(
-    room: Classroom, student_id: str, at: datetime, now: datetime, app_name: str | None
+    room: Classroom, student_id: str, who: Any, at: datetime, now: datetime, app_name: str | None
 ) -> ClassWhy:
     is_present = now - at <= PRESENT
     policy = _policy(room, student_id, at, is_present=is_present)
     observations, is_cut = _observations(room.pk, policy, at)
-    alerts = _alerts_at(room.pk, student_id, at)
+    alerts = _alerts_at(room.pk, student_id, who, at)
     state = _with_the_truth(_folded(room, observations, policy, to_ms(at)), alerts, at)
     found = explain(
         state,
@@ -299,10 +299,10 @@ def _folded(
 
 
 def _alerts_at(
-    classroom_id: uuid.UUID, student_id: str, at: datetime
+    classroom_id: uuid.UUID, student_id: str, who: Any, at: datetime
 ) -> dict[tuple[str, str], TeacherDashboardAlert]:
-    """The alerts about episodes that went on at that moment, by app and family."""
-    alerts = TeacherDashboardAlert.objects.filter(
+    """The visible alerts about episodes that went on at that moment, by app and family."""
+    alerts = access.visible_alerts(who).filter(
         Q(event__ended_at__isnull=True) | Q(event__ended_at__gt=at),
         classroom=classroom_id,
         student=student_id,
