@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import re
+import uuid
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -13,7 +15,9 @@ from django.test import Client
 from django.utils import timezone
 
 from gaia_site import idempotency
+from gaia_site.api.docs import schema
 from gaia_site.keys import forget_keys, issue_key
+from gaia_site.models import Scope
 from tests.ingest.senders import metric
 from usability import services
 from usability.models import (
@@ -172,6 +176,44 @@ def test_only_the_own_teacher_can_act(world: World, path: str) -> None:
     assert world.rosa("POST", path, {}).status_code in (200, 201)
 
 
+TEACHERS = {"teacher", "admin"}
+READERS = {"metrics:read", *TEACHERS}
+OPENED_BY = {
+    "POST metrics": {"metrics:write", "token"},
+    "POST ratings": {"metrics:write", "token"},
+    "POST sessions": {"metrics:write"},
+    "POST caliper": {"metrics:write"},
+    "POST xapi/statements": {"metrics:write"},
+    "GET help-requests/*": {"metrics:write", "token", *READERS},
+    "GET students/*/metrics": READERS,
+    "GET students/*/frustration": READERS,
+    "GET students/*/ratings": READERS,
+    "GET students/*/timeline": READERS,
+    "GET frustration-events": READERS,
+    "GET ratings": READERS,
+    "GET ratings/summary": READERS,
+    "GET apps/*/health": READERS,
+}
+
+
+def test_a_call_is_for_teachers_alone_unless_the_table_names_its_scopes(world: World) -> None:
+    owner = get_user_model().objects.get(username="rosa")
+    callers = {one: Caller(issue_key(name=one, owner=owner, scopes=[one])[1]) for one in Scope.values}
+    callers["token"] = browser_of_ada(world)
+    calls = [
+        f"{verb.upper()} {re.sub(r'{[^}]+}', '*', path.removeprefix('/api/v1/usability/'))}"
+        for path, verbs in schema()["paths"].items()
+        for verb in verbs
+        if path.startswith("/api/v1/usability/")
+    ]
+
+    def let_in(call: str) -> set[str]:
+        verb, path = call.replace("*", str(uuid.uuid4())).split()
+        return {name for name, caller in callers.items() if caller(verb, path, {}).status_code != 403}
+
+    assert {call: let_in(call) for call in calls} == dict.fromkeys(calls, TEACHERS) | OPENED_BY
+
+
 def test_another_teacher_finds_nothing_to_undo(world: World) -> None:
     assert world.otto("POST", f"alerts/{alerted(world).pk}/undo", {}).status_code == 404
 
@@ -185,6 +227,7 @@ def test_lists_hold_the_callers_own_rows_alone(world: World) -> None:
         assert [row["student_id"] for row in world.otto("GET", path).json()["results"]] == ["cleo"]
         assert len(world.admin("GET", path).json()["results"]) == 2
     assert [room["name"] for room in world.rosa("GET", "classrooms").json()["results"]] == ["5a"]
+    assert world.rosa("GET", "classrooms?limit=1").json()["next"] is None
 
 
 def test_an_app_knows_pseudonyms_and_no_names(world: World) -> None:
@@ -681,6 +724,14 @@ def test_a_batch_id_is_known_to_the_slow_way_as_well(world: World) -> None:
     assert UsabilityMetric.objects.count() == 1
     of_another_app = world.piano("POST", "metrics", batch | {"metrics": [metric(app_name="piano")]})
     assert not of_another_app.json()["duplicate"]
+
+
+def test_a_pupil_cannot_use_up_the_batch_ids_of_the_app(world: World) -> None:
+    browser_of_ada(world)("POST", "metrics", {"batch_id": "b-1", "metrics": [metric(student_id="ada")]})
+
+    world.app("POST", "metrics", {"batch_id": "b-1", "metrics": [metric(student_id="ben")]})
+
+    assert set(UsabilityMetric.objects.values_list("student_id", flat=True)) == {"ada", "ben"}
 
 
 def test_the_slow_way_reads_lines_and_judges_without_storing(world: World) -> None:

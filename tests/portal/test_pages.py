@@ -657,6 +657,13 @@ def test_a_pupil_of_two_classes_has_the_seat_of_the_class_one_looks_at(as_alice,
     assert [page.context["page"].pupil.seat for page in pages] == ["B3", "E5"]
 
 
+def test_a_pupil_is_not_found_under_another_class_of_the_same_teacher(as_alice, alice, classroom):
+    science = Classroom.objects.create(school=classroom.school, name="8C Science")
+    ClassroomTeacher.objects.create(classroom=science, user=alice)
+
+    assert as_alice.get(reverse("portal:student", args=[science.pk, "s-0"])).status_code == 404
+
+
 def test_a_pupil_of_no_class_is_not_found(as_alice, classroom):
     assert as_alice.get(reverse("portal:student", args=[classroom.pk, "s-99"])).status_code == 404
 

@@ -79,6 +79,18 @@ def test_the_store_of_one_app_is_closed_to_another(store: Store, other: Store) -
     assert other("PUT", "statements", statement("ben"), statementId=known).status_code == 204
 
 
+def test_the_documents_of_one_app_are_neither_listed_nor_deleted_by_another(
+    store: Store, other: Store
+) -> None:
+    place = {"activityId": "a:b", "agent": statement()["actor"]}
+    store("PUT", "activities/state", {"a": 1}, **place, stateId="s")
+
+    listed = other("GET", "activities/state", **place).json()
+    other("DELETE", "activities/state", **place)
+
+    assert (listed, store("GET", "activities/state", **place).json()) == ([], ["s"])
+
+
 def test_a_statement_of_another_app_is_neither_voided_nor_searched_through_a_pointer(
     store: Store, other: Store
 ) -> None:
