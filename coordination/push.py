@@ -30,7 +30,6 @@ WATCH_EVERY_S = 0.25
 LOOK_ANYWAY_S = 1.0
 GIVEN_UP = "coordination.given_up"
 BROKER_TIMEOUT_S = 1.0
-BROKER_REST_S = 10.0
 
 
 @dataclass(slots=True)
@@ -99,11 +98,6 @@ async def tell_given_up(call: str) -> None:
 async def given_up() -> AsyncIterator[str]:
     """The calls that are given up from now on, whichever web process was told."""
     layer = get_channel_layer()
+    channel = await new_channel_in(layer, GIVEN_UP)
     while True:
-        try:
-            channel = await new_channel_in(layer, GIVEN_UP)
-        except (OSError, RedisError):
-            await asyncio.sleep(BROKER_REST_S)
-            continue
-        while True:
-            yield (await layer.receive(channel))["call"]
+        yield (await layer.receive(channel))["call"]

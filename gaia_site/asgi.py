@@ -13,6 +13,7 @@ django.setup(set_prefix=False)  # must come before anything that imports models
 
 from collections.abc import Callable
 from typing import Any
+from urllib.parse import urlparse
 
 from channels.routing import ProtocolTypeRouter, URLRouter
 from channels.security.websocket import OriginValidator
@@ -55,11 +56,18 @@ def _checked_origin(application: Callable[..., Any]) -> Callable[..., Any]:
     trusted = OriginValidator(application, settings.CSRF_TRUSTED_ORIGINS)
     schemes = (b"https",) if settings.GAIA.https_only else (b"http", b"https")
 
+    def is_trusted(origin: bytes) -> bool:
+        """The validator is only asked: its own refusal is a consumer, which first subscribes at the broker."""
+        try:
+            return bool(trusted.valid_origin(urlparse(origin.decode("latin-1"))))
+        except ValueError:
+            return False
+
     async def route(scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]) -> None:
         headers = dict(scope["headers"])
         origin, host = headers.get(b"origin"), headers.get(b"host", b"").lower()
         is_ours = origin is None or origin.lower() in [scheme + b"://" + host for scheme in schemes]
-        await (application if is_ours else trusted)(scope, receive, send)
+        await (application if is_ours or is_trusted(origin) else _no_such_socket)(scope, receive, send)
 
     return route
 

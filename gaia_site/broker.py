@@ -1,5 +1,7 @@
 """What the clients of Redis share."""
 
+import asyncio
+from contextlib import suppress
 from typing import Any
 
 from redis import ConnectionError as Ended
@@ -7,6 +9,8 @@ from redis import Redis, ResponseError
 from redis.asyncio.connection import DefaultParser
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
+
+JOIN_AGAIN_S = 3.0
 
 ONCE_MORE = Retry(NoBackoff(), 1, supported_errors=(Ended,))
 """For clients in an event loop, which learn only by using a connection that Redis ended it while it was idle.
@@ -41,9 +45,14 @@ def must_take_writes(client: Redis) -> None:
 
 
 async def new_channel_in(layer: Any, group: str) -> str:
-    """A new channel of the channel layer that hears the group. Raises OSError or RedisError."""
-    # Whether it is there: the layer keeps a queue of each subscription that fails, 3 KB for ever.
-    await layer.send("nobody", {})
-    channel: str = await layer.new_channel()
-    await layer.group_add(group, channel)
-    return channel
+    """A new channel of the channel layer that hears the group. A broker that is away is waited for."""
+    channel = ""
+    while True:
+        # Any: redis-py mixes up the answers where the layer's reader connects anew in the same moment.
+        with suppress(Exception):
+            # Whether it is there: the layer keeps a queue of each subscription that fails, 3 KB for ever.
+            await layer.send("nobody", {})
+            channel = channel or await layer.new_channel()
+            await layer.group_add(group, channel)
+            return channel
+        await asyncio.sleep(JOIN_AGAIN_S)

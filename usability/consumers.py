@@ -91,7 +91,7 @@ class ClassroomConsumer(Socket):
         """Look on first, then read: whatever is not in what is read will be told."""
         await self._check()
         self._watch = await watching.look_on(self._classroom_id, self)
-        await self._watch.wait_for_broker()
+        await self._watch.ear.wait_for_broker()
         picture = await in_database(self._picture)
         is_known = after is not None and after <= picture.cursor
         self._cursor = after if is_known else picture.cursor
@@ -143,7 +143,7 @@ class ClassroomConsumer(Socket):
         for row in news.snapshots:
             await self.say({"type": "snapshot", "cursor": self._cursor, "snapshot": snapshot_json(row)})
         if self._is_page and self._watch is not None:
-            await self._beat(is_polling=self._watch.is_polling)
+            await self._beat(is_polling=self._watch.ear.is_deaf)
 
     async def _beat(self, *, is_polling: bool) -> None:
         if is_polling != self._is_polling or time.monotonic() - self._beat_s >= BEAT_EVERY_S:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+import uuid
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -24,21 +25,18 @@ from redis.exceptions import RedisError
 from gaia_site.broker import new_channel_in
 
 if TYPE_CHECKING:
-    import uuid
     from collections.abc import Callable
 
 log = logging.getLogger("gaia.push")
 
+GROUP = "classroom.hints"
+"""Of all classrooms: one has news a few times a minute at most."""
+PROBE_EVERY_S = 2.0
 SEND_TIMEOUT_S = 1.0
 REST_S = 10.0
 HINTS = Counter("gaia_usability_hints_total", "Hints sent to classroom sockets", ["outcome"])
 
 _rests_until_s = float("-inf")
-
-
-def group_of(classroom_id: uuid.UUID | str) -> str:
-    """The channel group of one classroom's sockets."""
-    return f"classroom.{classroom_id}"
 
 
 def hint_after_commit(classroom_id: uuid.UUID | str, seq: int, *, kind: str = "alert") -> None:
@@ -52,9 +50,8 @@ def send_hint(classroom_id: uuid.UUID | str, seq: int, *, kind: str = "alert") -
     if time.monotonic() < _rests_until_s:
         HINTS.labels("left_out").inc()
         return
-    message = {"type": "classroom.hint", "classroom": str(classroom_id), "seq": seq, "kind": kind}
     try:
-        async_to_sync(_send)(group_of(classroom_id), message)
+        async_to_sync(_send)({"classroom": str(classroom_id), "seq": seq, "kind": kind})
     except (OSError, TimeoutError, RuntimeError, RedisError) as error:
         _rests_until_s = time.monotonic() + REST_S
         HINTS.labels("failed").inc()
@@ -63,43 +60,59 @@ def send_hint(classroom_id: uuid.UUID | str, seq: int, *, kind: str = "alert") -
         HINTS.labels("sent").inc()
 
 
-async def _send(group: str, message: dict[str, object]) -> None:
+async def _send(hint: dict[str, object]) -> None:
     async with asyncio.timeout(SEND_TIMEOUT_S):
-        await get_channel_layer().group_send(group, message)
+        await get_channel_layer().group_send(GROUP, {"type": "classroom.hint", **hint})
 
 
-async def is_broker_there() -> bool:
-    """Whether it takes a hint now, which is for nobody. Who listens is not told when the broker goes."""
-    try:
-        await _send(group_of("none"), {"type": "classroom.hint"})
-    except (OSError, RedisError):
-        return False
-    return True
+class Ear:
+    """Calls `heard` with the classroom of each hint, for as long as its event loop runs. A broker that is away is waited for.
 
+    One serves a process. The channel layer does one thing at a time, each over several turns of the loop: if classrooms
+    had their own, a busy process would fall behind with subscribing alone.
+    """
 
-async def listen(classroom_id: uuid.UUID, heard: Callable[[], None], joined: asyncio.Event) -> None:
-    """Until cancelled, call `heard` for each hint that comes once `joined` is set. A broker that is away is waited for."""
-    layer, group = get_channel_layer(), group_of(classroom_id)
-    channel = await _join(group)
-    joined.set()
-    try:
-        while True:
-            await layer.receive(channel)
-            heard()
-    finally:
-        with suppress(OSError, RedisError):  # a broker that does not answer has forgotten it already
+    def __init__(self, heard: Callable[[uuid.UUID], None]) -> None:
+        self._heard = heard
+        self._channel = ""
+        self._joined = asyncio.Event()
+        self._probes_unheard = 0
+        self._tasks = [asyncio.create_task(duty, name="hints") for duty in (self._listen(), self._probe())]
+
+    @property
+    def is_deaf(self) -> bool:
+        """Whether it has missed two probes, besides the one that may be on its way."""
+        return self._probes_unheard > 2
+
+    async def wait_for_broker(self) -> None:
+        """Until hints are heard, or for a moment where the broker has been away from the beginning."""
+        with suppress(TimeoutError):
             async with asyncio.timeout(SEND_TIMEOUT_S):
-                await layer.group_discard(group, channel)
+                await self._joined.wait()
+
+    async def _listen(self) -> None:
+        layer = get_channel_layer()
+        self._channel = await new_channel_in(layer, GROUP)
+        self._joined.set()
+        while not _is_cancelled():
+            hint = await layer.receive(self._channel)
+            self._probes_unheard = 0
+            if "classroom" in hint:
+                self._heard(uuid.UUID(hint["classroom"]))
+
+    async def _probe(self) -> None:
+        """Send hints for no classroom: who listens is not told when the broker goes."""
+        while not _is_cancelled():
+            await asyncio.sleep(PROBE_EVERY_S)
+            self._probes_unheard += 1
+            if self._joined.is_set():
+                with suppress(OSError, RedisError):
+                    # The layer without Redis forgets a member after a day; with it this is no call.
+                    await get_channel_layer().group_add(GROUP, self._channel)
+                    await _send({})
 
 
-async def _join(group: str) -> str:
-    """A new channel in the group. All classrooms rest together."""
-    global _rests_until_s  # noqa: PLW0603  one memory a process
-    while True:
-        if (left_s := _rests_until_s - time.monotonic()) > 0:
-            await asyncio.sleep(left_s)
-            continue
-        try:
-            return await new_channel_in(get_channel_layer(), group)
-        except (OSError, RedisError):
-            _rests_until_s = time.monotonic() + REST_S
+def _is_cancelled() -> bool:
+    """redis-py uses `wait_for`, which before Python 3.12 may lose a cancellation."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0

@@ -12,6 +12,7 @@ import contextlib
 import logging
 import math
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import TYPE_CHECKING, Protocol
 
 from django.db import Error as DatabaseError
@@ -68,36 +69,21 @@ class Watch:
         # Without the cursor: theirs would stay as it is now, when that of the alerts has gone back.
         seats = _Poll(_read_seats, replace(known, cursor=0), self.lookers, failures_limit=math.inf)
         self._alerts = _Poll(_read_alerts, known, self.lookers, then=seats)
-        self._joined = asyncio.Event()
-        hints = push.listen(classroom_id, self._alerts.nudged.set, self._joined)
-        self._times_without_broker = 0
-        duties = (self._alerts.for_ever(), seats.for_ever(), hints, self._look_for_broker())
-        self._tasks = [asyncio.create_task(duty, name=f"watch-{classroom_id}") for duty in duties]
+        self.ear = _ear_of(asyncio.get_running_loop())
+        self._tasks = [
+            asyncio.create_task(poll.for_ever(), name=f"watch-{classroom_id}")
+            for poll in (self._alerts, seats)
+        ]
 
-    @property
-    def is_polling(self) -> bool:
-        """Whether news waits for the next poll, since the broker has been missed more than once."""
-        return self._times_without_broker > 1
-
-    async def wait_for_broker(self) -> None:
-        """Until hints are heard, or for a moment where the broker is away."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(push.SEND_TIMEOUT_S):
-                await self._joined.wait()
+    def nudge(self) -> None:
+        """Poll now."""
+        self._alerts.nudged.set()
 
     async def stop(self) -> None:
-        """End the polling. More than once if need be: redis-py uses `wait_for`, which before Python 3.12 may lose a cancellation."""
-        running = set(self._tasks)
-        while running:
-            for task in running:
-                task.cancel()
-            _, running = await asyncio.wait(running, timeout=push.SEND_TIMEOUT_S)
-
-    async def _look_for_broker(self) -> None:
-        while True:
-            await asyncio.sleep(POLL_EVERY_S)
-            is_there = self._joined.is_set() and await push.is_broker_there()
-            self._times_without_broker = 0 if is_there else self._times_without_broker + 1
+        """End the polling."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
 
 
 @dataclass(eq=False)
@@ -171,6 +157,15 @@ async def _deliver(looker: Looker, news: News) -> None:
 
 
 _watches: dict[tuple[int, uuid.UUID], Watch] = {}
+
+
+@cache
+def _ear_of(loop: asyncio.AbstractEventLoop) -> push.Ear:
+    def nudge(classroom_id: uuid.UUID) -> None:
+        if watch := _watches.get((id(loop), classroom_id)):
+            watch.nudge()
+
+    return push.Ear(nudge)
 
 
 async def look_on(classroom_id: uuid.UUID, looker: Looker) -> Watch:

@@ -19,6 +19,7 @@ from django.db import transaction
 from django.test import Client
 from django.utils import timezone
 
+from gaia_site import broker
 from gaia_site.background import Folded
 from tests.cluster import test_database_url
 from tests.slow_reader import SlowReader
@@ -432,6 +433,31 @@ async def test_with_https_only_a_page_that_came_without_it_is_another_sites(sett
     await link.disconnect(timeout=SOON_S)
 
 
+@pytest.mark.parametrize(
+    ("origin", "is_let_in"),
+    [
+        (b"https://school.example", True),
+        (b"https://evil.example", False),
+        (b"https://school.example:x", False),
+    ],
+)
+async def test_an_origin_is_judged_without_the_broker(settings, origin, is_let_in):
+    """For each stranger it subscribed, on the one connection that brings the teachers' hints."""
+    from gaia_site import asgi
+
+    async def accept(scope, receive, send):
+        await send({"type": "websocket.accept"})
+
+    settings.CSRF_TRUSTED_ORIGINS = ["https://school.example"]
+    settings.CHANNEL_LAYERS = {
+        "default": settings.CHANNEL_LAYERS["default"] | {"CONFIG": {"hosts": ["unix:///no"]}}
+    }
+    link = WebsocketCommunicator(asgi._checked_origin(accept), "/", headers=[(b"origin", origin)])
+
+    assert (await link.connect(timeout=SOON_S))[0] is is_let_in
+    await link.disconnect(timeout=SOON_S)
+
+
 async def test_a_teacher_who_leaves_the_class_is_shown_out(room, alice, raised, alices_key, monkeypatch):
     monkeypatch.setattr("usability.consumers.CHECK_EVERY_S", 0.0)
     async with Socket(room.pk, alices_key) as socket:
@@ -497,7 +523,7 @@ async def test_it_opens_while_the_broker_is_away_and_takes_hints_when_that_is_ba
     room, raised, alices_key, settings, monkeypatch, tmp_path
 ):
     monkeypatch.setattr(push, "_rests_until_s", float("-inf"))
-    monkeypatch.setattr(push, "REST_S", 0.05)
+    monkeypatch.setattr(broker, "JOIN_AGAIN_S", 0.05)
     monkeypatch.setattr(watching._Poll, "_until_shift_s", lambda _: 3600.0)
     away = tmp_path / "r"
     layer = settings.CHANNEL_LAYERS["default"] | {"CONFIG": {"hosts": [f"unix://{away}"]}}
@@ -507,7 +533,7 @@ async def test_it_opens_while_the_broker_is_away_and_takes_hints_when_that_is_ba
         await socket.next("hello")
         away.symlink_to(urlsplit(settings.GAIA.redis_url).path)
         (watch,) = (watch for (_, key), watch in watching._watches.items() if key == room.pk)
-        await asyncio.wait_for(watch._joined.wait(), SOON_S)
+        await asyncio.wait_for(watch.ear._joined.wait(), SOON_S)
         alert = await in_thread(raised)
 
         assert (await socket.next("alert"))["cursor"] == alert.seq
@@ -527,6 +553,7 @@ async def test_a_page_is_told_when_the_broker_has_gone_and_when_it_is_back(
     room, alices_key, settings, monkeypatch, tmp_path
 ):
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.1)
+    monkeypatch.setattr(push, "PROBE_EVERY_S", 0.2)
     monkeypatch.setattr(consumers, "BEAT_EVERY_S", 600)
     way, redis = tmp_path / "r", urlsplit(settings.GAIA.redis_url).path
     way.symlink_to(redis)

@@ -6,11 +6,14 @@ import asyncio
 import socket
 import time
 import uuid
+from collections.abc import Callable
 from typing import Any
 
 import pytest
+from channels.layers import get_channel_layer
 
-from tests.broker import queues_left_by
+from gaia_site import broker
+from tests.broker import OwnRedis, queues_left_by
 from usability import push, watching
 from usability.selectors.watch import Known
 
@@ -21,8 +24,8 @@ def test_a_broker_that_hangs_holds_up_a_worker_once_and_not_for_each_class(
     monkeypatch.setattr(push, "_rests_until_s", float("-inf"))
     with socket.create_server(("127.0.0.1", 0)) as silent:  # the kernel takes connections; nobody answers
         url = f"redis://127.0.0.1:{silent.getsockname()[1]}/0"
-        broker = {"BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer", "CONFIG": {"hosts": [url]}}
-        settings.CHANNEL_LAYERS = {"default": broker}
+        layer = {"BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer", "CONFIG": {"hosts": [url]}}
+        settings.CHANNEL_LAYERS = {"default": layer}
         began_s = time.monotonic()
 
         for _ in range(5):
@@ -32,18 +35,80 @@ def test_a_broker_that_hangs_holds_up_a_worker_once_and_not_for_each_class(
 
 
 async def test_waiting_for_the_broker_costs_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(push, "_rests_until_s", float("-inf"))
-    monkeypatch.setattr(push, "REST_S", 0.001)
-    listening = push.listen(uuid.uuid4(), lambda: None, asyncio.Event())
+    monkeypatch.setattr(broker, "JOIN_AGAIN_S", 0.001)
+    listening, _ = push.Ear(lambda _: None)._tasks
 
     assert await queues_left_by(listening, push, monkeypatch) == 0
 
 
-async def test_a_watch_ends_at_whichever_step_of_its_talk_with_the_broker_it_is_stopped() -> None:
+@pytest.fixture
+def at_own_redis(settings: Any, own_redis: OwnRedis) -> OwnRedis:
+    """The channel layer's."""
+    layer = settings.CHANNEL_LAYERS["default"]
+    (host,) = layer["CONFIG"]["hosts"]
+    settings.CHANNEL_LAYERS = {"default": layer | {"CONFIG": {"hosts": [host | {"address": own_redis.url}]}}}
+    return own_redis
+
+
+async def until(is_so: Callable[[], object]) -> None:
+    async with asyncio.timeout(20):
+        while not is_so():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+async def test_watches_that_come_and_go_ask_nothing_of_the_broker(at_own_redis: OwnRedis) -> None:
+    """Each subscribed, and one that was stopped in the middle of that left a queue which grew for ever."""
     for turns in range(40):
         watch = watching.Watch(Known(uuid.uuid4(), 0))
         for _ in range(turns):
             await asyncio.sleep(0)
+        await watch.stop()
 
-        async with asyncio.timeout(10):
-            await watch.stop()
+    await until(lambda: len(at_own_redis.client.pubsub_channels()) == 2)  # the ear's channel, and its group
+
+    assert at_own_redis.client.info("commandstats")["cmdstat_subscribe"]["calls"] == 2
+
+
+async def test_an_ear_joins_whatever_goes_wrong_at_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As where the layer's reader connects anew in the same moment."""
+    layer = get_channel_layer()._get_layer()
+
+    def fail_once(*_: object) -> None:
+        del layer.group_add
+        raise AttributeError("'bytes' object has no attribute 'get'")
+
+    layer.group_add = fail_once
+    monkeypatch.setattr(broker, "JOIN_AGAIN_S", 0.001)
+    ear = push.Ear(lambda _: None)
+
+    await until(ear._joined.is_set)
+
+    assert len(layer.channels) == 1
+
+
+async def test_an_ear_that_may_send_but_hears_nothing_knows_it(
+    at_own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(push, "PROBE_EVERY_S", 0.02)
+    at_own_redis.client.execute_command("ACL SETUSER default -subscribe")
+    ear = push.Ear(lambda _: None)
+    await until(lambda: ear.is_deaf)
+
+    at_own_redis.client.execute_command("ACL SETUSER default +subscribe")
+
+    await until(lambda: not ear.is_deaf)
+
+
+async def test_without_redis_an_ear_that_was_forgotten_hears_again(
+    settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.CHANNEL_LAYERS = {"default": {"BACKEND": "channels.layers.InMemoryChannelLayer"}}
+    monkeypatch.setattr(push, "PROBE_EVERY_S", 0.01)
+    classroom_id, heard = uuid.uuid4(), list[uuid.UUID]()
+    await push.Ear(heard.append).wait_for_broker()
+
+    get_channel_layer().groups.clear()  # as after a day
+    await until(lambda: get_channel_layer().groups)
+    await push._send({"classroom": str(classroom_id)})
+
+    await until(lambda: heard == [classroom_id])
