@@ -21,6 +21,7 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.http.multipartparser import MultiPartParserError
 from django.urls import is_valid_path
 from django.views import csrf, defaults
+from psycopg_pool import PoolTimeout
 from rest_framework import exceptions as drf
 
 from gaia_site.database.watched import Silence
@@ -226,7 +227,9 @@ def from_exception(error: Exception) -> Problem:
             log.warning("value_refused_by_database", exc_info=error)
             return invalid(("body",), "A value cannot be stored.")
         case OperationalError() | InterfaceError():
-            if not isinstance(error.__cause__, Silence):  # which is logged where it is found
+            if isinstance(error.__cause__, PoolTimeout):  # all who wait get it, wherever they are
+                log.error("database_unavailable", extra={"reason": str(error)})
+            elif not isinstance(error.__cause__, Silence):  # which is logged where it is found
                 log.error("database_unavailable", exc_info=error)
             return _no_database()
         case _:

@@ -143,7 +143,9 @@ class _Poll:
             *(tell(looker) for looker in list(self.lookers)), return_exceptions=True
         )
         for answer in answers:
-            if isinstance(answer, Exception):
+            if isinstance(answer, DatabaseError):
+                log.warning("socket_closed", extra={"reason": type(answer).__name__})
+            elif isinstance(answer, Exception):
                 log.error("socket_not_told", exc_info=answer)
 
 

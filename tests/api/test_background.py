@@ -9,6 +9,7 @@ from django.db import OperationalError, connection
 from psycopg_pool import PoolTimeout
 
 from gaia_site.background import Folded, Readings
+from gaia_site.problems import from_exception
 
 
 async def test_what_arrives_together_is_one_call():
@@ -182,3 +183,11 @@ async def test_more_busy_threads_than_the_pool_has_connections_all_get_one():
             waiting.discard(folded)
 
     await asyncio.gather(*map(busy, waiting))
+
+
+def test_who_waited_in_vain_for_a_connection_leaves_one_line_in_the_log(caplog):
+    error = OperationalError("couldn't get a connection after 5.00 sec")
+    error.__cause__ = PoolTimeout()
+
+    assert from_exception(error).status == 503
+    assert [(record.msg, record.exc_info) for record in caplog.records] == [("database_unavailable", None)]

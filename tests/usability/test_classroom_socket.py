@@ -278,7 +278,7 @@ async def test_a_poll_that_fails_for_whatever_reason_does_not_end_the_watch(
 
 
 async def test_a_socket_that_could_not_be_told_is_closed_and_comes_again(
-    room, raised, alices_key, monkeypatch
+    room, raised, alices_key, monkeypatch, caplog
 ):
     def away(*_args):
         raise DatabaseError
@@ -288,6 +288,8 @@ async def test_a_socket_that_could_not_be_told_is_closed_and_comes_again(
         await socket.next("hello")
         await in_thread(raised)
         assert await socket.closed_with() == 1013
+
+    assert not any(record.exc_info for record in caplog.records)
 
 
 async def test_more_than_one_page_missed_is_told_in_full(room, raised, alices_key, monkeypatch):
