@@ -38,10 +38,11 @@ _greeting = Folded(_greetings)
 class CoordinationConsumer(Socket):
     """One socket."""
 
+    _sending: asyncio.Task[None] | None = None
+
     async def connect(self) -> None:
         """Accepts, then closes with the reason where there is one: a refused handshake has no code."""
         await self.accept()
-        self._sending: asyncio.Task[None] | None = None
         try:
             self._principal = await self.who()
             after = self.cursor_given("after", "after_index")

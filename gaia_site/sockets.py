@@ -31,6 +31,14 @@ class Socket(AsyncWebsocketConsumer):
     channel_layer_alias = ""  # with a channel of its own it would not open while the broker is away
     _is_closed = False
 
+    async def __call__(self, *connection: Any) -> None:
+        """Serve it. `disconnect` is also called where this ends without hearing of one, perhaps for a second time."""
+        try:
+            await super().__call__(*connection)
+        except BaseException:  # cancelled, because the client left long ago, or a defect
+            await self.disconnect(INTERNAL_ERROR)
+            raise
+
     async def websocket_connect(self, message: dict[str, Any]) -> None:
         """Who cannot be greeted without the database is told to come again."""
         try:

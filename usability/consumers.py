@@ -24,7 +24,7 @@ from gaia_site.api.addresses import LenientRoute
 from gaia_site.background import in_database
 from gaia_site.models import Scope
 from gaia_site.problems import Problem
-from gaia_site.sockets import INTERNAL_ERROR, NOT_ALLOWED, TRY_AGAIN_LATER, Socket, close_code
+from gaia_site.sockets import NOT_ALLOWED, TRY_AGAIN_LATER, Socket, close_code
 from usability import access, selectors, watching
 from usability.errors import NotFound
 from usability.kinds import AlertState
@@ -54,9 +54,10 @@ BEAT_EVERY_S = 2.0
 class ClassroomConsumer(Socket):
     """One socket on one classroom. Until its state is sent, what it is told is held."""
 
+    _watch: watching.Watch | None = None
+
     async def connect(self) -> None:
         """Accepts, then closes with the reason where there is one: a refused handshake has no code."""
-        self._watch: watching.Watch | None = None
         self._held: list[News] | None = []
         self._telling = asyncio.Lock()
         self._is_polling, self._beat_s = False, time.monotonic()
@@ -75,10 +76,6 @@ class ClassroomConsumer(Socket):
             await self.close(NOT_ALLOWED)
         except (watching.TooMany, DatabaseError):
             await self.close(TRY_AGAIN_LATER)
-        except BaseException:
-            # Cancelled, because the client left long ago, or a defect: no disconnect will be heard of.
-            await self.disconnect(INTERNAL_ERROR)
-            raise
 
     async def disconnect(self, code: int) -> None:
         """Looks away."""

@@ -357,6 +357,19 @@ async def test_nothing_watches_on_for_who_left_before_the_greeting(room, alices_
     assert not any(key == room.pk for _, key in watching._watches)
 
 
+async def test_nothing_watches_on_for_a_socket_that_is_cancelled_after_the_greeting(room, alices_key):
+    """As after an outage of the database, before it has come to hear that its client left."""
+    link = Socket(room.pk, alices_key)._link
+    await link.connect(timeout=SOON_S)
+    await link.receive_json_from(timeout=SOON_S)
+    await link.receive_nothing()
+
+    link.stop()
+    await link.wait(SOON_S)
+
+    assert not any(key == room.pk for _, key in watching._watches)
+
+
 async def test_another_teachers_class_closes_with_4403(room, charlie, secret_of):
     charlies_key = await in_thread(secret_of, charlie, "teacher")
     async with Socket(room.pk, charlies_key) as socket:
