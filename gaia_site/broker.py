@@ -51,7 +51,7 @@ async def new_channel_in(layer: Any, group: str) -> str:
         # Any: redis-py mixes up the answers where the layer's reader connects anew in the same moment.
         with suppress(Exception):
             # Whether it is there: the layer keeps a queue of each subscription that fails, 3 KB for ever.
-            await layer.send("nobody", {})
+            await layer.send("gaia.nobody", {})  # it adds no prefix, and our user may have only `gaia*`
             channel = channel or await layer.new_channel()
             await layer.group_add(group, channel)
             return channel

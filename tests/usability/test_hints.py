@@ -46,7 +46,8 @@ def at_own_redis(settings: Any, own_redis: OwnRedis) -> OwnRedis:
     """The channel layer's."""
     layer = settings.CHANNEL_LAYERS["default"]
     (host,) = layer["CONFIG"]["hosts"]
-    settings.CHANNEL_LAYERS = {"default": layer | {"CONFIG": {"hosts": [host | {"address": own_redis.url}]}}}
+    config = layer["CONFIG"] | {"hosts": [host | {"address": own_redis.url}]}
+    settings.CHANNEL_LAYERS = {"default": layer | {"CONFIG": config}}
     return own_redis
 
 
@@ -109,6 +110,18 @@ async def test_without_redis_an_ear_that_was_forgotten_hears_again(
 
     get_channel_layer().groups.clear()  # as after a day
     await until(lambda: get_channel_layer().groups)
+    await push._send({"classroom": str(classroom_id)})
+
+    await until(lambda: heard == [classroom_id])
+
+
+async def test_an_ear_hears_as_a_user_of_redis_who_has_only_our_channels(at_own_redis: OwnRedis) -> None:
+    """As docs/deploying.md advises."""
+    at_own_redis.client.execute_command("ACL SETUSER default resetchannels &gaia*")
+    classroom_id, heard = uuid.uuid4(), list[uuid.UUID]()
+    push.Ear(heard.append)
+    await until(lambda: len(at_own_redis.client.pubsub_channels()) == 2)
+
     await push._send({"classroom": str(classroom_id)})
 
     await until(lambda: heard == [classroom_id])
