@@ -100,4 +100,8 @@ async def given_up() -> AsyncIterator[str]:
     layer = get_channel_layer()
     channel = await new_channel_in(layer, GIVEN_UP)
     while True:
-        yield (await layer.receive(channel))["call"]
+        try:
+            call = str((await layer.receive(channel))["call"])
+        except (KeyError, TypeError, ValueError):  # not of our sending
+            continue
+        yield call

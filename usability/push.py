@@ -95,10 +95,11 @@ class Ear:
         self._channel = await new_channel_in(layer, GROUP)
         self._joined.set()
         while not _is_cancelled():
-            hint = await layer.receive(self._channel)
-            self._probes_unheard = 0
-            if "classroom" in hint:
-                self._heard(uuid.UUID(hint["classroom"]))
+            with suppress(TypeError, ValueError):  # not of our sending
+                hint = await layer.receive(self._channel)
+                self._probes_unheard = 0
+                if "classroom" in hint:
+                    self._heard(uuid.UUID(str(hint["classroom"])))
 
     async def _probe(self) -> None:
         """Send hints for no classroom: who listens is not told when the broker goes."""

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from channels.layers import get_channel_layer
 
+from coordination.push import GIVEN_UP, given_up, tell_given_up
 from gaia_site import broker
 from tests.broker import OwnRedis, queues_left_by
 from usability import push, watching
@@ -125,3 +126,35 @@ async def test_an_ear_hears_as_a_user_of_redis_who_has_only_our_channels(at_own_
     await push._send({"classroom": str(classroom_id)})
 
     await until(lambda: heard == [classroom_id])
+
+
+def say_nonsense(redis: OwnRedis, group: str) -> None:
+    """As somebody who tries out the broker by hand, or another program."""
+    packed: tuple[object, ...] = (1, {}, {"classroom": 5}, {"classroom": "x"})
+    for message in (b"hello", b"", *map(get_channel_layer().serialize, packed)):
+        assert redis.client.publish(f"gaia__group__{group}", message) == 1
+
+
+async def test_an_ear_passes_over_what_is_no_hint(at_own_redis: OwnRedis) -> None:
+    classroom_id, heard = uuid.uuid4(), list[uuid.UUID]()
+    push.Ear(heard.append)
+    await until(lambda: len(at_own_redis.client.pubsub_channels()) == 2)
+
+    say_nonsense(at_own_redis, push.GROUP)
+    await push._send({"classroom": str(classroom_id)})
+
+    await until(lambda: heard == [classroom_id])
+
+
+async def test_who_listens_for_calls_that_are_given_up_passes_over_what_is_none(
+    at_own_redis: OwnRedis,
+) -> None:
+    """The MCP server of the process would end with it."""
+    call = asyncio.ensure_future(anext(given_up()))
+    await until(lambda: len(at_own_redis.client.pubsub_channels()) == 2)
+
+    say_nonsense(at_own_redis, GIVEN_UP)
+    await tell_given_up("ours")
+
+    await until(call.done)
+    assert call.result() == "ours"
