@@ -324,7 +324,10 @@ class WaitingLocks:
         if self._replica.read(lambda state: _has_left_queue(state, command)):
             return  # a cancellation names the owner alone, and would end the wait of a later request of theirs
         cancel = LockWaitCancel(lock_key=command.lock_key, owner_id=command.owner_id, actor=command.actor)
-        await asyncio.shield(self._proposer.submit([cancel]))
+        leaving = asyncio.ensure_future(self._proposer.submit([cancel]))
+        # Where its caller has gone nobody hears that it failed; the wait then ends with its time.
+        leaving.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.shield(leaving)
 
     def _refused(self, command: LockAcquire, revision: int) -> Rejected:
         holder = self._replica.read(lambda state: _holder(state, command.lock_key))

@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+import gc
 import subprocess
 import sys
 import threading
@@ -374,6 +375,32 @@ async def test_a_lock_request_that_was_repeated_keeps_its_place_when_the_first_c
     log.submit([LockRelease(lock_key="k", owner_id="a", fencing_token=held.value.fencing_token)])
 
     assert (await asyncio.wait_for(repeated, 10)).value.state == "held"
+
+
+async def test_a_place_that_cannot_be_given_up_for_a_caller_who_has_gone_is_no_error():
+    log, loop, errors = Log(), asyncio.get_running_loop(), []
+    log.submit([LockAcquire(lock_key="k", owner_id="a", ttl_ms=60_000)])
+    loop.set_exception_handler(lambda _, about: errors.append(about["message"]))
+    is_over = asyncio.Event()
+
+    async def submit(commands):
+        if isinstance(commands[0], LockAcquire):
+            return log.submit(commands)
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        loop.call_soon(is_over.set)
+        raise NotAvailable("no leader is known at the moment")
+
+    locks = WaitingLocks(SimpleNamespace(submit=submit), log.replica, loop)
+    request = LockAcquire(lock_key="k", owner_id="b", ttl_ms=60_000, wait_ms=60_000, request_id=b"b" * 16)
+    waiting = asyncio.ensure_future(locks.acquire(request))
+    await asyncio.sleep(0)
+    waiting.cancel()
+    await is_over.wait()
+    waiting = None
+    gc.collect()
+
+    assert errors == []
 
 
 # Duties
