@@ -1,7 +1,7 @@
 """What the clients of Redis share."""
 
 import asyncio
-from contextlib import suppress
+import logging
 from typing import Any
 
 from redis import ConnectionError as Ended
@@ -9,6 +9,8 @@ from redis import Redis, ResponseError
 from redis.asyncio.connection import DefaultParser
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
+
+log = logging.getLogger("gaia.push")
 
 JOIN_AGAIN_S = 3.0
 
@@ -46,13 +48,17 @@ def must_take_writes(client: Redis) -> None:
 
 async def new_channel_in(layer: Any, group: str) -> str:
     """A new channel of the channel layer that hears the group. A broker that is away is waited for."""
-    channel = ""
+    channel, is_told = "", False
     while True:
-        # Any: redis-py mixes up the answers where the layer's reader connects anew in the same moment.
-        with suppress(Exception):
+        try:
             # Whether it is there: the layer keeps a queue of each subscription that fails, 3 KB for ever.
             await layer.send("gaia.nobody", {})  # it adds no prefix, and our user may have only `gaia*`
             channel = channel or await layer.new_channel()
             await layer.group_add(group, channel)
+        except Exception as error:  # noqa: BLE001  redis-py mixes up answers where the layer's reader connects anew too
+            if not is_told:
+                log.warning("hints_not_heard", extra={"error": type(error).__name__})
+            is_told = True
+        else:
             return channel
         await asyncio.sleep(JOIN_AGAIN_S)

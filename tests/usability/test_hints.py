@@ -35,11 +35,14 @@ def test_a_broker_that_hangs_holds_up_a_worker_once_and_not_for_each_class(
     assert push.SEND_TIMEOUT_S <= time.monotonic() - began_s < 5 * push.SEND_TIMEOUT_S
 
 
-async def test_waiting_for_the_broker_costs_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_for_the_broker_costs_no_memory_and_one_line(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(broker, "JOIN_AGAIN_S", 0.001)
     listening, _ = push.Ear(lambda _: None)._tasks
 
     assert await queues_left_by(listening, push, monkeypatch) == 0
+    assert caplog.messages.count("hints_not_heard") == 1
 
 
 @pytest.fixture
