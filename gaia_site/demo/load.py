@@ -59,9 +59,9 @@ class Api:
             timeout=urllib3.Timeout(total=REQUEST_TIMEOUT_S), retries=False, maxsize=2
         )
 
-    def post(self, path: str, body: Any, *, idempotency_key: str) -> Any:
+    def post(self, path: str, body: Any, *, idempotency_key: str = "") -> Any:
         """The answer to a POST. Raises Refused or urllib3's HTTPError; the same key makes a retry safe."""
-        headers = self._headers | {"Idempotency-Key": idempotency_key}
+        headers = self._headers | ({"Idempotency-Key": idempotency_key} if idempotency_key else {})
         answer = self._pool.request("POST", self._url + path, json=body, headers=headers)
         if answer.status >= 400:
             raise Refused(f"{path}: {answer.status} {answer.data[:300]!r}")
@@ -129,7 +129,8 @@ class ClassAtWork:
             self._waiting.append({"batch_id": str(uuid.uuid4()), "metrics": batch})
         while self._waiting:
             batch = self._waiting[0] | {"sent_at": datetime.now(UTC).isoformat().replace("+00:00", "Z")}
-            self._api.post("usability/metrics", batch, idempotency_key=batch["batch_id"])
+            # Its id makes a repetition safe. Under an Idempotency-Key that would be refused, for its new `sent_at`.
+            self._api.post("usability/metrics", batch)
             self._waiting.popleft()
 
 

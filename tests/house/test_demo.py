@@ -242,13 +242,16 @@ def test_the_agents_take_every_errand_and_nothing_else() -> None:
 
 
 class Answers:
-    """The API's end of the wire, as a list of what was posted; `refusing` makes it unreachable."""
+    """The API's end of the wire, as a list of what was posted; with `refusing` no answer comes back."""
 
     def __init__(self) -> None:
         self.posted: list[tuple[str, Any]] = []
         self.refusing = False
+        self._bodies: dict[str, Any] = {}
 
-    def post(self, path: str, body: Any, *, idempotency_key: str) -> Any:
+    def post(self, path: str, body: Any, *, idempotency_key: str = "") -> Any:
+        if idempotency_key and self._bodies.setdefault(idempotency_key, body) != body:
+            raise load.Refused("422 idempotency-mismatch")
         if self.refusing:
             raise urllib3.exceptions.ConnectTimeoutError
         self.posted.append((path, body))
