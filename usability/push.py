@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("gaia.push")
 
 GROUP = "classroom.hints"
-"""Of all classrooms: one has news a few times a minute at most."""
+"""Of all classrooms. Hints are few: changes of alerts and settings cause them, metrics do not."""
 PROBE_EVERY_S = 2.0
 SEND_TIMEOUT_S = 1.0
 REST_S = 10.0

@@ -327,7 +327,8 @@ class WaitingLocks:
         leaving = asyncio.ensure_future(self._proposer.submit([cancel]))
         # Where its caller has gone nobody hears that it failed; the wait then ends with its time.
         leaving.add_done_callback(lambda done: done.cancelled() or done.exception())
-        await asyncio.shield(leaving)
+        await asyncio.wait([leaving])  # not `shield`, which in newer Pythons logs that failure
+        leaving.result()
 
     def _refused(self, command: LockAcquire, revision: int) -> Rejected:
         holder = self._replica.read(lambda state: _holder(state, command.lock_key))
