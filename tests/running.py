@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -99,6 +100,14 @@ def wait_for(
     while not condition():
         assert time.monotonic() < deadline, f"waited {timeout_s} s for {what}\n" + "\n".join(lines or [])
         time.sleep(0.05)
+
+
+async def until(condition: Callable[[], object], limit_s: float = 10) -> None:
+    """`wait_for` in an event loop."""
+    end = time.monotonic() + limit_s
+    while not condition():
+        assert time.monotonic() < end, "it did not come about"
+        await asyncio.sleep(0.01)
 
 
 def status_of(url: str) -> int:

@@ -21,6 +21,7 @@ from uuid_utils.compat import uuid7
 from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, request, sent
 from tests.relay import Relay
+from tests.running import until
 from usability import partitions
 from usability.ingest import buffer
 from usability.ingest.copy import Encoder, ids_from
@@ -61,13 +62,6 @@ def locked_table() -> Iterator[None]:
         holder.execute("LOCK TABLE usability_metrics IN ACCESS EXCLUSIVE MODE")
         yield
         holder.rollback()
-
-
-async def until(condition: Any, limit_s: float = 10) -> None:
-    end = time.monotonic() + limit_s
-    while not condition():
-        assert time.monotonic() < end, "it did not come about"
-        await asyncio.sleep(0.01)
 
 
 async def test_pupils_who_send_one_after_the_other_share_a_commit(

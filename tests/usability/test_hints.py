@@ -6,7 +6,6 @@ import asyncio
 import socket
 import time
 import uuid
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -15,6 +14,7 @@ from channels.layers import get_channel_layer
 from coordination.push import GIVEN_UP, given_up, tell_given_up
 from gaia_site import broker
 from tests.broker import OwnRedis, queues_left_by
+from tests.running import until
 from usability import push, watching
 from usability.selectors.watch import Known
 
@@ -55,10 +55,9 @@ def at_own_redis(settings: Any, own_redis: OwnRedis) -> OwnRedis:
     return own_redis
 
 
-async def until(is_so: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not is_so():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+async def until_subscribed(redis: OwnRedis) -> None:
+    """One listener is: to its channel, and to its group."""
+    await until(lambda: len(redis.client.pubsub_channels()) == 2)
 
 
 async def test_watches_that_come_and_go_ask_nothing_of_the_broker(at_own_redis: OwnRedis) -> None:
@@ -67,9 +66,10 @@ async def test_watches_that_come_and_go_ask_nothing_of_the_broker(at_own_redis: 
         watch = watching.Watch(Known(uuid.uuid4(), 0))
         for _ in range(turns):
             await asyncio.sleep(0)
-        await watch.stop()
+        async with asyncio.timeout(10):
+            await watch.stop()
 
-    await until(lambda: len(at_own_redis.client.pubsub_channels()) == 2)  # the ear's channel, and its group
+    await until_subscribed(at_own_redis)
 
     assert at_own_redis.client.info("commandstats")["cmdstat_subscribe"]["calls"] == 2
 
@@ -124,7 +124,7 @@ async def test_an_ear_hears_as_a_user_of_redis_who_has_only_our_channels(at_own_
     at_own_redis.client.execute_command("ACL SETUSER default resetchannels &gaia*")
     classroom_id, heard = uuid.uuid4(), list[uuid.UUID]()
     push.Ear(heard.append)
-    await until(lambda: len(at_own_redis.client.pubsub_channels()) == 2)
+    await until_subscribed(at_own_redis)
 
     await push._send({"classroom": str(classroom_id)})
 
@@ -141,7 +141,7 @@ def say_nonsense(redis: OwnRedis, group: str) -> None:
 async def test_an_ear_passes_over_what_is_no_hint(at_own_redis: OwnRedis) -> None:
     classroom_id, heard = uuid.uuid4(), list[uuid.UUID]()
     push.Ear(heard.append)
-    await until(lambda: len(at_own_redis.client.pubsub_channels()) == 2)
+    await until_subscribed(at_own_redis)
 
     say_nonsense(at_own_redis, push.GROUP)
     await push._send({"classroom": str(classroom_id)})
@@ -154,7 +154,7 @@ async def test_who_listens_for_calls_that_are_given_up_passes_over_what_is_none(
 ) -> None:
     """The MCP server of the process would end with it."""
     call = asyncio.ensure_future(anext(given_up()))
-    await until(lambda: len(at_own_redis.client.pubsub_channels()) == 2)
+    await until_subscribed(at_own_redis)
 
     say_nonsense(at_own_redis, GIVEN_UP)
     await tell_given_up("ours")
