@@ -11,7 +11,7 @@ import subprocess
 import sys
 import textwrap
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -26,6 +26,7 @@ from tests.running import free_port, status_of, wait_for
 ROOT = Path(__file__).resolve().parents[2]
 SERVER = """
     import asyncio
+    import collections
     import gc
     import os
     import socket
@@ -40,29 +41,30 @@ SERVER = """
 
     from gaia_site import web_server
 
-    web_server.REQUEST_TIMEOUT_S = 1.0
-    web_server.KEEP_ALIVE_S = web_server.UNREAD_TIMEOUT_S = 2
-    web_server.LINGER_S = 0.5
+    if "hasty" in sys.argv:
+        web_server.REQUEST_TIMEOUT_S = 1.0
+        web_server.KEEP_ALIVE_S = web_server.UNREAD_TIMEOUT_S = 2
+        web_server.LINGER_S = 0.5
     web_server.arrange()
-    left = turns = 0
+    steps, turns = collections.Counter(), 0
 
     async def application(scope, receive, send):
         await {"http": http, "websocket": echo}[scope["type"]](scope, receive, send)
 
     async def http(scope, receive, send):
-        global left, turns
+        global turns
         body = b""
         if scope["path"] == "/refused":
             status = 413
-        elif scope["path"] == "/left":
-            status, body = 200, str(left).encode()
+        elif scope["path"] == "/steps":
+            status, body = 200, str(steps[int(scope["query_string"])]).encode()
         else:
             status = 200
             more = True
             while more:
                 message = await receive()
                 if message["type"] == "http.disconnect":
-                    left += 1
+                    steps[scope["client"][1]] += 1
                     return
                 body += message["body"]
                 more = message["more_body"]
@@ -71,7 +73,7 @@ SERVER = """
             body = b",".join(name for name, _ in scope["headers"])
         if scope["path"] == "/wait":
             await receive()
-            left += 1
+            steps[scope["client"][1]] += 1
             return
         if scope["path"] == "/busy":
             await send({"type": "http.response.start", "status": status, "headers": []})
@@ -95,14 +97,13 @@ SERVER = """
             await send({"type": "http.response.start", "status": status, "headers": []})
             for more in (True, False):
                 await send({"type": "http.response.body", "body": b"x" * 10_000_000, "more_body": more})
-            left += 1
+            steps[scope["client"][1]] += 1
             return
         headers = [(b"content-length", str(len(body)).encode())]
         await send({"type": "http.response.start", "status": status, "headers": headers})
         await send({"type": "http.response.body", "body": body})
 
     async def echo(scope, receive, send):
-        global left
         await receive()
         protocol = scope["send_texts"].__self__
         if scope["path"] == "/no" or scope["root_path"]:
@@ -121,15 +122,15 @@ SERVER = """
         if scope["query_string"] == b"flood":
             while scope["has_room"].is_set():
                 await send({"type": "websocket.send", "text": "x" * 100_000})
-            left += 1
+            steps[scope["client"][1]] += 1
             await scope["has_room"].wait()
-            left += 1
+            steps[scope["client"][1]] += 1
         while (message := await receive())["type"] == "websocket.receive":
             if message.get("text") == "end":
                 await send({"type": "websocket.close", "code": 4403})
                 return
             await send({"type": "websocket.send", "text": message.get("text")})
-        left += 1
+        steps[scope["client"][1]] += 1
 
     listener = socket.create_server(("127.0.0.1", int(sys.argv[1])))
     web_server.WebServer(application, listener, asyncio.Event()).run()
@@ -141,19 +142,30 @@ UPGRADE = (
 )
 
 
-@pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """A web server of short patience; its application tells how long the body was."""
-    folder = tmp_path_factory.mktemp("web")
+def serve(folder: Path, *options: str) -> Iterator[int]:
     (folder / "server.py").write_text(textwrap.dedent(SERVER))
     number = free_port()
     process = subprocess.Popen(
-        [sys.executable, "server.py", str(number)], cwd=folder, env=os.environ | {"PYTHONPATH": str(ROOT)}
+        [sys.executable, "server.py", str(number), *options],
+        cwd=folder,
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
     )
     wait_for(lambda: status_of(f"http://127.0.0.1:{number}/") == 200, "the server", 30)
     yield number
     process.kill()
     process.wait()
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    """A web server whose application tells how long the body was."""
+    yield from serve(tmp_path_factory.mktemp("web"))
+
+
+@pytest.fixture(scope="module")
+def hasty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    """The same with deadlines of a second or two. For tests of those alone: any other may meet one by chance."""
+    yield from serve(tmp_path_factory.mktemp("web"), "hasty")
 
 
 def said(port: int, *parts: bytes, pause_s: float = 0.0) -> bytes:
@@ -174,12 +186,19 @@ def said(port: int, *parts: bytes, pause_s: float = 0.0) -> bytes:
         return answer
 
 
-def left(port: int) -> int:
-    return int(urllib3.request("GET", f"http://127.0.0.1:{port}/left").data)
+def ask(port: int, target: str) -> bytes:
+    with urllib3.PoolManager(timeout=10, retries=False) as anew:
+        return anew.request("GET", f"http://127.0.0.1:{port}{target}").data
+
+
+def steps_with(client: socket.socket) -> Callable[[], int]:
+    """Tells how often the application has gone on after waiting for this client, also once that is gone."""
+    (_, port), (_, own_port) = client.getpeername(), client.getsockname()
+    return lambda: int(ask(port, f"/steps?{own_port}"))
 
 
 def test_a_body_is_streamed_and_counted(port: int) -> None:
-    answer = urllib3.request("POST", f"http://127.0.0.1:{port}/any?q=1", body=b"x" * 3_000_000)
+    answer = urllib3.request("POST", f"http://127.0.0.1:{port}/any?q=1", body=b"x" * 3_000_000, timeout=10)
 
     assert answer.data == b"3000000 127.0.0.1 q=1"
     assert "date" in answer.headers
@@ -223,26 +242,26 @@ def test_a_head_without_an_end_is_not_kept(port: int) -> None:
 
 
 @pytest.mark.parametrize("begun", [b"", HEAD, HEAD + b"Content-Length: 10\r\n\r\n123"])
-def test_who_does_not_finish_a_request_is_cut_off(port: int, begun: bytes) -> None:
+def test_who_does_not_finish_a_request_is_cut_off(hasty: int, begun: bytes) -> None:
     started_s = time.monotonic()
 
-    assert said(port, begun) == b""
+    assert said(hasty, begun) == b""
     assert 0.5 < time.monotonic() - started_s < 6
 
 
-def test_drops_of_a_body_do_not_stretch_its_time(port: int) -> None:
+def test_drops_of_a_body_do_not_stretch_its_time(hasty: int) -> None:
     started_s = time.monotonic()
 
-    said(port, HEAD + b"Content-Length: 100\r\n\r\n", *[b"x"] * 30, pause_s=0.1)
+    said(hasty, HEAD + b"Content-Length: 100\r\n\r\n", *[b"x"] * 99, pause_s=0.1)
 
     assert time.monotonic() - started_s < 6
 
 
-def test_the_rest_of_a_refused_body_is_not_read_for_ever(port: int) -> None:
+def test_the_rest_of_a_refused_body_is_not_read_for_ever(hasty: int) -> None:
     head = b"POST /refused HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
     started_s = time.monotonic()
 
-    answer = said(port, head, *[b"x" * 1000] * 100, pause_s=0.05)
+    answer = said(hasty, head, *[b"x" * 1000] * 200, pause_s=0.05)
 
     assert answer.startswith(b"HTTP/1.1 413")
     assert time.monotonic() - started_s < 8
@@ -258,8 +277,8 @@ def test_a_refusal_is_read_by_a_client_that_sends_the_whole_body_first(port: int
     client.close()
 
 
-def test_a_connection_whose_body_came_after_its_answer_is_not_kept_for_ever(port: int) -> None:
-    with socket.create_connection(("127.0.0.1", port), 10) as client:
+def test_a_connection_whose_body_came_after_its_answer_is_not_kept_for_ever(hasty: int) -> None:
+    with socket.create_connection(("127.0.0.1", hasty), 10) as client:
         client.sendall(b"POST /refused HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n")
         assert client.recv(1024).startswith(b"HTTP/1.1 413")
 
@@ -270,9 +289,9 @@ def test_a_connection_whose_body_came_after_its_answer_is_not_kept_for_ever(port
 
 
 def test_a_request_that_came_in_time_is_answered_though_the_server_stood_until_that_time_was_over(
-    port: int,
+    hasty: int,
 ) -> None:
-    client = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
+    client = http.client.HTTPConnection("127.0.0.1", hasty, timeout=10)
     client.request("GET", "/pid")
     pid = int(client.getresponse().read())
     status = Path(f"/proc/{pid}/status")
@@ -330,24 +349,24 @@ def test_a_bad_body_is_refused_as_its_own_request(port: int) -> None:
 
 
 def test_the_application_learns_that_a_client_hung_up(port: int) -> None:
-    before = left(port)
     with socket.create_connection(("127.0.0.1", port), 10) as client:
+        steps = steps_with(client)
         client.sendall(b"GET /wait HTTP/1.1\r\nHost: x\r\n\r\n")
         time.sleep(0.2)  # until it waits; nothing outside shows that moment
 
-    wait_for(lambda: left(port) == before + 1, "the application to be told", 5)
+    wait_for(lambda: steps() == 1, "the application to be told", 5)
 
 
 @pytest.mark.parametrize("answered", [0, 1])
 def test_a_request_learns_that_a_client_hung_up_also_with_another_behind_it(port: int, answered: int) -> None:
     """uvicorn tells only the last that it has read."""
-    before = left(port)
     paths = [b"/any"] * answered + [b"/wait", b"/any"]
     with socket.create_connection(("127.0.0.1", port), 10) as client:
+        steps = steps_with(client)
         client.sendall(b"".join(b"GET %b HTTP/1.1\r\nHost: x\r\n\r\n" % path for path in paths))
         assert not answered or client.recv(1024).startswith(b"HTTP/1.1 200")
 
-    wait_for(lambda: left(port) == before + 1, "the application to be told", 5)
+    wait_for(lambda: steps() == 1, "the application to be told", 5)
 
 
 def test_nothing_is_kept_of_a_connection_that_was_reset(port: int) -> None:
@@ -357,7 +376,7 @@ def test_nothing_is_kept_of_a_connection_that_was_reset(port: int) -> None:
         client.recv(1)  # the rest is not read, so its end is a reset
         _, own_port = client.getsockname()
 
-    assert b"%d" % own_port not in urllib3.request("GET", f"http://127.0.0.1:{port}/kept").data.split()
+    assert b"%d" % own_port not in ask(port, "/kept").split()
 
 
 def large_answer(port: int) -> socket.socket:
@@ -367,15 +386,15 @@ def large_answer(port: int) -> socket.socket:
     return client
 
 
-def test_nobody_waits_for_a_client_that_reads_nothing(port: int) -> None:
-    before = left(port)
-    with large_answer(port):
-        wait_for(lambda: left(port) == before + 1, "the application to go on", 10)
+def test_nobody_waits_for_a_client_that_reads_nothing(hasty: int) -> None:
+    with large_answer(hasty) as client:
+        steps = steps_with(client)
+        wait_for(lambda: steps() == 1, "the application to go on", 10)
 
 
-def test_a_client_that_reads_slowly_is_told_everything(port: int) -> None:
+def test_a_client_that_reads_slowly_is_told_everything(hasty: int) -> None:
     started_s, size = time.monotonic(), 0
-    with large_answer(port) as client:
+    with large_answer(hasty) as client:
         while chunk := client.recv(100_000):
             size += len(chunk)
             time.sleep(0.02)
@@ -410,14 +429,14 @@ def test_messages_sent_together_are_a_frame_each_and_none_follows_the_close(port
 
 
 async def test_a_message_beyond_the_bound_ends_the_socket(port: int) -> None:
-    before = left(port)
     async with aiohttp.ClientSession() as http, http.ws_connect(f"http://127.0.0.1:{port}/") as link:
+        steps = steps_with(link.get_extra_info("socket"))
         await link.receive_str(timeout=5)
         await link.send_str("x" * 1_100_000)
         assert (await link.receive(timeout=5)).type is aiohttp.WSMsgType.CLOSE
         assert link.close_code == 1009
 
-    wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
+    wait_for(lambda: steps() == 1, "the application to be told", 10)
 
 
 async def test_a_broken_frame_ends_the_socket_with_a_code(port: int) -> None:
@@ -430,14 +449,14 @@ async def test_a_broken_frame_ends_the_socket_with_a_code(port: int) -> None:
 
 @pytest.mark.parametrize("kind", [b"\x89", b"\x8a", b"\x00"], ids=["pings", "pongs", "parts of a message"])
 def test_a_flood_of_frames_ends_the_socket(port: int, kind: bytes) -> None:
-    before = left(port)
     with socket.create_connection(("127.0.0.1", port), 10) as client:
+        steps = steps_with(client)
         client.sendall(UPGRADE)
         assert client.recv(1024).startswith(b"HTTP/1.1 101")
 
         client.sendall(b"\x01\x80\0\0\0\0" + (kind + b"\x80\0\0\0\0") * 5_000)
 
-        wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
+        wait_for(lambda: steps() == 1, "the application to be told", 10)
 
 
 def test_subprotocols_beyond_ascii_are_as_none(port: int) -> None:
@@ -460,11 +479,11 @@ def test_no_client_says_where_the_site_is_mounted(port: int) -> None:
     ids=["malformed", "refused and forgotten"],
 )
 def test_a_handshake_that_fails_is_no_error_of_ours(port: int, handshake: bytes, status: int) -> None:
-    before = urllib3.request("GET", f"http://127.0.0.1:{port}/errors").data
+    before = ask(port, "/errors")
 
     assert said(port, handshake).startswith(b"HTTP/1.1 %d" % status)
 
-    assert urllib3.request("GET", f"http://127.0.0.1:{port}/errors").data == before
+    assert ask(port, "/errors") == before
 
 
 async def test_a_refused_socket_is_403(port: int) -> None:
@@ -476,46 +495,46 @@ async def test_a_refused_socket_is_403(port: int) -> None:
 
 
 async def test_a_socket_whose_client_vanishes_is_over_for_the_application(port: int) -> None:
-    before = left(port)
     async with aiohttp.ClientSession() as http:
         link = await http.ws_connect(f"http://127.0.0.1:{port}/")
+        steps = steps_with(link.get_extra_info("socket"))
         await link.receive_str(timeout=5)
         link._response.connection.transport.abort()
 
-    wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
+    wait_for(lambda: steps() == 1, "the application to be told", 10)
 
 
 def test_a_socket_that_is_dropped_before_it_is_accepted_is_over_for_the_application(port: int) -> None:
     """It was opened again, and its application waited for ever."""
-    before = left(port)
     with socket.create_connection(("127.0.0.1", port), 10) as client:
+        steps = steps_with(client)
         client.sendall(UPGRADE.replace(b"GET /", b"GET /dropped"))
 
-        wait_for(lambda: left(port) == before + 1, "the application to be told", 5)
+        wait_for(lambda: steps() == 1, "the application to be told", 5)
 
 
 def test_what_is_said_to_a_client_that_is_just_closing_is_no_error(port: int) -> None:
-    before = left(port)
     with socket.create_connection(("127.0.0.1", port), 10) as client:
+        steps = steps_with(client)
         client.sendall(UPGRADE)
         assert client.recv(1024).startswith(b"HTTP/1.1 101")
 
         last = (Frame(Opcode.TEXT, b"say this again"), Frame(Opcode.CLOSE, b""))
         client.sendall(b"".join(frame.serialize(mask=True) for frame in last))
 
-        wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
+        wait_for(lambda: steps() == 1, "the application to be told", 10)
 
 
 @pytest.mark.parametrize("does_read", [True, False])
 def test_a_socket_has_no_room_until_its_client_reads_or_leaves(port: int, does_read: bool) -> None:
-    before = left(port)
     with socket.create_connection(("127.0.0.1", port), 10) as client:
+        steps = steps_with(client)
         client.sendall(UPGRADE.replace(b"GET /", b"GET /?flood"))
-        wait_for(lambda: left(port) > before, "the socket to be full", 10)
+        wait_for(lambda: steps() > 0, "the socket to be full", 10)
         client.settimeout(0.05)
-        wait_for(lambda: not does_read or (has_read(client) and left(port) == before + 2), "room", 10)
+        wait_for(lambda: not does_read or (has_read(client) and steps() == 2), "room", 10)
 
-    wait_for(lambda: left(port) == before + 3, "the application to go on and end", 10)
+    wait_for(lambda: steps() == 3, "the application to go on and end", 10)
 
 
 def has_read(client: socket.socket) -> bool:
@@ -528,19 +547,20 @@ def has_read(client: socket.socket) -> bool:
 
 def test_a_socket_whose_client_does_not_read_is_not_read_either(port: int) -> None:
     """Else its pings would pile up as pongs, and each word of it would put off the end of who answers no ping."""
-    before, message = left(port), b"\x81\xfe\xff\xff\0\0\0\0" + b"x" * 0xFFFF
+    message = b"\x81\xfe\xff\xff\0\0\0\0" + b"x" * 0xFFFF
     with socket.create_connection(("127.0.0.1", port), 10) as client:
+        steps = steps_with(client)
         client.sendall(UPGRADE)
         assert client.recv(1024).startswith(b"HTTP/1.1 101")
         client.settimeout(1)
         with pytest.raises(TimeoutError):
             any(client.sendall(message) for _ in range(2_000))
 
-    wait_for(lambda: left(port) == before + 1, "the application to be told", 10)
+    wait_for(lambda: steps() == 1, "the application to be told", 10)
 
 
-async def test_a_socket_outlives_the_deadlines_of_http(port: int) -> None:
-    async with aiohttp.ClientSession() as http, http.ws_connect(f"http://127.0.0.1:{port}/") as link:
+async def test_a_socket_outlives_the_deadlines_of_http(hasty: int) -> None:
+    async with aiohttp.ClientSession() as http, http.ws_connect(f"http://127.0.0.1:{hasty}/") as link:
         await link.receive_str(timeout=5)
         with pytest.raises(TimeoutError):
             await link.receive(timeout=3)  # longer than every deadline above
