@@ -146,9 +146,10 @@ def register_sessions(sessions: Sequence[NewSession], *, by: Caller) -> list[Ses
 
 
 _KNOWN_IDS = Statement(
-    "SELECT session_name, id::text FROM given JOIN coordination_claudesession ON session_name = one #>> '{}'"
+    "SELECT session_name, id::text FROM coordination_claudesession"
+    " WHERE session_name = ANY(ARRAY(SELECT one #>> '{}' FROM given))"
 )
-"""A name keeps its id as long as its row is kept."""
+"""A name keeps its id as long as its row is kept. No join: that reads all names where PostgreSQL last counted few."""
 
 
 def _known_ids(sessions: Sequence[NewSession]) -> dict[str, str]:

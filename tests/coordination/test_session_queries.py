@@ -178,12 +178,22 @@ def test_a_lease_ends_at_its_expiry_not_after_it():
     assert row.is_active(NOW - timedelta(microseconds=1))
 
 
-def test_a_registration_reads_no_other_names_though_the_table_was_small_at_first():
+def add_sessions(count: int) -> None:
+    execute(
+        "INSERT INTO coordination_claudesession (id, session_name, tier, provider, capabilities, time_windows, metadata)"
+        " SELECT gen_random_uuid(), 'other-' || n, 'worker', 'claude', '[]', '[]', '{}' FROM generate_series(1, %s) n",
+        count,
+    )
+
+
+@pytest.mark.parametrize("deleted", [0, 5_000])
+def test_a_registration_reads_no_other_names_though_there_was_one_when_they_were_counted(deleted):
     table, wishes = ClaudeSession._meta.db_table, [NewSession("new", "worker", "claude")]
+    add_sessions(deleted)
+    execute(f"DELETE FROM {table}")
     rows.session()
     execute(f"ANALYZE {table}")
     most_read(table, lambda: _known_ids(wishes))
-    for _ in range(2_000):
-        rows.session()
+    add_sessions(10_000)  # on so many pages that reading them is dear, however few rows are expected there
 
     assert most_read(table, lambda: _known_ids(wishes)) == 0
