@@ -110,6 +110,7 @@ def test_the_order_of_the_queue_comes_from_its_index():
     with connection.cursor() as cursor:
         cursor.execute("SET LOCAL enable_seqscan = off")
         cursor.execute("SET LOCAL enable_sort = off")  # it still sorts where no index has the order
+        cursor.execute("SET LOCAL enable_incremental_sort = off")  # cheaper still for a table counted empty
         cursor.execute(
             "EXPLAIN SELECT id FROM coordination_distributedtask WHERE status = 'pending'"
             " ORDER BY priority DESC, created_at, id LIMIT 10"
