@@ -30,6 +30,8 @@ from coordination.machine.outcomes import Accepted, Rejected
 
 DEADLINE_S = 10.0
 ATTEMPT_TIMEOUT_S = 6.0
+ATTEMPT_LEAST_S = 0.5
+"""Also just before the deadline: an attempt with no time to hear its refusal would leave the outcome unknown."""
 PAUSE_S = 0.05
 CONNECTIONS_MAX = 64
 
@@ -99,6 +101,10 @@ def _may_repeat(commands: Sequence[AnyCommand]) -> bool:
         (command.request_id or isinstance(command, _REPEATABLE_WITHOUT_ID)) and not isinstance(command, Tick)
         for command in commands
     )
+
+
+def _attempt_s(left_s: float, most_s: float) -> float:
+    return min(max(left_s, ATTEMPT_LEAST_S), most_s)
 
 
 class NodeClient:
@@ -219,7 +225,7 @@ class NodeClient:
                 break
             try:
                 answer = protocol.decode_changed(
-                    self._ask_if_there(url, method, path, body, min(left_s, ATTEMPT_TIMEOUT_S + 1.0))
+                    self._ask_if_there(url, method, path, body, _attempt_s(left_s, ATTEMPT_TIMEOUT_S + 1.0))
                 )
             except NotAvailable as failure:
                 reasons.append(f"{url}: {failure.detail}")
@@ -257,7 +263,7 @@ class NodeClient:
             try:
                 ask = self._ask_or_leave if may_leave else self._ask_one
                 answer = ask(
-                    url, method, path, body, min(left_s, attempt_s + wait_s), none_at_404=none_at_404
+                    url, method, path, body, _attempt_s(left_s, attempt_s + wait_s), none_at_404=none_at_404
                 )
             except NotAvailable as failure:
                 reasons.append(f"{url}: {failure.detail}")
@@ -551,7 +557,12 @@ class AsyncNodeClient:
             body = body_for(url)
             try:
                 answer = await self._ask_one(
-                    url, method, path, body, min(left_s, ATTEMPT_TIMEOUT_S + wait_s), may_leave=may_repeat
+                    url,
+                    method,
+                    path,
+                    body,
+                    _attempt_s(left_s, ATTEMPT_TIMEOUT_S + wait_s),
+                    may_leave=may_repeat,
                 )
             except NotAvailable as failure:
                 reasons.append(f"{url}: {failure.detail}")

@@ -32,7 +32,7 @@ from prometheus_client import REGISTRY
 from coordination import checks
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
-from coordination.log.client import AsyncNodeClient, NodeClient
+from coordination.log.client import ATTEMPT_TIMEOUT_S, AsyncNodeClient, NodeClient
 from coordination.log.contract import (
     Belief,
     Committed,
@@ -1209,7 +1209,7 @@ def test_a_data_directory_that_cannot_be_made_is_named_in_one_line(tmp_path, var
 class Scripted:
     """A node that answers each request with the next of its answers: a status and a body, or "hang up"."""
 
-    def __init__(self, *answers: Any) -> None:
+    def __init__(self, *answers: Any, takes_s: float = 0.0) -> None:
         self.answers = list(answers)
         self.bodies: list[bytes] = []
         outer = self
@@ -1221,6 +1221,7 @@ class Scripted:
                 if answer == "hang up":
                     self.connection.close()
                     return
+                time.sleep(takes_s)
                 code, message = answer
                 body = protocol.encode(message)
                 self.send_response(code)
@@ -1246,8 +1247,8 @@ class Scripted:
 def scripted():
     made: list[Scripted] = []
 
-    def make(*answers: Any) -> Scripted:
-        made.append(Scripted(*answers))
+    def make(*answers: Any, takes_s: float = 0.0) -> Scripted:
+        made.append(Scripted(*answers, takes_s=takes_s))
         return made[-1]
 
     yield make
@@ -1303,6 +1304,31 @@ def test_a_deadline_with_an_unknown_among_the_answers_is_unknown(scripted):
 
     with pytest.raises(OutcomeUnknown):
         NodeClient([node.url], SECRET).submit([NAMED], deadline_s=0.3)
+
+
+@pytest.fixture
+def slow_to_refuse(scripted, monkeypatch):
+    """The address of a node whose refusal takes longer than is left of a deadline of 0.05 s."""
+    monkeypatch.setattr("coordination.log.client.ATTEMPT_LEAST_S", ATTEMPT_TIMEOUT_S)
+    return scripted(NO_LEADER, takes_s=0.1).url
+
+
+def test_the_last_attempt_has_time_to_hear_its_refusal(slow_to_refuse):
+    """It had what was left, be that a millisecond: of what every node had refused the outcome was then unknown."""
+    client = NodeClient([slow_to_refuse], SECRET)
+
+    with pytest.raises(NotAvailable):
+        client.submit([NAMED], deadline_s=0.05)
+    with pytest.raises(NotAvailable):
+        client.add_member("n9", "127.0.0.1:9", deadline_s=0.05)
+
+
+async def test_so_has_that_of_an_event_loop(slow_to_refuse):
+    client = AsyncNodeClient([slow_to_refuse], SECRET)
+
+    with pytest.raises(NotAvailable):
+        await client.read_index(deadline_s=0.05)
+    await client.close()
 
 
 async def test_the_asynchronous_client_folds_what_arrives_together():
