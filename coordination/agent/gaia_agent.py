@@ -78,6 +78,7 @@ NOT_NOW = os.EX_TEMPFAIL  # and that neither it nor the task is at fault (sysexi
 
 LOCK_TTL_S = 60.0
 CALL_TIMEOUT_S = 30.0
+HEARTBEAT_TIMEOUT_LEAST_S = 1.0  # however short the pause between two: only the answer says what to do
 CONNECTION_KEPT_S = 15.0  # longer than from one heartbeat to the next, shorter than servers keep one
 REPEATABLE = ("/heartbeat", "/renew", "/start")
 BACKOFF_FIRST_S = 0.2
@@ -1319,10 +1320,9 @@ class Worker:
             with self._lock:
                 progress = [work.progress() for work in self._running]
             lease_token = self._session.lease_token
+            timeout_s = max(self._interval_s, HEARTBEAT_TIMEOUT_LEAST_S)
             try:
-                answer = self._session.heartbeat(
-                    progress, retry_s=self._interval_s / 2, timeout_s=self._interval_s
-                )
+                answer = self._session.heartbeat(progress, retry_s=self._interval_s / 2, timeout_s=timeout_s)
             except AgentError as error:
                 self._on_trouble(error, lease_token)
                 if error.code in (STALE, MISSING) and self._claiming_stops.is_set():

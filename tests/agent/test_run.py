@@ -746,6 +746,18 @@ def test_a_worker_that_waits_for_a_task_ends_at_once(server, agent):
     assert kinds(running.events()) == ["registered", "goodbye"]
 
 
+def test_an_answer_that_takes_longer_than_the_pause_between_heartbeats_is_heard(server, agent):
+    """With a pause of 100 ms, which may be set, a worker far from its site was never told anything."""
+
+    def from_afar(_request):
+        time.sleep(1.5 * GRANTED["heartbeat_interval_s"])
+        return 200, {}, ALIVE | {"status": "draining"}
+
+    server.works().on("POST sessions/ann/heartbeat", from_afar)
+
+    assert "draining" in kinds(agent.begin("run", "--json", "--", *ECHO).events())
+
+
 def test_a_new_lease_is_renewed_at_its_own_pace(server, agent):
     """The operator has shortened the times: at the old pace this lease would be lost as well."""
     # Not at the first claim: the old pause shall have begun.
