@@ -556,13 +556,20 @@ def test_what_runs_out_first_is_kept_during_the_grace(server, agent, tmp_path, i
     assert status == 0
 
 
-def test_a_draining_session_finishes_its_task_and_leaves(server, agent):
-    server.works(task(1), task(2)).on("POST sessions/ann/heartbeat", ALIVE | {"status": "draining"})
-    program = [sys.executable, "-c", "import time; time.sleep(1)"]
+def test_a_draining_session_finishes_its_task_and_leaves(server, agent, tmp_path):
+    beat = "POST sessions/ann/heartbeat"
+    server.works(task(1), task(2))
+    worker = agent.begin("run", "--json", "--", *until_there_is(tmp_path / "go"))
 
-    events = agent.begin("run", "--json", "--", *program).events()
+    try:
+        eventually(lambda: server.heard("POST tasks/t1/start"), "a task that runs")
+        server.on(beat, ALIVE | {"status": "draining"})
+        before = len(server.heard(beat))
+        eventually(lambda: server.heard(beat)[before + 1 :], "a heartbeat after that answer")
+    finally:
+        (tmp_path / "go").touch()
 
-    assert kinds(events) == ["registered", "claimed", "draining", "completed", "goodbye"]
+    assert kinds(worker.events()) == ["registered", "claimed", "draining", "completed", "goodbye"]
 
 
 def test_a_draining_session_that_is_resumed_works_on(server, agent, tmp_path):
@@ -614,12 +621,12 @@ def test_a_draining_session_that_is_resumed_and_paused_between_two_heartbeats_st
 
 def test_a_draining_session_that_loses_its_lease_stops_its_task(server, agent, tmp_path):
     server.works(task(1))
-    lost = problem(409, "lease-expired")
-    server.on("POST sessions/ann/heartbeat", ALIVE, ALIVE | {"status": "draining"}, lost)
+    worker = agent.begin("run", "--json", "--", *slow(tmp_path / "pid"))
+    running_pid(tmp_path / "pid")
 
-    events = agent.begin("run", "--json", "--", *slow(tmp_path / "pid")).events()
+    server.on("POST sessions/ann/heartbeat", ALIVE | {"status": "draining"}, problem(409, "lease-expired"))
 
-    assert kinds(events)[:5] == ["registered", "claimed", "draining", "lease_lost", "stopped"]
+    assert kinds(worker.events())[:5] == ["registered", "claimed", "draining", "lease_lost", "stopped"]
     assert len(server.heard("POST sessions")) == 1
 
 
