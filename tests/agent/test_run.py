@@ -1161,7 +1161,7 @@ def test_no_command_runs_under_a_lock_that_is_shorter_than_a_call(server, agent)
 def test_the_lock_is_renewed_while_the_command_runs(server, agent):
     server.on("POST locks/k/acquire", HELD)
 
-    assert agent("lock", "k", "--ttl", "0.6", "--", "sleep", "1").returncode == 0
+    assert agent("lock", "k", "--ttl", "3", "--", "sleep", "3.5").returncode == 0
     assert len(server.heard("POST locks/k/renew")) >= 2
 
 
