@@ -1191,13 +1191,14 @@ def test_what_renews_has_no_key_that_the_server_must_note_in_its_database_first(
 
 
 def test_a_lock_that_is_lost_stops_the_command(server, agent, tmp_path):
-    server.on("POST locks/k/acquire", HELD).on("POST locks/k/renew", STALE)
-    pid = tmp_path / "pid"
+    server.on("POST locks/k/acquire", HELD)
+    running = agent.begin("lock", "k", "--ttl", "3", "--", *slow(tmp_path / "pid"))
+    pid = running_pid(tmp_path / "pid")
 
-    done = agent("lock", "k", "--ttl", "3", "--", *slow(pid))
+    server.on("POST locks/k/renew", STALE)
 
-    assert done.returncode == gaia_agent.STALE
-    assert not gaia_agent.is_running(int(pid.read_text()))
+    assert running.end()[0] == gaia_agent.STALE
+    assert not gaia_agent.is_running(pid)
 
 
 @pytest.mark.parametrize(("answer", "status"), [(STALE, gaia_agent.STALE), (page(412), 0)])
@@ -1497,10 +1498,14 @@ def test_a_conversation_that_another_one_begins_is_a_session_of_its_own(server, 
     assert server.heard("POST sessions")[0].body["session_name"] == name
 
 
-def test_a_conversation_lives_while_no_hook_runs_and_ends_with_its_assistant(server, agent):
-    server.works()
+def test_a_conversation_lives_while_no_hook_runs_and_ends_with_its_assistant(server, agent, tmp_path):
+    def beat(_request):
+        (tmp_path / "heard").touch()
+        return 200, {}, ALIVE
 
-    converse(agent, "hook SessionStart; sleep 1.5")
+    server.works().on("POST sessions/ann/heartbeat", beat)
+
+    converse(agent, f"hook SessionStart; {shlex.join(until_there_is(tmp_path / 'heard'))}")
 
     assert server.heard("POST sessions/ann/heartbeat")
     eventually(lambda: server.heard("DELETE sessions/ann"), "a goodbye of what the assistant left")
