@@ -124,6 +124,7 @@ async def test_no_page_of_events_is_read_before_the_client_has_taken_the_last(si
 async def test_who_comes_back_with_a_cursor_misses_nothing_and_sees_nothing_twice(site, name, parameter):
     first, second = name("s"), name("s")
     async with connect(site) as socket:
+        await socket.recv()  # it tells what comes after its hello
         await register(site, first)
         cursor = (await receive_until(socket, "session_registered", first))[-1]["cursor"]
 
