@@ -131,6 +131,10 @@ def test_a_revoked_key_is_refused_by_the_running_site_within_a_second(site):
     ApiKey.objects.filter(pk=key.pk).update(revoked_at=key.created_at)
     revoked_s = time.monotonic()
 
-    eventually(lambda: call("GET", "tasks").status == 401, 5, what="refusal")
+    def is_refused():
+        sent_after_s = time.monotonic() - revoked_s  # how long its answer takes is up to the machine
+        status = call("GET", "tasks").status
+        assert status == 401 or sent_after_s < 1
+        return status == 401
 
-    assert time.monotonic() - revoked_s < 1.5  # one second, and the calls themselves on a busy machine
+    eventually(is_refused, what="refusal")
