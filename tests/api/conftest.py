@@ -45,6 +45,10 @@ def one_window(monkeypatch):
     now_s = time.time()
     monkeypatch.setattr(throttling, "time", SimpleNamespace(time=lambda: now_s, monotonic=time.monotonic))
     monkeypatch.setattr(throttling, "_redis_rests_until_s", 0.0)
+    monkeypatch.setattr(throttling, "REDIS_TIMEOUT_S", 10)  # then this process would count anew
+    with throttling._redis.__wrapped__() as patient:
+        monkeypatch.setattr(throttling, "_redis", lambda: patient)
+        yield
 
 
 @pytest.fixture

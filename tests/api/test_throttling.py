@@ -57,7 +57,6 @@ def test_a_large_quota_is_taken_in_blocks_and_no_request_counts_twice(name, othe
 
 async def test_requests_that_come_together_count_as_many_as_they_are(name, monkeypatch):
     """A fleet shares one key."""
-    monkeypatch.setattr(throttling, "REDIS_TIMEOUT_S", 10)
     subject = name("key")
 
     async with throttling._redis_async.__wrapped__() as of_this_loop:
