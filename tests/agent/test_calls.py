@@ -7,7 +7,6 @@ import base64
 import json
 import os
 import resource
-import socket
 import stat
 import subprocess
 import sys
@@ -18,6 +17,7 @@ import pytest
 
 from coordination.agent import gaia_agent
 from tests.agent.server import CLIENT, GRANTED, Agent, Server, problem, task
+from tests.running import free_port
 
 SEEN = {"health_status": "healthy", "current_task_count": 1, "max_concurrent_tasks": 5}
 
@@ -82,9 +82,7 @@ def test_two_calls_have_two_keys(server, agent):
 
 
 def test_it_waits_for_a_server_that_is_not_there_yet(tmp_path):
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     running = Agent(f"http://127.0.0.1:{port}", tmp_path).begin("register", "--json")
     time.sleep(1.0)
 
