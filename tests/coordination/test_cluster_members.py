@@ -92,7 +92,7 @@ def test_a_removed_leader_hands_over_is_told_and_stays_quiet_after_a_restart(clu
 
     assert {member["id"] for member in left} == {node.node_id for node in others}
     eventually(lambda: status_of(cluster, old)["role"] == "removed", what="it knows")
-    assert "removed_from_the_cluster" in old.log
+    eventually(lambda: "removed_from_the_cluster" in old.log, what="it says so")
     term = status_of(cluster, others[0])["term"]
     old.stop()
     old.start()  # with the configuration of the first day
