@@ -287,7 +287,7 @@ async def test_a_socket_that_could_not_be_told_is_closed_and_comes_again(
     async with Socket(room.pk, alices_key, "?html=1") as socket:
         await socket.next("hello")
         await in_thread(raised)
-        assert await socket.closed_with() == 1013
+        assert await socket.closed_with(after="student") == 1013  # seats are polled apart from alerts
 
     assert not any(record.exc_info for record in caplog.records)
 
