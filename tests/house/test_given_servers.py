@@ -17,7 +17,7 @@ import pytest
 import redis
 from channels.layers import get_channel_layer
 from channels_redis.utils import create_pool
-from django.db import OperationalError, connection
+from django.db import OperationalError, connection, transaction
 from django.db.utils import ConnectionHandler
 from prometheus_client import REGISTRY
 
@@ -158,12 +158,22 @@ def test_with_a_standby_it_is_not_ready_until_it_has_connected_anew(monkeypatch:
         assert [health.database_takes_writes(), health.database_takes_writes()] == [False, True]
 
 
+def lock_every_table() -> bool:
+    """All or none: to wait for one while holding others is a deadlock with the shared node, which has its own order."""
+    try:
+        with transaction.atomic(), connection.cursor() as migration:
+            migration.execute(f"LOCK {', '.join(connection.introspection.table_names())} NOWAIT")
+    except OperationalError:
+        return False
+    return True
+
+
 def test_a_migration_that_holds_every_table_does_not_hold_up_readiness(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    with database_with(options="-c lock_timeout=1s") as own, connection.cursor() as migration:
+    with database_with(options="-c lock_timeout=1s") as own:
         monkeypatch.setattr(health, "connection", own)
-        migration.execute(f"LOCK {', '.join(connection.introspection.table_names())}")
+        eventually(lock_every_table, what="a lock on every table")
 
         assert health.database_takes_writes()
 
