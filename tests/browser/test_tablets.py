@@ -82,6 +82,7 @@ def test_a_socket_is_replaced_where_a_picture_knows_more(
     live.evaluate("(is) => { socket.isDead = is; }", is_dead)
     demo.asks_for_help(demo.student_ids[0])
     until(live, "refresh().then(() => document.querySelector('.tally__help') !== null)")
+    until(live, "socket.isDead || socketCursor >= Number(cursor)")  # a picture may overtake a sound one too
     until(live, "!loading && timer === null")
 
     with live.expect_request("**/fragment/"):
