@@ -851,9 +851,10 @@ def test_the_pupil_learns_that_the_teacher_saw_the_request(
     alerts = f"{demo.url}/api/v1/usability/alerts"
     card.wait_for()
     (alert,) = urllib3.request(
-        "GET", f"{alerts}?student_id={student}&alert_type=help&open=true", headers=teachers
+        "GET", f"{alerts}?student_id={student}&alert_type=help&open=true", headers=teachers, timeout=15.0
     ).json()["results"]
-    assert urllib3.request("POST", f"{alerts}/{alert['id']}/acknowledge", headers=teachers).status == 200
+    seen = urllib3.request("POST", f"{alerts}/{alert['id']}/acknowledge", headers=teachers, timeout=15.0)
+    assert seen.status == 200
     until(page, "window.first === 'seen'", within_s=20)
 
     card.get_by_role("button", name="On my way").click()
