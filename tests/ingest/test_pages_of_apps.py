@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -77,7 +78,11 @@ def test_a_token_dies_with_its_key_within_a_second(site: Web, owner: Any) -> Non
 
     revoke_key(row)
 
-    eventually(lambda: page("POST", "usability/metrics", [of_ada()]).status == 401, 1.5, what="the refusal")
+    revoked_s = sent_s = time.monotonic()
+    while page("POST", "usability/metrics", [of_ada()]).status != 401:
+        assert sent_s - revoked_s < 1.5  # when it was sent: its commit may take any time
+        time.sleep(0.05)
+        sent_s = time.monotonic()
 
 
 def test_a_token_whose_words_were_changed_is_none(site: Web, server: Caller) -> None:
