@@ -6,6 +6,7 @@ import datetime as dt
 import psycopg
 import pytest
 from asgiref.sync import sync_to_async
+from django.db.models import Sum
 from uuid_utils.compat import uuid7
 
 from gaia_site.hot import HotResponse
@@ -38,7 +39,8 @@ COUNTED = "counted"
 
 @sync_to_async
 def health_counts() -> dict[str, int]:
-    return dict(AppHealthCount.objects.filter(app_name=COUNTED).values_list("measure", "count"))
+    """Of all hours: one may end between two requests."""
+    return dict(AppHealthCount.objects.filter(app_name=COUNTED).values_list("measure").annotate(Sum("count")))
 
 
 async def test_a_metric_that_was_acknowledged_is_a_row_with_every_field(ingest: Ingest) -> None:
