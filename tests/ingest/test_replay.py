@@ -9,6 +9,7 @@ import json
 import threading
 import time
 from collections import Counter
+from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from io import StringIO
 from itertools import islice, pairwise
@@ -51,6 +52,13 @@ from usability.selectors.watch import Known, news_of_seats
 
 OURS = Path(__file__).parent.parent / "data" / "sequences.txt"
 T0 = 1_760_000_000_000
+
+
+@pytest.fixture
+def stored(stored: None) -> Iterator[None]:
+    """The old days that an import makes do not stay for other tests, which count those that expire."""
+    yield
+    drop_expired(dt.datetime.now(tz=dt.UTC).date())
 
 
 def recording(path: Path = OURS, **options: Any) -> list[Any]:
@@ -583,7 +591,6 @@ def test_an_import_says_what_will_not_be_kept(tmp_path: Path, days: int) -> None
 
     call_command("replay_metrics", path, "--import", stdout=StringIO(), stderr=said)
 
-    drop_expired(dt.datetime.now(tz=dt.UTC).date())  # nor does the old day stay for other tests
     assert ("1 of the file's metrics are over 90 days old" in said.getvalue()) == (days == 100)
 
 
