@@ -29,8 +29,11 @@ ECHO = [
 
 def slow(path, seconds=30):
     """A command that writes its process id, then works for long."""
-    program = f"import os, time; open({str(path)!r}, 'w').write(str(os.getpid())); time.sleep({seconds})"
-    return [sys.executable, "-c", program]
+    program = (
+        "import os, pathlib, sys, time; new = pathlib.Path(sys.argv[1] + '.new'); new.write_text(str(os.getpid()));"
+        f" new.rename(sys.argv[1]); time.sleep({seconds})"  # some tests stop it as soon as the file is there
+    )
+    return [sys.executable, "-c", program, str(path)]
 
 
 def until_there_is(path):

@@ -1376,7 +1376,7 @@ async def test_an_answer_that_nobody_understands_lets_nobody_wait(scripted):
 def test_an_unsigned_request_is_refused(live_node):
 
     answer = urllib3.request(
-        "POST", f"{live_node.urls[0]}/commands", body=protocol.encode(protocol.Submit([]))
+        "POST", f"{live_node.urls[0]}/commands", body=protocol.encode(protocol.Submit([])), timeout=15.0
     )
     stranger = NodeClient(live_node.urls, "another secret of at least thirty-two")
 
