@@ -127,6 +127,7 @@ class NodeClient:
 
         With an `owner` they touch no session or claim of another user. `wait_s` lets a single claim or lock request wait
         for its turn. Raises NotAvailable (certainly not applied) or OutcomeUnknown (may have been, or may still be).
+        No attempt begins after `deadline_s`; the last may end up to ATTEMPT_LEAST_S later.
         """
         if not commands:
             return []
