@@ -22,7 +22,7 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 # What a whole run of its own proves: `manage.py up` by test_up.py, the rest by being what runs this test.
 RUN_ELSEWHERE = {"make run", "make test", "make bench", "make check"}
-LIMIT_S = 120
+LIMIT_S = 240  # against a hang: `bench machine` computes for 20 s, and has a share of one core
 
 pytestmark = pytest.mark.timeout(300)
 
