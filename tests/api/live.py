@@ -11,7 +11,8 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -52,6 +53,18 @@ def gauge(url: str, name: str) -> float:
 def waiting(site: Any, what: str) -> float:
     """How many calls wait at the node, for "claims" or "locks"."""
     return gauge(site.cluster.urls[0], f"gaia_node_{what}_waiting")
+
+
+def is_refused_soon(call: Callable[[], Answer], within_s: float) -> bool:
+    """Whether it comes to a 401 before a call gets in that was sent so late: how long an answer takes is up to the machine."""
+    began_s = time.monotonic()
+    sent_after_s = 0.0
+    while call().status != 401:
+        if sent_after_s >= within_s:
+            return False
+        time.sleep(0.02)
+        sent_after_s = time.monotonic() - began_s
+    return True
 
 
 class Caller:

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 from django.contrib.auth import get_user_model
 
 from gaia_site.keys import issue_key
 from gaia_site.models import ApiKey
-from tests.api.live import Caller
-from tests.cluster import eventually
+from tests.api.live import Caller, is_refused_soon
 
 SOME_ID = (
     "0192f0c1-5a3e-7c44-9b7a-6d1f0e2b3c4d"  # of nothing; fixed, so that every worker collects the same tests
@@ -129,12 +126,5 @@ def test_a_revoked_key_is_refused_by_the_running_site_within_a_second(site):
     call = Caller(site.url, secret)
     assert call("GET", "tasks").status == 200
     ApiKey.objects.filter(pk=key.pk).update(revoked_at=key.created_at)
-    revoked_s = time.monotonic()
 
-    def is_refused():
-        sent_after_s = time.monotonic() - revoked_s  # how long its answer takes is up to the machine
-        status = call("GET", "tasks").status
-        assert status == 401 or sent_after_s < 1
-        return status == 401
-
-    eventually(is_refused, what="refusal")
+    assert is_refused_soon(lambda: call("GET", "tasks"), within_s=1)

@@ -13,7 +13,7 @@ from django.contrib.auth import get_user_model
 from django.db import connections
 
 from gaia_site.keys import forget_keys, issue_key, revoke_key
-from tests.api.live import Caller, Web
+from tests.api.live import Caller, Web, is_refused_soon
 from tests.ingest.senders import metric
 from usability.models import AppHealthCount, SatisfactionRating, UsabilityMetric
 
@@ -123,11 +123,7 @@ def test_a_revoked_key_is_refused_within_a_second(site: Web, key: Any) -> None:
 
     revoke_key(row)
 
-    revoked_s = sent_s = time.monotonic()
-    while app("POST", "usability/metrics", [metric()]).status != 401:
-        assert sent_s - revoked_s < 1.5  # when it was sent: its commit may take any time
-        time.sleep(0.05)
-        sent_s = time.monotonic()
+    assert is_refused_soon(lambda: app("POST", "usability/metrics", [metric()]), within_s=1.5)
 
 
 def test_a_key_sends_for_its_own_app_alone(app: Caller) -> None:

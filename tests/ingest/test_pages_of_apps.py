@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,7 +12,7 @@ from django.contrib.auth import get_user_model
 from django.db import connections
 
 from gaia_site.keys import forget_keys, issue_key, revoke_key
-from tests.api.live import Answer, Caller, Web
+from tests.api.live import Answer, Caller, Web, is_refused_soon
 from tests.cluster import eventually
 from tests.ingest.senders import metric
 from usability.models import (
@@ -78,11 +77,7 @@ def test_a_token_dies_with_its_key_within_a_second(site: Web, owner: Any) -> Non
 
     revoke_key(row)
 
-    revoked_s = sent_s = time.monotonic()
-    while page("POST", "usability/metrics", [of_ada()]).status != 401:
-        assert sent_s - revoked_s < 1.5  # when it was sent: its commit may take any time
-        time.sleep(0.05)
-        sent_s = time.monotonic()
+    assert is_refused_soon(lambda: page("POST", "usability/metrics", [of_ada()]), within_s=1.5)
 
 
 def test_a_token_whose_words_were_changed_is_none(site: Web, server: Caller) -> None:
