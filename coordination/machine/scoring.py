@@ -73,9 +73,8 @@ def is_open(window: TimeWindow, stamp_ms: int) -> bool:
     return window.from_minute <= stamp_ms % DAY_MS // MINUTE_MS < window.to_minute
 
 
-def in_time_window(session: Session, stamp_ms: int) -> bool:
-    """Whether a session works now: it has no windows, or one is open."""
-    return not session.time_windows or any(is_open(window, stamp_ms) for window in session.time_windows)
+def _has_open_window(session: Session, stamp_ms: int) -> bool:
+    return any(is_open(window, stamp_ms) for window in session.time_windows)
 
 
 def why_unavailable(session: Session, stamp_ms: int) -> str:
@@ -86,7 +85,7 @@ def why_unavailable(session: Session, stamp_ms: int) -> str:
         return "unhealthy"
     if session.current_task_count >= session.max_concurrent_tasks:
         return "no_room"
-    if session.time_windows and not in_time_window(session, stamp_ms):
+    if session.time_windows and not _has_open_window(session, stamp_ms):
         return "outside_window"
     return ""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import random
+from functools import partial
 
 import msgspec
 import pytest
@@ -33,6 +34,7 @@ from coordination.machine.kinds import Health, RejectionCode, SessionStatus, Tas
 from coordination.machine.machine import Machine
 from coordination.machine.outcomes import Accepted, Outcome, Rejected
 from coordination.machine.policy import Policy
+from coordination.machine.rules.decision import MAX_RETRIES
 from coordination.machine.rules.endings import backoff_ms
 from coordination.machine.state import has_outstanding, wall_ms
 from tests.machine.invariants import broken_rules, check_invariants
@@ -156,6 +158,32 @@ def test_replaying_a_log_gives_the_same_bytes():
         again.apply(payload)
 
     assert again.snapshot() == history.machine.snapshot()
+
+
+def test_what_is_kept_in_sets_comes_out_in_one_order_on_every_member():
+    """Each process hashes strings in its own way, and so goes through a set in its own order."""
+    names = [f"n{number:02}" for number in range(12)]
+    wishes = Wishes()
+    token = wishes.register("ann", accepts_push=True, max_concurrent_tasks=len(names))
+    wishes.enqueue("first", required_capabilities=tuple(names))
+    for name in names:
+        wishes.enqueue(name)
+        wishes.ask(commands.TaskAssign(task_id=name))
+        wishes.enqueue(f"after-{name}", depends_on=("first",))
+        wishes.ask(LockAcquire(lock_key=f"own-{name}", owner_id="ann", ttl_ms=1_000))
+        wishes.ask(LockAcquire(lock_key=f"wanted-{name}", owner_id="ben", ttl_ms=1_000))
+        wishes.ask(LockAcquire(lock_key=f"wanted-{name}", owner_id="ann", ttl_ms=1_000, wait_ms=1_000))
+    beat = SessionHeartbeat(session_name="ann", lease_token=token)
+
+    assert [directive.task_id for directive in wishes.ask(beat).value.directives] == names
+    refused = wishes.ask(commands.TaskAssign(task_id="first", session_name="ann"))
+    assert refused.detail.endswith(", ".join(names))
+    applied = wishes.apply(
+        commands.TaskCancel(task_id="first"), commands.SessionDeregister(session_name="ann")
+    )
+    assert [one.event.subject for one in applied.events if one.event.subject[-3:] in names] == [
+        kind + name for kind in ("after-", "", "wanted-", "own-") for name in names
+    ]
 
 
 def test_a_damaged_snapshot_is_refused_and_the_state_stays():
@@ -732,12 +760,42 @@ def test_a_policy_must_be_possible():
         {"priority": 1_001},
         {"max_retries": -1},
         {"lesson_id": "x" * 256},
+        {"target_session": "x" * 256},
         {"required_capabilities": ("",)},
+        {"required_capabilities": ("x",) * 101},
+        {"claim_ttl_ms": -1},
         {"timeout_ms": -1},
     ],
 )
 def test_a_task_that_cannot_be_is_refused(spec):
     assert Wishes().enqueue("t", **spec).code is RejectionCode.VALIDATION
+
+
+def test_the_most_that_a_refusal_names_is_allowed():
+    wishes, longest, metadata = Wishes(), "x" * 255, "x" * 16_384
+    policy = wishes.machine.state.policy
+    both = {"lesson_id": longest}
+    token = wishes.register(
+        "ann", lease_ms=3_600_000, metadata=metadata, time_windows=(commands.TimeWindow(),) * 100, **both
+    )
+    wishes.enqueue(longest, priority=-1_000, max_retries=MAX_RETRIES, **both)
+    grant = claim(wishes)
+    progress = (commands.TaskProgress(task_id=longest, claim_token=grant.claim_token),) * 1_000
+
+    outcomes = wishes.apply(
+        TaskEnqueue(
+            task_id="t",
+            spec=TaskSpec(task_type=longest, target_session=longest, required_capabilities=(longest,) * 100),
+        ),
+        commands.TaskRenew(task_id=longest, claim_token=grant.claim_token, percent=100, note=longest),
+        SessionHeartbeat(session_name="ann", lease_token=token, progress=progress),
+        SessionRegister(session_id="id-ann", session_name="ann", lease_token=token, max_concurrent_tasks=1),
+        commands.TasksComplete(tasks=(HeldTask(task_id="t", claim_token=1),) * COMPLETIONS_MAX),
+        commands.AffinitySet(affinity_id=longest, session_name="ann", score_milli=0, **both),
+        LockAcquire(lock_key=longest, owner_id=longest, ttl_ms=policy.max_lock_ttl_ms, metadata=metadata),
+    ).outcomes
+
+    assert [outcome for outcome in outcomes if isinstance(outcome, Rejected)] == []
 
 
 def test_a_task_needs_an_id_possible_times_and_possible_dependencies():
@@ -750,6 +808,7 @@ def test_a_task_needs_an_id_possible_times_and_possible_dependencies():
         TaskEnqueue(task_id="t", spec=spec, depends_on=("",)),
         commands.TaskRetry(task_id="t", spec=spec, attempts=-1),
         commands.TaskRetry(task_id="", spec=spec),
+        commands.TaskRetry(task_id="t", spec=spec, depends_on=("",)),
     ):
         assert wishes.ask(wish).code is RejectionCode.VALIDATION
 
@@ -762,6 +821,8 @@ def test_a_task_needs_an_id_possible_times_and_possible_dependencies():
         {"lesson_id": "x" * 256},
         {"time_windows": (commands.TimeWindow(start_ms=5, end_ms=5),)},
         {"time_windows": (commands.TimeWindow(from_minute=600, to_minute=600),)},
+        {"time_windows": (commands.TimeWindow(days=128),)},
+        {"time_windows": (commands.TimeWindow(),) * 101},
         {"lease_ms": -1},
         {"lease_ms": 3_600_001},
     ],
@@ -1061,12 +1122,15 @@ def test_a_tick_looks_at_no_record_whose_time_has_not_come():
 def test_work_that_is_over_takes_no_memory_and_what_is_held_meanwhile_ends_in_time():
     wishes = Wishes(remembered_finals=10, event_ring=10, max_sessions=10)
     wishes.ask(LockAcquire(lock_key="held", owner_id="o", ttl_ms=5_000))
+    wishes.enqueue("never claimed", priority=1_000)
+    wishes.enqueue("nor this", priority=-1_000)
 
     def size_after(numbers):
         for name in map(str, numbers):
             lease = wishes.register(name)
-            wishes.enqueue(name)
-            (grant,) = wishes.ask(TaskClaim(session_name=name, lease_token=lease)).value.grants
+            wishes.enqueue(name, task_type=name)
+            wish = TaskClaim(session_name=name, lease_token=lease, task_types=(name,))
+            (grant,) = wishes.ask(wish).value.grants
             wishes.ask(LockAcquire(lock_key=name, owner_id=name, ttl_ms=3_600_000))
             wishes.ask(TaskComplete(task_id=name, claim_token=grant.claim_token))
             wishes.ask(commands.SessionDeregister(session_name=name, lease_token=lease))
@@ -1236,3 +1300,120 @@ def test_a_lesson_or_task_that_is_deleted_takes_nothing_of_another_along():
     assert (state.lessons["M"].tasks_total, state.lessons["M"].tasks_completed) == (3, 2)
     assert state.sessions["id-ann"].lesson_id == state.tasks["M4"].spec.lesson_id == "M"
     assert list(state.affinities["id-ann"]) == ["M"]
+
+
+def test_tasks_that_were_pushed_count_towards_the_most_that_a_claim_asks_for():
+    wishes = Wishes()
+    token = wishes.register("ann", accepts_push=True)
+    wishes.enqueue("pushed")
+    wishes.ask(commands.TaskAssign(task_id="pushed"))
+    wishes.enqueue("queued")
+
+    answer = wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=1)).value
+
+    assert [grant.task_id for grant in answer.grants] == ["pushed"]
+
+
+def test_a_task_is_told_how_many_it_still_waits_for():
+    """A node wakes the claims that wait when that is none."""
+    wishes = Wishes()
+    wishes.register("ann")
+    wishes.enqueue("a")
+    wishes.enqueue("b")
+    wishes.enqueue("both", depends_on=("a", "b"))
+
+    waiting = []
+    for grant in (claim(wishes), claim(wishes)):
+        applied = wishes.apply(TaskComplete(task_id=grant.task_id, claim_token=grant.claim_token))
+        waiting += [one.event.waiting for one in applied.events if one.event.subject == "both"]
+
+    assert waiting == [1, 0]
+
+
+def test_the_time_at_work_is_counted_from_each_claim_however_it_is_completed():
+    wishes = Wishes()
+    wishes.register("ann")
+    wishes.enqueue("a")
+    wishes.enqueue("b")
+    wishes.wait(5_000)
+    a, b = claim(wishes), claim(wishes)
+    wishes.wait(2_000)
+
+    wishes.ask(TaskComplete(task_id="a", claim_token=a.claim_token))
+    wishes.wait(1_000)
+    wishes.ask(commands.TasksComplete(tasks=(HeldTask(task_id="b", claim_token=b.claim_token),)))
+
+    assert wishes.machine.state.sessions["id-ann"].busy_ms == 2_000 + 3_000
+
+
+def test_who_is_refused_a_name_or_a_lock_hears_how_long_it_is_still_held():
+    wishes = Wishes(tick_slack_ms=0)
+    wishes.register("ann", lease_ms=9_000)
+    wishes.ask(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=7_000))
+    wishes.wait(2_000)
+
+    name = wishes.ask(SessionRegister(session_id="other", session_name="ann"))
+    lock = wishes.ask(LockAcquire(lock_key="k", owner_id="ben", ttl_ms=1))
+
+    assert (name.data["lease_expires_in_ms"], lock.data["expires_in_ms"]) == (7_000, 5_000)
+
+
+def test_a_lock_has_the_metadata_that_its_holder_last_gave():
+    wishes = Wishes(max_waiters_per_lock=1)
+
+    def after(owner_id, metadata):
+        wish = LockAcquire(lock_key="k", owner_id=owner_id, ttl_ms=1_000, wait_ms=1_000, metadata=metadata)
+        assert isinstance(wishes.ask(wish), Accepted)
+        return wishes.machine.state.locks["k"].metadata
+
+    assert [after("ann", metadata) for metadata in ("[1]", "", "[2]")] == ["[1]", "[1]", "[2]"]
+    assert [after("ben", metadata) for metadata in ("[3]", "[4]")] == ["[2]", "[2]"]
+    wishes.ask(LockRelease(lock_key="k", owner_id="", fencing_token=0, force=True, reason="test"))
+    assert wishes.machine.state.locks["k"].metadata == "[4]"
+
+
+def test_failures_in_a_row_are_forgiven_by_health_that_is_set_and_by_no_other_order():
+    wishes = Wishes()
+    token = wishes.register("ann")
+    wishes.enqueue("t")
+    wishes.ask(TaskFail(task_id="t", claim_token=claim(wishes).claim_token))
+    session = wishes.machine.state.sessions["id-ann"]
+
+    wishes.ask(commands.SessionUpdate(session_name="ann", health=Health.DEGRADED))
+    wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token))
+    wishes.ask(commands.SessionTransition(session_name="ann", to=SessionStatus.PAUSED))
+    wishes.ask(commands.SessionUpdate(session_name="ann", health=Health.UNHEALTHY))
+    assert session.consecutive_failures == 1
+
+    wishes.ask(commands.SessionUpdate(session_name="ann", health=Health.HEALTHY))
+    assert session.consecutive_failures == 0
+
+
+@pytest.mark.parametrize(
+    "wish", [commands.TaskDelete, partial(commands.TaskRetry, spec=TaskSpec(task_type="work"))]
+)
+def test_a_task_leaves_the_counters_of_the_lesson_that_the_machine_has_it_in(wish):
+    """Its row may be older, and name another."""
+    wishes = Wishes()
+    wishes.register("ann")
+    for task_id in ("failed", "other"):
+        wishes.enqueue(task_id, lesson_id="L")
+        wishes.ask(TaskFail(task_id=task_id, claim_token=claim(wishes).claim_token, retryable=False))
+    wishes.enqueue("cancelled", lesson_id="L")
+    wishes.ask(commands.TaskCancel(task_id="cancelled"))
+
+    wishes.apply(wish(task_id="failed"), wish(task_id="cancelled"))
+
+    lesson = wishes.machine.state.lessons["L"]
+    assert (lesson.tasks_total, lesson.tasks_failed) == (1, 1)
+
+
+def test_a_lesson_without_tasks_is_taken_from_its_sessions_and_affinities():
+    wishes = Wishes()
+    wishes.register("ann", lesson_id="L")
+    wishes.ask(commands.AffinitySet(affinity_id="a", session_name="ann", lesson_id="M"))
+
+    wishes.apply(commands.LessonDelete(lesson_id="L"), commands.LessonDelete(lesson_id="M"))
+
+    state = wishes.machine.state
+    assert (state.sessions["id-ann"].lesson_id, state.affinities) == ("", {})

@@ -151,6 +151,47 @@ def test_a_session_takes_the_lesson_it_knows_before_others_that_wait_as_long():
     assert [grant.task_id for grant in grants] == ["t3", "t2", "t1"]
 
 
+@pytest.mark.parametrize(
+    ("own_lesson", "window", "taken"),
+    [
+        ("L", {"window_end_ms": STAMP_MS}, "of the lesson"),
+        ("", {"window_end_ms": STAMP_MS}, "older"),
+        ("", {"window_end_ms": STAMP_MS + 1}, "of the lesson"),
+        ("", {"window_start_ms": STAMP_MS + 1}, "older"),
+        ("", {"window_start_ms": STAMP_MS}, "of the lesson"),
+    ],
+)
+def test_a_claim_prefers_the_sessions_lesson_and_one_whose_affinity_is_in_its_window(
+    own_lesson, window, taken
+):
+    wishes = Wishes()
+    token = wishes.register("ann", lesson_id=own_lesson)
+    wishes.ask(AffinitySet(affinity_id="a", session_name="ann", lesson_id="L", **window))
+    wishes.enqueue("older")
+    wishes.enqueue("of the lesson", lesson_id="L")
+
+    (grant,) = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants
+
+    assert grant.task_id == taken
+
+
+def test_an_affinity_that_is_used_keeps_its_id_and_window_and_crowds_out_no_other():
+    wishes = Wishes(max_affinities=2)
+    token = wishes.register("ann")
+    window = {"window_start_ms": STAMP_MS - 1, "window_end_ms": STAMP_MS + 1}
+    for lesson_id in "LM":
+        wishes.ask(AffinitySet(affinity_id=lesson_id, session_name="ann", lesson_id=lesson_id, **window))
+    wishes.enqueue("t", lesson_id="M")
+    wishes.wait(1_000)
+
+    wishes.ask(TaskClaim(session_name="ann", lease_token=token))
+
+    assert [
+        (one.affinity_id, one.window_start_ms, one.window_end_ms, one.last_used_ms)
+        for one in wishes.machine.state.affinities["id-ann"].values()
+    ] == [("L", *window.values(), 0), ("M", *window.values(), 1_000)]
+
+
 def test_learning_moves_the_score_towards_the_result():
     wishes = Wishes()
     token = wishes.register("ann")
@@ -448,3 +489,4 @@ def test_short_plans_come_to_every_session_in_turn():
     assert [plan_assignments(wishes.machine.state, 1, before) for before in range(4)] == [
         {name: name} for name in "abca"
     ]
+    assert list(plan_assignments(wishes.machine.state, 3, 2)) == list("cab")
