@@ -1,5 +1,6 @@
 """Events become rows exactly once, and the rows are those of the state the events made."""
 
+import random
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -31,6 +32,7 @@ from coordination.machine.commands import (
     TaskFail,
     TaskSpec,
 )
+from coordination.machine.events import LessonDeleted
 from coordination.machine.kinds import SessionStatus, Tier
 from coordination.machine.policy import Policy
 from coordination.machine.state import State, state_of
@@ -45,7 +47,7 @@ from coordination.models import (
     TaskAttempt,
     TaskResult,
 )
-from coordination.projection import Author, Behind, Gap, project, read_watermark, reconcile, writer
+from coordination.projection import Author, Behind, Gap, changes, project, read_watermark, reconcile, writer
 from tests.cluster import without_shared_node
 from tests.coordination.histories import BASE_MS, LESSONS, NAMES, TASKS, History
 
@@ -204,6 +206,35 @@ def test_projecting_the_events_gives_the_rows_of_the_state(steps, parts):
                 rows[part] = [row for row in rows[part] if str(row[0]) not in gone]
 
     assert by_events == by_state
+
+
+def test_rows_that_missed_some_events_are_reconciled_to_what_those_would_have_left():
+    """Histories so long that each kind of event comes, which the short ones above seldom reach."""
+    kinds = set()
+    for chance in map(random.Random, (4, 19, 21)):
+        history = History()
+        history.tick(0)
+        with transaction.atomic():
+            base_rows()
+            for _ in range(10):
+                before = history.state.revision
+                history.play(
+                    [(chance.randrange(17), chance.randrange(8), chance.randrange(5)) for _ in range(20)]
+                )
+                missed = [recorded.event for recorded in history.after(before)]
+                kinds.update(map(type, missed))
+                deleted = [one.lesson_id for one in missed if type(one) is LessonDeleted]
+                Lesson.objects.filter(pk__in=deleted).delete()  # as `delete_lesson` does by itself
+                with transaction.atomic():
+                    reconcile(copy_of(history.state, history), US)
+                    by_state = without_stamps(shown(history.state))
+                    transaction.set_rollback(True)
+
+                project(history.events, US)
+
+                assert without_stamps(shown(history.state)) == by_state
+            transaction.set_rollback(True)
+    assert kinds >= changes._FOLD.keys()
 
 
 def busy_history(**values: Any) -> History:

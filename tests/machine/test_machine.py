@@ -455,6 +455,9 @@ def test_a_command_without_request_id_is_not_remembered():
     token = wishes.register("ann")
 
     wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token))
+    for owner_id in ("holds", "waits in vain"):
+        wishes.ask(LockAcquire(lock_key="k", owner_id=owner_id, ttl_ms=9_000, wait_ms=1))
+    wishes.wait(1)
 
     assert not wishes.machine.state.remembered
 
@@ -1222,10 +1225,15 @@ def test_what_changes_many_records_at_once_is_not_in_a_snapshot_begun_before(wis
     [
         commands.PolicySet(policy=Policy(heartbeat_interval_ms=1_000)),
         LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000),
+        commands.SessionUpdate(session_name="ben", health=Health.HEALTHY),
     ],
 )
 def test_a_deadline_that_comes_nearer_is_due_as_at_a_restored_member(wish):
     wishes = Wishes()
+    wishes.register("ben")
+    wishes.ask(commands.SessionUpdate(session_name="ben", health=Health.UNHEALTHY))
+    wishes.machine.restore(wishes.machine.snapshot())
+    wishes.wait(1_000)
     wishes.register("ann")
     wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=60_000))
 
