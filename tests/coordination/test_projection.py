@@ -15,6 +15,8 @@ from hypothesis import strategies as st
 
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import (
+    LessonArchive,
+    LessonDelete,
     LockAcquire,
     LockRenew,
     RevisionRaise,
@@ -277,6 +279,19 @@ def test_a_gap_is_noticed_and_nothing_is_written():
     assert all_rows() == before
 
 
+def test_only_the_first_event_of_all_may_skip_revisions_and_only_by_saying_so():
+    history = History()
+    for revision in (10, 20):
+        history.wish(RevisionRaise(revision=revision), LockAcquire(lock_key="k", owner_id="o", ttl_ms=1))
+    first, second, third, _ = history.events
+
+    with pytest.raises(Gap):
+        project([second], US)
+    assert project([first, second], US) == 11
+    with pytest.raises(Gap):
+        project([third], US)
+
+
 def test_reconciling_closes_a_gap_and_is_recorded():
     base_rows()
     history = busy_history()
@@ -290,6 +305,8 @@ def test_reconciling_closes_a_gap_and_is_recorded():
         "to_revision": history.state.revision,
         "cluster_was_lost": False,
     }
+    told = CoordinationEvent.objects.exclude(pk=note.pk).order_by("raft_index", "sequence")
+    assert [one.kind for one in told] == [one.event.kind for one in history.events if one.event.audited]
     state = ProjectionState.objects.get()
     assert (state.reconciled_count, state.node_id, state.cluster_id) == (1, "n1", "c1")
     assert reconcile(copy_of(history.state, history), US) == history.state.revision
@@ -348,6 +365,20 @@ def test_a_task_that_was_completed_and_deleted_in_a_gap_does_not_run_again():
     assert not DistributedTask.objects.filter(pk=TASKS[0]).exists()
 
 
+def test_a_task_that_an_earlier_log_deleted_in_a_gap_is_cancelled_and_one_that_was_never_offered_waits_on():
+    base_rows()
+    history = busy_history()
+    project(history.events, US)
+    DistributedTask.objects.update(created_at=datetime.fromtimestamp(BASE_MS / 1000, UTC))
+    history.wish(TaskDelete(task_id=TASKS[1]))
+    history.state.deleted.clear()  # such a log kept no word of it
+
+    reconcile(history.state, US)
+
+    statuses = [DistributedTask.objects.get(pk=TASKS[number]).status for number in (1, 5)]
+    assert statuses == ["cancelled", "pending"]
+
+
 def test_a_backup_in_which_a_task_was_cancelled_leaves_its_completed_row_as_it_is():
     base_rows()
     history = busy_history()
@@ -376,6 +407,7 @@ def test_after_the_loss_of_all_data_a_new_cluster_begins_above_the_rows():
     """Tokens must never go back, or an old holder could write again."""
     base_rows()
     old = busy_history()
+    old.wish(SessionRegister(session_id=str(uuid.uuid4()), session_name="cay"))
     project(old.events, US)
     live = DistributedTask.objects.get(pk=TASKS[1])
     assert live.enqueued_revision is not None
@@ -386,7 +418,7 @@ def test_after_the_loss_of_all_data_a_new_cluster_begins_above_the_rows():
         project(new.events, OTHERS)
     with pytest.raises(Behind):
         reconcile(copy_of(new.state, new), OTHERS)
-    new.wish(RevisionRaise(revision=old.state.revision + 1000))
+    new.wish(RevisionRaise(revision=old.state.revision + 1000), LessonArchive(lesson_id=LESSONS[0]))
     reconcile(copy_of(new.state, new), OTHERS)
     new.wish(SessionRegister(session_id=str(uuid.uuid4()), session_name="ann"))
     project(new.events, OTHERS)
@@ -398,25 +430,46 @@ def test_after_the_loss_of_all_data_a_new_cluster_begins_above_the_rows():
     assert ann.lease_token > old.state.revision + 1000
     row = DistributedTask.objects.get(pk=TASKS[1])
     assert (row.status, row.claimed_by, row.enqueued_revision) == ("pending", None, None)
-    assert list(DistributedTask.objects.unknown_to_machine(10)) == [row] or row in set(
-        DistributedTask.objects.unknown_to_machine(10)
-    )
+    assert row in DistributedTask.objects.unknown_to_machine(10)
     assert DistributedTask.objects.get(pk=TASKS[0]).status == "completed"
+    assert Lesson.objects.get(pk=LESSONS[0]).tasks_completed == 1
     assert CoordinationEvent.objects.get(kind="projection_reconciled").data["cluster_was_lost"] is True
 
 
 def test_a_new_term_extends_what_the_rows_show():
     base_rows()
-    history = busy_history()
-    history.wish(LockAcquire(lock_key="k", owner_id="x", ttl_ms=60_000))
-    project(history.events, US)
-    before = DistributedLock.objects.get(pk="k").expires_at
+    history = History()
+    history.play(BUSY[:5])
+    history.wish(*[LockAcquire(lock_key="k", owner_id="x", ttl_ms=60_000)] * 2)
 
+    def deadlines() -> list[datetime]:
+        project(history.events, US)
+        return [
+            ClaudeSession.objects.get(session_name="ann").lease_expires_at,
+            DistributedTask.objects.get(pk=TASKS[0]).claim_expires_at,
+            DistributedLock.objects.get(pk="k").expires_at,
+        ]
+
+    before = deadlines()
     history.tick(0, term=9)
+
+    assert deadlines() == [one + timedelta(milliseconds=history.state.policy.lease_ms) for one in before]
+
+
+def test_a_lesson_goes_by_its_event_where_who_deleted_it_got_no_further():
+    base_rows()
+    DistributedTask.objects.update(lesson_id=LESSONS[0])
+    history = busy_history()
+    history.wish(SessionUpdate(session_name="ann", lesson_id=LESSONS[0]))
+    project(history.events, US)
+    assert SessionAffinity.objects.filter(lesson_id=LESSONS[0]).exists()
+
+    history.wish(LessonDelete(lesson_id=LESSONS[0]))
     project(history.events, US)
 
-    extended = DistributedLock.objects.get(pk="k").expires_at - before
-    assert extended.total_seconds() * 1000 == history.state.policy.lease_ms
+    assert not Lesson.objects.filter(pk=LESSONS[0]).exists()
+    assert DistributedTask.objects.filter(lesson=None).count() == len(TASKS)
+    connection.check_constraints()
 
 
 @pytest.mark.parametrize("by_events", [True, False])
