@@ -144,6 +144,15 @@ def test_what_was_overtaken_ends_nothing_that_began_after_it(overtaken, struggle
     assert lesson(31 + 6 * every_s) == lesson(0) != []
 
 
+@pytest.mark.parametrize(("taken_back_s", "hands"), [(12, 1), (15, 0), (18, 0)])
+def test_taking_a_request_back_lowers_no_hand_that_was_raised_after_it(taken_back_s, hands):
+    """In the queue of gaia.js a request goes before all that waits."""
+    pupil = Pupil().does(10, "help_request").does(15, "help_request", delay_s=5)
+    pupil.does(taken_back_s, "help_request", 0, delay_s=21 - taken_back_s)
+
+    assert len(classroom.open_episodes(run(pupil, until_s=60)[0])) == hands
+
+
 def test_an_answer_of_a_new_session_from_before_the_app_was_left_brings_nobody_back():
     pupil = Pupil(session_id="page").does(5, "keypress").does(12, "blur")
     pupil.session_id = "registration"

@@ -44,11 +44,10 @@ class AskedForHelp(Detector[AskedForHelpState, AskedForHelpParams]):
         self, state: AskedForHelpState, observation: Observation, params: AskedForHelpParams
     ) -> tuple[AskedForHelpState, tuple[Signal, ...]]:
         if observation.metric_type == MetricType.HELP_REQUEST:
-            return (
-                self._asked(state, observation, params)
-                if observation.value > 0
-                else self._ended(state, observation)
-            )
+            if observation.value > 0:
+                return self._asked(state, observation, params)
+            # A request overtakes what waits in the page's queue, also the taking back of an earlier one.
+            return (state, NOTHING) if observation.at_ms < state.last_ms else self._ended(state, observation)
         # Answers come later than requests that were handed over at once; older ones say nothing about them.
         if not state.since_ms or observation.at_ms <= state.last_ms:
             return state, NOTHING
