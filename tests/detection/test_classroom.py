@@ -438,6 +438,16 @@ def test_a_card_follows_its_pupils_and_closes_when_too_few_are_left():
     assert len(state.cards_closed_ms) == 1
 
 
+def test_a_card_closes_also_where_its_last_pupils_have_no_episode():
+    first, *cooling = stuck(4)
+    for pupil in cooling:
+        pupil.answers("---+", item="6").does(200, "completion")
+
+    _, decisions = run(first.does(140, "completion"), *cooling, until_s=300)
+
+    assert [each.at_ms - START_MS for each in decisions if isinstance(each, ClassStuckClosed)] == [201_000]
+
+
 def test_a_card_counts_pupils_who_join_after_it_has_opened():
     pupils = stuck(4)
     pupils[0].does(170, "answer", 0, item="7")

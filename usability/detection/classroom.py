@@ -522,6 +522,7 @@ class _Room:
     def _catch_up(self, key: Key, clock_ms: int) -> None:
         """Bring one desk to the clock: fold what has its turn, run its timers, or clear it away."""
         desk, plan = self._desk(key), self.plans[key[1]]
+        topics_before = desk.student.topics_seen_ms
         while desk.pending and _settles_at(desk.pending[0]) <= clock_ms:
             self._fold_next(desk, plan)
         student, horizon_ms = desk.student, clock_ms - REORDER_MS
@@ -529,6 +530,9 @@ class _Room:
             happenings = self._run_timers(student, horizon_ms, plan)
             if happenings:
                 self._tell(desk, happenings)
+        # A signal in its hold or cooldown counts for a card too, and no episode tells of its end.
+        if self.state.cards and not student.has_episode and topics_before.keys() - student.topics_seen_ms:
+            self._review_cards()
         if desk.seen_ms + engine.FORGET_MS <= clock_ms:
             self._forget(key, desk)
             return
