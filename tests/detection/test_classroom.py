@@ -271,6 +271,20 @@ def test_a_silent_pupil_is_forgotten_after_two_hours():
     assert state.desks == {}
 
 
+@pytest.mark.parametrize(
+    ("metric_type", "patient"),
+    [
+        ("keypress", {"episodes": {"left_s": 86_400}}),
+        ("help_request", {"detectors": {"asked_for_help": {"expire_s": 7200}}}),
+    ],
+)
+def test_what_is_still_open_when_a_pupil_is_forgotten_ends_then(metric_type, patient):
+    state, decisions = run(Pupil().does(1, metric_type), until_s=7300, profile=from_dict(patient))
+
+    assert story(decisions)[-1][:2] == (7200.0, "EpisodeClosed")
+    assert (state.desks, state.told) == ({}, {})
+
+
 def test_a_pupil_who_comes_back_the_next_day_is_known_anew_in_one_step():
     two_days = Pupil().answers("-----").answers("+", from_s=86_400)
 

@@ -534,6 +534,7 @@ class _Room:
         if self.state.cards and not student.has_episode and topics_before.keys() - student.topics_seen_ms:
             self._review_cards()
         if desk.seen_ms + engine.FORGET_MS <= clock_ms:
+            self._tell(desk, engine.end_day(student, horizon_ms, plan))
             self._forget(key, desk)
             return
         self._schedule(key, desk)

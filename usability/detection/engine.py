@@ -429,6 +429,11 @@ def leave(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
     return happenings
 
 
+def end_day(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
+    """Close all before the state is dropped: a profile may wait longer than `FORGET_MS` for a pupil or for help."""
+    return _close(student, student.record.families.keys(), at_ms, "left", ready)
+
+
 def _begin_session(student: StudentState, observation: Observation, ready: Plan) -> list[Happening]:
     """The silence before a new session was no pause. What the pupil struggles with is still there."""
     student.session_ids = (*student.session_ids, observation.session_id)[-SESSIONS_KEPT:]
