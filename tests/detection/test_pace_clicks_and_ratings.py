@@ -341,6 +341,16 @@ def test_low_rating_joins_the_open_episode_and_does_not_keep_it_open():
     assert story(decisions, SignalFamily.ACCURACY)[-1] == (105.0, "EpisodeClosed", "high")
 
 
+def test_low_rating_does_not_outlast_what_it_has_joined_or_take_its_words():
+    pupil = Pupil().answers("-----", item="8").does(80, "rating", 1).does(82, "completion")
+
+    ended = run(pupil, until_s=300)[1][-1].episode
+
+    assert (ended.closed_ms - START_MS, ended.item) == (82_000, "8")
+    assert ended.reason.text == "5 wrong answers in a row on item 8"
+    assert [finding.detector for finding in ended.findings] == ["error_streak", "low_rating"]
+
+
 def test_low_rating_opens_nothing_by_itself():
     assert run(Pupil().does(10, "rating", 1).does(20, "rating", 2), until_s=600)[1] == []
 

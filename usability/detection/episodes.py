@@ -13,6 +13,7 @@ from uuid import UUID
 
 import msgspec
 
+from usability.detection.detectors.low_rating import LowRating
 from usability.detection.kinds import SEVERITY_RANK, Severity, SignalFamily
 from usability.detection.policy import EpisodePolicy
 from usability.detection.signals import Evidence, Reason, Signal, Strength
@@ -122,6 +123,8 @@ def hear(
         at_ms = max(at_ms, signal.at_ms)
         active = tuple(known for known in active if known.detector != signal.detector)
         active = (*active, signal) if signal.raised else active
+    if all(known.detector == LowRating.name for known in active):  # it is evidence for the others
+        active = ()
     if active == before:
         return state, NO_CHANGES
     if active:
