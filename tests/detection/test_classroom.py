@@ -250,6 +250,20 @@ def test_a_signal_that_is_turned_off_while_it_is_raised_ends_its_episode(name, p
     ]
 
 
+@pytest.mark.parametrize(
+    ("name", "raised"),
+    [("error_streak", {"warn": 10, "strong": 20}), ("hint_avoid", {"wrong": 10})],
+)
+def test_a_signal_whose_threshold_is_raised_meanwhile_still_ends_with_a_right_answer(name, raised):
+    pupil = Pupil().does(1, "hint").answers("------+", item="8")
+    state, _ = folded_on(classroom.start("room-1"), pupil, 55, DEFAULT)
+    assert name in [finding.detector for one in classroom.open_episodes(state) for finding in one.findings]
+
+    state, _ = folded_on(state, pupil, 100, from_dict({"detectors": {name: raised}}))
+
+    assert classroom.open_episodes(state) == []
+
+
 def test_a_detector_that_is_turned_on_again_knows_nothing_of_before():
     """The last it saw of a pupil who has worked ever since would be the beginning of a silence."""
     off, pupil = from_dict({"detectors": {"idle": {"enabled": False}}}), Pupil().answers("-")

@@ -71,7 +71,7 @@ class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
         signals: tuple[Signal, ...] = NOTHING
         if state.item != observation.item:
             state, signals = self._ended(state, at_ms)
-        is_raised = (
+        is_raised = state.is_raised or (
             state.has_hints
             and state.wrong + 1 >= params.wrong
             and params.window - answers.count(False) <= params.low
