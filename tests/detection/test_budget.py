@@ -147,6 +147,10 @@ def test_quiet_hours_are_local():
     assert not is_quiet(MONDAY_NOON + 86_400_000, hours, 120), "Tuesday has none"
 
 
+def test_a_budget_of_which_nothing_was_spent_is_full_also_after_its_interval_is_lengthened():
+    assert ask(full(POLICY), policy=BudgetPolicy(interval_s=3600))[1].interrupts
+
+
 def test_no_burst_means_that_only_help_and_critical_interrupt():
     none = BudgetPolicy(burst=0)
     budget, verdict = ask(full(none), policy=none)

@@ -135,7 +135,7 @@ def _minute(clock: str) -> int:
 
 def _spend(budget: Budget, now_ms: int, policy: BudgetPolicy) -> tuple[Budget, Verdict]:
     cost_ms = policy.interval_s * 1000
-    gained_ms = max(0, now_ms - budget.at_ms) if budget.at_ms else 0
+    gained_ms = max(0, now_ms - budget.at_ms)
     credit_ms = min(policy.burst * cost_ms, budget.credit_ms + gained_ms)
     if credit_ms < cost_ms:
         return Budget(credit_ms, now_ms), Verdict(False, "budget")
