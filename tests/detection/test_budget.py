@@ -139,6 +139,11 @@ def test_quiet_hours_from_midnight_to_midnight_are_the_whole_day(day, expected):
     assert is_quiet(at_ms, (QuietHours(start="00:00", end="00:00", days=(5, 6)),), 0) is expected
 
 
+@pytest.mark.parametrize(("minutes", "expected"), [(14, False), (15, True), (44, True), (45, False)])
+def test_quiet_hours_begin_and_end_on_their_minute(minutes, expected):
+    assert is_quiet(MONDAY_NOON + minutes * 60_000, (QuietHours(start="12:15", end="12:45"),), 0) is expected
+
+
 def test_quiet_hours_are_local():
     hours = (QuietHours(start="14:00", end="15:00", days=(0,)),)
 

@@ -2,6 +2,7 @@
 
 import random
 import sys
+from itertools import product
 from unittest.mock import Mock
 
 import msgspec
@@ -63,6 +64,12 @@ def test_an_observation_up_to_a_second_late_takes_its_place():
     pupil.does(29.5, "answer", 1, delay_s=0.7).does(30, "answer", 0)
 
     assert story(run(pupil, until_s=100)[1], ACCURACY) == []
+
+
+def test_a_right_answer_that_is_a_second_late_comes_before_the_wrong_one_that_would_be_told_at_once():
+    pupil = Pupil().answers("--", from_s=0).does(29.5, "answer", 1, delay_s=0.7).does(30, "answer", 0)
+
+    assert run(pupil, until_s=100)[1] == []
 
 
 def test_an_observation_behind_one_already_folded_signals_nothing():
@@ -204,6 +211,13 @@ def test_recovery_is_told_only_after_an_episode_and_never_as_one():
     ]
 
 
+@pytest.mark.parametrize(("from_s", "is_told"), [(800, True), (1000, False)])
+def test_recovery_is_news_for_a_quarter_of_an_hour(from_s, is_told):
+    pupil = Pupil().answers("-----+").does(500, "completion").answers("+" * 8, from_s=from_s)
+
+    assert any(isinstance(each, Recovered) for each in run(pupil, until_s=1200)[1]) is is_told
+
+
 def test_nobody_recovers_from_what_the_reference_thresholds_say():
     slipped = Pupil().answers("-+" * 5 + "+" * 12).does(1, "backspace", 25)
 
@@ -332,6 +346,25 @@ def test_a_pupil_who_works_in_another_app_is_not_missing_in_the_first(leaves):
     assert classroom.open_episodes(both) == []
 
 
+@pytest.mark.parametrize(
+    ("there", "closed_s"),
+    [
+        (Pupil(app_name="reading").does(100, "keypress", 3), [110.0]),
+        (Pupil(app_name="reading").does(100, "keypress", 0), []),
+        (Pupil(app_name="reading").does(100, "pause", 5), []),
+        (Pupil(app_name="reading").does(15, "keypress", 3, delay_s=85), []),
+    ],
+    ids=["work", "a count of nothing", "no work", "work from before"],
+)
+def test_only_work_that_is_done_meanwhile_ends_an_absence_in_another_app(there, closed_s):
+    _, decisions = run(Pupil().does(20, "blur"), there, until_s=112)
+
+    assert story(decisions) == [
+        (80.0, "EpisodeOpened", "low"),
+        *((at_s, "EpisodeClosed", "low") for at_s in closed_s),
+    ]
+
+
 def test_so_it_is_where_the_room_was_saved_while_the_pupil_was_missing():
     missing, _ = run(Pupil().answers("-", item="1").does(20, "blur"), until_s=400)
     second = Pupil(app_name="reading").does(401, "keypress", 3)
@@ -372,6 +405,18 @@ def test_four_pupils_on_one_item_make_one_card_and_no_single_interruptions():
     assert len(state.cards) == 1
 
 
+@pytest.mark.parametrize(
+    ("metric_type", "at_s", "cards"), [("pause", [50], 0), ("pause", [50, 100], 1), ("click", [0], 1)]
+)
+def test_a_single_pause_makes_no_card_where_two_or_a_silence_do(metric_type, at_s, cards):
+    pupils = [Pupil(f"pupil-{index}") for index in range(4)]
+    for pupil, each in product(pupils, at_s):
+        pupil.does(each, metric_type, 40, item="7")
+    pupils[0] = stuck(1)[0]
+
+    assert len(run(*pupils, until_s=130)[0].cards) == cards
+
+
 def test_a_skill_makes_a_card_where_the_items_differ():
     pupils = [
         Pupil(f"stuck-{index}").answers("---", from_s=100, every_s=3, item=f"{index}", skill="fractions")
@@ -389,9 +434,10 @@ def test_a_skill_makes_a_card_where_the_items_differ():
     [
         stuck(3),
         [*stuck(4), *working(20)],  # a quarter of 24 is six
-        [pupil for index in range(4) for pupil in stuck(1, item=f"{index}")],
+        [Pupil(f"pupil-{index}").answers("---", item=f"{index}") for index in range(4)],
+        [Pupil(f"pupil-{index}").answers("---") for index in range(4)],
     ],
-    ids=["three pupils", "four of twenty-four", "four items"],
+    ids=["three pupils", "four of twenty-four", "four items", "no item"],
 )
 def test_too_few_pupils_on_one_item_make_no_card(pupils):
     _, decisions = run(*pupils, until_s=150)
@@ -439,6 +485,10 @@ def test_only_enrolled_pupils_count_as_active_where_there_is_a_roster():
     _, decisions = run(*pupils, until_s=150, roster=frozenset(f"stuck-{index}" for index in range(4)))
 
     assert [each.card.active_pupils for each in decisions if isinstance(each, ClassStuckOpened)] == [4]
+
+
+def test_nor_does_anybody_else_count_as_stuck():
+    assert run(*stuck(4), until_s=150, roster=frozenset({"stuck-0", "stuck-1", "stuck-2"}))[0].cards == {}
 
 
 def test_a_request_for_help_interrupts_beside_a_class_card():
@@ -521,6 +571,19 @@ def test_a_card_does_not_come_back_within_its_cooldown():
     assert len([each for each in decisions if isinstance(each, ClassStuckOpened)]) == 1
 
 
+def stuck_twice(again_s: float) -> list[Pupil]:
+    """Four are stuck until second 150, and four others later on."""
+    more = [Pupil(f"more-{index}").answers("---", from_s=again_s, every_s=3, item="7") for index in range(4)]
+    return [*(pupil.does(150, "answer", 1, item="7") for pupil in stuck(4)), *more]
+
+
+def test_after_its_cooldown_a_card_comes_back_and_the_one_before_is_forgotten():
+    state, _ = run(*stuck_twice(500), until_s=530)
+
+    assert [card.students for card in state.cards.values()] == [("more-0", "more-1", "more-2", "more-3")]
+    assert state.cards_closed_ms == {}
+
+
 # Signals that make no episode
 
 
@@ -583,6 +646,28 @@ def test_a_snapshot_gives_the_same_state_and_the_same_future():
     )
     assert told_again == told
     assert kept(again) == kept(after)
+
+
+@pytest.mark.parametrize(
+    "pupils",
+    [
+        [Pupil(f"pupil-{index}").answers("---+", from_s=index * 50, every_s=15) for index in range(4)],
+        stuck_twice(200),
+        [Pupil(f"pupil-{index}").does(index * 6, "click").does(index * 6 + 1, "blur") for index in range(5)],
+    ],
+    ids=["the budget", "the cooldown of a card", "a lull"],
+)
+def test_what_holds_for_a_class_outlasts_steps_and_snapshots_but_not_the_day(pupils):
+    state, decisions = classroom.start("room-1"), []
+
+    for until_s in (*range(0, 300, 5), 8000):
+        now_ms = START_MS + until_s * 1000
+        received = [each for each in observed(*pupils) if state.clock_ms < each.received_ms <= now_ms]
+        state, more = classroom.step(classroom.decode(classroom.encode(state)), received, now_ms=now_ms)
+        decisions += more
+
+    assert decisions == run(*pupils, until_s=8000)[1]
+    assert (state.desks, state.cards, state.told) == ({}, {}, {})
 
 
 def test_a_snapshot_of_another_format_is_refused(monkeypatch):
@@ -658,7 +743,9 @@ def test_a_snapshot_that_cannot_be_read_is_refused(payload):
 
 
 def test_open_episodes_are_listed_longest_first():
-    state, _ = run(Pupil("b").answers("---", from_s=20), Pupil("a").answers("---"), until_s=100)
+    first_seen = Pupil("b").does(1, "click").answers("---", from_s=20)
+
+    state, _ = run(first_seen, Pupil("a").answers("---"), until_s=100)
 
     assert [episode.student_id for episode in classroom.open_episodes(state)] == ["a", "b"]
 
@@ -896,6 +983,13 @@ def test_a_pupil_is_followed_in_some_apps_at_a_time_and_an_open_episode_keeps_it
 
     assert len(state.desks) == classroom.APPS_A_PUPIL
     assert [episode.app_name for episode in classroom.open_episodes(state)] == ["maths", "reading"]
+
+
+def test_the_app_that_was_heard_longest_ago_gives_up_its_place(monkeypatch):
+    monkeypatch.setattr(classroom, "APPS_A_PUPIL", 2)
+    apps = [Pupil(app_name=name).does(at_s, "click") for at_s, name in enumerate("abac")]
+
+    assert run(*apps, until_s=10)[0].apps_of == {"pupil-1": ("a", "c")}
 
 
 def test_no_more_apps_are_taken_on_while_each_has_an_open_episode():

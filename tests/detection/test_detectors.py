@@ -108,6 +108,13 @@ def typing(pupil: Pupil, *, bins: int, corrections: int, from_s: float = 0.0, st
     return pupil
 
 
+def half_minutes(corrections: list[int]) -> Pupil:
+    pupil = Pupil()
+    for index, count in enumerate(corrections):
+        typing(pupil, bins=1, corrections=count, from_s=index * 30)
+    return pupil
+
+
 def test_correction_burst_speaks_after_two_bins_far_over_the_pupils_own_usual_share():
     pupil = typing(Pupil(), bins=8, corrections=4)
     typing(pupil, bins=2, corrections=20, from_s=240)
@@ -138,6 +145,25 @@ def test_correction_burst_knows_no_usual_share_before_six_bins():
     typing(pupil, bins=3, corrections=20, from_s=90)
 
     assert signals_of(CORRECTION_BURST, pupil, until_s=1000) == []
+
+
+@pytest.mark.parametrize(
+    "corrections",
+    [[2, 2, 30, 38], [2, 14] * 6 + [15, 15]],
+    ids=["far too early", "one who varies a lot"],
+)
+def test_correction_burst_is_silent_on_what_is_not_known_to_be_unusual_for_this_pupil(corrections):
+    assert signals_of(CORRECTION_BURST, half_minutes(corrections), until_s=3000) == []
+
+
+def test_correction_burst_judges_by_the_share_that_was_usual_lately():
+    pupil = half_minutes([20] * 60 + [4] * 50 + [20, 20])
+
+    assert signals_of(CORRECTION_BURST, pupil, until_s=4000)
+
+
+def test_correction_burst_does_not_join_two_high_bins_over_one_that_is_only_somewhat_high():
+    assert signals_of(CORRECTION_BURST, half_minutes([4] * 8 + [20, 9, 20]), until_s=1000) == []
 
 
 def test_correction_burst_does_not_judge_a_few_strokes():
@@ -316,8 +342,10 @@ def written(strokes: int) -> Pupil:
 def test_hesitation_is_silent_while_a_text_is_written():
     reported = written(100).does(200, "hesitation", 45)
     found = written(100).does(150, "keypress", 5)
+    scrolled = written(100).does(105, "scrolling").does(150, "keypress", 5)
 
     assert signals_of(HESITATION, reported) == signals_of(HESITATION, found, until_s=400) == []
+    assert signals_of(HESITATION, scrolled) == []
 
 
 def test_hesitation_speaks_where_little_was_written_and_again_after_an_answer():
@@ -672,6 +700,15 @@ def test_asked_for_help_stops_when_taken_back_completed_mastered_or_long_ago():
     assert told(signals_of(ASKED_FOR_HELP, completed))[-1] == (30.0, "cleared")
     assert told(signals_of(ASKED_FOR_HELP, mastered))[-1] == (60.0, "cleared")
     assert told(signals_of(ASKED_FOR_HELP, long_ago, until_s=2000))[-1] == (910.0, "cleared")
+
+
+def test_asked_for_help_holds_since_the_first_request_and_expires_after_the_last_in_whatever_order():
+    for first_s, second_s in ((10, 60), (60, 10)):
+        pupil = Pupil().does(first_s, "help_request").does(second_s, "help_request")
+
+        *_, again, over = signals_of(ASKED_FOR_HELP, pupil, until_s=2000)
+
+        assert (again.since_ms - START_MS, over.at_ms - START_MS) == (10_000, 960_000)
 
 
 def test_asked_for_help_is_not_answered_by_what_was_done_before_it():

@@ -156,6 +156,18 @@ def test_one_pupil_does_not_decide_what_an_item_takes_the_class(item, invented, 
     assert bool(story(decisions, SignalFamily.PACE)) is is_told
 
 
+@pytest.mark.parametrize(("value", "item"), [(0, "8"), (1, "")], ids=["wrong answers", "no item"])
+def test_only_right_answers_to_an_item_say_what_it_takes(value, item):
+    pupil = Pupil().does(10, "answer", value, item=item, duration_ms=95_000)
+
+    assert run(pupil, until_s=20)[0].item_times == {}
+
+
+@pytest.mark.parametrize("detector", [PACE_DROP, SHIFT], ids=lambda each: each.name)
+def test_an_answer_that_is_said_to_have_taken_no_time_is_a_quick_one(detector):
+    assert signals_of(detector, paced([*USUAL, 0, *USUAL])) == []
+
+
 def test_which_items_a_pupil_has_timed_takes_little_state_however_long_their_names():
     def size(**more):
         pupil = Pupil("quick")
@@ -298,6 +310,14 @@ def test_a_few_clicks_that_lead_nowhere_are_no_signal_of_the_pupil(detector, tim
     signals = signals_of(detector, pupil, until_s=900)
 
     assert [each for each in signals if each.family != SignalFamily.APP_HEALTH] == []
+
+
+def test_clicks_that_go_on_leading_nowhere_hold_since_the_first():
+    pupil = Pupil()
+    for at_s in range(10, 300, 30):
+        pupil.does(at_s, "dead_click", element="go")
+
+    assert {each.since_ms for each in signals_of(BY_NAME["dead_click"], pupil)} == {START_MS + 10_000}
 
 
 def test_a_completion_ends_what_was_repeated_and_nothing_else():

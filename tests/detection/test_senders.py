@@ -44,6 +44,22 @@ def test_a_right_answer_that_was_overtaken_ends_a_streak():
     assert opened(pupil, 200) == []
 
 
+@pytest.mark.parametrize(("value", "is_over"), [(1, True), (0, False)])
+def test_a_right_answer_that_was_overtaken_ends_a_hesitation_and_a_wrong_one_does_not(value, is_over):
+    pupil = Pupil().does(50, "pause", 40).does(55, "answer", value, delay_s=10).does(60, "keypress")
+
+    assert (classroom.open_episodes(run(pupil, until_s=90)[0]) == []) is is_over
+
+
+@pytest.mark.parametrize(("overtaken", "pauses"), [("answer", 1), ("hint", 0)])
+def test_an_answer_that_was_overtaken_ends_the_writing_of_a_text(overtaken, pauses):
+    pupil = (
+        typing(60).does(55, overtaken, 0 if overtaken == "answer" else 1, delay_s=10).does(100, "keypress")
+    )
+
+    assert len(opened(pupil, 110)) == pauses
+
+
 def test_a_struggle_goes_on_in_a_new_session():
     pupil = Pupil()
     for number in range(3):
@@ -92,6 +108,10 @@ def test_who_sends_five_minutes_of_work_batch_by_batch_was_not_idle_between_two(
         pupil.does(at_s, "keypress", 30, delay_s=300 - at_s + at_s // 50 * 2)
 
     assert opened(pupil, 340) == []
+
+
+def test_who_is_not_catching_up_is_told_without_waiting_for_another_batch():
+    assert [family for family, _ in opened(typing(36).answers("---"), 36.5)] == [SignalFamily.ACCURACY]
 
 
 def test_who_sends_old_work_and_then_nothing_is_idle():

@@ -29,6 +29,26 @@ def test_a_signal_names_an_item_or_a_skill_only_where_all_of_its_answers_had_it(
             assert signal.skill in {"", answer.skill}
 
 
+@pytest.mark.parametrize(
+    ("name", "then"),
+    [
+        ("idle", [(20, "click", 1)]),
+        ("hesitation", [(20, "click", 1), (60, "click", 1)]),
+        ("hesitation", [(60, "pause", 40)]),
+        ("correction_burst", [(30 * n, "keypress" if n < 8 else "backspace", 20) for n in range(1, 10)]),
+    ],
+)
+def test_what_is_told_without_an_item_and_a_skill_is_about_those_that_were_named_last(name, then):
+    """Else it would count for no card about the class."""
+    pupil = Pupil().does(0, "keypress", item="7", skill="sums").does(1, "keypress", item="8", skill="ratios")
+    for each in then:
+        pupil.does(*each)
+
+    signal = signals_of(BY_NAME[name], pupil, until_s=400)[0]
+
+    assert (signal.item, signal.skill) == ("8", "ratios")
+
+
 def test_who_guesses_through_a_quiz_is_not_stuck_on_its_last_item():
     pupil = Pupil().does(1, "answer", 1, item="0", skill="decimals")
     for item in "123":
