@@ -137,6 +137,10 @@ def test_a_help_request_delivered_twice_is_told_once():
     assert len(decisions) == 1
 
 
+def test_a_pupil_whose_first_word_takes_a_request_back_is_no_news():
+    assert run(Pupil().does(10, "help_request", 0), until_s=60)[1] == []
+
+
 def test_a_help_request_that_its_detector_fails_on_is_left_out_alone(monkeypatch):
     monkeypatch.setattr(AskedForHelp, "_asked", Mock(side_effect=ZeroDivisionError))
     pupil = Pupil().does(5, "help_request").answers("---")

@@ -20,6 +20,7 @@ HINT_RUSH = BY_NAME["hint_rush"]
 ASKED_FOR_HELP = BY_NAME["asked_for_help"]
 RECOVERED = BY_NAME["recovered"]
 REFERENCE = BY_NAME["reference"]
+WARN, STRONG = Strength.WARN, Strength.STRONG
 
 
 # error_streak
@@ -521,6 +522,16 @@ def test_wheel_spinning_stops_with_mastery_or_another_skill():
     assert [signal.raised for signal in signals_of(WHEEL_SPINNING, elsewhere)] == [True, False]
 
 
+def test_wheel_spinning_holds_since_and_rests_on_the_answers_at_its_present_skill():
+    pupil = Pupil().answers("-" * 9, skill="b").answers("-" * 10, from_s=100, skill="a")
+    pupil.answers("--", from_s=200, skill="b")
+
+    signal = signals_of(WHEEL_SPINNING, pupil)[-1]
+
+    assert signal.since_ms == START_MS + 200_000
+    assert signal.evidence.observations == tuple(each.id for each in pupil.observations[-2:])
+
+
 def test_wheel_spin_risk_speaks_of_five_wrong_tries_and_hands_over_at_the_tenth():
     signals = signals_of(WHEEL_SPIN_RISK, Pupil().answers("-" * 10, skill="fractions"))
 
@@ -671,6 +682,23 @@ def test_a_right_answer_does_not_bring_back_what_was_forgotten_and_a_wrong_one_d
     assert [(signal.at_ms, signal.since_ms) for signal in signals] == [(START_MS + 1_001_000,) * 2]
 
 
+@pytest.mark.parametrize(
+    ("detector", "pupil", "strengths", "since_s"),
+    [
+        (LOW_RECENT_SUCCESS, Pupil().answers("-" * 12), [WARN] * 2 + [STRONG] * 4, 10),
+        (RAPID_GUESS, Pupil().answers("+-----++++", every_s=2), [WARN, *[STRONG] * 3, WARN, WARN, None], 12),
+    ],
+    ids=["low_recent_success", "rapid_guess"],
+)
+def test_a_window_of_answers_gives_the_strength_and_moves_on_without_the_onset(
+    detector, pupil, strengths, since_s
+):
+    signals = signals_of(detector, pupil)
+
+    assert [signal.strength if signal.raised else None for signal in signals] == strengths
+    assert {signal.since_ms for signal in signals if signal.raised} == {START_MS + since_s * 1000}
+
+
 # asked_for_help
 
 
@@ -780,6 +808,15 @@ def test_reference_keeps_its_conditions_apart():
     assert last["reference.corrections"].strength == Strength.WARN
     assert last["reference.hesitation"].strength == Strength.WEAK
     assert last["reference.errors"].evidence.thresholds == {"warn": 3, "strong": 5}
+
+
+def test_reference_adds_up_what_one_second_holds():
+    pupil = Pupil().does(10, "hesitation", 31).does(10.1, "error", 2).does(10.2, "error")
+
+    assert told(signals_of(REFERENCE, pupil))[-2:] == [
+        (10.2, "3 errors within 60 s"),
+        (10.2, "Paused for 31 s"),
+    ]
 
 
 def test_reference_clears_one_condition_while_another_holds():

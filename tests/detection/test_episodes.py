@@ -78,6 +78,10 @@ def test_the_hold_goes_on_when_one_condition_takes_over_from_another():
     assert told == [(35.0, "opened", "medium")]
 
 
+def test_the_hold_counts_from_the_earliest_onset_also_where_that_is_found_later():
+    assert play(signal(30), signal(35, since_s=15, name="other"), until_s=45) == [(40.0, "opened", "medium")]
+
+
 def test_what_gets_worse_only_after_the_cooldown_does_not_wait_for_that():
     told = play(signal(0), signal(50, raised=False), signal(300), until_s=400)
 
@@ -289,7 +293,7 @@ def test_the_strip_is_bounded_in_time_and_length():
 
     strip = [each.episode for each in decisions if isinstance(each, EpisodeOpened)][-1].strip
     assert len(strip) <= 40
-    assert {"wrong", "hint", "pause", "completion", "error"} <= {point.kind for point in strip}
+    assert {"right", "wrong", "hint", "pause", "completion", "error"} <= {point.kind for point in strip}
     old = Pupil().answers("-" * 9).answers("-" * 4, from_s=800)
     _, decisions = run(old, until_s=900)
     assert len([each.episode for each in decisions if isinstance(each, EpisodeOpened)][-1].strip) == 3
@@ -335,6 +339,29 @@ def test_who_comes_back_after_leaving_is_told_of_and_leaves_again():
         ("left", 910_000),
         ("left", 2_910_000),
     ]
+
+
+@pytest.mark.parametrize(("back_s", "is_told"), [(900, True), (1000, False)])
+def test_wrong_answers_from_before_a_pupil_left_count_no_more(back_s, is_told):
+    pupil = Pupil().answers("--+--+--").does(81, "completion").answers("-", from_s=back_s)
+
+    assert bool(story(run(pupil, until_s=back_s + 30)[1], ACCURACY)) is is_told
+
+
+def test_each_change_of_an_episode_has_the_next_revision():
+    _, decisions = run(Pupil().answers("-----+"), until_s=100)
+
+    assert [each.episode.revision for each in decisions] == [1, 2, 3, 4]
+
+
+def test_the_strip_has_a_mark_for_each_half_minute_of_typing():
+    pupil = Pupil()
+    for at_s in range(0, 90, 10):
+        pupil.does(at_s, "keypress", 5)
+
+    (opened,) = run(pupil.does(85, "help_request"), until_s=85)[1]
+
+    assert [(point.kind, point.value) for point in opened.episode.strip] == [("typing", 15)] * 3
 
 
 def test_a_struggle_outlasts_work_in_another_app():

@@ -110,6 +110,23 @@ def test_what_waits_in_the_list_says_what_holds_it_back():
     assert (pause.status, pause.held_back) == ("listed", "info")
 
 
+def test_the_budget_that_classmates_have_spent_holds_back():
+    pupils = [Pupil(f"pupil-{index}").answers("---", from_s=index) for index in range(4)]
+    state, _ = run(*pupils, until_s=60)
+
+    one = of_family(explain(state, "pupil-3", now_ms=state.clock_ms), SignalFamily.ACCURACY)
+
+    assert (one.status, one.held_back, one.until_ms) == ("listed", "budget", 0)
+
+
+def test_an_episode_is_told_by_the_rule_of_its_words_and_no_raised_rule_as_below():
+    found = why(Pupil().answers("-+-+-+----", every_s=8), 90)
+    one = of_family(found, SignalFamily.ACCURACY)
+
+    assert (one.detector, one.evidence.numbers) == ("low_recent_success", {"right": 3, "answers": 10})
+    assert not {"error_streak", "low_recent_success"} & {each.detector for each in found if each != one}
+
+
 def test_a_pupil_who_has_gone_is_told_as_gone():
     assert "gone" in {each.status for each in why(Pupil().does(10, "keypress"), 2000)}
 
@@ -118,5 +135,7 @@ def test_an_app_may_have_its_own_profile():
     strict = from_dict({"detectors": {"error_streak": {"warn": 2, "strong": 3}}})
 
     found = why(Pupil().answers("--", every_s=5), 35, app_profiles={"maths": strict})
+    early = why(Pupil().answers("-"), 35, app_profiles={"maths": strict})
 
     assert of_family(found, SignalFamily.ACCURACY).status == "held"
+    assert below(early, "error_streak").thresholds == {"warn": 2}

@@ -62,6 +62,18 @@ def test_who_does_not_come_back_with_the_others_is_told_within_three_minutes_as_
     assert decisions[0].episode.onset_ms >= START_MS + (back_s - 60) * 1000
 
 
+def test_an_absence_long_after_a_lull_counts_from_its_own_beginning():
+    first, *others = looking_away(at_work(5, 30))
+
+    _, decisions = run(
+        first.does(100, "completion").does(500, "click").does(510, "blur"),
+        *(one.does(100, "completion") for one in others),
+        until_s=600,
+    )
+
+    assert decisions[0].episode.onset_ms == START_MS + 510_000
+
+
 def test_who_was_absent_alone_is_told_and_that_ends_without_success_when_the_class_has_gone_too():
     (early,) = looking_away(at_work(1, STOP_S - 200, name="early"))
 
@@ -86,6 +98,17 @@ def test_who_has_closed_the_app_is_not_excused_by_those_who_are_done():
     pupils = [*looking_away(at_work(1)), *answering(20, STOP_S, name="done")]
 
     assert told_of(run(*pupils, until_s=STOP_S + 300)[1]) == {"pupil-0"}
+
+
+def test_nor_by_those_who_are_done_and_have_a_signal_that_is_not_forgotten_yet():
+    done = [
+        Pupil(f"done-{index}").does(5, "help_request").does(10, "completion", correct=False)
+        for index in range(5)
+    ]
+
+    _, decisions = run(*looking_away(at_work(1, 20)), *done, until_s=100)
+
+    assert "pupil-0" in told_of(decisions)
 
 
 def test_a_class_that_stops_at_a_wrong_answer_is_stuck_and_gets_its_card():

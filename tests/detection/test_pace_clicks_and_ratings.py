@@ -179,6 +179,21 @@ def test_which_items_a_pupil_has_timed_takes_little_state_however_long_their_nam
     assert size(duration_ms=10_000) - size() < 512
 
 
+@pytest.mark.parametrize("detector", [PACE_DROP, SHIFT], ids=lambda each: each.name)
+def test_slow_is_measured_by_how_much_a_pupils_times_vary(detector):
+    def is_told(usual):
+        return bool(signals_of(detector, paced([*usual * 7, *[60] * 6])))
+
+    assert (is_told([18, 20, 22]), is_told([7, 20, 60])) == (True, False)
+
+
+def test_pace_drop_takes_no_pupil_for_slow_because_the_class_is_quicker():
+    pupil = paced(USUAL * 2)
+    pupil.observations = [replace(each, item_usual_ms=3000.0) for each in pupil.observations]
+
+    assert signals_of(PACE_DROP, pupil) == []
+
+
 def test_pace_drop_holds_between_its_limits_grows_and_stops():
     going_on = signals_of(PACE_DROP, paced([*USUAL, 90, 100, 50, 110, 22]), forget_s=3600)
     left = signals_of(PACE_DROP, paced([*USUAL, 90, 100]), until_s=9000)
@@ -242,6 +257,10 @@ def test_shift_speaks_of_many_somewhat_slow_answers_that_pace_drop_does_not_see(
     assert signals[0].reason.text.startswith("Answers have been slower than usual for ")
     assert 8 <= signals[0].evidence.numbers["cusum"] <= 16
     assert signals[0].since_ms == START_MS + 100_000 + 20 * 200_000 - 42_000
+
+
+def test_shift_takes_what_drifts_there_in_many_small_steps_for_chance():
+    assert signals_of(SHIFT, paced([20] * 15 + [26] * 40)) == []
 
 
 @pytest.mark.parametrize("seconds", [USUAL * 4, [*USUAL, 200, 200], [*USUAL, *USUAL, 60, *USUAL], []])
@@ -369,6 +388,12 @@ def test_low_rating_does_not_outlast_what_it_has_joined_or_take_its_words():
     assert (ended.closed_ms - START_MS, ended.item) == (82_000, "8")
     assert ended.reason.text == "5 wrong answers in a row on item 8"
     assert [finding.detector for finding in ended.findings] == ["error_streak", "low_rating"]
+
+
+def test_low_rating_joins_no_episode_that_opens_after_it():
+    (opened,) = run(Pupil().answers("---").does(32, "rating", 1), until_s=40)[1]
+
+    assert [finding.detector for finding in opened.episode.findings] == ["error_streak"]
 
 
 def test_low_rating_opens_nothing_by_itself():

@@ -151,6 +151,17 @@ def test_a_class_remembers_a_bounded_number_of_skills(monkeypatch):
     assert norms.total.firsts == NO_NORMS.total.firsts + 5
 
 
+def test_the_features_are_those_that_the_weights_were_fitted_on():
+    """Who changes these runs `bench.fit_wheel_spin` again: the quality is measured only where the data is."""
+    day = practised("-+--+", "c", before=practised("--+", "b", before=practised("+-+++")))
+
+    assert features(day, "c", NO_NORMS) == pytest.approx((1, 0.2534, 0, 0, 1, -0.1351, -0.1363, 0), abs=1e-4)
+
+
+def test_a_skill_that_is_taken_up_again_is_the_latest():
+    assert list(practised("+", "a", before=practised("+", "b", before=practised("+"))).skills) == ["b", "a"]
+
+
 def test_each_feature_has_a_weight_and_a_name():
     sizes = {
         len(features(practised("-+-"), "a", NO_NORMS)),
