@@ -127,13 +127,11 @@ def is_new(student: StudentState, observation: Observation) -> bool:
 
 
 def fold(student: StudentState, observation: Observation, ready: Plan, norms: Norms) -> list[Happening]:
-    """Fold one observation that `is_new` into `student`, whose timers have been run up to it."""
+    """Fold one observation that `is_new` into `student`, whose timers have been run up to it by this plan."""
     at_ms, kind = observation.at_ms, observation.metric_type
     audience = ready.audiences.get(kind, NOBODY)
-    happenings = [] if student.plan is ready else _take_plan(student, at_ms, ready)
-    if student.has_left:
-        happenings += _close_all(student, at_ms, ready)
-        student.has_left = False
+    happenings: list[Happening] = []
+    student.has_left = False
     if observation.session_id and observation.session_id not in student.session_ids:
         happenings += _begin_session(student, observation, ready)
     turn = at_ms, observation.id
@@ -164,7 +162,6 @@ def fold_at_once(student: StudentState, observation: Observation, ready: Plan) -
     happenings = [] if student.plan is ready else _take_plan(student, observation.at_ms, ready)
     if signals := _told(student, ready.audience(observation.metric_type).at_once, observation):
         happenings += _heard(student, signals, ready)
-    student.has_left = False
     student.due_ms = _next_due(student, ready)
     return happenings
 
@@ -391,7 +388,7 @@ def _by_family(student: StudentState, signals: list[Signal]) -> dict[SignalFamil
     for signal in signals:
         if signal.family == SignalFamily.RATING:
             for family, state in student.record.families.items():
-                if state.episode is not None and state.active:
+                if state.episode is not None:
                     heard.setdefault(family, []).append(msgspec.structs.replace(signal, family=family))
         elif signal.family not in WITHOUT_EPISODES:
             heard.setdefault(signal.family, []).append(signal)
@@ -423,8 +420,15 @@ def _left_at(student: StudentState, ready: Plan) -> int:
 
 
 def leave(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
-    """The pupil has left, as a long silence or the end of a lesson says: whatever is open is closed."""
-    happenings = _close_all(student, at_ms, ready)
+    """The pupil has left, as a long silence or the end of a lesson says.
+
+    What is open ends, and every detector begins a new session. A request for help stays.
+    """
+    for detector in DETECTORS:
+        if not detector.at_once:
+            student.set_state(detector.name, detector.new_session(student.state_of(detector.name)))
+    happenings = _close(student, student.record.families.keys() - {SignalFamily.HELP}, at_ms, "left", ready)
+    _plan_timers(student, ready)
     student.has_left = True
     return happenings
 
@@ -440,16 +444,6 @@ def _begin_session(student: StudentState, observation: Observation, ready: Plan)
     if observation.at_ms < student.watermark_ms:
         return []
     return end_absence(student, observation.at_ms, ready)
-
-
-def _close_all(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
-    """End what is open and let every detector begin a new session. A request for help stays."""
-    for detector in DETECTORS:
-        if not detector.at_once:
-            student.set_state(detector.name, detector.new_session(student.state_of(detector.name)))
-    happenings = _close(student, student.record.families.keys() - {SignalFamily.HELP}, at_ms, "left", ready)
-    _plan_timers(student, ready)
-    return happenings
 
 
 def _close(

@@ -53,7 +53,6 @@ class Signal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     skill: str = ""
 
 
-def newest(ids: Iterable[str], added: str = "") -> tuple[str, ...]:
+def newest(ids: Iterable[str], added: str) -> tuple[str, ...]:
     """The ids to keep as evidence after one more."""
-    kept = (*ids, added) if added else tuple(ids)
-    return kept[-EVIDENCE_OBSERVATIONS:]
+    return (*ids, added)[-EVIDENCE_OBSERVATIONS:]
