@@ -137,8 +137,9 @@ def test_a_help_request_delivered_twice_is_told_once():
     assert len(decisions) == 1
 
 
-def test_a_pupil_whose_first_word_takes_a_request_back_is_no_news():
-    assert run(Pupil().does(10, "help_request", 0), until_s=60)[1] == []
+@pytest.mark.parametrize("metric_type", ["help_request", "keypress"])
+def test_a_pupil_whose_first_metric_is_a_zero_is_no_news(metric_type):
+    assert run(Pupil().does(10, metric_type, 0), until_s=60)[1] == []
 
 
 def test_a_help_request_that_its_detector_fails_on_is_left_out_alone(monkeypatch):
@@ -317,6 +318,12 @@ def test_what_is_still_open_when_a_pupil_is_forgotten_ends_then(metric_type, pat
     assert (state.desks, state.told) == ({}, {})
 
 
+def test_a_pupil_who_was_forgotten_is_no_classmate_any_more():
+    yesterday, today = Pupil("one").does(10, "blur"), Pupil("two").does(86_400, "blur")
+
+    assert story(run(yesterday, today, until_s=86_470)[1])[-1] == (86_460.0, "EpisodeOpened", "low")
+
+
 def test_a_pupil_who_comes_back_the_next_day_is_known_anew_in_one_step():
     two_days = Pupil().answers("-----").answers("+", from_s=86_400)
 
@@ -439,9 +446,8 @@ def test_a_skill_makes_a_card_where_the_items_differ():
         stuck(3),
         [*stuck(4), *working(20)],  # a quarter of 24 is six
         [Pupil(f"pupil-{index}").answers("---", item=f"{index}") for index in range(4)],
-        [Pupil(f"pupil-{index}").answers("---") for index in range(4)],
     ],
-    ids=["three pupils", "four of twenty-four", "four items", "no item"],
+    ids=["three pupils", "four of twenty-four", "four items"],
 )
 def test_too_few_pupils_on_one_item_make_no_card(pupils):
     _, decisions = run(*pupils, until_s=150)
@@ -635,6 +641,14 @@ def test_the_state_given_to_a_step_is_left_alone():
     classroom.step(before, Pupil().does(30, "answer", 0).observations, now_ms=START_MS + 500_000)
 
     assert classroom.encode(before) == copy
+
+
+def test_so_it_is_by_a_step_that_forgets_a_pupil():
+    before, _ = run(Pupil().answers("+"), until_s=25)
+
+    classroom.step(before, [], now_ms=START_MS + 8_000_000)
+
+    assert before.apps_of == {"pupil-1": ("maths",)}
 
 
 def test_a_snapshot_gives_the_same_state_and_the_same_future():

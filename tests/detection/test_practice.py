@@ -153,9 +153,9 @@ def test_a_class_remembers_a_bounded_number_of_skills(monkeypatch):
 
 def test_the_features_are_those_that_the_weights_were_fitted_on():
     """Who changes these runs `bench.fit_wheel_spin` again: the quality is measured only where the data is."""
-    day = practised("-+--+", "c", before=practised("--+", "b", before=practised("+-+++")))
+    day = practised("-+--+", "c", before=practised("--+", "b", before=practised("+-" + "+" * 10)))
 
-    assert features(day, "c", NO_NORMS) == pytest.approx((1, 0.2534, 0, 0, 1, -0.1351, -0.1363, 0), abs=1e-4)
+    assert features(day, "c", NO_NORMS) == pytest.approx((1, 0.0991, 0, 0, 1, -0.1351, -0.0904, 0), abs=1e-4)
 
 
 def test_a_skill_that_is_taken_up_again_is_the_latest():

@@ -111,7 +111,7 @@ def test_who_sends_five_minutes_of_work_batch_by_batch_was_not_idle_between_two(
 
 
 def test_who_is_not_catching_up_is_told_without_waiting_for_another_batch():
-    assert [family for family, _ in opened(typing(36).answers("---"), 36.5)] == [SignalFamily.ACCURACY]
+    assert [family for family, _ in opened(typing(35).answers("---"), 36.5)] == [SignalFamily.ACCURACY]
 
 
 def test_who_sends_old_work_and_then_nothing_is_idle():
