@@ -428,6 +428,18 @@ def test_a_single_pause_makes_no_card_where_two_or_a_silence_do(metric_type, at_
     assert len(run(*pupils, until_s=130)[0].cards) == cards
 
 
+def test_pupils_whose_episodes_are_open_make_a_card_when_they_come_to_one_item():
+    pupils = [
+        Pupil(f"stuck-{index}").answers("---+", item=f"{index}").does(45, "error", 3, item="7")
+        for index in range(4)
+    ]
+
+    state, decisions = run(*pupils, until_s=60)
+
+    assert [each.episode.item for each in decisions if isinstance(each, EpisodeOpened)] == list("0123")
+    assert [(card.topic.name, len(card.students)) for card in state.cards.values()] == [("7", 4)]
+
+
 def test_a_skill_makes_a_card_where_the_items_differ():
     pupils = [
         Pupil(f"stuck-{index}").answers("---", from_s=100, every_s=3, item=f"{index}", skill="fractions")

@@ -685,7 +685,7 @@ class _Room:
             self.state.told.pop(episode.id, None)
             self.decisions.append(EpisodeClosed(episode))
             return
-        if change.change == "opened":
+        if change.change == "opened" or change.has_moved:
             self._open_card(episode)
         alert = ALERT_SEVERITY[episode.severity]
         verdict = self._verdict(episode, alert)

@@ -80,6 +80,7 @@ class EpisodeChange(msgspec.Struct, frozen=True):
 
     change: Change
     episode: Episode
+    has_moved: bool = False  # to another item or skill
 
 
 class FamilyState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -248,7 +249,8 @@ def _judged(
         changed_ms=at_ms,
     )
     change: Change = "escalated" if severity != episode.severity else "updated"
-    return msgspec.structs.replace(state, episode=changed), (EpisodeChange(change, changed),)
+    has_moved = (told.item, told.skill) != (episode.item, episode.skill)
+    return msgspec.structs.replace(state, episode=changed), (EpisodeChange(change, changed, has_moved),)
 
 
 def headline(active: tuple[Signal, ...]) -> Signal:
