@@ -20,13 +20,14 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from usability_lessons import APP, Clock, Lesson, run_until, settle, worker_at
 
+from tests.detection.lesson import START_MS, Pupil
 from usability import selectors
 from usability.backtest import queue, rows, shadow
 from usability.backtest.compare import Label, difference, judged, matched
-from usability.backtest.replay import Raised
+from usability.backtest.replay import Raised, Replay
 from usability.backtest.run import CANDIDATE, PRESENT, TooLongError, policies_of, run
 from usability.backtest.wish import Wish, WishError, from_json, make_wish, parameters
-from usability.detection.policy import to_dict
+from usability.detection.policy import from_dict, to_dict
 from usability.errors import Conflict, Invalid
 from usability.ingest.rows import rows_of_class
 from usability.ingest.stream import observation_of
@@ -264,6 +265,20 @@ def test_an_alert_within_a_hold_is_kept_and_one_beyond_it_has_moved():
     assert [pair.before.student_id for pair in found.kept] == ["a"]
     assert [pair.before.student_id for pair in found.moved] == ["b"]
     assert found.new == found.lost == []
+
+
+def test_a_card_about_the_class_that_comes_much_later_has_moved_while_the_first_is_open():
+    pupils = [Pupil(f"pupil-{n}").answers("-" * 40, from_s=100 * n, every_s=30, item="7") for n in range(8)]
+    observations = [one for pupil in pupils for one in pupil.observations]
+
+    def cards(minimum):
+        lesson = Replay("class", RoomPolicy(profile=from_dict({"class_stuck": {"minimum": minimum}})), "UTC")
+        lesson.take(observations)
+        return [one for one in lesson.outcome(from_ms(START_MS + 3_600_000)).raised if not one.student_id]
+
+    found = difference(cards(4), cards(8), hold_ms=25_000)
+
+    assert (len(found.moved), found.new, found.lost) == (1, [], [])
 
 
 def test_alerts_of_other_pupils_families_or_times_are_new_and_lost():

@@ -10,6 +10,7 @@ import msgspec
 
 from usability.detection import classroom as fold
 from usability.detection.classroom import (
+    ClassStuckClosed,
     ClassStuckOpened,
     ClassStuckUpdated,
     Decision,
@@ -92,6 +93,8 @@ class Replay:
                 self._hear_episode(decision)
             case EpisodeClosed(episode) if episode.id in self._raised:
                 self._raised[episode.id].closed_ms = episode.closed_ms or episode.changed_ms
+            case ClassStuckClosed(card, at_ms):
+                self._raised[card.id].closed_ms = at_ms
             case ClassStuckUpdated(card, interrupts=True):
                 self._raised[card.id].interrupts = True
             case ClassStuckOpened(card, interrupts, _):
