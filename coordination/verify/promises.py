@@ -237,19 +237,31 @@ def _lease(operation: Operation) -> int:
 
 
 def check_lease_tokens(record: Record) -> Result:
-    """Lease tokens only grow, and a heartbeat with one that was overtaken is not accepted."""
+    """Each lease token is granted once, they only grow, and a heartbeat with an overtaken one is not accepted."""
     found = _Findings("lease tokens")
     keys = by_key(_chosen(record, "session.register", "session.heartbeat"))
     for key, operations in keys.items():
         accepted = [one for one in operations if one.is_ok]
         _only_growing(found, key, accepted, _lease, "a lease token")
-        granted = {_lease(one) for one in accepted if one.op == "session.register"}
+        registered = [one for one in accepted if one.op == "session.register"]
+        _granted_once(found, key, registered)
+        granted = {_lease(one) for one in registered}
         for one in accepted:
             if one.op == "session.heartbeat" and granted and _lease(one) not in granted:
                 found.add(key, f"lease token {_lease(one)} was accepted and never granted", one)
     return found.result(
         "a lease token grows with every takeover and is void once overtaken", sum(map(len, keys.values()))
     )
+
+
+def _granted_once(found: _Findings, key: str, registered: Iterable[Operation]) -> None:
+    """Only who names a token is answered with it again: that is a session that resumes."""
+    grants: dict[int, Operation] = {}
+    for one in registered:
+        if one.input.get("lease_token") != _lease(one):
+            first = grants.setdefault(_lease(one), one)
+            if first is not one:
+                found.add(key, f"lease token {_lease(one)} was granted twice", first, one)
 
 
 def check_leases_last(record: Record) -> Result:

@@ -38,6 +38,22 @@ def short_leases() -> None:
     State.deadline_ms = lambda self, ttl_ms: self.clock_ms + ttl_ms // 2
 
 
+def same_lease() -> None:
+    """Whoever takes a session over is given the token of the one before."""
+    from msgspec.structs import replace
+
+    from coordination.machine.rules import sessions
+
+    registered = sessions._registered
+    tokens: dict[str, int] = {}
+
+    def with_the_old_token(state, command, session_id, how):
+        event = registered(state, command, session_id, how)
+        return replace(event, lease_token=tokens.setdefault(session_id, event.lease_token))
+
+    sessions._registered = with_the_old_token
+
+
 def hasty_retry() -> None:
     """A task that is tried again does not wait for what it depends on."""
     from coordination.machine.commands import TaskRetry
@@ -109,6 +125,7 @@ MUTATIONS: dict[str, Callable[[], None]] = {
         stale_token,
         two_holders,
         short_leases,
+        same_lease,
         hasty_retry,
         apply_twice,
         skip_sync,

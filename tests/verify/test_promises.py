@@ -145,6 +145,11 @@ def lease_token_goes_back(script: Script) -> None:
 
 
 @breaks("lease tokens")
+def taken_over_with_the_same_lease_token(script: Script) -> None:
+    script.register(20, 20.1, 40)
+
+
+@breaks("lease tokens")
 def heartbeat_with_an_overtaken_lease(script: Script) -> None:
     script.beat(9.5, 9.6, 11)
 
@@ -382,6 +387,13 @@ def test_an_unknown_release_may_have_freed_the_lock() -> None:
     script.acquire(20, 20.1, "c", 50)
     script.release(20.5, 21, "c", 50, status=None)
     script.acquire(21, 21.1, "d", 60)
+
+    assert script.broken() == set()
+
+
+def test_a_session_that_resumes_keeps_its_token() -> None:
+    script = good()
+    script.register(10, 10.1, 40, resume=40)
 
     assert script.broken() == set()
 
