@@ -581,8 +581,9 @@ async def contend(client: Client, number: int) -> None:
     while not client.is_over():
         token = await _register(client, name)
         if not token:
-            if old and rng.random() < 0.3:
-                await _beat(client, name, old)  # from a lease that may be somebody else's by now
+            # Not before it is overtaken: it would keep the lease alive, and nobody would take over.
+            if old and old != traffic.live_sessions[name] and rng.random() < 0.3:
+                await _beat(client, name, old)
             await traffic.pause(rng.uniform(0.2, 0.8))
             continue
         for _ in range(rng.randint(2, 8)):

@@ -1,0 +1,30 @@
+"""The traffic brings about what the checks are about."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from coordination.verify import traffic
+from coordination.verify.traffic import Load, Names, Traffic
+
+
+def quiet_traffic() -> Traffic:
+    return Traffic(Mock(count=1), Mock(), Names("run"), Load(), seed=1)
+
+
+@pytest.mark.parametrize(("newest", "late"), [(7, set()), (8, {7})], ids=["its own", "overtaken"])
+def test_who_fell_silent_tries_its_lease_only_once_it_is_overtaken(monkeypatch, newest, late) -> None:
+    """Before that its heartbeats would keep the lease alive, and nobody would take over."""
+    load = quiet_traffic()
+    load.live_sessions[load.names.session("shared", 0)] = newest
+    calls = Mock(register=AsyncMock(), beat=AsyncMock(return_value=Mock(is_ok=False, status=409)))
+    calls.register.side_effect = lambda *_: 7 if calls.register.call_count == 1 else 0
+    monkeypatch.setattr(traffic, "_register", calls.register)
+    monkeypatch.setattr(traffic, "_beat", calls.beat)
+    monkeypatch.setattr(Traffic, "pause", AsyncMock())
+    monkeypatch.setattr(Traffic, "is_over", property(lambda _: calls.register.call_count > 50))
+
+    asyncio.run(traffic.contend(load.client("contender"), 0))
+
+    assert {call.args[2] for call in calls.beat.call_args_list[1:]} == late
