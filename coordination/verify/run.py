@@ -241,6 +241,8 @@ async def _final(
         for name, told_to in load.watched_to.items()
         if told_to < until
     ]
+    told = {seen.watcher for seen in load.seen}
+    troubles += [f"{name} was told of no event" for name in load.watched_to if events and name not in told]
     record = Record(
         operations=(),
         lease_s=load.lease_s,

@@ -1,12 +1,13 @@
-"""The traffic brings about what the checks are about."""
+"""The traffic brings about what the checks are about, and a watcher that hears nothing is not overlooked."""
 
 import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from coordination.verify import traffic
+from coordination.verify import run, traffic
 from coordination.verify.traffic import Load, Names, Traffic
+from tests.verify.histories import seen
 
 
 def quiet_traffic() -> Traffic:
@@ -28,3 +29,20 @@ def test_who_fell_silent_tries_its_lease_only_once_it_is_overtaken(monkeypatch, 
     asyncio.run(traffic.contend(load.client("contender"), 0))
 
     assert {call.args[2] for call in calls.beat.call_args_list[1:]} == late
+
+
+def test_a_watcher_that_was_given_only_empty_pages_is_a_trouble(monkeypatch) -> None:
+    """It is in no line of the record, so that no check of the record can miss anything of it."""
+    load = quiet_traffic()
+    load.watched_to |= {"told": 5, "untold": 5}
+    load.seen.append(seen("told", 5, "lock_acquired", "l"))
+    monkeypatch.setattr(traffic, "all_tasks", AsyncMock(return_value={}))
+    monkeypatch.setattr(
+        traffic, "all_events", AsyncMock(return_value=[seen("history", 5, "lock_acquired", "l")])
+    )
+
+    async def end() -> list[str]:
+        _, troubles = await run._final(load, [asyncio.ensure_future(asyncio.sleep(0))], after=0)
+        return troubles
+
+    assert asyncio.run(end()) == ["untold was told of no event"]
