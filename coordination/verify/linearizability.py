@@ -121,7 +121,7 @@ def _successors(
     # Pushed last, tried first: the one that returned first usually took effect first.
     for place in sorted(candidates, key=lambda one: -must[one].returned):
         access = must[place]
-        if access.invoked > limit or not (access.is_write or access.value == value):
+        if not (access.is_write or access.value == value):
             continue
         done, ahead = later | 1 << (place - first), first
         while done & 1:
@@ -144,7 +144,7 @@ def shrink(found: Sequence[Access], initial: Any) -> list[Access]:
     values = list(dict.fromkeys(access.value for access in reversed(part)))
     for value in values:
         smaller = [access for access in part if access.value != value]
-        if tries < SHRINK_TRIES_MAX and len(smaller) < len(part) and fails(smaller):
+        if tries < SHRINK_TRIES_MAX and fails(smaller):
             part = smaller
         tries += 1
     for access in [one for one in part if not one.is_write]:
@@ -164,7 +164,7 @@ def _shortest_beginning(found: Sequence[Access], fails: Callable[[Sequence[Acces
             high = middle
         else:
             low = middle + 1
-    return _until(found, ends[high]) if ends else list(found)
+    return _until(found, ends[high])
 
 
 def _until(found: Sequence[Access], end: float) -> list[Access]:

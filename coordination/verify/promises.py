@@ -150,7 +150,7 @@ def check_lock_tokens(record: Record) -> Result:
         released = {_token(one): one for one in accepted if one.op == "lock.release"}
         for one in accepted:
             before = released.get(_token(one))
-            if before is not None and before is not one and _precedes(before, one):
+            if before is not None and _precedes(before, one):
                 found.add(key, f"token {_token(one)} was accepted after it had been released", before, one)
     return found.result(
         "a fencing token has one holder, grows with every holder, and is void once overtaken or released",
