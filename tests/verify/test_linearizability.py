@@ -106,9 +106,36 @@ def test_an_unknown_write_may_have_happened_late_or_never() -> None:
     assert is_good(script.operations) is False
 
 
-def test_a_write_that_is_applied_twice_is_refused() -> None:
+def test_an_unknown_write_is_not_read_before_it_was_invoked() -> None:
     script = Script()
-    script.write(0, 10, 1)
+    script.read(0, 1, 1)
+    script.write(2, 3, 1, status=None)
+
+    assert is_good(script.operations) is False
+
+
+@pytest.mark.parametrize("status", [200, None])
+def test_calls_that_touch_may_have_happened_in_either_order(status: int | None) -> None:
+    script = Script()
+    script.read(0, 1, 1)
+    script.write(1, 2, 1, status=status)
+
+    assert is_good(script.operations) is True
+
+
+def test_a_long_call_does_not_let_those_within_it_change_places() -> None:
+    script = Script()
+    script.read(0, 1, 1)
+    script.read(0.5, 10, 1)
+    script.write(2, 3, 1)
+
+    assert is_good(script.operations) is False
+
+
+@pytest.mark.parametrize("status", [200, None])
+def test_a_write_that_is_applied_twice_is_refused(status: int | None) -> None:
+    script = Script()
+    script.write(0, 10, 1, status=status)
     script.read(1, 2, 1)
     script.write(3, 4, 2)
     script.read(5, 6, 2)
@@ -130,6 +157,15 @@ def test_the_witness_is_small_and_fails_by_itself() -> None:
     assert judgement.is_linearizable is False
     assert len(judgement.witness) <= 3
     assert is_good(list(judgement.witness)) is False
+
+
+def test_the_witness_does_not_blame_a_read_of_a_write_that_was_under_way() -> None:
+    script = Script()
+    script.write(0, 10, 1)
+    script.read(1, 2, 1)
+    script.read(3, 4, None)
+
+    assert judge(script.operations).witness == tuple(script.operations)
 
 
 def test_a_search_that_takes_too_long_is_given_up_and_says_so() -> None:

@@ -3,7 +3,9 @@
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 
+from coordination.verify import promises
 from tests.verify.histories import Script, seen
 
 
@@ -73,6 +75,11 @@ def breaks(check: str) -> Callable[[Defect], Defect]:
     return note
 
 
+def as_one_process(script: Script) -> None:
+    """The last call was made by the process of the one before it."""
+    script.operations[-1] = replace(script.operations[-1], process=script.operations[-2].process)
+
+
 @breaks("registers")
 def stale_read(script: Script) -> None:
     script.write(4, 5, 2)
@@ -120,9 +127,37 @@ def renewed_after_its_release(script: Script) -> None:
     script.renew(20.4, 20.5, "c", 50)
 
 
+@breaks("lock tokens")
+def overtaken_although_a_slow_answer_with_the_old_token_came_later(script: Script) -> None:
+    script.acquire(20, 25, "c", 50)
+    script.acquire(24, 24.1, "d", 60)
+    script.renew(26, 26.1, "c", 50)
+
+
+@breaks("lock tokens")
+def overtaken_while_earlier_calls_are_still_under_way(script: Script) -> None:
+    for _ in range(3):
+        script.acquire(19, 40, "b", 45)
+    script.acquire(24, 24.1, "d", 60)
+    script.acquire(30, 30.1, "c", 50)
+
+
 @breaks("lock holds")
 def two_holders_at_once(script: Script) -> None:
     script.acquire(20, 20.1, "c", 50)
+    script.acquire(21, 21.1, "d", 60)
+
+
+@breaks("lock holds")
+def granted_to_one_who_waited_from_before_the_hold(script: Script) -> None:
+    script.acquire(19, 21, "d", 60)
+    script.acquire(20, 20.1, "c", 50)
+
+
+@breaks("lock holds")
+def taken_although_its_release_was_not_done(script: Script) -> None:
+    script.acquire(20, 20.1, "c", 50)
+    script.release(20.5, 20.6, "c", 50, status=503)
     script.acquire(21, 21.1, "d", 60)
 
 
@@ -199,6 +234,13 @@ def claim_token_goes_back(script: Script) -> None:
 
 
 @breaks("claims")
+def claim_token_and_attempt_go_back_together(script: Script) -> None:
+    script.enqueue(20, 20.1, "U", "u")
+    script.claim(21, 21.1, "u", 60, 2)
+    script.claim(30, 30.1, "u", 59, 1)
+
+
+@breaks("claims")
 def attempt_counted_twice(script: Script) -> None:
     script.enqueue(20, 20.1, "U", "u")
     script.claim(21, 21.1, "u", 60, 1)
@@ -244,6 +286,20 @@ def live_claim_given_away(script: Script) -> None:
     script.claim(22, 22.1, "u", 70, 2)
 
 
+@breaks("claims last")
+def claim_given_away_within_the_lease_of_the_last_heartbeat(script: Script) -> None:
+    script.enqueue(38, 38.1, "U", "u", ttl_s=30.0)
+    script.claim(39, 39.1, "u", 60, 1)
+    script.claim(43, 43.1, "u", 70, 2, lease=2)
+
+
+@breaks("record")
+def a_process_that_goes_on_after_an_unknown_outcome(script: Script) -> None:
+    script.write(20, 21, 2, status=None)
+    script.read(22, 23, 2)
+    as_one_process(script)
+
+
 @breaks("record")
 def a_process_of_two_minds(script: Script) -> None:
     first = script.operations[0]
@@ -272,11 +328,34 @@ def test_there_are_enough_defects() -> None:
     assert len(DEFECTS) >= 25
 
 
+def test_a_register_that_the_search_gave_up_on_has_not_held() -> None:
+    (finding,) = promises.check_registers(good().record(), steps_max=1).findings
+
+    assert finding.detail.startswith("not decided")
+
+
+def test_findings_beyond_the_bound_are_counted() -> None:
+    script = good()
+    for number in range(promises.FINDINGS_MAX + 2):
+        script.enqueue(20, 20.1, "T", f"twin-{number}")
+
+    findings = script.results()["enqueued once"].findings
+
+    assert [one.detail for one in findings[promises.FINDINGS_MAX :]] == ["and 2 more"]
+
+
 # --- the end of a run ----------------------------------------------------------------------------
 
 
 def test_a_lost_task_is_found() -> None:
     assert "nothing lost" in good().broken(final={}, is_drained=True)
+
+
+def test_a_lost_task_that_nobody_had_claimed_is_found() -> None:
+    script = good()
+    script.enqueue(20, 20.1, "U", "u")
+
+    assert script.broken(final=FINAL) == {"nothing lost"}
 
 
 def test_a_lost_completion_is_found() -> None:
@@ -343,6 +422,14 @@ def test_a_watcher_that_was_told_too_much_is_found() -> None:
     assert "watchers" in script.broken(events=script.events, watched=told)
 
 
+@pytest.mark.parametrize("index", [40, 39], ids=["twice", "out of order"])
+def test_a_history_of_events_that_is_not_in_order_is_found(index: int) -> None:
+    script = good()
+    script.event(index, "session_updated", "s")
+
+    assert script.broken(events=script.events) == {"watchers"}
+
+
 @pytest.mark.parametrize("place", range(12))
 def test_an_acknowledged_change_that_is_not_in_the_history_is_found(place: int) -> None:
     script = good()
@@ -365,6 +452,7 @@ def test_a_history_in_which_a_completed_task_goes_on_is_found() -> None:
     ("story", "broken"),
     [
         ("a:retried b:retried a:claimed a:completed b:claimed b:completed", set()),
+        ("b:enqueued a:retried b:retried a:claimed a:completed b:claimed b:completed", set()),
         ("a:retried b:retried a:claimed b:claimed a:completed b:completed", {"dependencies"}),
         ("a:retried b:retried a:claimed a:completed", {"dependencies"}),
         ("a:claimed a:completed b:claimed b:completed", {"dependencies"}),
@@ -379,7 +467,78 @@ def test_a_chain_is_tried_again_in_its_order_and_to_its_end(story: str, broken: 
     assert script.broken(events=script.events, chains=[["a", "b"]]) == broken
 
 
+def test_a_chain_of_which_no_task_was_taken_is_found() -> None:
+    assert Script().broken(events=[], chains=[[]]) == {"dependencies"}
+
+
 # --- what must not be called broken --------------------------------------------------------------
+
+
+@pytest.mark.parametrize("status", [409, 503, None], ids=["refused", "not done", "unknown"])
+def test_what_was_not_acknowledged_promises_nothing(status: int | None) -> None:
+    script = good()
+    answer = None if status is None else {"status": status}
+    for op, key, body in [
+        ("lock.acquire", "l", {"owner_id": "c", "ttl_s": 3.0}),
+        ("session.register", "s", {}),
+        ("session.heartbeat", "s", {"lease_token": 40}),
+        ("task.enqueue", "U", {"idempotency_key": "U", "claim_ttl_s": 3.0}),
+        ("task.claim", None, {"lease_token": 1}),
+        ("task.complete", "u", {"claim_token": 45}),
+        ("register.read", "r", {}),
+    ]:
+        script.call((20, 20.1), op, key, body, answer)
+    script.acquire(21, 21.1, "d", 60)
+    script.register(21, 21.1, 70)
+    script.event(50, "lock_expired", "l")
+    script.event(60, "lock_acquired", "l")
+    script.event(70, "session_registered", "s")
+
+    assert script.broken(final=FINAL, is_drained=True, events=script.events) == set()
+
+
+def test_a_process_may_call_again_once_it_is_answered() -> None:
+    script = good()
+    script.write(20, 21, 2)
+    script.read(21, 22, 2)
+    as_one_process(script)
+
+    assert script.broken() == set()
+
+
+def test_a_claim_may_come_without_the_data_of_its_task() -> None:
+    """So it does while PostgreSQL is away."""
+    script = good()
+    script.enqueue(20, 20.1, "U", "u")
+    granted = {"id": "u", "claim_token": 60, "attempt": 1, "task_data": None}
+    script.call((21, 21.1), "task.claim", "u", {"lease_token": 1}, {"status": 200, "tasks": [granted]})
+
+    assert script.broken() == set()
+
+
+def test_a_slow_call_may_take_over_once_the_lease_is_over() -> None:
+    script = good()
+    script.beat(14, 14.1, 40)
+    script.register(19.5, 20.5, 50)
+
+    assert script.broken() == set()
+
+
+def test_a_slow_answer_may_have_a_token_that_was_overtaken_meanwhile() -> None:
+    script = good()
+    script.acquire(20, 25, "c", 50)
+    script.acquire(24, 24.1, "d", 60)
+
+    assert script.broken() == set()
+
+
+def test_a_claim_that_waited_may_be_granted_after_one_that_was_invoked_later() -> None:
+    script = good()
+    script.enqueue(20, 20.1, "U", "u")
+    script.claim(20.5, 25, "u", 70, 2)
+    script.claim(21, 21.1, "u", 60, 1)
+
+    assert script.broken() == set()
 
 
 def test_an_unknown_release_may_have_freed_the_lock() -> None:
