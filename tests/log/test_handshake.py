@@ -120,6 +120,15 @@ def test_a_changed_hello_never_leads_to_a_session(at: int) -> None:
         acceptor.receive(dialer.receive(acceptor.receive(bytes(hello))))
 
 
+def test_a_hello_of_any_other_length_is_a_bad_frame() -> None:
+    """Anybody can send one, and whatever else it raised would end the member."""
+    hello = Handshake(SECRET, "n1", dials="n2").hello()
+
+    for wrong in [hello[:length] for length in range(len(hello))] + [hello + b"x"]:
+        with pytest.raises(Refused, match=handshake.BAD_FRAME):
+            Handshake(SECRET, "n2").receive(wrong)
+
+
 def test_a_sealed_frame_cannot_be_used_twice() -> None:
     sender, receiver = pair()
     frame = sender.seal(b"once")

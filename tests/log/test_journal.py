@@ -181,6 +181,130 @@ def test_segments_go_only_from_the_front_so_that_no_hole_is_left() -> None:
     assert _tail_equal(state(Journal(disk, segment_bytes=300)), state(journal))
 
 
+def in_segments(disk: SimDisk) -> Journal:
+    """Entries 1 to 12 in three segments, and a fourth that has just been begun."""
+    journal = Journal(disk, segment_bytes=300)
+    for index in range(1, 13):
+        journal.add(b"\0entry", index, 1)
+        if index % 2 == 0:
+            journal.sync()
+    assert len(disk.names()) == 4
+    return journal
+
+
+def test_a_segment_whose_beginning_was_cut_short_takes_nothing_with_it() -> None:
+    disk = new_disk()
+    expected = state(in_segments(disk))
+    name = disk.names()[-1]
+    disk.files[name] = SimFile(disk, disk.read(name)[:-1])
+
+    journal = Journal(disk)
+    journal.add(b"\0new", 13, 1)
+    journal.sync()
+
+    assert Journal(disk)[:] == [*expected[0], (b"\0new", 13, 1)]
+
+
+def test_a_very_first_start_that_was_cut_short_begins_again() -> None:
+    disk = new_disk()
+    Journal(disk)
+    name, data = segment(disk)
+    disk.files[name] = SimFile(disk, data[:-1])
+
+    states = some_journal(disk)
+
+    assert state(Journal(disk)) == states[-1]
+
+
+def test_the_last_batch_of_a_segment_is_not_taken_for_torn_once_the_next_was_begun() -> None:
+    disk = new_disk()
+    in_segments(disk)
+    full, begun = disk.names()[-2:]
+    disk.files[full] = SimFile(disk, disk.read(full)[:-1])
+    disk.files[begun] = SimFile(disk, b"")
+
+    with pytest.raises(JournalDamaged, match="bytes that were synced have changed"):
+        Journal(disk)
+
+
+def test_a_segment_that_has_lost_its_last_batch_without_a_trace_is_refused() -> None:
+    disk = new_disk()
+    in_segments(disk)
+    name = disk.names()[-2]
+    *_, kept, _ = read_batches(disk.read(name))
+    disk.files[name] = SimFile(disk, disk.read(name)[: kept[-1].end])
+
+    with pytest.raises(JournalDamaged, match="bytes that were synced have changed"):
+        Journal(disk)
+
+
+@pytest.mark.parametrize("index", range(1, 13))
+def test_after_a_restart_no_segment_goes_that_has_entries_behind_the_snapshot(index: int) -> None:
+    disk = new_disk()
+    entries = in_segments(disk)[:]
+
+    Journal(disk).drop_before(index)
+
+    recovered = Journal(disk)
+    assert recovered.term_at(index) == 1
+    assert recovered.entries_from(index + 1, 1000) == entries[index:]
+
+
+def test_a_cut_may_reach_into_a_segment_that_is_gone() -> None:
+    disk = new_disk()
+    journal = in_segments(disk)
+    journal.add(b"\0entry", 13, 1)
+    journal.cut_from(11)
+    for index in range(11, 15):
+        journal.add(b"\0other", index, 2)
+    journal.sync()
+
+    journal.drop_before(13)
+
+    assert _tail_equal(state(Journal(disk)), state(journal))
+
+
+def test_a_reset_holds_although_the_power_went_before_the_older_segments_did() -> None:
+    disk = new_disk()
+    journal = in_segments(disk)
+    disk.crash_in = 2
+
+    with pytest.raises(PowerLost):
+        journal.reset(40, 9)
+
+    assert len(disk.names()) == 5
+    assert [entry[1:] for entry in Journal(disk)] == [(40, 9)]
+
+
+def test_what_waited_for_a_sync_goes_with_a_reset() -> None:
+    disk = new_disk()
+    journal = in_segments(disk)
+    journal.add(b"\0late", 13, 1)
+
+    journal.reset(40, 9)
+    journal.sync()
+
+    assert state(Journal(disk)) == state(journal)
+
+
+def test_entries_with_a_hole_between_them_are_refused() -> None:
+    disk = new_disk()
+    journal = in_segments(disk)
+    journal.add(b"\0entry", 14, 1)
+    journal.sync()
+
+    with pytest.raises(JournalDamaged, match="entry 14 follows 12"):
+        Journal(disk)
+
+
+@pytest.mark.parametrize(("max_bytes", "indexes"), [(1, [3]), (12, [3, 4]), (13, [3, 4, 5])])
+def test_entries_are_taken_until_they_reach_the_bound(max_bytes: int, indexes: list[int]) -> None:
+    """What a member lacks would otherwise go in one frame, which may be more than a link takes."""
+    taken = in_segments(new_disk()).entries_from(3, max_bytes)
+
+    assert [index for _, index, _ in taken] == indexes
+
+
 class _Step:
     """Operations for the property below: each changes the journal and says nothing about what is durable."""
 

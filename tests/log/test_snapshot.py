@@ -61,6 +61,15 @@ def test_it_is_refused_in_another_cluster() -> None:
         decode(encode(Snapshot(17, 3, b"state"), CLUSTER), bytes(16))
 
 
+def test_it_is_refused_in_a_format_of_another_version(monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("coordination.log.snapshot.VERSION", 2)
+        data = encode(Snapshot(17, 3, b"state"), CLUSTER)
+
+    with pytest.raises(SnapshotDamaged, match="expected format"):
+        decode(data, CLUSTER)
+
+
 def test_the_newest_are_kept_and_older_ones_removed() -> None:
     disk = new_disk()
     snapshots = Snapshots(disk, CLUSTER, retain=2)
@@ -237,10 +246,11 @@ def test_a_chunk_beyond_the_announced_size_is_not_taken() -> None:
     assert not incoming.data
 
 
-def test_another_snapshot_starts_over() -> None:
+@pytest.mark.parametrize(("position", "total"), [((9, 1), 4), ((9, 1), 6), ((7, 1), 4)])
+def test_another_snapshot_starts_over(position: tuple[int, int], total: int) -> None:
     incoming = Incoming()
     incoming.add((7, 1), 6, 0, b"abc")
 
-    incoming.add((9, 1), 4, 0, b"wx")
+    incoming.add(position, total, 0, b"wx")
 
     assert bytes(incoming.data) == b"wx"
