@@ -485,6 +485,38 @@ def deposed_leader_reads(world: World) -> None:
     world.run(1.0)
 
 
+def read_answered_after_restart(world: World) -> None:
+    """What a deposed leader answers to a read from before a restart must not be taken for the answer to a new one."""
+    begin(world)
+    elect(world, "n1")
+    world.block("n3", "n1")
+    world.read("n2")
+    step(world, "n2")
+    world.run(TICK_S)
+    world.kill("n2")
+    world.run(0.1)  # n3 confirms the leader, which does not hear it yet
+    world.block("n1", "n3")
+    world.restart("n2")
+    world.members["n1"].is_paused = True
+    world.run(0.5)
+    world.cut("n1", "n2")
+    step(world, "n1")
+    world.release("n1", "n2", 1)  # its greeting
+    elect(world, "n3")
+    world.propose("n3")
+    step(world, "n3")
+    world.block("n3", "n2")
+    world.release("n3", "n2")
+    world.until(lambda: len(world.acked) == 1)
+    outcomes = world.read("n2")
+    world.release("n3", "n1", 1)
+    step(world, "n1")
+    assert wire.ReadAnswer in map(type, messages(world, "n1", "n2"))
+    world.release("n1", "n2")
+    world.run(TICK_S)
+    assert outcomes == []
+
+
 def replaced_entry(world: World) -> None:
     """Five members. A payload forwarded to a leader that dies: another leader's entry takes its place in the log."""
     begin(world)
@@ -785,6 +817,7 @@ DIRECTED: dict[str, tuple[Callable[[World], None], int]] = {
     "wiped_majority": (wiped_majority, 5),
     "elected_and_wiped": (elected_and_wiped, 5),
     "deposed_leader_reads": (deposed_leader_reads, 3),
+    "read_answered_after_restart": (read_answered_after_restart, 3),
     "replaced_entry": (replaced_entry, 5),
     "member_added_during_partition": (member_added_during_partition, 3),
     "leader_removed": (leader_removed, 3),
