@@ -90,6 +90,8 @@ class Elections(Seat):
 
     def _on_vote_granted(self, node: Node, sender_term: int, message: wire.VoteGranted) -> None:
         """Voters are counted, not votes."""
+        if message.term != self.raftCurrentTerm:
+            return
         if node in self._others and (message.term, node.id) not in self._votes:
             self._votes = {vote for vote in self._votes if vote[0] == message.term} | {
                 (message.term, node.id)

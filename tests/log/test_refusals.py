@@ -446,6 +446,18 @@ def test_a_vote_that_is_granted_again_counts_once(no_time_passes) -> None:
     assert seated.replica.leader_id == "n1"
 
 
+def test_a_late_vote_of_an_earlier_term_lets_nobody_count_twice(no_time_passes) -> None:
+    seated = Seated(others=("n2", "n3", "n4", "n5"))
+    for _ in range(2):
+        seated.replica._campaign()
+        seated.replica.step()
+
+    for peer, term in [("n2", 2), ("n3", 1), ("n2", 2)]:
+        seated.hear(peer, term, wire.VoteGranted(term))
+
+    assert seated.replica.leader_id == ""
+
+
 def test_who_lacks_entries_is_not_told_that_it_could_win(no_time_passes, seated) -> None:
     seated.fill(5)
     seated.replica.link_down("n2")
