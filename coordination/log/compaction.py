@@ -37,10 +37,10 @@ class Compaction(Seat):
             or now - self._compacted_at >= settings.snapshot_interval_s
             or self._SyncObj__forceLogCompaction
         )
-        if is_due and self.identity.cluster_id and now >= self._compact_after:
+        if is_due and now >= self._compact_after:
             self._compacted_at = now
             self._SyncObj__forceLogCompaction = False
-            if self._applied > max(self.snapshot_index, 1):
+            if self.identity.cluster_id and self._applied > max(self.snapshot_index, 1):
                 self._compact(self._applied)
 
     def _compact(self, index: int) -> None:

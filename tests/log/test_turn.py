@@ -144,6 +144,16 @@ def test_a_machine_that_stood_still_elects_nobody_new() -> None:
         assert all(world.members[name].live.counters.get("terms_ended", 0) == 0 for name in world.names)
 
 
+def test_a_directory_that_waits_for_its_cluster_sleeps_however_long_that_takes(monkeypatch) -> None:
+    waiting = Seated(are_silent=True)
+    later_s = core.monotonicTime() + 2 * waiting.settings.snapshot_interval_s
+    monkeypatch.setattr(core, "monotonicTime", lambda: later_s)
+
+    waiting.replica.step()
+
+    assert waiting.replica.next_wakeup() > later_s
+
+
 def test_no_entry_leaves_under_a_term_that_is_not_on_the_disk(monkeypatch) -> None:
     """The only voter elects itself within a turn. If it fell there, it would begin the same term again."""
     with World(1, 1, quiet=True) as world:
