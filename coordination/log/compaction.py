@@ -77,6 +77,7 @@ class Compaction(Seat):
         if not index:
             self._count("snapshots_without_room")
             self._compact_after = core.monotonicTime() + RETRY_S
+            self.forceLogCompaction()
             return
         self._count("snapshots_taken")
         self.snapshot_index = max(self.snapshot_index, index)

@@ -159,7 +159,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
             else now + 0.05
         )
         if self._compact_after > now:
-            compaction = min(compaction, self._compact_after)
+            compaction = self._compact_after
         if self._state != LEADER:
             return min(self._deadline, compaction)
         return min(self._append_time, compaction) if self._nodes else max(now + 0.01, compaction)

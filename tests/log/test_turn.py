@@ -1,10 +1,14 @@
 """One turn of a member: what leaves before what, and what may wait for the next."""
 
+from unittest.mock import Mock
+
 import pysyncobj.syncobj as core
 import pytest
 
 from coordination.log import wire
+from coordination.log.compaction import RETRY_S
 from coordination.log.contract import LEADER, Committed, Outcome
+from coordination.log.disk import DiskFull
 from coordination.log.journal import Journal
 from coordination.log.replication import COMMIT_NEWS_S
 from coordination.log.waiting import Waiting
@@ -152,6 +156,19 @@ def test_a_directory_that_waits_for_its_cluster_sleeps_however_long_that_takes(m
     waiting.replica.step()
 
     assert waiting.replica.next_wakeup() > later_s
+
+
+def test_a_snapshot_that_found_no_room_is_tried_again_after_a_pause(leading, monkeypatch) -> None:
+    """Also where it was the time that had made it due, or an operator."""
+    with monkeypatch.context() as patch:
+        patch.setattr(leading.disk, "replace", Mock(side_effect=DiskFull))
+        leading.pass_time(leading.settings.snapshot_interval_s)
+
+    leading.pass_time(RETRY_S - 1)
+    assert leading.replica.snapshot_index == 0
+
+    leading.pass_time(1)
+    assert leading.replica.snapshot_index == leading.replica.raftLastApplied
 
 
 def test_no_entry_leaves_under_a_term_that_is_not_on_the_disk(monkeypatch) -> None:
