@@ -1,51 +1,103 @@
 """One turn of a member: what leaves before what, and what may wait for the next."""
 
+from collections.abc import Callable
+from typing import Any
 from unittest.mock import Mock
 
 import pysyncobj.syncobj as core
 import pytest
+from msgspec.structs import replace
 
-from coordination.log import wire
+from coordination.log import identity, wire
 from coordination.log.compaction import RETRY_S
 from coordination.log.contract import LEADER, Committed, Outcome
 from coordination.log.disk import DiskFull
 from coordination.log.journal import Journal
+from coordination.log.replica import Replica
 from coordination.log.replication import COMMIT_NEWS_S
 from coordination.log.waiting import Waiting
-from tests.log.test_refusals import Seated
+from tests.log.test_refusals import Seated, greeting
 from tests.log.world import World
 
 LAST = 3
 
 
-class Leading(Seated):
-    """The member leads term 2, its peers have everything, and time stands still unless the test moves it."""
+class Following(Seated):
+    """The member follows n2 in term 1, and time stands still unless the test moves it."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3) -> None:
         self.now = 1000.0
         monkeypatch.setattr(core, "monotonicTime", lambda: self.now)
-        super().__init__()
+        others = tuple(f"n{number}" for number in range(2, size + 1))
+        self.majority = others[: size // 2]
+        super().__init__(others=others)
         self.fill(LAST)
-        self.hear("n2", 1, wire.TimeoutNow(1))
-        self.hear("n2", 2, wire.VoteGranted(2))
+
+    def ask(self, wish: Callable[[Waiting], None]) -> list[Outcome]:
+        """What a caller is answered, once it is."""
+        outcomes: list[Outcome] = []
+        wish(Waiting(outcomes.append, self.now + 1))
         self.replica.step()
-        self.have_all()
-        self.pass_time(COMMIT_NEWS_S * 2)
-        assert self.replica.role == "leader"
-        assert self.replica.raftCommitIndex == self.replica.journal.last_index
+        return outcomes
 
-    def have_all(self) -> list[wire.Message]:
-        """Peer n2 has synced everything; what n3 is told in that turn."""
-        self.hear("n2", 2, wire.AppendAnswer(self.replica.journal.last_index + 1, True, 1, True, ""))
-        return self.told()
+    def greeted(self, peer: str, standing: str = identity.MEMBER) -> list[wire.Message]:
+        """A new connection with a peer; what that is told."""
+        self.replica.link_up(peer)
+        return self.hear(peer, 0, greeting(self.replica.identity.cluster_id, peer, standing, history=True))
 
-    def told(self) -> list[wire.Message]:
-        return [message for peer, message in self.wire.sent if peer == "n3"]
+    def restart(self) -> None:
+        self.now += 1
+        self.replica = Replica(self.settings, self.disk, self.wire, self.machine, lambda *_: None)
+        for peer in self.settings.peers:
+            self.greeted(peer.node_id)
+
+    def told(self, peer: str = "n3") -> list[wire.Message]:
+        return [message for to, message in self.wire.sent if to == peer]
 
     def pass_time(self, seconds: float) -> list[wire.Message]:
         self.now += seconds
         self.wire.sent.clear()
         self.replica.step()
+        return self.told()
+
+
+class Elected(Following):
+    """The member leads term 2, and has committed nothing in it."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3) -> None:
+        super().__init__(monkeypatch, size)
+        self.hear("n2", 1, wire.TimeoutNow(1))
+        for peer in self.majority:
+            self.hear(peer, 2, wire.VoteGranted(2))
+        self.replica.step()
+
+    def answered(self, peer: str, **other: Any) -> list[wire.Message]:
+        """The peer answers the latest round, and has everything, unless said; what it is told in that turn."""
+        answer = wire.AppendAnswer(self.replica.journal.last_index + 1, True, self.replica._round, True, "")
+        return self.hear(peer, self.replica.raftCurrentTerm, replace(answer, **other))
+
+
+class Leading(Elected):
+    """The member leads term 2, and a majority has everything."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3) -> None:
+        super().__init__(monkeypatch, size)
+        for peer in self.majority:
+            self.answered(peer)
+        self.pass_time(COMMIT_NEWS_S * 2)
+        assert self.replica.role == "leader"
+        assert self.replica.raftCommitIndex == self.replica.journal.last_index
+
+    def elected_again(self) -> None:
+        """After a term of n2's it leads term 4, and has committed nothing in it."""
+        last = self.replica.journal.last_index
+        self.hear("n2", 3, wire.AppendEntries(3, last, last, 2, 1, []))
+        self.hear("n2", 3, wire.TimeoutNow(3))
+        self.hear("n2", 4, wire.VoteGranted(4))
+
+    def have_all(self) -> list[wire.Message]:
+        """Peer n2 has synced everything; what n3 is told in that turn."""
+        self.hear("n2", 2, wire.AppendAnswer(self.replica.journal.last_index + 1, True, 1, True, ""))
         return self.told()
 
 
