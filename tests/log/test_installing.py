@@ -1,0 +1,128 @@
+"""Snapshots in a running member: when one is due, what a leader sends, and what the receiver keeps of its own."""
+
+from dataclasses import replace
+from functools import partial
+from unittest.mock import Mock
+
+import pytest
+
+from coordination.log import identity, members, snapshot, wire
+from coordination.log.contract import Unknown
+from tests.log.machines import Items
+from tests.log.test_counting import entry
+from tests.log.test_refusals import FOUNDERS
+from tests.log.test_turn import LAST, Following, Leading
+from tests.log.world import PowerLost
+
+WITHOUT_N3 = FOUNDERS.without(LAST + 2, "n3")
+
+
+def with_a_tail(monkeypatch: pytest.MonkeyPatch) -> Following:
+    """Behind what is committed it has acknowledged a command and a change of the members."""
+    following = Following(monkeypatch)
+    tail = [(b"\0open", LAST + 1, 1), entry(WITHOUT_N3)]
+    following.hear("n2", 1, wire.AppendEntries(1, LAST, LAST, 1, 2, tail))
+    return following
+
+
+def whole_snapshot(following: Following, index: int, term: int) -> wire.SnapshotChunk:
+    """From the leader of the term in which it ends."""
+    state = snapshot.Snapshot(index, term, Items().snapshot())
+    data = snapshot.encode(state, bytes.fromhex(following.replica.identity.cluster_id))
+    return wire.SnapshotChunk(term, index, term, len(data), 0, 3, data, members.encode(FOUNDERS))
+
+
+@pytest.mark.parametrize(
+    ("term", "last_index", "voters"),
+    [(1, LAST + 2, {"n2"}), (2, LAST + 1, {"n2", "n3"})],
+    ids=["it continues the snapshot", "it is of another history"],
+)
+def test_what_lies_behind_a_snapshot_stays_if_it_continues_it(monkeypatch, term, last_index, voters) -> None:
+    following = with_a_tail(monkeypatch)
+
+    told = following.hear("n2", term, whole_snapshot(following, LAST + 1, term))
+
+    assert wire.AppendAnswer(LAST + 2, True, 3, True, "") in told
+    assert (following.replica.journal.last_index, set(following.replica._voters)) == (last_index, voters)
+
+
+def test_a_start_drops_a_journal_that_the_stored_snapshot_contradicts(monkeypatch) -> None:
+    following = with_a_tail(monkeypatch)
+    monkeypatch.setattr(following.replica.journal, "reset", Mock(side_effect=PowerLost))
+    with pytest.raises(PowerLost):
+        following.hear("n2", 2, whole_snapshot(following, LAST + 1, 2))
+
+    following.restart()
+
+    assert [kept[1:] for kept in following.replica.journal] == [(LAST + 1, 2)]
+
+
+def test_the_snapshot_of_a_deposed_leader_is_not_installed(monkeypatch) -> None:
+    following = Following(monkeypatch)
+    following.hear("n3", 2, wire.AppendEntries(2, LAST, LAST, 1, 1, []))
+    before = following.facts()
+
+    following.hear("n2", 1, whole_snapshot(following, 9, 1))
+
+    assert following.facts() == before
+
+
+def test_a_command_whose_place_a_snapshot_covers_is_unknown(monkeypatch) -> None:
+    following = Following(monkeypatch)
+    outcomes = following.ask(partial(following.replica.propose, b"ours"))
+    following.hear("n2", 1, wire.ForwardAnswer(following.told("n2")[-1].request_id, 0, 9, 1))
+
+    following.hear("n2", 1, whole_snapshot(following, 9, 1))
+
+    assert [type(outcome) for outcome in outcomes] == [Unknown]
+
+
+def test_a_snapshot_keeps_no_membership_that_may_still_be_cut(monkeypatch) -> None:
+    following = with_a_tail(monkeypatch)
+    following.replica.forceLogCompaction()
+    following.replica.step()
+
+    following.hear("n3", 2, wire.AppendEntries(2, LAST, LAST, 1, 1, [(b"\0other", LAST + 1, 2)]))
+    following.restart()
+
+    assert following.replica.members.voters == FOUNDERS.voters
+
+
+def test_a_snapshot_keeps_the_membership_of_its_last_entry(monkeypatch) -> None:
+    following = with_a_tail(monkeypatch)
+    following.hear("n2", 1, wire.AppendEntries(1, LAST + 2, LAST + 2, 1, 3, []))
+    following.replica.forceLogCompaction()
+    following.replica.step()
+    following.replica.journal.reset(LAST + 2, 1)  # as when the segment with that entry is gone
+
+    following.restart()
+
+    assert following.replica.members == WITHOUT_N3
+
+
+@pytest.mark.parametrize(
+    ("standing", "term", "is_confirmed"),
+    [(identity.MEMBER, 2, True), (identity.JOINING, 2, False), (identity.MEMBER, 1, False)],
+    ids=["a member", "a directory that has forgotten", "an earlier term"],
+)
+def test_a_wish_for_a_chunk_confirms_the_leader_as_an_answer_would(
+    monkeypatch, standing, term, is_confirmed
+) -> None:
+    leading = Leading(monkeypatch)
+    leading.greeted("n3", standing)
+    outcomes = leading.ask(leading.replica.read)
+
+    leading.hear("n3", term, wire.ChunkWanted(LAST, 1, 0, leading.replica._round))
+
+    assert bool(outcomes) is is_confirmed
+
+
+def test_a_snapshot_is_due_once_after_so_many_bytes_of_journal(monkeypatch) -> None:
+    following = Following(monkeypatch)
+    following.replica._settings = replace(following.settings, snapshot_bytes=1000)
+
+    for index, payload in enumerate([bytes(1000), b"small"], start=LAST + 1):
+        following.hear("n2", 1, wire.AppendEntries(1, index, index - 1, 1, 2, [(b"\0" + payload, index, 1)]))
+        following.replica.step()
+
+        assert following.replica.snapshot_index == LAST + 1
