@@ -333,7 +333,7 @@ class _Step:
     @staticmethod
     def reset(journal: Journal, amount: int) -> None:
         last = journal.last_index
-        keep = journal[-1:] if amount % 2 else []
+        keep = journal[-1:] if amount % 2 and last else []
         journal.reset(last - 1 if keep else last + amount, journal.last_term, keep)
 
 
@@ -348,6 +348,7 @@ STEPS = st.lists(
 @settings(max_examples=150)
 @given(steps=STEPS, crash_in=st.integers(1, 30), seed=st.integers(0, 10**6))
 @example(steps=[("reset", 2)], crash_in=1, seed=122216)  # it is on the disk, and has not returned
+@example(steps=[("reset", 1), ("add", 1), ("cut", 1), ("reset", 1)], crash_in=30, seed=0)  # down to entry 0
 def test_whenever_the_power_goes_what_comes_back_was_synced_or_was_being_synced(
     steps: list[tuple[str, int]], crash_in: int, seed: int
 ) -> None:
