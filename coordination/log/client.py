@@ -3,7 +3,8 @@
 `NodeClient` is for threads (views, services, management commands), `AsyncNodeClient` for the event loop of
 a hot route; it folds commands that arrive together into one post. Both repeat a request at the next node
 with the same request ids, so a command is never applied twice; what has no request id and may have been
-applied ends as OutcomeUnknown. A node that is silent for a moment is looked at, and left if it hangs.
+applied ends as OutcomeUnknown; a read never does. A node that is silent for a moment is looked at, and left
+if it hangs.
 """
 
 import asyncio
@@ -277,7 +278,7 @@ class NodeClient:
                 self._nodes.prefer(url)
                 return answer
             time.sleep(min(PAUSE_S, max(0.0, ends_s - time.monotonic())))
-        failure_kind = OutcomeUnknown if was_unknown else NotAvailable
+        failure_kind = OutcomeUnknown if was_unknown and method != "GET" else NotAvailable
         raise failure_kind("; ".join(reasons) or "no answer in time")
 
     def _ask_or_leave(
@@ -288,14 +289,16 @@ class NodeClient:
         """
         if timeout_s > ATTEMPT_TIMEOUT_S:
             return self._ask_if_there(url, method, path, body, timeout_s, none_at_404=none_at_404)
-        if timeout_s > SILENT_S:
-            try:
-                return self._ask_one(url, method, path, body, SILENT_S, none_at_404=none_at_404)
-            except _Silent:
-                if not self._is_there(url):
-                    raise
-                timeout_s -= SILENT_S
-        return self._ask_one(url, method, path, body, timeout_s, none_at_404=none_at_404)
+        try:
+            return self._ask_one(url, method, path, body, SILENT_S, none_at_404=none_at_404)
+        except _Silent:
+            if not self._is_there(url):
+                raise
+        try:
+            return self._ask_one(url, method, path, body, timeout_s - SILENT_S, none_at_404=none_at_404)
+        except NotAvailable as refusal:
+            # That speaks for the second request alone.
+            raise OutcomeUnknown(f"no answer, then: {refusal.detail}") from refusal
 
     def _ask_if_there(
         self, url: str, method: str, path: str, body: bytes, timeout_s: float, *, none_at_404: bool = False
@@ -576,7 +579,7 @@ class AsyncNodeClient:
                 self._nodes.prefer(url)
                 return answer
             await asyncio.sleep(min(PAUSE_S, max(0.0, ends_s - time.monotonic())))
-        failure_kind = OutcomeUnknown if was_unknown else NotAvailable
+        failure_kind = OutcomeUnknown if was_unknown and method != "GET" else NotAvailable
         raise failure_kind("; ".join(reasons) or "no answer in time")
 
     async def _ask_one(

@@ -349,9 +349,12 @@ def _cancellations_of_lost(answer: ClaimAnswer, payloads: Payloads) -> list[comm
 
 def _cancel_lost(cancellations: list[commands.TaskCancel], by: Caller) -> None:
     """Not by the word of a copy of the database, which lacks every task that was sent since it was made."""
-    if has_other_rows(node_client().status()):
-        raise OutcomeUnknown(OTHER_ROWS)
-    submit(cancellations, by)
+    try:
+        if has_other_rows(node_client().status()):
+            raise OutcomeUnknown(OTHER_ROWS)
+        submit(cancellations, by)
+    except NotAvailable as failure:  # the claim itself was granted
+        raise OutcomeUnknown(failure.detail) from failure
 
 
 def _claimed_tasks(answer: ClaimAnswer, payloads: Payloads, revision: int) -> ClaimedTasks:

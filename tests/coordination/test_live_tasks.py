@@ -5,7 +5,7 @@ import time
 import uuid
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from django.conf import settings
@@ -15,7 +15,7 @@ from django.utils import timezone
 from coordination import selectors, services
 from coordination.access import Caller
 from coordination.api.refusals import problem_of
-from coordination.errors import InvalidError, NotFound, OutcomeUnknown, RejectedError, Stored
+from coordination.errors import InvalidError, NotAvailable, NotFound, OutcomeUnknown, RejectedError, Stored
 from coordination.log.client import NodeClient, node_client
 from coordination.log.contract import LEADER
 from coordination.machine import commands
@@ -502,6 +502,15 @@ async def test_a_lost_task_is_given_to_nobody_from_an_event_loop(async_client):
 
     assert found.tasks == ()
     assert await in_database(services.explain_task, lost.pk) is None
+
+
+def test_a_claim_whose_lost_task_cannot_be_cancelled_is_not_said_to_have_changed_nothing(monkeypatch):
+    session, task_type = registered(), fresh("type")
+    DistributedTask.objects.filter(pk=enqueued(task_type=task_type).pk).delete()
+    monkeypatch.setattr(node_client(), "status", Mock(side_effect=NotAvailable("no node answers")))
+
+    with pytest.raises(OutcomeUnknown):
+        claim(session, task_types=(task_type,))
 
 
 @pytest.mark.operation(35)

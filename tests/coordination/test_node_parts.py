@@ -1207,7 +1207,7 @@ def test_a_data_directory_that_cannot_be_made_is_named_in_one_line(tmp_path, var
 
 
 class Scripted:
-    """A node that answers each request with the next of its answers: a status and a body, or "hang up"."""
+    """A node that answers each request with the next of its answers: a status and a body, "hang up" or "silence"."""
 
     def __init__(self, *answers: Any, takes_s: float = 0.0) -> None:
         self.answers = list(answers)
@@ -1220,6 +1220,9 @@ class Scripted:
                 answer = outer.answers.pop(0) if len(outer.answers) > 1 else outer.answers[0]
                 if answer == "hang up":
                     self.connection.close()
+                    return
+                if answer == "silence":
+                    self.rfile.read()  # until the client hangs up
                     return
                 time.sleep(takes_s)
                 code, message = answer
@@ -1306,8 +1309,36 @@ def test_a_deadline_with_an_unknown_among_the_answers_is_unknown(scripted):
         NodeClient([node.url], SECRET).submit([NAMED], deadline_s=0.3)
 
 
+def test_so_is_what_a_slow_node_refuses_when_it_is_asked_a_second_time(scripted, monkeypatch):
+    """It has the first request still, which may be in its log."""
+    monkeypatch.setattr("coordination.log.client.LOOK_TIMEOUT_S", ATTEMPT_TIMEOUT_S)
+    node = scripted("silence", NO_LEADER)
+
+    with pytest.raises(OutcomeUnknown):
+        NodeClient([node.url], SECRET).submit([NAMED], deadline_s=0.3)
+
+    assert node.bodies[1:2] == [b""], "it was looked at, and is there"
+
+
+async def test_a_read_whose_answer_is_lost_has_no_outcome_to_be_unknown(scripted):
+    urls = [scripted("hang up").url]
+    client = AsyncNodeClient(urls, SECRET)
+
+    with pytest.raises(NotAvailable):
+        NodeClient(urls, SECRET).read_index(deadline_s=0.05)
+    with pytest.raises(NotAvailable):
+        await client.read_index(deadline_s=0.05)
+    await client.close()
+
+
 @pytest.fixture
-def slow_to_refuse(scripted, monkeypatch):
+def refusals_are_heard(monkeypatch):
+    """However busy the machine: what a client gave up waiting for has an unknown outcome."""
+    monkeypatch.setattr("coordination.log.client.SILENT_S", ATTEMPT_TIMEOUT_S)
+
+
+@pytest.fixture
+def slow_to_refuse(scripted, monkeypatch, refusals_are_heard):
     """The address of a node whose refusal takes longer than is left of a deadline of 0.05 s."""
     monkeypatch.setattr("coordination.log.client.ATTEMPT_LEAST_S", ATTEMPT_TIMEOUT_S)
     return scripted(NO_LEADER, takes_s=0.1).url
@@ -1373,8 +1404,7 @@ async def test_an_answer_that_nobody_understands_lets_nobody_wait(scripted):
         await client.close()
 
 
-def test_an_unsigned_request_is_refused(live_node):
-
+def test_an_unsigned_request_is_refused(live_node, refusals_are_heard):
     answer = urllib3.request(
         "POST", f"{live_node.urls[0]}/commands", body=protocol.encode(protocol.Submit([])), timeout=15.0
     )
