@@ -597,6 +597,15 @@ def test_an_active_version_does_not_become_a_draft(room, alice):
         set_state(row.pk, ProfileState.DRAFT, who=alice)
 
 
+def test_a_version_that_these_detectors_no_longer_accept_can_be_retired_and_not_come_back(room, alice):
+    row = save_version(who=alice, classroom=room, changes={})
+    DetectorProfile.objects.filter(pk=row.pk).update(parameters={"error_streak": {"of_old": 1}})
+
+    assert set_state(row.pk, ProfileState.RETIRED, who=alice).state == "retired"
+    with pytest.raises(Invalid):
+        set_state(row.pk, ProfileState.ACTIVE, who=alice)
+
+
 def test_a_version_that_detection_would_refuse_is_not_stored(room, alice):
     with pytest.raises(Invalid, match=r"detectors\.error_streak\.warn"):
         save_version(who=alice, classroom=room, changes={"parameters": {"error_streak": {"warn": -1}}})

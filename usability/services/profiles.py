@@ -81,7 +81,8 @@ def set_state(profile_id: Any, state: str, *, who: Any) -> DetectorProfile:
             return row
         if row.state == ProfileState.ACTIVE and state != ProfileState.RETIRED:
             raise Conflict(f"{row} is active: retire it, or make another version active in its place.")
-        checked(row)
+        if state != ProfileState.RETIRED:  # one of a restore, or of other detectors, must be able to go
+            checked(row)
         _enter(row, state, who, timezone.now())
         row.save(update_fields=["state", "state_at", "state_by", "updated_at"])
     return row
