@@ -277,6 +277,21 @@ def freed_by(events: list[Recorded]) -> tuple[list[str], set[str]]:
     return task_ids, session_names
 
 
+@dataclass(slots=True, eq=False)
+class _WaitingLock:
+    """`was_queued`: the log has given it a place, however long the machine remembers that."""
+
+    command: LockAcquire
+    turn: "asyncio.Future[Recorded]"
+    was_queued: bool = False
+
+    def has_left_queue(self, state: State) -> bool:
+        """Whether it was decided, and has no place any more."""
+        request_id, lock = self.command.request_id, state.locks.get(self.command.lock_key)
+        is_queued = lock is not None and any(one.request_id == request_id for one in lock.waiters)
+        return not is_queued and (self.was_queued or state.remembers(request_id) is not None)
+
+
 class WaitingLocks:
     """Callers that wait in the queue of a lock, by the request id of their command."""
 
@@ -284,13 +299,13 @@ class WaitingLocks:
         self._proposer = proposer
         self._replica = replica
         self._loop = loop
-        self._waiting: dict[bytes, asyncio.Future[Recorded]] = {}
+        self._waiting: dict[bytes, _WaitingLock] = {}
 
     async def acquire(self, command: LockAcquire) -> Accepted | Rejected:
         """The outcome of a request that may wait: held, or refused when its time in the queue is over."""
-        turn: asyncio.Future[Recorded] = self._loop.create_future()
+        waiting = _WaitingLock(command, self._loop.create_future())
         # Registered before the command is sent: the event may come before the outcome is looked at.
-        self._waiting[command.request_id] = turn
+        self._waiting[command.request_id] = waiting
         meters.LOCKS_WAITING.set(len(self._waiting))
         try:
             (outcome,) = await self._proposer.submit([command])
@@ -299,29 +314,31 @@ class WaitingLocks:
                 return self._was_over(command, outcome.revision)
             if state != "queued":
                 return outcome
+            waiting.was_queued = True
             async with asyncio.timeout(command.wait_ms / 1000 + GRACE_S):
-                recorded = await turn
+                recorded = await waiting.turn
             if isinstance(recorded.event, happened.LockWaitExpired) and recorded.event.reason == CANCELLED:
                 return self._was_over(command, recorded.revision)  # by the node that had it before
             return _held(recorded) or self._refused(command, recorded.revision)
         except TimeoutError:
-            await self._leave(command, turn)
+            await self._leave(waiting)
             # Its turn may have come unheard: in this very moment, or with a snapshot from the leader.
             return self._replica.read(lambda state: _held_by(state, command)) or self._refused(
                 command, outcome.revision
             )
         except asyncio.CancelledError:
-            await self._leave(command, turn)
+            await self._leave(waiting)
             raise
         finally:
-            if self._waiting.get(command.request_id) is turn:
+            if self._waiting.get(command.request_id) is waiting:
                 del self._waiting[command.request_id]
             meters.LOCKS_WAITING.set(len(self._waiting))
 
-    async def _leave(self, command: LockAcquire, turn: asyncio.Future[Recorded]) -> None:
-        if self._waiting.get(command.request_id) is not turn:
+    async def _leave(self, waiting: _WaitingLock) -> None:
+        command = waiting.command
+        if self._waiting.get(command.request_id) is not waiting:
             return  # its repetition has taken its place
-        if self._replica.read(lambda state: _has_left_queue(state, command)):
+        if self._replica.read(waiting.has_left_queue):
             return  # a cancellation names the owner alone, and would end the wait of a later request of theirs
         cancel = LockWaitCancel(lock_key=command.lock_key, owner_id=command.owner_id, actor=command.actor)
         leaving = asyncio.ensure_future(self._proposer.submit([cancel]))
@@ -350,9 +367,9 @@ class WaitingLocks:
         event = recorded.event
         if not isinstance(event, happened.LockAcquired | happened.LockWaitExpired):
             return
-        turn = self._waiting.get(event.request_id)
-        if turn is not None and not turn.done():
-            turn.set_result(recorded)
+        waiting = self._waiting.get(event.request_id)
+        if waiting is not None and not waiting.turn.done():
+            waiting.turn.set_result(recorded)
 
 
 def _state_of(outcome: Accepted | Rejected) -> str:
@@ -383,13 +400,6 @@ def _held_by(state: State, command: LockAcquire) -> Accepted | None:
     if lock is None or lock.owner_id != command.owner_id:
         return None
     return Accepted(revision=state.revision, value=held(state, lock))
-
-
-def _has_left_queue(state: State, command: LockAcquire) -> bool:
-    """Whether the request was decided, and has no place any more."""
-    lock = state.locks.get(command.lock_key)
-    is_queued = lock is not None and any(one.request_id == command.request_id for one in lock.waiters)
-    return not is_queued and state.remembers(command.request_id) is not None
 
 
 def _holder(state: State, lock_key: str) -> dict[str, str | int]:

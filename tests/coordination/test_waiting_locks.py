@@ -1,0 +1,78 @@
+"""Requests that wait for a lock in a node, over the real machine with a log that applies at once."""
+
+import asyncio
+
+import pytest
+
+from coordination.errors import NotAvailable
+from coordination.machine.codec import encode_batch
+from coordination.machine.commands import Batch, LockAcquire, PolicySet
+from coordination.machine.policy import Policy
+from coordination.node import waiters
+from coordination.node.replica import Replica
+from coordination.node.runner import _Ear
+from tests.coordination.test_waiting_claims import settled
+
+
+def apply(replica: Replica, *commands):
+    return replica.apply(encode_batch(Batch(stamp_ms=1, commands=list(commands)))).outcomes
+
+
+class Node:
+    """Whose lock `k` somebody holds."""
+
+    def __init__(self) -> None:
+        loop = asyncio.get_running_loop()
+        self.replica = Replica(Policy())
+        self.locks = waiters.WaitingLocks(self, self.replica, loop)
+        self.replica.listen(_Ear(loop, waiters.WaitingClaims(self, self.replica, loop), self.locks))
+        self.is_cut_off = False
+        self.running: list[asyncio.Task] = []
+        apply(self.replica, LockAcquire(lock_key="k", owner_id="holder", ttl_ms=60_000))
+
+    async def submit(self, commands):
+        if self.is_cut_off:
+            raise NotAvailable("no leader")
+        return apply(self.replica, *commands)
+
+    async def wait(self, owner_id: str, wait_ms: int = 30_000) -> asyncio.Task:
+        request_id = len(self.running).to_bytes(16, "big")
+        command = LockAcquire(
+            request_id=request_id, lock_key="k", owner_id=owner_id, ttl_ms=60_000, wait_ms=wait_ms
+        )
+        self.running.append(asyncio.create_task(self.locks.acquire(command)))
+        await settled()
+        return self.running[-1]
+
+    @property
+    def queue(self) -> list[str]:
+        return self.replica.read(lambda state: [one.owner_id for one in state.locks["k"].waiters])
+
+
+@pytest.fixture
+async def node():
+    node = Node()
+    yield node
+    for running in node.running:
+        running.cancel()
+
+
+async def let_pass(seconds: float, monkeypatch) -> None:
+    """On the node's clock; the machine's stands still."""
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(loop, "time", lambda own=loop.time: own() + seconds)
+    await settled()
+
+
+async def test_an_owner_who_asked_again_keeps_the_place_though_the_first_request_is_forgotten(
+    node, monkeypatch
+):
+    apply(node.replica, PolicySet(policy=Policy(remembered_outcomes=2)))
+    earlier = await node.wait("ann", wait_ms=1_000)
+    await node.wait("bob")
+    await node.wait("ann")
+
+    await let_pass(1 + waiters.GRACE_S, monkeypatch)
+
+    assert earlier.done()
+    assert node.queue == ["ann", "bob"]
