@@ -122,9 +122,10 @@ class _Ear:
             self._loop.call_soon_threadsafe(self._tell, task_ids, session_names, turns)
 
     def on_restored(self) -> None:
-        """Anything may have become claimable."""
+        """Anything may have become claimable, and it may be anybody's turn."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._claims.note_restored)
+            self._loop.call_soon_threadsafe(self._locks.note_restored)
 
     def _tell(self, task_ids: list[str], session_names: set[str], turns: list[Recorded]) -> None:
         if task_ids or session_names:

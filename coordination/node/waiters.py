@@ -282,7 +282,7 @@ class _WaitingLock:
     """`was_queued`: the log has given it a place, however long the machine remembers that."""
 
     command: LockAcquire
-    turn: "asyncio.Future[Recorded]"
+    turn: "asyncio.Future[Accepted | Rejected]"
     was_queued: bool = False
 
     def has_left_queue(self, state: State) -> bool:
@@ -316,13 +316,10 @@ class WaitingLocks:
                 return outcome
             waiting.was_queued = True
             async with asyncio.timeout(command.wait_ms / 1000 + GRACE_S):
-                recorded = await waiting.turn
-            if isinstance(recorded.event, happened.LockWaitExpired) and recorded.event.reason == CANCELLED:
-                return self._was_over(command, recorded.revision)  # by the node that had it before
-            return _held(recorded) or self._refused(command, recorded.revision)
+                return await waiting.turn
         except TimeoutError:
             await self._leave(waiting)
-            # Its turn may have come unheard: in this very moment, or with a snapshot from the leader.
+            # Its turn may have come unheard: in this very moment, or under a later request of its owner.
             return self._replica.read(lambda state: _held_by(state, command)) or self._refused(
                 command, outcome.revision
             )
@@ -369,7 +366,20 @@ class WaitingLocks:
             return
         waiting = self._waiting.get(event.request_id)
         if waiting is not None and not waiting.turn.done():
-            waiting.turn.set_result(recorded)
+            waiting.turn.set_result(self._ended_by(recorded, waiting.command))
+
+    def _ended_by(self, recorded: Recorded, command: LockAcquire) -> Accepted | Rejected:
+        if isinstance(recorded.event, happened.LockWaitExpired) and recorded.event.reason == CANCELLED:
+            return self._was_over(command, recorded.revision)  # by the node that had it before
+        return _held(recorded) or self._refused(command, recorded.revision)
+
+    def note_restored(self) -> None:
+        """The state is another: a turn may have come without its event, and the lock's time runs."""
+        with self._replica.reading() as state:
+            for waiting in self._waiting.values():
+                outcome = _held_by(state, waiting.command) if waiting.was_queued else None
+                if outcome is not None and not waiting.turn.done():
+                    waiting.turn.set_result(outcome)
 
 
 def _state_of(outcome: Accepted | Rejected) -> str:

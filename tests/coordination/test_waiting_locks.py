@@ -6,12 +6,14 @@ import pytest
 
 from coordination.errors import NotAvailable
 from coordination.machine.codec import encode_batch
-from coordination.machine.commands import Batch, LockAcquire, PolicySet
+from coordination.machine.commands import Batch, LockAcquire, LockRelease, PolicySet
 from coordination.machine.policy import Policy
 from coordination.node import waiters
 from coordination.node.replica import Replica
 from coordination.node.runner import _Ear
 from tests.coordination.test_waiting_claims import settled
+
+RELEASE = LockRelease(lock_key="k", force=True, reason="its holder is done")
 
 
 def apply(replica: Replica, *commands):
@@ -76,3 +78,15 @@ async def test_an_owner_who_asked_again_keeps_the_place_though_the_first_request
 
     assert earlier.done()
     assert node.queue == ["ann", "bob"]
+
+
+async def test_who_got_the_lock_with_a_snapshot_is_told_at_once_and_the_next_waits_on(node):
+    first, second, leader = await node.wait("ann"), await node.wait("bob"), Replica(Policy())
+    leader.restore(node.replica.encoded())
+    apply(leader, RELEASE)
+
+    node.replica.restore(leader.encoded())
+    await settled()
+
+    assert (first.done(), second.done()) == (True, False)
+    assert (first.result().value.state, first.result().value.owner_id) == ("held", "ann")
