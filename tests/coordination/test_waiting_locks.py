@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from coordination.errors import NotAvailable
+from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.machine.codec import encode_batch
 from coordination.machine.commands import Batch, LockAcquire, LockRelease, PolicySet
 from coordination.machine.policy import Policy
@@ -90,3 +90,14 @@ async def test_who_got_the_lock_with_a_snapshot_is_told_at_once_and_the_next_wai
 
     assert (first.done(), second.done()) == (True, False)
     assert (first.result().value.state, first.result().value.owner_id) == ("held", "ann")
+
+
+async def test_a_wait_that_cannot_be_ended_for_want_of_a_leader_has_an_unknown_outcome(node, monkeypatch):
+    """It keeps its place, and the next leader may give it the lock."""
+    waiting = await node.wait("ann")
+    node.is_cut_off = True
+
+    await let_pass(30 + waiters.GRACE_S, monkeypatch)
+
+    assert node.queue == ["ann"]
+    assert type(waiting.exception()) is OutcomeUnknown
