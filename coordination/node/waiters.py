@@ -125,6 +125,7 @@ class WaitingClaims:
             self._proposer.withdraw(waiting.asked_id)
             raise
         finally:
+            waiting.answer.cancel()  # or asyncio logs a failure that comes when nobody listens any more
             self._waiting.pop(waiting, None)
             of_session.remove(waiting)
             if not of_session:

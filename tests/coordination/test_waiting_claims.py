@@ -1,6 +1,7 @@
 """Claims that wait in a node: who is asked again and when, over the real machine with a log that applies at once."""
 
 import asyncio
+import gc
 import os
 from unittest.mock import Mock
 
@@ -324,3 +325,25 @@ async def test_who_waits_at_a_node_that_is_cut_off_is_sent_away(node):
 
     with pytest.raises(NotAvailable):
         await granted(waiting)
+
+
+async def test_a_claim_that_fails_after_its_caller_has_gone_is_no_error(node, monkeypatch):
+    errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, about: errors.append(about["message"]))
+    await node.wait(node.claim_of("gone"))
+    staying = await node.wait(node.claim_of("b"))
+    monkeypatch.setattr(brake._Line, "may_trickle", lambda _: False)
+    node.unwritten = brake.BEHIND_EVENTS
+    node.apply(task("t1"), task("t2"))
+    await settled()
+
+    node.running.pop(1).cancel()
+    await settled()
+    node.is_cut_off, node.unwritten = True, 0
+    with pytest.raises(NotAvailable):
+        await granted(staying)
+    del node.running[1], staying
+    await settled()
+    gc.collect()
+
+    assert errors == []
