@@ -26,7 +26,7 @@ from coordination.errors import NotAvailable, NotFound, OutcomeUnknown, Rejected
 from coordination.log import protocol
 from coordination.log.contract import CONFLICT, MISSING
 from coordination.log.links import CONNECT_TIMEOUT_S, LOOK_PATH, LOOK_TIMEOUT_S, SILENT_S, Links
-from coordination.machine.commands import AnyCommand, SessionHeartbeat, TasksComplete, Tick
+from coordination.machine.commands import AnyCommand, LockAcquire, SessionHeartbeat, TasksComplete, Tick
 from coordination.machine.outcomes import Accepted, Rejected
 
 DEADLINE_S = 10.0
@@ -97,6 +97,26 @@ def _body_of(commands: Sequence[AnyCommand], owners: list[str], wait_s: float) -
     return protocol.encode(protocol.Submit(list(commands), round(wait_s * 1000), owners))
 
 
+def _bodies_of(commands: Sequence[AnyCommand], owner: str, wait_s: float) -> Callable[[str], bytes]:
+    """For each attempt. A long poll has the time that is left: with all of it, a later node would answer past the deadline."""
+    owners, ends_s = [owner] * len(commands), time.monotonic() + wait_s
+
+    def body_for(_: str) -> bytes:
+        if wait_s <= 0:
+            return _body_of(commands, owners, 0.0)
+        # Never 0: only for a request that waits does a node look after what an earlier attempt was granted.
+        left_ms = max(1, round((ends_s - time.monotonic()) * 1000))
+        return _body_of([_waiting_at_most(left_ms, command) for command in commands], owners, left_ms / 1000)
+
+    return body_for
+
+
+def _waiting_at_most(wait_ms: int, command: AnyCommand) -> AnyCommand:
+    if isinstance(command, LockAcquire) and command.wait_ms > wait_ms:
+        return msgspec.structs.replace(command, wait_ms=wait_ms)
+    return command
+
+
 def _may_repeat(commands: Sequence[AnyCommand]) -> bool:
     return all(
         (command.request_id or isinstance(command, _REPEATABLE_WITHOUT_ID)) and not isinstance(command, Tick)
@@ -132,12 +152,11 @@ class NodeClient:
         """
         if not commands:
             return []
-        body = _body_of(commands, [owner] * len(commands), wait_s)
         may_repeat = _may_repeat(commands)
         answer = self._ask(
             "POST",
             "/commands",
-            body,
+            _bodies_of(commands, owner, wait_s),
             wait_s=wait_s,
             deadline_s=deadline_s,
             may_repeat=may_repeat,
@@ -246,7 +265,7 @@ class NodeClient:
         self,
         method: str,
         path: str,
-        body: bytes = b"",
+        body_for: Callable[[str], bytes] = lambda _: b"",
         *,
         wait_s: float = 0.0,
         deadline_s: float = DEADLINE_S,
@@ -262,6 +281,7 @@ class NodeClient:
             left_s = ends_s - time.monotonic()
             if left_s <= 0:
                 break
+            body = body_for(url)
             try:
                 ask = self._ask_or_leave if may_leave else self._ask_one
                 answer = ask(
@@ -450,9 +470,9 @@ class AsyncNodeClient:
         if not commands:
             return []
         if wait_s > 0:
-            body = _body_of(commands, [owner] * len(commands), wait_s)
+            body_for = _bodies_of(commands, owner, wait_s)
             return await self._post(
-                lambda _: body, may_repeat=_may_repeat(commands), wait_s=wait_s, deadline_s=deadline_s
+                body_for, may_repeat=_may_repeat(commands), wait_s=wait_s, deadline_s=deadline_s
             )
         lane = self._lane_of(commands)
         if lane.unanswered + len(commands) > COMMANDS_WAITING_MAX:

@@ -1295,6 +1295,35 @@ def test_a_command_without_an_id_is_not_repeated(scripted):
     assert second.bodies == []
 
 
+@pytest.mark.parametrize("kind", [NodeClient, AsyncNodeClient])
+@pytest.mark.parametrize(("passed_s", "left_ms"), [(20, 10_000), (31, 1)])
+@pytest.mark.parametrize(
+    "command",
+    [
+        TaskClaim(request_id=b"x" * 16, session_name="s", lease_token=1),
+        LockAcquire(request_id=b"x" * 16, lock_key="k", owner_id="a", ttl_ms=1, wait_ms=30_000),
+    ],
+    ids=["claim", "lock"],
+)
+async def test_a_long_poll_waits_at_the_next_node_for_the_time_that_is_left(
+    scripted, monkeypatch, kind, passed_s, left_ms, command
+):
+    """Told its whole time again, that node would answer after web has given up."""
+    first, second = scripted(NO_LEADER), scripted(DONE)
+    clock = Mock(wraps=time, monotonic=lambda: passed_s if any(first.bodies) else 0)
+    monkeypatch.setattr("coordination.log.client.time", clock)
+    client = kind([first.url, second.url], SECRET)
+
+    asking = client.submit([command], wait_s=30)
+    if kind is AsyncNodeClient:
+        await asking
+        await client.close()
+
+    asked = protocol.decode_submit(second.bodies[-1])
+    assert asked.wait_ms == getattr(asked.commands[0], "wait_ms", left_ms) == left_ms
+    assert asked.commands[0].request_id == command.request_id
+
+
 def test_nobody_there_means_certainly_not_applied():
     (port,) = free_ports(1)
 
