@@ -306,7 +306,7 @@ class TaskAdmin(Window):
         self.perform_in_parts(
             request,
             tasks,
-            lambda part, by: services.cancel.for_each([task.pk for task in part], by=by, reason=reason),
+            lambda part, by: services.cancel_many([task.pk for task in part], by=by, reason=reason),
             done="cancelled",
         )
         return None

@@ -131,7 +131,8 @@ def update_task(
 ) -> TaskChange:
     """Change the named fields, only while the task is pending; `target_session=""` means any.
 
-    Raises NotFound for a session that does not exist: the task would wait for it for ever.
+    Raises NotFound for a session that does not exist: the task would wait for it for ever. Raises RejectedError
+    `conflict` where the task is claimed, final, or not queued yet.
     """
     if target_session and target_session not in sessions_named({target_session}):
         raise NotFound("session", target_session)
@@ -144,7 +145,30 @@ def update_task(
         max_retries=max_retries,
         delay_ms=None if run_after is None else ms_until(run_after),
     )
-    return _change(submit([command], by)[0])
+    return _change(_submit_changes([command], by)[0])
+
+
+def _submit_changes(
+    changes: Sequence[commands.TaskUpdate | commands.TaskCancel], by: Caller
+) -> list[Outcome]:
+    """The outcomes. A task that is stored and not queued yet is unknown to the machine, but not gone: it will run."""
+    outcomes = submit(changes, by)
+    unknown = {
+        place: outcome
+        for place, outcome in enumerate(outcomes)
+        if isinstance(outcome, Rejected) and outcome.code is RejectionCode.NOT_FOUND
+    }
+    unqueued = _unqueued([changes[place].task_id for place in unknown]) if unknown else set()
+    for place, outcome in unknown.items():
+        if (task_id := changes[place].task_id) in unqueued:
+            detail = f"task {task_id} waits to be queued: delete it, or wait"
+            outcomes[place] = Rejected(revision=outcome.revision, code=RejectionCode.CONFLICT, detail=detail)
+    return outcomes
+
+
+def _unqueued(task_ids: Sequence[str]) -> set[str]:
+    rows = DistributedTask.objects.filter(pk__in=task_ids, status="pending", enqueued_revision__isnull=True)
+    return {str(task_id) for task_id in rows.values_list("pk", flat=True)}
 
 
 def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
@@ -258,11 +282,25 @@ def _retry_commands(task_ids: Sequence[uuid.UUID], actor: str) -> dict[uuid.UUID
     }
 
 
-@verb(answers=_change)
-def cancel(task_id: uuid.UUID, *, by: Caller, reason: str = "") -> commands.TaskCancel:
-    """End a pending or claimed task; its holder is told with the next heartbeat, its token is void."""
+def cancel(task_id: uuid.UUID, *, by: Caller, reason: str = "") -> TaskChange:
+    """End a pending or claimed task; its holder is told with the next heartbeat, its token is void.
+
+    Raises RejectedError `conflict` where it has ended otherwise, or is not queued yet.
+    """
+    return _change(_submit_changes([_cancel_command(task_id, reason, by.actor, by.request_id)], by)[0])
+
+
+def cancel_many(
+    task_ids: Sequence[uuid.UUID], *, by: Caller, reason: str = ""
+) -> list[TaskChange | RejectedError]:
+    """As `cancel` for one after the other, in one post: the change or the refusal for each. The request's id is not used."""
+    wishes = [_cancel_command(task_id, reason, by.actor, b"") for task_id in task_ids]
+    return read_each(_submit_changes(wishes, by), _change)
+
+
+def _cancel_command(task_id: uuid.UUID, reason: str, actor: str, request_id: bytes) -> commands.TaskCancel:
     return commands.TaskCancel(
-        request_id=id_or_fresh(by.request_id), actor=by.actor, task_id=str(task_id), reason=reason
+        request_id=id_or_fresh(request_id), actor=actor, task_id=str(task_id), reason=reason
     )
 
 

@@ -1,11 +1,12 @@
 """While the nodes cannot write the rows and web can, nothing that is over or deleted runs again."""
 
+import uuid
 from types import SimpleNamespace
 
 import pytest
 
 from coordination import services
-from coordination.errors import NotAvailable
+from coordination.errors import NotAvailable, RejectedError
 from coordination.log.contract import LEADER, Belief
 from coordination.machine.commands import PolicySet, TaskCancel, TaskDelete
 from coordination.machine.policy import Policy
@@ -94,3 +95,31 @@ def test_a_retry_takes_back_no_change_that_the_row_does_not_show_yet(history):
     project(history.events, US)
     services.retry(task.pk, by=CALLER)
     assert history.state.tasks[str(task.pk)].spec.priority == 50
+
+
+def cancel_among_many(task_id):
+    (refusal,) = services.cancel_many([task_id], by=CALLER)
+    raise refusal
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda task_id: services.cancel(task_id, by=CALLER),
+        cancel_among_many,
+        lambda task_id: services.update_task(task_id, priority=1, by=CALLER),
+    ],
+    ids=["cancel", "cancel many", "update"],
+)
+def test_a_task_that_waits_to_be_queued_is_not_said_to_be_gone(history, change):
+    """It will run, and who wants to prevent that must know."""
+    history.wish(PolicySet(policy=Policy(max_tasks=1)))
+    _, waiting = (services.enqueue(NewTask(key, "review"), by=CALLER).task for key in "ab")
+
+    with pytest.raises(RejectedError) as of_waiting:
+        change(waiting.pk)
+    with pytest.raises(RejectedError) as of_none:
+        change(uuid.uuid4())
+
+    assert (of_waiting.value.code, of_none.value.code) == ("conflict", "not-found")
+    assert "waits to be queued" in of_waiting.value.detail
