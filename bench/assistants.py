@@ -27,7 +27,8 @@ from bench.figures import report
 from bench.scripted_model import REFUSAL, Script, Step, scripted_model
 from bench.system import running_system
 from coordination.agent import gaia_agent
-from tests.agent.server import CLIENT, eventually
+from tests.agent.server import CLIENT
+from tests.polling import eventually
 from tests.running import ROOT
 
 LIMIT_S = 180

@@ -13,7 +13,7 @@ import redis
 from channels_redis.pubsub import RedisPubSubChannelLayer
 
 from gaia_site.embedded.binaries import find_binaries
-from tests.running import wait_for
+from tests.polling import eventually
 
 TRIES = 10
 
@@ -33,7 +33,7 @@ class OwnRedis:
             cwd=self._socket.parent,
             stdout=subprocess.DEVNULL,
         )
-        wait_for(self._answers, "Redis", 20)
+        eventually(self._answers, "Redis", 20)
 
     def stop(self) -> None:
         if self._process is not None:

@@ -16,8 +16,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -31,6 +30,7 @@ from coordination.errors import CoordinationError
 from coordination.log.client import NodeClient, async_node_client
 from coordination.machine import codec, commands
 from tests.log.net import free_ports
+from tests.polling import eventually
 from tests.running import inherited
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -47,20 +47,6 @@ TABLES = (
     "lesson",
     "project",
 )
-
-
-def eventually(
-    condition: Callable[[], Any], timeout_s: float = 15.0, pause_s: float = 0.02, what: str = "condition"
-) -> Any:
-    """The first truthy value of `condition`; AssertionError after `timeout_s`."""
-    ends_s = time.monotonic() + timeout_s
-    while True:
-        found = condition()
-        if found:
-            return found
-        if time.monotonic() >= ends_s:
-            raise AssertionError(f"{what} did not come true within {timeout_s} s")
-        time.sleep(pause_s)
 
 
 def test_database_url() -> str:
@@ -193,7 +179,7 @@ class Cluster:
             )
 
         try:
-            eventually(is_ready, timeout_s, 0.05, "a ready cluster")
+            eventually(is_ready, "a ready cluster", timeout_s, pause_s=0.05)
         except AssertionError as error:
             raise AssertionError("\n".join([str(error), *(node.log for node in self.nodes)])) from None
 
@@ -320,7 +306,7 @@ def projected(client: NodeClient, timeout_s: float = 15.0) -> int:
 
     revision = client.status()["revision"]
     return eventually(
-        lambda: (seen := projected_revision()) >= revision and seen, timeout_s, what=f"revision {revision}"
+        lambda: (seen := projected_revision()) >= revision and seen, f"revision {revision}", timeout_s
     )
 
 

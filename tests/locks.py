@@ -12,7 +12,7 @@ from unittest.mock import patch
 from django.db import connection, connections
 
 from gaia_site import together
-from tests.cluster import eventually
+from tests.polling import eventually
 
 
 def beside(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import signal
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import urllib3
 
 from tests.log.net import free_ports
+from tests.polling import eventually
 
 ROOT = Path(__file__).resolve().parents[1]
 START_TIMEOUT_S = 90.0
@@ -72,7 +70,7 @@ class Up:
             assert self.process.poll() is None, "\n".join(self.lines)
             return any("GAIA is ready" in line for line in self.lines)
 
-        wait_for(ready, "up to be ready", START_TIMEOUT_S, self.lines)
+        eventually(ready, "up to be ready", START_TIMEOUT_S, self.lines)
         return self
 
     def run_file(self) -> dict[str, Any]:
@@ -91,23 +89,6 @@ class Up:
 
 def free_port() -> int:
     return free_ports(1)[0]
-
-
-def wait_for(
-    condition: Callable[[], object], what: str, timeout_s: float, lines: list[str] | None = None
-) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"waited {timeout_s} s for {what}\n" + "\n".join(lines or [])
-        time.sleep(0.05)
-
-
-async def until(condition: Callable[[], object], limit_s: float = 10) -> None:
-    """`wait_for` in an event loop."""
-    end = time.monotonic() + limit_s
-    while not condition():
-        assert time.monotonic() < end, "it did not come about"
-        await asyncio.sleep(0.01)
 
 
 def status_of(url: str) -> int:

@@ -213,14 +213,3 @@ class Running:
         status, out, err = self.end()
         assert status == 0, (status, out, err)
         return [json.loads(line) for line in out.splitlines()]
-
-
-def eventually(condition: Callable[[], Any], what: str, timeout_s: float = 15.0) -> Any:
-    """The first true value of the condition; fails after the deadline."""
-    until = time.monotonic() + timeout_s
-    while time.monotonic() < until:
-        found = condition()
-        if found:
-            return found
-        time.sleep(0.02)
-    raise AssertionError(f"not within {timeout_s} s: {what}")

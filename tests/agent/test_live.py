@@ -12,7 +12,8 @@ import pytest
 import urllib3
 
 from coordination.agent import gaia_agent
-from tests.agent.server import CLIENT, Agent, eventually
+from tests.agent.server import CLIENT, Agent
+from tests.polling import eventually
 
 
 @pytest.fixture

@@ -22,7 +22,8 @@ from coordination.agent.mcp import claim_tasks
 from gaia_site.bodies import VALUES_LIMIT
 from tests.agent.server import CLIENT
 from tests.api.live import Caller, Web, gauge, waiting
-from tests.cluster import clear, eventually, projected
+from tests.cluster import clear, projected
+from tests.polling import eventually
 
 TIMEOUT_S = 60.0
 ENVELOPE = {

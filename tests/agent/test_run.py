@@ -18,7 +18,8 @@ import pytest
 
 from coordination.agent import gaia_agent
 from gaia_site.embedded import processes
-from tests.agent.server import ALIVE, CLIENT, GRANTED, eventually, page, problem, task
+from tests.agent.server import ALIVE, CLIENT, GRANTED, page, problem, task
+from tests.polling import eventually
 
 ECHO = [
     sys.executable,

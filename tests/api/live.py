@@ -18,8 +18,9 @@ from typing import Any
 
 import urllib3
 
-from tests.cluster import ROOT, Cluster, eventually, test_database_url
+from tests.cluster import ROOT, Cluster, test_database_url
 from tests.log.net import free_ports
+from tests.polling import eventually
 
 START_S = 60.0
 OURS = ("manage.py", "web", "--host", "127.0.0.1", "--port", "{port}")
@@ -129,7 +130,7 @@ class Web:
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(command, cwd=ROOT, env=self.environment, stdout=log, stderr=log)
         try:
-            eventually(self._is_up, START_S, 0.1, "a web process that answers")
+            eventually(self._is_up, "a web process that answers", START_S, pause_s=0.1)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.log}") from None
         return self

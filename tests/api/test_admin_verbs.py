@@ -17,7 +17,7 @@ from coordination import services
 from coordination.errors import NotAvailable
 from coordination.log.client import NodeClient
 from gaia_site.needs_now import OLDEST_TASK_FIRST
-from tests.cluster import eventually
+from tests.polling import eventually
 
 
 @pytest.fixture

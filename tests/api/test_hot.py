@@ -30,8 +30,8 @@ from gaia_site.bodies import LIMIT_BYTES
 from gaia_site.keys import revoke_key
 from gaia_site.problems import Problem
 from tests.api.live import Caller, Web, gauge, waiting
-from tests.cluster import eventually
 from tests.ingest.senders import app_key
+from tests.polling import eventually
 from tests.running import status_of
 
 CLAIM = {"session_name": "nobody", "lease_token": 1}
@@ -399,7 +399,7 @@ def test_clients_that_do_not_read_leave_the_database_to_others(site):
 def test_a_failure_is_logged_without_whom_it_was_about(site):
     assert site.agent("GET", f"sessions/ada-lovelace?min_index={10**12}").status == 503
 
-    eventually(lambda: '"path": "/api/v1/sessions"' in site.web.log, 5, what="the line of the log")
+    eventually(lambda: '"path": "/api/v1/sessions"' in site.web.log, "the line of the log", 5)
     assert "lovelace" not in site.web.log
 
 
@@ -411,7 +411,7 @@ def test_the_log_knows_a_request_by_the_id_that_its_answer_has(site):
         lines = [line for line in site.web.log.splitlines() if failed.headers["X-Request-Id"] in line]
         return {json.loads(line)["logger"] for line in lines}
 
-    eventually(lambda: loggers() == {"django.request", "gaia.web"}, 5, what="its lines of the log")
+    eventually(lambda: loggers() == {"django.request", "gaia.web"}, "its lines of the log", 5)
     assert failed.headers["X-Request-Id"] not in ("mine", other.headers["X-Request-Id"])
 
 
@@ -450,8 +450,8 @@ def page_key(site):
     key, secret = site.passing_key("metrics:write", allowed_origins=["https://app.example"])
     eventually(
         lambda: preflight(site, "https://app.example").headers.get("Access-Control-Allow-Origin"),
+        "origin",
         5,
-        what="origin",
     )
     yield secret
     key.delete()

@@ -27,8 +27,8 @@ from gaia_site.idempotency import Attempt, Started, answer_with_rows, begin, fin
 from gaia_site.keys import issue_key
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, Rendered, response
-from tests.cluster import eventually
 from tests.locks import beside, until_waited_for
+from tests.polling import eventually
 
 
 @pytest.fixture(autouse=True)

@@ -16,7 +16,7 @@ from psycopg.conninfo import conninfo_to_dict
 from gaia_site.database import lookout, watched
 from gaia_site.database.watched import Silence, WatchedConnection
 from tests.api.live import Caller, Web
-from tests.cluster import eventually
+from tests.polling import eventually
 from tests.relay import Relay
 
 BOUND_S = 20

@@ -15,7 +15,7 @@ from django.db import DataError, IntegrityError, OperationalError, connection, t
 
 from gaia_site import statements
 from gaia_site.statements import Statement
-from tests.cluster import eventually
+from tests.polling import eventually
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

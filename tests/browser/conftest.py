@@ -18,7 +18,7 @@ import pytest
 import urllib3
 from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
 
-from tests.cluster import eventually
+from tests.polling import eventually
 from tests.running import UNMEASURED, Up
 
 # The first draws no windows: a page in a context of its own costs it a fifth of the others' processor time.
@@ -139,7 +139,7 @@ def demo() -> Iterator[Demo]:
     try:
         system.wait_until_ready()
         # Before that the live class has a note, which moves all else when it goes.
-        eventually(lambda: any("partitions_taken" in line for line in system.lines), 60, what="a worker")
+        eventually(lambda: any("partitions_taken" in line for line in system.lines), "a worker", 60)
         facts = json.loads((folder / ".gaia" / "demo.json").read_text())
         yield Demo(facts, folder / ".gaia", system.lines)
     finally:

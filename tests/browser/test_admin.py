@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -13,6 +12,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from tests.browser.conftest import PATIENCE_MS, Demo
 from tests.browser.test_accessibility import broken_rules
+from tests.polling import eventually
 
 ADMIN = "/admin/coordination/"
 DOCUMENTATION = "/api/docs"
@@ -96,13 +96,6 @@ def answer(demo: Demo, path: str) -> tuple[int, dict[str, Any]]:
     return got.status, got.json()
 
 
-def wait_until(is_so: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE_MS / 1000
-    while not is_so():
-        assert time.monotonic() < deadline, "it did not come about in time"
-        time.sleep(0.1)
-
-
 def a_name() -> str:
     return uuid.uuid4().hex[:12]
 
@@ -128,7 +121,7 @@ def a_task(demo: Demo) -> str:
 
 def choose(page: Page, model: str, asked: str, action: str) -> None:
     """Searches the list, ticks the one row there and asks for the action; its answer is another page."""
-    wait_until(lambda: is_listed(page, model, asked))
+    eventually(lambda: is_listed(page, model, asked))
     page.locator("input.action-select").check()
     page.get_by_label("Action:").select_option(action)
     with page.expect_navigation():
@@ -149,7 +142,7 @@ def give_reason(page: Page, verb: str) -> None:
 def test_the_pages_of_an_operator(page: Page, demo: Demo) -> None:
     name, task = a_session(demo), a_task(demo)
     demo.post(f"locks/{name}/acquire", {"owner_id": name, "ttl_s": 60}, key="agent")
-    wait_until(lambda: is_listed(page, "distributedtask", task))
+    eventually(lambda: is_listed(page, "distributedtask", task))
     failures: list[str] = []
     page.on("console", lambda said: failures.append(said.text) if said.type == "error" else None)
 
@@ -216,7 +209,7 @@ def test_the_fleet_says_so_while_nobody_answers(desk: Page) -> None:
 
 def test_no_cell_of_the_fleet_writes_over_the_next(desk: Page, demo: Demo) -> None:
     name = a_session(demo)
-    wait_until(lambda: is_listed(desk, "claudesession", name))
+    eventually(lambda: is_listed(desk, "claudesession", name))
     desk.goto(f"{ADMIN}claudesession/")
     cell = desk.locator("td.field-load_now").first
 
@@ -240,11 +233,11 @@ def test_an_operator_pauses_and_resumes_a_session(desk: Page, demo: Demo) -> Non
 
     choose(desk, "claudesession", name, "pause")
     desk.locator(".messagelist .success").wait_for()
-    wait_until(lambda: answer(demo, f"sessions/{name}")[1]["status"] == "paused")
+    eventually(lambda: answer(demo, f"sessions/{name}")[1]["status"] == "paused")
 
     choose(desk, "claudesession", name, "resume")
     desk.locator(".messagelist .success").wait_for()
-    wait_until(lambda: answer(demo, f"sessions/{name}")[1]["status"] == "idle")
+    eventually(lambda: answer(demo, f"sessions/{name}")[1]["status"] == "idle")
 
 
 def test_an_operator_cancels_a_task_with_a_reason_and_requeues_it(desk: Page, demo: Demo) -> None:
@@ -253,25 +246,25 @@ def test_an_operator_cancels_a_task_with_a_reason_and_requeues_it(desk: Page, de
     choose(desk, "distributedtask", task, "cancel")
     assert broken_rules(desk) == []
     give_reason(desk, "Cancel tasks")
-    wait_until(lambda: answer(demo, f"tasks/{task}")[1]["status"] == "cancelled")
+    eventually(lambda: answer(demo, f"tasks/{task}")[1]["status"] == "cancelled")
 
     choose(desk, "distributedtask", task, "requeue")
     desk.locator(".messagelist .success").wait_for()
-    wait_until(lambda: answer(demo, f"tasks/{task}")[1]["status"] == "pending")
+    eventually(lambda: answer(demo, f"tasks/{task}")[1]["status"] == "pending")
 
 
 def test_an_operator_cancels_a_task_on_its_own_page_and_finds_that_in_its_history(
     desk: Page, demo: Demo
 ) -> None:
     task = a_task(demo)
-    wait_until(lambda: is_listed(desk, "distributedtask", task))
+    eventually(lambda: is_listed(desk, "distributedtask", task))
     desk.goto(f"{ADMIN}distributedtask/{task}/change/")
 
     desk.get_by_role("button", name="Cancel").click()
     give_reason(desk, "Cancel tasks")
 
     assert desk.url.endswith(f"{task}/change/")
-    wait_until(lambda: answer(demo, f"tasks/{task}")[1]["status"] == "cancelled")
+    eventually(lambda: answer(demo, f"tasks/{task}")[1]["status"] == "cancelled")
     desk.get_by_role("link", name="Its history").click()
     expect(desk.get_by_role("row", name="task_cancelled")).to_contain_text("Said so in the browser")
 
@@ -283,4 +276,4 @@ def test_an_operator_takes_a_lock_from_its_holder_with_a_reason(desk: Page, demo
     choose(desk, "distributedlock", key, "force_release")
     give_reason(desk, "Force release")
 
-    wait_until(lambda: answer(demo, f"locks/{key}")[0] == 404)
+    eventually(lambda: answer(demo, f"locks/{key}")[0] == 404)

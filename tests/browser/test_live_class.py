@@ -14,7 +14,7 @@ from playwright.sync_api import Browser, Locator, Page, Route, WebSocketRoute, e
 
 from tests.browser.conftest import Demo, signed_in
 from tests.browser.pages import click_in_time
-from tests.cluster import eventually
+from tests.polling import eventually
 
 SECONDS = 1000
 IS_CUT = "(one) => one.scrollWidth > one.clientWidth || one.scrollHeight > one.clientHeight"
@@ -779,7 +779,7 @@ def on_its_way(button: Locator, address: str) -> Route:
     page.evaluate("htmx.config.timeout = 0")
     page.route(address, lambda request: kept.append(request))  # noqa: PLW0108  Playwright marks its handlers
     button.dispatch_event("click")  # without the focus, as after a tap in Safari on a tablet
-    eventually(lambda: page.evaluate("true") and kept, 15, what=address)
+    eventually(lambda: page.evaluate("true") and kept, address, 15)
     return kept[0]
 
 

@@ -19,7 +19,8 @@ from playwright.sync_api import Browser, BrowserContext, Page, Request
 
 from tests.browser.conftest import Demo
 from tests.browser.pages import APP, AppSite, click_in_time, new_key, pupil, serve, until
-from tests.running import ROOT, status_of, wait_for
+from tests.polling import eventually
+from tests.running import ROOT, status_of
 
 FOLDER = ROOT / "static" / "usability"
 STORED_S = 20
@@ -44,7 +45,7 @@ def context(chromium: Browser) -> Iterator[BrowserContext]:
     made.close()
 
 
-def eventually(app: AppSite, student: str, expected: dict[str, float], within_s: float = STORED_S) -> None:
+def comes_to(app: AppSite, student: str, expected: dict[str, float], within_s: float = STORED_S) -> None:
     """Polls the database until these sums are there; then they are exactly these."""
     deadline = time.monotonic() + within_s
     while True:
@@ -109,7 +110,7 @@ def test_the_source_itself_runs_as_well(app: AppSite, context: BrowserContext) -
     page.locator("#answer").press_sequentially("three")
     settled(page)
 
-    eventually(app, student, {"keypress": 5})
+    comes_to(app, student, {"keypress": 5})
 
 
 def test_a_module_exports_the_same(app: AppSite, context: BrowserContext) -> None:
@@ -163,7 +164,7 @@ def test_keys_are_counted_and_a_password_is_not(app: AppSite, context: BrowserCo
     page.locator("#private").press_sequentially("not watched")
     settled(page)
 
-    eventually(app, student, {"keypress": 8, "backspace": 4})
+    comes_to(app, student, {"keypress": 8, "backspace": 4})
 
 
 @pytest.mark.parametrize("is_decoration", [False, True])
@@ -188,7 +189,7 @@ def test_watching_a_film_is_doing_something(
     )
     settled(page)
 
-    eventually(app, student, {"answer": 1})
+    comes_to(app, student, {"answer": 1})
     assert ("navigation" in app.stored(student)) is not is_decoration
 
 
@@ -210,7 +211,7 @@ def test_a_keyboard_on_the_screen_is_counted_by_what_it_changes(
     )
     settled(page)
 
-    eventually(app, student, {"keypress": 2, "backspace": 1})
+    comes_to(app, student, {"keypress": 2, "backspace": 1})
 
 
 @pytest.mark.parametrize(
@@ -241,7 +242,7 @@ def test_a_letter_composed_of_two_keys_is_two_keys_and_no_correction(
     )
     settled(page)
 
-    eventually(app, student, {"keypress": 2, "backspace": 0})
+    comes_to(app, student, {"keypress": 2, "backspace": 0})
 
 
 def test_ten_thousand_keystrokes_are_few_requests(app: AppSite, context: BrowserContext) -> None:
@@ -260,7 +261,7 @@ def test_ten_thousand_keystrokes_are_few_requests(app: AppSite, context: Browser
     )
     settled(page)
 
-    eventually(app, student, {"keypress": 10_000})
+    comes_to(app, student, {"keypress": 10_000})
     assert len(seen) <= 8
     assert sum(len(request.post_data or "") for request in seen) < 16_000
 
@@ -275,7 +276,7 @@ def test_movement_is_distance_and_scrolling_a_count(app: AppSite, context: Brows
     until(page, "scrollY > 200")
     settled(page)
 
-    wait_for(lambda: {"mouse_movement", "scrolling"} <= app.stored(student).keys(), "movement", STORED_S)
+    eventually(lambda: {"mouse_movement", "scrolling"} <= app.stored(student).keys(), "movement", STORED_S)
     found = app.stored(student)
     assert 400 <= found["mouse_movement"] <= 900
     assert 1 <= found["scrolling"] <= 20
@@ -300,7 +301,7 @@ def test_what_an_app_tells_arrives_with_its_details_and_nothing_else(
     )
     settled(page)
 
-    wait_for(lambda: len(app.stored(student)) >= 4, "the metrics", STORED_S)
+    eventually(lambda: len(app.stored(student)) >= 4, "the metrics", STORED_S)
     kept = {
         (kind, value, metadata.get("item")): {name: metadata[name] for name in metadata if name not in ("age_ms", "sdk", "item")}
         for kind, value, metadata in app.query(
@@ -340,7 +341,7 @@ def test_who_does_not_want_to_be_watched_is_not_but_may_ask_for_help(
     page.evaluate("void GAIA.helpPlease()")
     settled(page)
 
-    eventually(app, student, {"help_request": 1})
+    comes_to(app, student, {"help_request": 1})
     assert app.stored(student).keys() <= {"help_request", "focus"}
     assert "keypress" not in app.stored(student)
 
@@ -447,7 +448,7 @@ def test_clicks_are_judged_by_the_rules(
         settled(page)
 
     for name, (_, expected) in cases.items():
-        eventually(app, students[name], {"completion": 1, kind: expected})
+        comes_to(app, students[name], {"completion": 1, kind: expected})
         page = pages[name]
         page.close()
 
@@ -457,7 +458,7 @@ def test_a_dead_click_says_where(app: AppSite, context: BrowserContext) -> None:
     page = app.open(context, student)
     page.locator("#nothing").click()
 
-    eventually(app, student, {"dead_click": 1})
+    comes_to(app, student, {"dead_click": 1})
     assert app.query(
         "SELECT metadata->>'item', metadata->>'element' FROM usability_metrics"
         " WHERE student_id = %s AND metric_type = 'dead_click'",
@@ -483,7 +484,7 @@ def test_the_network_cut_and_back_loses_nothing_and_doubles_nothing(
             typed += 5
     settled(page)
 
-    eventually(app, student, {"keypress": typed, "answer": 0})
+    comes_to(app, student, {"keypress": typed, "answer": 0})
     ((answers,),) = app.query(
         "SELECT count(*) FROM usability_metrics WHERE student_id = %s AND metric_type = 'answer'", student
     )
@@ -510,7 +511,7 @@ def test_an_answer_that_never_came_back_is_sent_again_and_stored_once(
     page.locator("#answer").press_sequentially("seven..")
     settled(page)
 
-    eventually(app, student, {"keypress": 7})
+    comes_to(app, student, {"keypress": 7})
     assert len(lost) == 2
     first, second = (re.search(r'"batch_id":"(\w+)"', body) for body in lost)
     assert first is not None
@@ -536,7 +537,7 @@ def test_a_hidden_tab_hands_over_at_once(app: AppSite, context: BrowserContext) 
         }"""
     )
 
-    eventually(app, student, {"keypress": 4, "blur": 1})
+    comes_to(app, student, {"keypress": 4, "blur": 1})
     page.evaluate(
         """() => {
           window.fetch = awake;
@@ -545,7 +546,7 @@ def test_a_hidden_tab_hands_over_at_once(app: AppSite, context: BrowserContext) 
         }"""
     )
     settled(page)
-    eventually(app, student, {"keypress": 4, "blur": 1})
+    comes_to(app, student, {"keypress": 4, "blur": 1})
     assert any("?key=" in request.url for request in seen)
 
 
@@ -568,7 +569,7 @@ def test_leaving_is_told_after_what_was_counted_and_coming_back_not_at_once(
           GAIA.hint();
         }"""
     )
-    wait_for(lambda: app.stored(student).get("focus", 0) > 1, "the return", STORED_S)
+    eventually(lambda: app.stored(student).get("focus", 0) > 1, "the return", STORED_S)
     settled(page)
 
     batches = {body["batch_id"]: body["metrics"] for body in (one.post_data_json or {} for one in seen)}
@@ -585,10 +586,10 @@ def test_a_page_that_is_left_hands_over_and_the_next_one_doubles_nothing(
 
     page.goto("about:blank")
 
-    eventually(app, student, {"keypress": 6})
+    comes_to(app, student, {"keypress": 6})
     again = app.open(context, student)
     settled(again)
-    eventually(app, student, {"keypress": 6})
+    comes_to(app, student, {"keypress": 6})
 
 
 @pytest.mark.parametrize(
@@ -610,7 +611,7 @@ def test_a_page_that_is_left_hands_over_in_the_way_that_works(
 
     page.evaluate("GAIA.attempt({ correct: true }); location.href = 'about:blank'")
 
-    eventually(app, student, {"answer": 1})
+    comes_to(app, student, {"answer": 1})
 
 
 def test_a_request_that_hangs_is_given_up_in_safari_15_too(app: AppSite, context: BrowserContext) -> None:
@@ -627,7 +628,7 @@ def test_a_request_that_hangs_is_given_up_in_safari_15_too(app: AppSite, context
     page.clock.run_for(21_000)
 
     settled(page)
-    eventually(app, student, {"answer": 1})
+    comes_to(app, student, {"answer": 1})
 
 
 @pytest.mark.parametrize(
@@ -653,7 +654,7 @@ def test_nothing_is_lost_while_the_apps_server_gives_no_token(
     page.clock.run_for(50_000)
 
     settled(page)
-    eventually(app, student, {"answer": 1})
+    comes_to(app, student, {"answer": 1})
 
 
 def test_a_page_closed_without_a_network_is_sent_by_the_next_one(
@@ -676,7 +677,7 @@ def test_a_page_closed_without_a_network_is_sent_by_the_next_one(
     assert "keypress" not in app.stored(other)
     settled(app.open(context, student))
 
-    eventually(app, student, {"keypress": 6, "answer": 1})
+    comes_to(app, student, {"keypress": 6, "answer": 1})
 
 
 def test_damaged_and_outlived_batches_go_and_block_nothing(app: AppSite, context: BrowserContext) -> None:
@@ -696,7 +697,7 @@ def test_damaged_and_outlived_batches_go_and_block_nothing(app: AppSite, context
     page.evaluate("GAIA.attempt({ correct: true })")
     settled(page)
 
-    eventually(app, student, {"answer": 1})
+    comes_to(app, student, {"answer": 1})
     assert page.evaluate("Object.keys(localStorage).filter((key) => key.startsWith('gaia|'))") == []
 
 
@@ -737,10 +738,10 @@ def test_a_server_that_is_killed_is_waited_for(app: AppSite, demo: Demo, context
     page.evaluate("GAIA.flush()")
 
     # The pause between two tries is a matter of chance, and up to a minute from when the server is back.
-    wait_for(lambda: status_of(f"{demo.url}/healthz") == 200, "a new web process", 60)
-    eventually(app, student, {"keypress": 25, "answer": 1}, within_s=60)
+    eventually(lambda: status_of(f"{demo.url}/healthz") == 200, "a new web process", 60)
+    comes_to(app, student, {"keypress": 25, "answer": 1}, within_s=60)
     settled(page)
-    eventually(app, student, {"keypress": 25, "answer": 1})
+    comes_to(app, student, {"keypress": 25, "answer": 1})
 
 
 @pytest.mark.parametrize("hours", [-5, 3])
@@ -763,7 +764,7 @@ def test_a_clock_that_is_wrong_by_hours_does_not_matter(
     page.unroute("**/usability/metrics*")
     settled(page)
 
-    eventually(app, student, {"answer": 1})
+    comes_to(app, student, {"answer": 1})
     (age_s,) = app.times(student, "answer")
     assert 2.5 < age_s < 30
 
@@ -805,7 +806,7 @@ def test_a_token_that_is_over_is_asked_for_anew(app: AppSite, context: BrowserCo
     page.evaluate("GAIA.attempt({ correct: true })")
     settled(page)
 
-    eventually(app, student, {"answer": 1})
+    comes_to(app, student, {"answer": 1})
     assert page.evaluate("GAIA.status().rejected") == 0
 
 
@@ -818,7 +819,7 @@ def test_stop_ends_the_listening_and_hands_over(app: AppSite, context: BrowserCo
     page.locator("#answer").press_sequentially("defgh")
     page.evaluate("GAIA.attempt({ correct: true })")
 
-    eventually(app, student, {"keypress": 3, "answer": 0})
+    comes_to(app, student, {"keypress": 3, "answer": 0})
 
 
 # ---------------------------------------------------------------- help and ratings
@@ -894,7 +895,7 @@ def test_a_page_whose_callback_fails_goes_on_sending(app: AppSite, context: Brow
     page.evaluate("GAIA.attempt({ correct: true })")
 
     settled(page)  # the refusal above is given while this waits
-    eventually(app, student, {"answer": 1})
+    comes_to(app, student, {"answer": 1})
 
 
 def test_a_rating_is_stored_and_a_second_one_replaces_it(app: AppSite, context: BrowserContext) -> None:
@@ -923,7 +924,7 @@ def test_a_rating_given_at_the_sign_out_is_handed_over(app: AppSite, context: Br
 
     page.evaluate("GAIA.attempt({ correct: true }); GAIA.flush(); GAIA.rate(2); GAIA.stop()")
 
-    eventually(app, student, {"answer": 1, "rating": 2})
+    comes_to(app, student, {"answer": 1, "rating": 2})
 
 
 def test_of_two_ratings_that_wait_the_later_alone_is_sent(app: AppSite, context: BrowserContext) -> None:
@@ -935,7 +936,7 @@ def test_of_two_ratings_that_wait_the_later_alone_is_sent(app: AppSite, context:
     page.evaluate("GAIA.attempt({ correct: true }); GAIA.flush(); GAIA.rate(2); GAIA.rate(5)")
     settled(page)
 
-    eventually(app, student, {"answer": 1, "rating": 5})
+    comes_to(app, student, {"answer": 1, "rating": 5})
 
 
 def test_who_comes_back_after_another_pupil_begins_a_new_sitting(
@@ -961,8 +962,8 @@ def test_the_token_of_who_signed_in_in_another_tab_stores_nothing_and_is_not_kep
     page.evaluate("GAIA.hint()")
     settled(page)
 
-    eventually(app, student, {"answer": 0, "hint": 1})
-    eventually(app, other, {"answer": 0})
+    comes_to(app, student, {"answer": 0, "hint": 1})
+    comes_to(app, other, {"answer": 0})
 
 
 # ---------------------------------------------------------------- origins
@@ -983,7 +984,7 @@ def test_a_page_of_an_origin_that_the_key_does_not_list_stores_nothing(
     here.evaluate("GAIA.attempt({ correct: true })")
     settled(here)
 
-    eventually(app, student, {"answer": 1})
+    comes_to(app, student, {"answer": 1})
     elsewhere.shutdown()
     elsewhere.server_close()
 
@@ -1023,5 +1024,5 @@ def test_the_sample_page_works_as_it_stands(app: AppSite, lesson: Demo, context:
 
     until(page, "document.getElementById('said').textContent === 'Your teacher has been told.'")
     settled(page)
-    eventually(app, student, {"answer": 1, "hint": 1, "help_request": 1, "keypress": 8})
+    comes_to(app, student, {"answer": 1, "hint": 1, "help_request": 1, "keypress": 8})
     assert page.evaluate("[GAIA.status().rejected, window.isBroken]") == [0, None]

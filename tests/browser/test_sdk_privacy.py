@@ -13,7 +13,7 @@ from playwright.sync_api import Browser, Page, Request
 
 from tests.browser.conftest import Demo
 from tests.browser.pages import APP, AppSite, click_in_time, new_key, pupil, serve, until
-from tests.running import wait_for
+from tests.polling import eventually
 
 SECRETS = {
     "typed": "qzxtypedword",
@@ -135,7 +135,9 @@ def test_what_a_pupil_writes_leaves_the_page_in_no_request_and_is_kept_nowhere(
     assert len(sent) > 3
     assert [name for name, secret in SECRETS.items() if secret in told or secret in queued] == []
     expected = {"keypress", "rage_click", "dead_click", "error_click"}
-    wait_for(lambda: not expected - app.stored(student).keys(), f"{expected}", 20, [str(app.stored(student))])
+    eventually(
+        lambda: not expected - app.stored(student).keys(), f"{expected}", 20, [str(app.stored(student))]
+    )
     typed = sum(len(SECRETS[name]) for name in ("typed", "essay", "editable"))
     assert app.stored(student)["keypress"] == typed
     kept = everything_kept(demo)

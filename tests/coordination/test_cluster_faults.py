@@ -22,7 +22,8 @@ from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import TaskSpec
 from coordination.machine.outcomes import Accepted, ClaimAnswer, SessionAnswer
 from gaia_site.embedded.servers import Servers, servers_in
-from tests.cluster import ROOT, Cluster, eventually
+from tests.cluster import ROOT, Cluster
+from tests.polling import eventually
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -130,7 +131,7 @@ class Worker:
             assert isinstance(outcome, Accepted), outcome
             return outcome
 
-        return eventually(answered, 60.0, 0.05, f"an answer to {type(command).__name__}")
+        return eventually(answered, f"an answer to {type(command).__name__}", 60.0, pause_s=0.05)
 
     def _register(self) -> int:
         answer = self.ask(
@@ -172,7 +173,7 @@ def wait_until_projected(servers: Servers, client: NodeClient) -> int:
         found = query(servers, "SELECT revision FROM coordination_projectionstate")
         return found and found[0][0] >= revision and found[0][0]
 
-    return eventually(shown, 40.0, 0.05, f"revision {revision} in the rows")
+    return eventually(shown, f"revision {revision} in the rows", 40.0, pause_s=0.05)
 
 
 def check_rows(servers: Servers, workers: list[Worker]) -> None:
@@ -221,7 +222,7 @@ def at_work_through(fault: Callable[[], object], cluster: Cluster, servers: Serv
     *early, late = (worker_on(cluster, servers, tasks) for tasks in (25, 25, 25, 10))
     for worker in early:
         worker.start()
-    eventually(lambda: all_completed(early) > 10, 60, what="traffic")
+    eventually(lambda: all_completed(early) > 10, "traffic", 60)
     fault()
     return [worker.join() for worker in (late.start(), *early)]
 
@@ -240,7 +241,7 @@ def test_nothing_acknowledged_is_lost_or_doubled_when_leaders_die_or_hang(server
     wait_until_projected(servers, cluster.client())
     check_rows(servers, workers)
     assert query(servers, GAPS) == gaps_before, "every event was projected by somebody"
-    states = eventually(lambda: same_states(cluster), 20, 0.2, "equal states")
+    states = eventually(lambda: same_states(cluster), "equal states", 20, pause_s=0.2)
     assert len(states) == 1
 
 
@@ -286,7 +287,7 @@ def test_a_node_that_founds_a_second_cluster_leaves_the_rows_to_the_first(server
     (node,) = stray.nodes
     try:
         node.start()
-        eventually(lambda: "another cluster has written" in node.log, 60.0, what="its refusal")
+        eventually(lambda: "another cluster has written" in node.log, "its refusal", 60.0)
         worker = worker_on(cluster, servers, 3).start().join()
         wait_until_projected(servers, cluster.client())
 

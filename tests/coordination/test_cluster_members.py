@@ -11,9 +11,10 @@ from coordination import services
 from coordination.errors import NotFound, RejectedError
 from coordination.log.client import NodeClient
 from coordination.machine import commands
-from tests.cluster import Cluster, NodeProcess, eventually, pointed_at
+from tests.cluster import Cluster, NodeProcess, pointed_at
 from tests.coordination.test_cluster_command import said
 from tests.log.net import free_ports
+from tests.polling import eventually
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.usefixtures("live_node")]
 
@@ -64,8 +65,8 @@ def test_a_member_is_added_learns_votes_and_carries_a_majority(cluster):
     for number in range(50):
         write(client, number)
     new = newcomer(cluster, "a-new-one")
-    eventually(lambda: status_of(cluster, new).get("role") == "joining", 60, what="it waits")
-    eventually(lambda: "not_a_member_yet" in new.log, 20, what="it says what is to be done")
+    eventually(lambda: status_of(cluster, new).get("role") == "joining", "it waits", 60)
+    eventually(lambda: "not_a_member_yet" in new.log, "it says what is to be done", 20)
 
     added = {member["id"]: member for member in said("add", "a-new-one", new.raft)}
 
@@ -96,13 +97,13 @@ def test_a_removed_leader_hands_over_is_told_and_stays_quiet_after_a_restart(clu
     term = status_of(cluster, others[0])["term"]
     old.stop()
     old.start()  # with the configuration of the first day
-    eventually(lambda: status_of(cluster, old).get("role") == "removed", 60, what="it is told again")
+    eventually(lambda: status_of(cluster, old).get("role") == "removed", "it is told again", 60)
     write(cluster.client(*others), 1)
     assert status_of(cluster, others[0])["term"] == term
     with pytest.raises(NotFound):
         services.remove_member(old.node_id)
     said("add", old.node_id, old.raft)  # and it may come back as it is
-    eventually(lambda: status_of(cluster, old)["role"] == "follower", 30, what="it is a member again")
+    eventually(lambda: status_of(cluster, old)["role"] == "follower", "it is a member again", 30)
 
 
 def test_the_last_majority_is_not_given_away(cluster):
@@ -173,9 +174,9 @@ def test_a_node_with_another_secret_is_refused_logged_and_counted_for_prometheus
     stranger.start()
     leader = cluster.leader()
     try:
-        eventually(lambda: 'kind="wrong_secret"' in _metrics(stranger), 30, what="its own counter")
+        eventually(lambda: 'kind="wrong_secret"' in _metrics(stranger), "its own counter", 30)
         eventually(
-            lambda: any('kind="unproved"' in _metrics(node) for node in cluster.nodes), 30, what="the counter"
+            lambda: any('kind="unproved"' in _metrics(node) for node in cluster.nodes), "the counter", 30
         )
         assert any("peer_refused" in node.log for node in cluster.nodes)
         assert cluster.leader() is leader

@@ -14,8 +14,9 @@ from coordination.log.client import NodeClient
 from coordination.machine import codec, commands
 from coordination.machine.commands import Tick
 from coordination.machine.outcomes import Accepted
-from tests.cluster import Cluster, eventually
+from tests.cluster import Cluster
 from tests.machine.wishes import STAMP_MS, Wishes
+from tests.polling import eventually
 
 HOUR_MS = 3_600_000
 LEASE_S = 3.0
@@ -86,9 +87,9 @@ def test_a_leader_stopped_for_longer_than_a_lease_ends_no_healthy_session(cluste
     with Heart(cluster.client(*others), name, token) as heart:
         leader.signal(signal.SIGSTOP)
         try:
-            eventually(lambda: _leads(cluster, others), 20, what="another leader")
+            eventually(lambda: _leads(cluster, others), "another leader", 20)
             until = time.monotonic() + STOPPED_S
-            eventually(lambda: time.monotonic() > until, STOPPED_S + 5, what="the end of the stop")
+            eventually(lambda: time.monotonic() > until, "the end of the stop", STOPPED_S + 5)
         finally:
             leader.signal(signal.SIGCONT)
         cluster.wait_until_ready()
@@ -110,7 +111,7 @@ def test_a_cluster_stopped_as_a_whole_for_longer_than_a_lease_ends_no_session(cl
         node.signal(signal.SIGSTOP)
     until = time.monotonic() + STOPPED_S
     try:
-        eventually(lambda: time.monotonic() > until, STOPPED_S + 5, what="the end of the stop")
+        eventually(lambda: time.monotonic() > until, "the end of the stop", STOPPED_S + 5)
     finally:
         for node in cluster.nodes:
             node.signal(signal.SIGCONT)
@@ -125,7 +126,7 @@ def test_a_session_that_is_silent_ends_all_the_same(cluster):
     name = "silent"
     register(cluster.client(), name)
 
-    eventually(lambda: status_of(cluster.client(), name) == "offline", 10 * LEASE_S, what="its end")
+    eventually(lambda: status_of(cluster.client(), name) == "offline", "its end", 10 * LEASE_S)
 
 
 def test_wall_clocks_that_jump_by_hours_change_no_deadline():

@@ -12,7 +12,8 @@ from coordination.machine.commands import Batch, LockAcquire, SessionRegister, T
 from coordination.machine.fingerprint import PERIOD_MS, Fingerprint, parted
 from coordination.machine.policy import Policy
 from coordination.node.replica import Replica
-from tests.cluster import Cluster, eventually
+from tests.cluster import Cluster
+from tests.polling import eventually
 
 
 def entry(number: int, stamp_ms: int) -> bytes:

@@ -12,8 +12,9 @@ from django.conf import settings
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
 from coordination.machine.commands import SessionRegister
-from tests.cluster import Cluster, eventually
+from tests.cluster import Cluster
 from tests.log.small_disk import small_disk
+from tests.polling import eventually
 
 SETTINGS = {"RAFT_HEARTBEAT_TIMEOUT": "150ms", "RAFT_ELECTION_TIMEOUT": "300ms"}
 
@@ -53,7 +54,7 @@ def test_a_node_without_room_refuses_names_the_disk_can_be_read_and_goes_on() ->
                     return False  # it was on its way when the room ran out, and may still be written
                 return False
 
-            eventually(is_refused, 30.0, what="the refusal")
+            eventually(is_refused, "the refusal", 30.0)
             status, body, _ = answer_of(url, "/readyz")
             assert (status, body["status"]) == (503, "stale")
             assert "the disk is full" in body["reason"]

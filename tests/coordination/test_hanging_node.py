@@ -17,7 +17,8 @@ from coordination.errors import NotFound
 from coordination.log.client import ATTEMPT_TIMEOUT_S, AsyncNodeClient, NodeClient
 from coordination.machine.commands import LockAcquire, SessionRegister, TaskClaim
 from coordination.machine.outcomes import Accepted, SessionAnswer
-from tests.cluster import Cluster, NodeProcess, eventually, pointed_at
+from tests.cluster import Cluster, NodeProcess, pointed_at
+from tests.polling import eventually
 
 pytestmark = pytest.mark.timeout(120)
 

@@ -23,7 +23,6 @@ from coordination.models import (
     SessionAffinity,
 )
 from coordination.services import NewTask
-from tests.cluster import eventually
 from tests.coordination.fleet import (
     CALLER,
     claimed,
@@ -35,6 +34,7 @@ from tests.coordination.fleet import (
     task_row,
 )
 from tests.locks import beside, until_waited_for
+from tests.polling import eventually
 
 pytestmark = pytest.mark.usefixtures("live_node")
 

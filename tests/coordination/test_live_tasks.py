@@ -24,7 +24,6 @@ from coordination.node.duties import FeedDuty
 from coordination.projection import delete_old_tasks
 from coordination.services import Completion, NewTask
 from gaia_site.background import in_database
-from tests.cluster import eventually
 from tests.coordination.fleet import (
     CALLER,
     claim,
@@ -39,6 +38,7 @@ from tests.coordination.fleet import (
 from tests.locks import beside, overtaken, until_waited_for
 from tests.log.net import free_ports
 from tests.losing import lost_at
+from tests.polling import eventually
 
 pytestmark = pytest.mark.usefixtures("live_node")
 

@@ -8,7 +8,8 @@ from django.db import connection
 
 from coordination.node.runner import Node
 from coordination.projection import read_watermark
-from tests.cluster import Cluster, eventually
+from tests.cluster import Cluster
+from tests.polling import eventually
 
 
 @pytest.mark.django_db(transaction=True)

@@ -91,10 +91,11 @@ from coordination.node.waiters import WaitingLocks
 from coordination.projection import Watermark, database_now, read_watermark, uncounted_ms
 from gaia_site import env
 from gaia_site.models import BelievedTime
-from tests.cluster import ROOT, eventually
+from tests.cluster import ROOT
 from tests.coordination import rows
 from tests.log.net import free_ports
 from tests.plans import execute, most_read
+from tests.polling import eventually
 
 SECRET = "a secret of at least thirty-two characters"
 KEY = protocol.derive_key(SECRET)

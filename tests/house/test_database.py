@@ -15,7 +15,7 @@ from django.db.utils import ConnectionHandler
 
 from gaia_site.embedded.servers import Servers, servers_in
 from gaia_site.settings import _database
-from tests.running import wait_for
+from tests.polling import eventually
 
 
 @pytest.fixture
@@ -56,12 +56,12 @@ def test_an_outage_does_not_last_longer_here_than_there(servers: Servers, own: A
     servers.stop()
     # The pool's own pauses double: after a try at some 15 s the next would come at some 31.
     outage_ends_s = time.monotonic() + 20
-    wait_for(lambda: answers(own) or time.monotonic() >= outage_ends_s, "the outage to end", 40)
+    eventually(lambda: answers(own) or time.monotonic() >= outage_ends_s, "the outage to end", 40)
     assert not answers(own)
 
     servers.start()
     back_s = time.monotonic()
-    wait_for(lambda: answers(own), "PostgreSQL to be used again", 40)
+    eventually(lambda: answers(own), "PostgreSQL to be used again", 40)
 
     assert time.monotonic() - back_s < 8
 

@@ -18,7 +18,8 @@ from pathlib import Path
 import pytest
 import urllib3
 
-from tests.running import status_of, wait_for
+from tests.polling import eventually
+from tests.running import status_of
 
 ROOT = Path(__file__).resolve().parents[2]
 APPLICATION = """
@@ -99,10 +100,10 @@ def test_an_open_request_is_answered_before_it_ends(
     process, url = web
     with ThreadPoolExecutor(1) as pool:
         asking = pool.submit(urllib3.request, "GET", f"{url}/held", timeout=40.0, retries=False)
-        wait_for((tmp_path / "held").exists, "the request to be open", 20)
+        eventually((tmp_path / "held").exists, "the request to be open", 20)
 
         process.send_signal(signal.SIGTERM)
-        wait_for(lambda: status_of(f"{url}/readyz") != 200, "it to be ready no more", 10)
+        eventually(lambda: status_of(f"{url}/readyz") != 200, "it to be ready no more", 10)
         (tmp_path / "held").unlink()
 
     assert asking.result().data == b"done"
@@ -128,7 +129,7 @@ def test_a_proxy_that_goes_on_asking_is_answered_or_not_let_in_and_never_cut_off
 
     with ThreadPoolExecutor(len(answers)) as pool:
         asking = pool.map(ask_until_refused, range(len(answers)))
-        wait_for(lambda: min(answers) > 10, "traffic", 20)
+        eventually(lambda: min(answers) > 10, "traffic", 20)
 
         process.send_signal(signal.SIGTERM)
 

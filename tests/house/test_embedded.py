@@ -23,7 +23,7 @@ from gaia_site.embedded.account import choose_account, socket_folder
 from gaia_site.embedded.binaries import EmbeddedServerError
 from gaia_site.embedded.data_folder import DataFolder
 from gaia_site.embedded.servers import Servers, servers_in
-from tests.running import wait_for
+from tests.polling import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = {"shared_buffers": "16MB"}
@@ -150,7 +150,7 @@ def test_they_end_when_their_parent_is_killed_and_the_next_start_finds_the_data(
         pids = [int(word) for word in parent.stdout.readline().split()]
         remember(servers_in(folder), "before")
         parent.kill()
-    wait_for(lambda: not any(map(processes.is_alive, pids)), "the servers to end", 20)
+    eventually(lambda: not any(map(processes.is_alive, pids)), "the servers to end", 20)
 
     assert remembered(started()) == (["before"], ["before"])
 
@@ -163,7 +163,7 @@ def test_data_survives_kill_9_of_both_servers(folder: Path, started: Callable[[]
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
         parent.kill()
-    wait_for(lambda: not any(map(processes.is_alive, pids)), "the servers to end", 20)
+    eventually(lambda: not any(map(processes.is_alive, pids)), "the servers to end", 20)
     servers_in(folder).postgres.end_orphan()
 
     assert remembered(started()) == (["before"], ["before"])

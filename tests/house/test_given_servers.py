@@ -25,7 +25,7 @@ from gaia_site import env, health, throttling
 from gaia_site.env import WrongSetting
 from gaia_site.statements import Statement
 from tests.broker import OwnRedis
-from tests.cluster import eventually
+from tests.polling import eventually
 from tests.relay import RedisRelay
 from usability.stored_stream import StreamReader
 

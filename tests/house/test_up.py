@@ -28,6 +28,7 @@ from gaia_site.embedded.console import Console
 from gaia_site.embedded.data_folder import DataFolder
 from gaia_site.embedded.system import System
 from tests import monitoring
+from tests.polling import eventually
 from tests.running import (
     GIVEN_BY_THE_TESTS,
     ROOT,
@@ -37,7 +38,6 @@ from tests.running import (
     Up,
     inherited,
     status_of,
-    wait_for,
 )
 
 pytestmark = pytest.mark.timeout(240)
@@ -76,7 +76,7 @@ def up(data: Path) -> Iterator[Callable[..., Up]]:
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 def test_every_usual_signal_stops_it(up: Callable[..., Up], number: signal.Signals) -> None:
     system = up()
-    wait_for(
+    eventually(
         lambda: any("ready to accept connections" in line for line in system.lines),
         "postgres",
         START_TIMEOUT_S,
@@ -121,7 +121,7 @@ def test_from_nothing_to_running_killed_started_again_and_stopped(data: Path, up
     assert [one["role"] for one in second.run_file()["others"]] == ["demo"]
     # The cluster in the data goes on, whatever NODES says.
     assert len(second.pids("node")) == 2
-    wait_for(lambda: "node-2 runs and is no member yet" in "\n".join(second.lines), "that", 5, second.lines)
+    eventually(lambda: "node-2 runs and is no member yet" in "\n".join(second.lines), "that", 5, second.lines)
     with psycopg.connect(second.run_file()["database_url"]) as connection:
         assert connection.execute("SELECT word FROM kept").fetchall() == [("before",)]
 
@@ -139,8 +139,8 @@ def test_a_part_that_is_killed_comes_back(running: Up, role: str) -> None:
 
     os.kill(before, signal.SIGKILL)
 
-    wait_for(lambda: running.pids(role) not in ([], [before]), f"a new {role}", 30, running.lines)
-    wait_for(lambda: status_of(f"{running.url}/readyz") == 200, "readiness", 60, running.lines)
+    eventually(lambda: running.pids(role) not in ([], [before]), f"a new {role}", 30, running.lines)
+    eventually(lambda: status_of(f"{running.url}/readyz") == 200, "readiness", 60, running.lines)
 
 
 @pytest.fixture(scope="module")
@@ -194,7 +194,7 @@ def test_each_process_answers_by_itself_with_what_alerts_and_dashboard_ask_of_it
     running: Up, role: str, loops: set[str]
 ) -> None:
     (url,) = [one["metrics_url"] for one in running.run_file()["processes"] if one["role"] == role]
-    wait_for(lambda: status_of(url.replace("/metrics", "/healthz")) == 200, role, 60, running.lines)
+    eventually(lambda: status_of(url.replace("/metrics", "/healthz")) == 200, role, 60, running.lines)
 
     scraped = urllib3.request("GET", url, timeout=20.0).data.decode()
 
@@ -246,9 +246,9 @@ def test_its_demonstration_lives_and_leaves_the_logins_on_the_screen(
         metrics = get(f"usability/students/{demo['student_ids'][0]}/metrics?app_name={APP_NAME}", "metrics")
         return bool(metrics["results"])
 
-    wait_for(this_one_is_at_work, "an errand that no earlier demonstration did", 90, running.lines)
-    wait_for(an_agent_has_completed_a_survey, "a survey", 90, running.lines)
-    wait_for(the_class_is_at_work, "metrics of the class", 30, running.lines)
+    eventually(this_one_is_at_work, "an errand that no earlier demonstration did", 90, running.lines)
+    eventually(an_agent_has_completed_a_survey, "a survey", 90, running.lines)
+    eventually(the_class_is_at_work, "metrics of the class", 30, running.lines)
     assert not re.search("registered|claimed|completed", demonstration.read_text())
 
 
@@ -266,7 +266,7 @@ def test_its_agents_leave_the_tasks_of_others_alone(running: Up) -> None:
     def a_later_one_is_done() -> bool:
         return bool(ask("GET", f"tasks?status=completed&created_after={mine['created_at']}")["results"])
 
-    wait_for(a_later_one_is_done, "an errand that came later", 90, running.lines)
+    eventually(a_later_one_is_done, "an errand that came later", 90, running.lines)
     assert ask("GET", f"tasks/{mine['id']}")["status"] == "pending"
 
 
@@ -274,7 +274,7 @@ def test_a_second_start_in_the_same_folder_says_who_runs(running: Up) -> None:
     second = Up(running.data)
 
     assert second.wait_for_end() == 1
-    wait_for(lambda: second.lines, "its last words", 5)
+    eventually(lambda: second.lines, "its last words", 5)
     assert f"runs already: process {running.process.pid}, at {running.url}" in "\n".join(second.lines)
     assert status_of(f"{running.url}/readyz") == 200
 
@@ -292,7 +292,7 @@ def test_a_second_checkout_runs_beside_it_with_three_nodes_in_one_cluster(
     assert other.wait_for_end() == 0
     other = up(NODES="1").wait_until_ready()
     assert len(other.pids("node")) == 3
-    wait_for(lambda: "3 nodes run, not 1" in "\n".join(other.lines), "that", 5, other.lines)
+    eventually(lambda: "3 nodes run, not 1" in "\n".join(other.lines), "that", 5, other.lines)
 
 
 def test_it_gets_ready_where_the_site_is_given_another_name(up: Callable[..., Up]) -> None:
@@ -330,7 +330,7 @@ def test_a_port_in_use_is_named_and_another_offered(up: Callable[..., Up]) -> No
         system = up(PORT=str(port))
 
         assert system.wait_for_end() == 1
-        wait_for(lambda: system.lines, "its last words", 5)
+        eventually(lambda: system.lines, "its last words", 5)
         assert f"Port {port} on 127.0.0.1 cannot be used" in "\n".join(system.lines)
         assert "make run PORT=" in "\n".join(system.lines)
 
@@ -343,7 +343,7 @@ def test_stale_files_of_an_earlier_life_stop_no_start(data: Path, up: Callable[.
     (data / "nodes.json").write_text("{ cut short")
 
     system = up()
-    wait_for(
+    eventually(
         lambda: any("ready to accept connections" in line for line in system.lines),
         "postgres",
         START_TIMEOUT_S,
@@ -356,7 +356,7 @@ def test_a_wrong_setting_is_refused_before_anything_starts(data: Path, up: Calla
     system = up(NODES="many")
 
     assert system.wait_for_end() == 1
-    wait_for(lambda: system.lines, "its last words", 5)
+    eventually(lambda: system.lines, "its last words", 5)
     assert system.lines == ["NODES is 'many'. Allowed: a whole number from 1 to 7."]
     assert not data.exists()
 
@@ -379,7 +379,7 @@ def test_a_setting_that_leads_nowhere_is_named_with_what_to_do(
     system = up(**{name: value})
 
     assert system.wait_for_end() == 1
-    wait_for(lambda: system.lines, "its last words", 5)
+    eventually(lambda: system.lines, "its last words", 5)
     (said,) = system.lines
     assert said.startswith(f"CommandError: {name} ")
     assert advice in said

@@ -21,7 +21,8 @@ import urllib3
 from websockets.frames import Frame, Opcode
 
 from gaia_site.runtime import allow_all_files
-from tests.running import free_port, status_of, wait_for
+from tests.polling import eventually
+from tests.running import free_port, status_of
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVER = """
@@ -150,7 +151,7 @@ def serve(folder: Path, *options: str) -> Iterator[int]:
         cwd=folder,
         env=os.environ | {"PYTHONPATH": str(ROOT)},
     )
-    wait_for(lambda: status_of(f"http://127.0.0.1:{number}/") == 200, "the server", 30)
+    eventually(lambda: status_of(f"http://127.0.0.1:{number}/") == 200, "the server", 30)
     yield number
     process.kill()
     process.wait()
@@ -295,11 +296,11 @@ def test_a_request_that_came_in_time_is_answered_though_the_server_stood_until_t
     client.request("GET", "/pid")
     pid = int(client.getresponse().read())
     status = Path(f"/proc/{pid}/status")
-    wait_for(lambda: "(sleeping)" in status.read_text(), "the server to wait for its sockets again", 10)
+    eventually(lambda: "(sleeping)" in status.read_text(), "the server to wait for its sockets again", 10)
 
     os.kill(pid, signal.SIGSTOP)
     try:
-        wait_for(lambda: "(stopped)" in status.read_text(), "the server to stand", 10)
+        eventually(lambda: "(stopped)" in status.read_text(), "the server to stand", 10)
         client.request("GET", "/any")
         time.sleep(2.0)  # the fault itself: as long as an idle connection is kept
     finally:
@@ -354,7 +355,7 @@ def test_the_application_learns_that_a_client_hung_up(port: int) -> None:
         client.sendall(b"GET /wait HTTP/1.1\r\nHost: x\r\n\r\n")
         time.sleep(0.2)  # until it waits; nothing outside shows that moment
 
-    wait_for(lambda: steps() == 1, "the application to be told", 5)
+    eventually(lambda: steps() == 1, "the application to be told", 5)
 
 
 @pytest.mark.parametrize("answered", [0, 1])
@@ -366,7 +367,7 @@ def test_a_request_learns_that_a_client_hung_up_also_with_another_behind_it(port
         client.sendall(b"".join(b"GET %b HTTP/1.1\r\nHost: x\r\n\r\n" % path for path in paths))
         assert not answered or client.recv(1024).startswith(b"HTTP/1.1 200")
 
-    wait_for(lambda: steps() == 1, "the application to be told", 5)
+    eventually(lambda: steps() == 1, "the application to be told", 5)
 
 
 def test_nothing_is_kept_of_a_connection_that_was_reset(port: int) -> None:
@@ -389,7 +390,7 @@ def large_answer(port: int) -> socket.socket:
 def test_nobody_waits_for_a_client_that_reads_nothing(hasty: int) -> None:
     with large_answer(hasty) as client:
         steps = steps_with(client)
-        wait_for(lambda: steps() == 1, "the application to go on", 10)
+        eventually(lambda: steps() == 1, "the application to go on", 10)
 
 
 def test_a_client_that_reads_slowly_is_told_everything(hasty: int) -> None:
@@ -436,7 +437,7 @@ async def test_a_message_beyond_the_bound_ends_the_socket(port: int) -> None:
         assert (await link.receive(timeout=5)).type is aiohttp.WSMsgType.CLOSE
         assert link.close_code == 1009
 
-    wait_for(lambda: steps() == 1, "the application to be told", 10)
+    eventually(lambda: steps() == 1, "the application to be told", 10)
 
 
 async def test_a_broken_frame_ends_the_socket_with_a_code(port: int) -> None:
@@ -456,7 +457,7 @@ def test_a_flood_of_frames_ends_the_socket(port: int, kind: bytes) -> None:
 
         client.sendall(b"\x01\x80\0\0\0\0" + (kind + b"\x80\0\0\0\0") * 5_000)
 
-        wait_for(lambda: steps() == 1, "the application to be told", 10)
+        eventually(lambda: steps() == 1, "the application to be told", 10)
 
 
 def test_subprotocols_beyond_ascii_are_as_none(port: int) -> None:
@@ -501,7 +502,7 @@ async def test_a_socket_whose_client_vanishes_is_over_for_the_application(port: 
         await link.receive_str(timeout=5)
         link._response.connection.transport.abort()
 
-    wait_for(lambda: steps() == 1, "the application to be told", 10)
+    eventually(lambda: steps() == 1, "the application to be told", 10)
 
 
 def test_a_socket_that_is_dropped_before_it_is_accepted_is_over_for_the_application(port: int) -> None:
@@ -510,7 +511,7 @@ def test_a_socket_that_is_dropped_before_it_is_accepted_is_over_for_the_applicat
         steps = steps_with(client)
         client.sendall(UPGRADE.replace(b"GET /", b"GET /dropped"))
 
-        wait_for(lambda: steps() == 1, "the application to be told", 5)
+        eventually(lambda: steps() == 1, "the application to be told", 5)
 
 
 def test_what_is_said_to_a_client_that_is_just_closing_is_no_error(port: int) -> None:
@@ -522,7 +523,7 @@ def test_what_is_said_to_a_client_that_is_just_closing_is_no_error(port: int) ->
         last = (Frame(Opcode.TEXT, b"say this again"), Frame(Opcode.CLOSE, b""))
         client.sendall(b"".join(frame.serialize(mask=True) for frame in last))
 
-        wait_for(lambda: steps() == 1, "the application to be told", 10)
+        eventually(lambda: steps() == 1, "the application to be told", 10)
 
 
 @pytest.mark.parametrize("does_read", [True, False])
@@ -530,11 +531,11 @@ def test_a_socket_has_no_room_until_its_client_reads_or_leaves(port: int, does_r
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         steps = steps_with(client)
         client.sendall(UPGRADE.replace(b"GET /", b"GET /?flood"))
-        wait_for(lambda: steps() > 0, "the socket to be full", 10)
+        eventually(lambda: steps() > 0, "the socket to be full", 10)
         client.settimeout(0.05)
-        wait_for(lambda: not does_read or (has_read(client) and steps() == 2), "room", 10)
+        eventually(lambda: not does_read or (has_read(client) and steps() == 2), "room", 10)
 
-    wait_for(lambda: steps() == 3, "the application to go on and end", 10)
+    eventually(lambda: steps() == 3, "the application to go on and end", 10)
 
 
 def has_read(client: socket.socket) -> bool:
@@ -556,7 +557,7 @@ def test_a_socket_whose_client_does_not_read_is_not_read_either(port: int) -> No
         with pytest.raises(TimeoutError):
             any(client.sendall(message) for _ in range(2_000))
 
-    wait_for(lambda: steps() == 1, "the application to be told", 10)
+    eventually(lambda: steps() == 1, "the application to be told", 10)
 
 
 async def test_a_socket_outlives_the_deadlines_of_http(hasty: int) -> None:

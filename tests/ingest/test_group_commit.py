@@ -20,8 +20,8 @@ from uuid_utils.compat import uuid7
 
 from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, request, sent
+from tests.polling import until
 from tests.relay import Relay
-from tests.running import until
 from usability import partitions
 from usability.ingest import buffer
 from usability.ingest.copy import Encoder, ids_from

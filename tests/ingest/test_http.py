@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gzip
 import json
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -15,6 +14,7 @@ from django.db import connections
 from gaia_site.keys import forget_keys, issue_key, revoke_key
 from tests.api.live import Caller, Web, is_refused_soon
 from tests.ingest.senders import metric
+from tests.polling import eventually
 from usability.models import AppHealthCount, SatisfactionRating, UsabilityMetric
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -210,10 +210,7 @@ def test_the_health_of_an_app_is_counted_from_what_it_sends(site: Web, key: Any)
     bad = [metric(student_id="a b", **good), metric(metric_type="feeling", **good)]
     app("POST", "usability/metrics", [clicks, metric(**good), *bad])
 
-    end = time.monotonic() + 20
-    while not AppHealthCount.objects.filter(app_name="piano", measure="rejected").exists():
-        assert time.monotonic() < end
-        time.sleep(0.1)
+    eventually(AppHealthCount.objects.filter(app_name="piano", measure="rejected").exists, "the counts", 20)
     found = app("GET", "usability/apps/piano/health").json()
 
     assert (found["metrics"], found["rejected"]) == (2, {"bad_id": 1, "unknown_type": 1})

@@ -13,8 +13,8 @@ from django.db import connections
 
 from gaia_site.keys import forget_keys, issue_key, revoke_key
 from tests.api.live import Answer, Caller, Web, is_refused_soon
-from tests.cluster import eventually
 from tests.ingest.senders import metric
+from tests.polling import eventually
 from usability.models import (
     AppHealthCount,
     HelpRequest,
@@ -66,7 +66,7 @@ def test_a_token_says_when_it_ends_and_ends_then(site: Web, server: Caller) -> N
     page = Caller(site.url, token_of(server, ttl_s=3))
     assert page("POST", "usability/metrics", [of_ada()]).status == 202
 
-    eventually(lambda: page("POST", "usability/metrics", [of_ada()]).status == 401, 10, what="the end")
+    eventually(lambda: page("POST", "usability/metrics", [of_ada()]).status == 401, "the end", 10)
     assert page("POST", "usability/ratings", {}).status == 401
 
 
@@ -160,7 +160,7 @@ def test_what_a_page_calls_answers_its_question_first(
     def allowed() -> str | None:
         return asked(site, path, method, ORIGIN).headers.get("Access-Control-Allow-Origin")
 
-    eventually(lambda: allowed() == ORIGIN, 5, what="the origin of a new key")
+    eventually(lambda: allowed() == ORIGIN, "the origin of a new key", 5)
     answer = asked(site, path, method, ORIGIN)
     assert answer.status == 204
     assert method in answer.headers["Access-Control-Allow-Methods"]
@@ -191,7 +191,8 @@ def test_a_page_can_read_that_its_credential_is_none(site: Web, server: Caller) 
     page = Caller(site.url, "gaiat_000000000000_x.y")
     paths = (("POST", "usability/metrics", []), ("GET", OPEN[2][0], None), ("POST", "usability/ratings", {}))
     eventually(
-        lambda: asked(site, "usability/metrics", "POST", ORIGIN).headers.get("Access-Control-Allow-Origin"), 5
+        lambda: asked(site, "usability/metrics", "POST", ORIGIN).headers.get("Access-Control-Allow-Origin"),
+        timeout_s=5,
     )
 
     for method, path, body in paths:
@@ -241,7 +242,7 @@ def test_a_judgement_alone_stores_nothing_at_all(site: Web, server: Caller) -> N
         assert [one["loc"] for one in answer.json()["rejected"]] == [["body", "metrics", 2, "metric_type"]]
         assert "help_requests" not in answer.json()
     assert late.status == 202
-    eventually(lambda: AppHealthCount.objects.filter(measure="accepted").exists(), 20, what="the counts")
+    eventually(lambda: AppHealthCount.objects.filter(measure="accepted").exists(), "the counts", 20)
     assert list(UsabilityMetric.objects.values_list("student_id", flat=True)) == ["bo"]
     assert not AppHealthCount.objects.filter(measure="rejected").exists()
     assert not IngestBatch.objects.filter(batch_id="b-1").exists()
@@ -274,7 +275,7 @@ def test_health_counts_what_an_app_sends_over_its_span(site: Web, owner: Any) ->
     def health(query: str = "") -> dict[str, Any]:
         return app("GET", f"usability/apps/drums/health{query}").json()
 
-    eventually(lambda: health()["metrics"] == 5, 20, what="the counts")
+    eventually(lambda: health()["metrics"] == 5, "the counts", 20)
     found = health()
     assert found["rejected"] == {"unknown_key": 1, "wrong_type": 1, "bad_value": 1}
     assert found["dead_clicks"] == [["item-7", 3]]
@@ -310,4 +311,4 @@ def test_an_app_of_which_everything_is_refused_does_not_look_well(site: Web, own
     def refused() -> Any:
         return reader("GET", "usability/apps/flutes/health").json().get("rejected")
 
-    eventually(lambda: refused() == {"bad_value": 1, "unknown_key": 1}, 20, what="the counts")
+    eventually(lambda: refused() == {"bad_value": 1, "unknown_key": 1}, "the counts", 20)

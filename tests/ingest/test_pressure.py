@@ -13,7 +13,8 @@ import urllib3
 
 from bench import pressure
 from bench.system import running_system
-from tests.running import Up, status_of, wait_for
+from tests.polling import eventually
+from tests.running import Up, status_of
 
 GROWTH_LIMIT_MIB = 150
 
@@ -33,11 +34,11 @@ def test_each_web_process_is_scraped_by_itself(two_webs: tuple[Up, str]) -> None
     def counted(url: str) -> bool:
         return b'gaia_http_requests_total{method="TRACE"' in urllib3.request("GET", url, timeout=20.0).data
 
-    wait_for(lambda: [status_of(url) for url in urls()] == [200, 200], "both", 60, system.lines)
+    eventually(lambda: [status_of(url) for url in urls()] == [200, 200], "both", 60, system.lines)
 
     urllib3.request("TRACE", f"{system.url}/healthz", timeout=20.0)
 
-    wait_for(lambda: any(map(counted, urls())), "the request to be counted", 20)
+    eventually(lambda: any(map(counted, urls())), "the request to be counted", 20)
     assert sorted(map(counted, urls())) == [False, True]
 
 
@@ -89,10 +90,10 @@ def test_a_kill_in_the_middle_of_the_traffic_loses_and_doubles_nothing(
 
     async def killed_amid_the_traffic() -> None:
         async with clients.sending():
-            await asyncio.to_thread(wait_for, lambda: len(clients.seen.acknowledged) >= 24, "traffic", 60)
+            await asyncio.to_thread(eventually, lambda: len(clients.seen.acknowledged) >= 24, "traffic", 60)
             for pid in killed:
                 os.kill(pid, signal.SIGKILL)
-            await asyncio.to_thread(wait_for, lambda: clients.seen.refused, "a batch that the kill hit", 30)
+            await asyncio.to_thread(eventually, lambda: clients.seen.refused, "a batch that the kill hit", 30)
         await clients.repeat_refused()
 
     asyncio.run(killed_amid_the_traffic())
@@ -101,8 +102,8 @@ def test_a_kill_in_the_middle_of_the_traffic_loses_and_doubles_nothing(
     everything = clients.seen.acknowledged | clients.seen.refused
     assert found["batches"] == len(everything)
     assert found["rows"] == pressure.BATCH * len(everything)
-    wait_for(lambda: len(set(system.pids(role)) - set(killed)) == len(killed), f"a new {role}", 30)
-    wait_for(lambda: refuses_nothing(system, key), "connections that all work again", 60)
+    eventually(lambda: len(set(system.pids(role)) - set(killed)) == len(killed), f"a new {role}", 30)
+    eventually(lambda: refuses_nothing(system, key), "connections that all work again", 60)
 
 
 def refuses_nothing(system: Up, key: str) -> bool:

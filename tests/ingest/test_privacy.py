@@ -13,7 +13,6 @@ import gzip
 import hashlib
 import json
 import re
-import time
 import urllib.parse
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -33,6 +32,7 @@ from hypothesis import strategies as st
 from gaia_site.keys import forget_keys, issue_key
 from tests.api.live import Web
 from tests.ingest.senders import metric
+from tests.polling import eventually
 from usability.ingest.decode import is_id
 from usability.ingest.stream import key_of
 
@@ -291,10 +291,7 @@ def _mark(where: str) -> str:
 
 def _until_counted(watched: Watched) -> None:
     """Until the counts of refusals, which are written every few seconds, are there."""
-    end = time.monotonic() + 20
-    while "bad_id" not in watched.rows():
-        assert time.monotonic() < end
-        time.sleep(0.1)
+    eventually(lambda: "bad_id" in watched.rows(), "the counts", 20, pause_s=0.1)
 
 
 # ---------------------------------------------------------------- what has the shape of an id

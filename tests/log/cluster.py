@@ -10,7 +10,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from tests.log.net import free_ports, wait_until
+from tests.log.net import free_ports
+from tests.polling import eventually
 
 ROOT = Path(__file__).parents[2]
 SECRET = "a secret that all members share"
@@ -110,7 +111,7 @@ class Cluster:
         return next((name for name in list(self.nodes) if self.status(name).get("role") == "leader"), None)
 
     def wait_for_leader(self) -> str:
-        wait_until(lambda: self.leader() is not None, "a leader")
+        eventually(lambda: self.leader() is not None, "a leader")
         return self.leader() or self.wait_for_leader()
 
     def write(self, payload: str, limit_s: float = 15.0) -> str:
@@ -126,7 +127,7 @@ class Cluster:
 
     def wait_for_agreement(self) -> list[str]:
         """Until all running members have the same items, of which there are some."""
-        wait_until(
+        eventually(
             lambda: len({tuple(self.items(name)) for name in self.nodes}) == 1,
             "the same items everywhere",
             30.0,

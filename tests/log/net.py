@@ -1,9 +1,7 @@
 """Free ports, and waiting for something with a limit."""
 
 import socket
-import time
 from collections import deque
-from collections.abc import Callable
 
 KEPT_MOST = 64
 _kept: deque[socket.socket] = deque()
@@ -21,10 +19,3 @@ def free_ports(count: int) -> list[int]:
     while len(_kept) > KEPT_MOST:
         _kept.popleft().close()
     return [each.getsockname()[1] for each in sockets]
-
-
-def wait_until(condition: Callable[[], bool], what: str, limit_s: float = 15.0) -> None:
-    deadline = time.monotonic() + limit_s
-    while not condition():
-        assert time.monotonic() < deadline, f"waited {limit_s} s for: {what}"
-        time.sleep(0.005)

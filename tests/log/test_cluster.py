@@ -10,7 +10,7 @@ from typing import Self
 import pytest
 
 from tests.log.cluster import Cluster
-from tests.log.net import wait_until
+from tests.polling import eventually
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ class Traffic:
 
     def wait_for(self, more: int) -> None:
         target = len(self.acknowledged) + more
-        wait_until(lambda: len(self.acknowledged) >= target, f"{more} more acknowledged", 30.0)
+        eventually(lambda: len(self.acknowledged) >= target, f"{more} more acknowledged", 30.0)
 
 
 def check(cluster: Cluster, traffic: Traffic) -> None:
@@ -101,7 +101,7 @@ def test_killing_leaders_under_traffic_loses_nothing(cluster) -> None:
             cluster.kill(leader)
             traffic.wait_for(50)
             cluster.start(leader)
-            wait_until(lambda: cluster.leader() is not None, "a leader")
+            eventually(lambda: cluster.leader() is not None, "a leader")
 
     check(cluster, traffic)
 
@@ -124,13 +124,13 @@ def test_a_stopped_leader_is_replaced_and_falls_in_when_it_goes_on(cluster) -> N
     cluster.nodes[old].signal(signal.SIGSTOP)
     stopped = cluster.nodes.pop(old)
     try:
-        wait_until(lambda: cluster.leader() in others, "another leader")
+        eventually(lambda: cluster.leader() in others, "another leader")
         cluster.write("while it was stopped")
     finally:
         stopped.signal(signal.SIGCONT)
         cluster.nodes[old] = stopped
 
-    wait_until(lambda: cluster.status(old)["leader"] in others, "the old leader follows")
+    eventually(lambda: cluster.status(old)["leader"] in others, "the old leader follows")
     assert "while it was stopped" in cluster.wait_for_agreement()[-1]
 
 
@@ -141,10 +141,10 @@ def test_a_wiped_member_catches_up_from_a_snapshot_and_takes_part_again(cluster)
         cluster.kill(wiped)
         cluster.wipe(wiped)
         cluster.start(wiped)
-        wait_until(
+        eventually(
             lambda: cluster.status(wiped)["counters"].get("snapshots_installed", 0) > 0, "a snapshot", 30.0
         )
-        wait_until(lambda: cluster.status(wiped)["role"] == "follower", "admission", 30.0)
+        eventually(lambda: cluster.status(wiped)["role"] == "follower", "admission", 30.0)
         traffic.wait_for(50)
 
     check(cluster, traffic)
@@ -171,8 +171,8 @@ def test_an_older_copy_of_a_directory_is_told_so_and_takes_part_again(tmp_path) 
 
         cluster.start(older)
 
-        wait_until(lambda: cluster.status(older)["counters"].get("older_directory") == 1, "the news", 30.0)
-        wait_until(lambda: cluster.status(older)["role"] == "follower", "admission", 30.0)
+        eventually(lambda: cluster.status(older)["counters"].get("older_directory") == 1, "the news", 30.0)
+        eventually(lambda: cluster.status(older)["role"] == "follower", "admission", 30.0)
         cluster.kill(other)
         cluster.write("two are enough")
         assert len(cluster.wait_for_agreement()) >= 3
@@ -213,7 +213,7 @@ def test_a_member_cut_off_from_the_others_neither_writes_nor_reads(cluster) -> N
 def test_a_status_names_all_members_and_their_lag(calm_cluster) -> None:
     leader = calm_cluster.wait_for_leader()
     calm_cluster.write("something")
-    wait_until(lambda: all(m["lag"] == 0 for m in calm_cluster.status(leader)["members"]), "no lag")
+    eventually(lambda: all(m["lag"] == 0 for m in calm_cluster.status(leader)["members"]), "no lag")
 
     status = calm_cluster.status(leader)
 

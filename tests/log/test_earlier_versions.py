@@ -11,7 +11,7 @@ from coordination.log.handshake import PROTOCOL_VERSION
 from coordination.log.identity import FILE_NAME, WrongIdentity
 from coordination.log.raft import Member
 from coordination.machine.machine import Machine
-from tests.log.net import wait_until
+from tests.polling import eventually
 
 # Written by f016335: `node` after the history of tests/machine/test_long_histories.py with seed 11 and 300 steps, snapshots
 # in its middle and the journal's first segment gone; `state` is the machine's snapshot at the end.
@@ -29,7 +29,7 @@ def test_a_log_of_an_earlier_version_replays_to_the_same_state(november) -> None
     member = Member(MemberSettings("node-1", november / "node"), machine)
 
     member.start()
-    wait_until(lambda: member.status().applied_index > 312, "the journal replayed")
+    eventually(lambda: member.status().applied_index > 312, "the journal replayed")
     member.stop()
 
     then.restore((november / "state").read_bytes())

@@ -9,7 +9,8 @@ from coordination.log.contract import Committed, MemberSettings, NotApplied, Pee
 from coordination.log.identity import WrongIdentity
 from coordination.log.raft import MIN_SILENCE_S, Member
 from tests.log.machines import Items, outcome_of
-from tests.log.net import free_ports, wait_until
+from tests.log.net import free_ports
+from tests.polling import eventually
 
 SECRET = "a secret that all members share"
 
@@ -53,7 +54,7 @@ class Seats:
         def leading() -> list[Member]:
             return [member for member in self.running.values() if member.status().role == "leader"]
 
-        wait_until(lambda: len(leading()) == 1, "one leader", 30.0)
+        eventually(lambda: len(leading()) == 1, "one leader", 30.0)
         return leading()[0]
 
     def role(self, name: str) -> str:
@@ -74,7 +75,7 @@ def seats(tmp_path) -> Iterator[Seats]:
 def stays(seats: Seats, name: str, role: str, steps: int = 40) -> None:
     """For several election time-outs this member's role is this one."""
     seen = []
-    wait_until(lambda: seen.append(seats.role(name)) or len(seen) > steps, "some looks", 10.0)
+    eventually(lambda: seen.append(seats.role(name)) or len(seen) > steps, "some looks", 10.0, pause_s=0.005)
     assert set(seen) == {role}
 
 
@@ -113,11 +114,11 @@ def test_two_clusters_that_began_apart_never_merge(seats) -> None:
     seats.start("a", "a")
     seats.start("b", "b")
     first, second = seats.running["a"], seats.running["b"]
-    wait_until(lambda: seats.role("a") == seats.role("b") == "leader", "two clusters")
+    eventually(lambda: seats.role("a") == seats.role("b") == "leader", "two clusters")
     ids = first.status().cluster_id, second.status().cluster_id
 
     outcome_of(lambda answer: first.add_member("b", seats.address("b"), answer))
-    wait_until(lambda: first.status().counters.get("refused_wrong_cluster", 0) > 0, "a refusal")
+    eventually(lambda: first.status().counters.get("refused_wrong_cluster", 0) > 0, "a refusal")
 
     assert (first.status().cluster_id, second.status().cluster_id) == ids
     assert ids[0] != ids[1]
@@ -133,7 +134,7 @@ def test_without_leave_to_found_an_empty_directory_waits_to_be_added(seats) -> N
 
     outcome_of(lambda answer: seats.running["a"].add_member("d", seats.address("d"), answer))
 
-    wait_until(lambda: seats.role("d") == "follower", "it votes")
+    eventually(lambda: seats.role("d") == "follower", "it votes")
     assert seats.running["d"].status().cluster_id == seats.running["a"].status().cluster_id
 
 
@@ -143,11 +144,11 @@ def test_a_cluster_grows_from_one_to_three_and_shrinks_to_one(seats) -> None:
     for name in "bc":
         seats.start(name, "a", may_found=False)
         outcome_of(lambda answer, name=name: seats.leader().add_member(name, seats.address(name), answer))
-        wait_until(lambda name=name: seats.role(name) == "follower", "it votes", 30.0)
+        eventually(lambda name=name: seats.role(name) == "follower", "it votes", 30.0)
     assert outcome_of(lambda answer: seats.leader().propose(b"three", answer)) == Committed(1)
 
     for name in "bc":
-        wait_until(lambda name=name: isinstance(_removed(seats, name), Committed), "it goes", 30.0)
+        eventually(lambda name=name: isinstance(_removed(seats, name), Committed), "it goes", 30.0)
 
     assert outcome_of(lambda answer: seats.running["a"].propose(b"one", answer)) == Committed(2)
 
@@ -173,9 +174,9 @@ def test_a_member_that_moves_is_found_at_its_new_address(seats) -> None:
 
     seats.start("c", "ab")  # the greatest id: the others dial it, at an address where nobody is
 
-    wait_until(lambda: seats.role("c") == "follower", "it is back", 30.0)
+    eventually(lambda: seats.role("c") == "follower", "it is back", 30.0)
     shown = {view.id: view.address for view in seats.leader().status().members}
-    wait_until(
+    eventually(
         lambda: {v.id: v.address for v in seats.leader().status().members}["c"] == seats.address("c"),
         "its address",
     )
@@ -201,7 +202,7 @@ def test_members_added_at_a_wrong_address_find_one_another_after_a_restart(seats
     for name, wrong in (("b", "127.0.0.1:1"), ("c", "127.0.0.1:2")):
         seats.start(name, "a", may_found=False)
         outcome_of(lambda answer, wrong=wrong, name=name: seats.leader().add_member(name, wrong, answer))
-        wait_until(lambda name=name: seats.role(name) == "follower", "it votes", 30.0)
+        eventually(lambda name=name: seats.role(name) == "follower", "it votes", 30.0)
     seats.close()
 
     seats.start("b", "b")
@@ -214,7 +215,7 @@ def test_a_single_node_without_sockets_takes_nobody_in(tmp_path) -> None:
     member = Member(MemberSettings("a", tmp_path / "a"), Items())
     member.start()
     try:
-        wait_until(lambda: member.status().role == "leader", "a leader of one")
+        eventually(lambda: member.status().role == "leader", "a leader of one")
         outcome = outcome_of(lambda answer: member.add_member("b", "127.0.0.1:1", answer))
         assert outcome == NotApplied("this node runs alone: CLUSTER_ENABLED is false", "conflict")
     finally:
@@ -225,7 +226,7 @@ def test_a_clusters_directory_does_not_start_alone(seats, tmp_path) -> None:
     for name in "abc":
         seats.start(name, "abc")
     seats.leader()
-    wait_until(lambda: seats.running["a"].status().commit_index > 2, "the members are written down")
+    eventually(lambda: seats.running["a"].status().commit_index > 2, "the members are written down")
     seats.stop("a")
 
     with pytest.raises(WrongIdentity, match="belongs to a cluster of 3"):

@@ -13,7 +13,7 @@ from coordination.log.disk import DirectoryInUse, DiskFailed
 from coordination.log.identity import WrongIdentity
 from coordination.log.raft import Member
 from tests.log.machines import Items, outcome_of
-from tests.log.net import wait_until
+from tests.polling import eventually
 
 
 class Started:
@@ -35,7 +35,7 @@ class Started:
         )
         self._members.append(member)
         member.start()
-        wait_until(
+        eventually(
             lambda: member.status().role == "leader" and member.status().applied_index > 1, "a leader of one"
         )
         return member
@@ -76,7 +76,7 @@ def test_what_was_answered_is_there_after_a_restart(started) -> None:
 
     machine = Items()
     member = started(machine)
-    wait_until(lambda: len(machine.items) == 50, "the journal replayed")
+    eventually(lambda: len(machine.items) == 50, "the journal replayed")
 
     assert propose(member, b"more") == Committed(51)
     assert machine.items == [b"%d" % number for number in range(50)] + [b"more"]
@@ -99,12 +99,12 @@ def test_it_restarts_from_a_snapshot_and_the_entries_behind_it(started) -> None:
     member = started(Items(), snapshot_entries=20, segment_bytes=2000, snapshot_interval_s=5.0)
     for number in range(110):
         propose(member, b"%d" % number)
-    wait_until(lambda: member.status().snapshot_index >= 60, "a snapshot")
+    eventually(lambda: member.status().snapshot_index >= 60, "a snapshot")
     member.stop()
 
     machine = Items()
     started(machine, snapshot_entries=20, segment_bytes=2000)
-    wait_until(lambda: len(machine.items) == 110, "everything recovered")
+    eventually(lambda: len(machine.items) == 110, "everything recovered")
 
     assert machine.items == [b"%d" % number for number in range(110)]
 
@@ -121,7 +121,7 @@ def test_many_callers_share_a_sync(started, monkeypatch) -> None:
 
     for number in range(2000):
         member.propose(b"%d" % number, outcomes.append)
-    wait_until(lambda: len(outcomes) == 2000, "all outcomes")
+    eventually(lambda: len(outcomes) == 2000, "all outcomes")
 
     assert all(isinstance(outcome, Committed) for outcome in outcomes)
     assert len(syncs) < 1000
@@ -145,7 +145,7 @@ def test_nothing_is_answered_before_its_sync(started, monkeypatch) -> None:
         assert entered.wait(10)
         assert outcomes == []
         may_sync.set()
-        wait_until(lambda: outcomes == [Committed(1)], "the outcome")
+        eventually(lambda: outcomes == [Committed(1)], "the outcome")
 
 
 def test_a_read_barrier_covers_what_was_acknowledged(started) -> None:
@@ -169,7 +169,7 @@ def test_an_idle_member_costs_next_to_nothing(started) -> None:
     member = started(Items())
     propose(member, b"once")
     used, began = time.process_time(), time.monotonic()
-    wait_until(lambda: time.monotonic() - began > 0.5, "half a second")
+    eventually(lambda: time.monotonic() - began > 0.5, "half a second")
 
     # The waiting loop itself takes about 2 ms of it.
     assert time.process_time() - used < 0.05
@@ -196,7 +196,7 @@ def test_callers_beyond_the_bound_are_refused_at_once(started, monkeypatch) -> N
 
     assert len(refused) >= 20
     assert "10 callers are waiting already" in refused[0].reason
-    wait_until(lambda: len(outcomes) == 40, "an outcome for each")
+    eventually(lambda: len(outcomes) == 40, "an outcome for each")
 
 
 def test_a_raising_callback_stops_nobody(started) -> None:
@@ -220,7 +220,7 @@ def test_a_failed_disk_ends_the_member_and_answers_unknown(started, monkeypatch)
     with monkeypatch.context() as patch:
         patch.setattr("os.fdatasync", broken)
         outcome = propose(member, b"perhaps")
-        wait_until(lambda: bool(started.stopped), "the hook")
+        eventually(lambda: bool(started.stopped), "the hook")
 
     assert isinstance(outcome, Unknown)
     assert isinstance(started.stopped[0], DiskFailed)
@@ -235,7 +235,7 @@ def test_a_machine_that_raises_ends_the_member(started) -> None:
     member = started(Defective())
 
     assert isinstance(propose(member, b"any"), Unknown)
-    wait_until(lambda: bool(started.stopped), "the hook")
+    eventually(lambda: bool(started.stopped), "the hook")
     assert isinstance(started.stopped[0], ValueError)
 
 

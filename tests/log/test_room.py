@@ -17,10 +17,10 @@ from coordination.log.snapshot import Snapshot, encode
 from tests.log.cluster import Cluster
 from tests.log.directed import begin, change, elect, propose
 from tests.log.machines import Items, outcome_of
-from tests.log.net import wait_until
 from tests.log.small_disk import small_disk
 from tests.log.test_refusals import FOUNDERS, Seated
 from tests.log.world import TICK_S, SimDisk, World
+from tests.polling import eventually
 
 # In the simulation
 
@@ -207,7 +207,7 @@ def test_a_member_of_one_refuses_with_the_disk_named_and_goes_on_with_everything
     member = Member(MemberSettings("n1", tmp_path / "data"), machine, on_stopped=stopped.append)
     member.start()
     try:
-        wait_until(lambda: member.status().role == "leader", "a leader of one")
+        eventually(lambda: member.status().role == "leader", "a leader of one")
         assert outcome_of(lambda answer: member.propose(b"kept", answer)) == Committed(1)
         with monkeypatch.context() as patch:
             patch.setattr("os.pwrite", _no_room)
@@ -215,7 +215,7 @@ def test_a_member_of_one_refuses_with_the_disk_named_and_goes_on_with_everything
             refused = outcome_of(lambda answer: member.propose(b"never", answer))
             read = outcome_of(member.read_index)
             status = member.status()
-        wait_until(lambda: member.status().role == "leader", "the leader again")
+        eventually(lambda: member.status().role == "leader", "the leader again")
 
         assert isinstance(in_flight, Unknown)
         assert isinstance(refused, NotApplied)
@@ -237,15 +237,15 @@ def test_a_snapshot_without_room_is_taken_later(tmp_path, monkeypatch) -> None:
     member = Member(MemberSettings("n1", tmp_path / "data", snapshot_entries=20), machine)
     member.start()
     try:
-        wait_until(lambda: member.status().role == "leader", "a leader of one")
+        eventually(lambda: member.status().role == "leader", "a leader of one")
         replace = os.fsync
         with monkeypatch.context() as patch:
             patch.setattr("os.fsync", _no_room)
             for number in range(30):
                 outcome_of(lambda answer, number=number: member.propose(b"%d" % number, answer))
-            wait_until(lambda: "snapshots_without_room" in member.status().counters, "the refused snapshot")
+            eventually(lambda: "snapshots_without_room" in member.status().counters, "the refused snapshot")
         assert os.fsync is replace
-        wait_until(lambda: member.status().snapshot_index > 0, "a snapshot")
+        eventually(lambda: member.status().snapshot_index > 0, "a snapshot")
         assert len(machine.items) == 30
     finally:
         member.stop()
@@ -261,14 +261,14 @@ def test_a_cluster_goes_on_while_one_real_disk_is_full(tmp_path: Path) -> None:
             cluster.start()
             cluster.wait_for_leader()
             cluster.write("before")
-            wait_until(lambda: _leads(cluster, "n1"), "n1 leads", 20.0)
+            eventually(lambda: _leads(cluster, "n1"), "n1 leads", 20.0)
 
             disk.fill()
             outcomes = [
                 cluster.nodes["n1"].ask(op="propose", payload="x" * 200_000 + str(number))["outcome"]
                 for number in range(8)
             ]
-            wait_until(lambda: cluster.leader() not in (None, "n1"), "another leader")
+            eventually(lambda: cluster.leader() not in (None, "n1"), "another leader")
             assert outcomes[-1] == "NotApplied"
             assert "the disk is full" in cluster.status("n1")["stale"]
             assert "before" in cluster.items("n1")
@@ -277,8 +277,8 @@ def test_a_cluster_goes_on_while_one_real_disk_is_full(tmp_path: Path) -> None:
             others = cluster.write("meanwhile")
 
             disk.free()
-            wait_until(lambda: others in cluster.items("n1"), "n1 caught up", 20.0)
-            wait_until(lambda: cluster.status("n1")["stale"] == "", "n1 is itself again")
+            eventually(lambda: others in cluster.items("n1"), "n1 caught up", 20.0)
+            eventually(lambda: cluster.status("n1")["stale"] == "", "n1 is itself again")
             cluster.write("after")
             cluster.wait_for_agreement()
         finally:

@@ -22,7 +22,7 @@ from django.utils import timezone
 from prometheus_client import REGISTRY
 from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
-from tests.cluster import eventually
+from tests.polling import eventually
 from usability import hours, ownership, partitions, services
 from usability.duties import BATCH_IDS_KEPT, CLASSES_A_STEP, Duties, forget_old_rows, upkeep
 from usability.ingest.endpoint import _conninfo

@@ -14,7 +14,7 @@ from channels.layers import get_channel_layer
 from coordination.push import GIVEN_UP, given_up, tell_given_up
 from gaia_site import broker
 from tests.broker import OwnRedis, queues_left_by
-from tests.running import until
+from tests.polling import until
 from usability import push, watching
 from usability.selectors.watch import Known
 

@@ -22,7 +22,8 @@ from websockets.sync.client import connect
 
 from tests.cluster import test_database_url
 from tests.detection.test_evaluation import OURS, SHARED, first_lines, plain_groups
-from tests.running import free_port, wait_for
+from tests.polling import eventually
+from tests.running import free_port
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -67,7 +68,7 @@ class Processes:
         port = free_port()
         self.start("manage.py", "web", "--host", "127.0.0.1", "--port", str(port))
         url = f"http://127.0.0.1:{port}"
-        wait_for(lambda: is_up(url), "web", START_S, self.said())
+        eventually(lambda: is_up(url), "web", START_S, self.said())
         return url
 
     def said(self) -> list[str]:
@@ -155,7 +156,7 @@ def test_a_worker_killed_mid_traffic_is_replaced_and_nothing_is_lost_or_doubled(
 
     url = processes.web()
     first = processes.worker("first")
-    wait_for(lambda: holders().get("first") == 16, "the first worker", START_S, processes.said())
+    eventually(lambda: holders().get("first") == 16, "the first worker", START_S, processes.said())
 
     with socket_of(url, room, keys["teacher"]) as socket:
         assert json.loads(socket.recv(timeout=10))["type"] == "hello"
@@ -164,14 +165,14 @@ def test_a_worker_killed_mid_traffic_is_replaced_and_nothing_is_lost_or_doubled(
         assert (told["type"], told["alert"]["kind"]) == ("alert", "help")
         cursor = told["cursor"]
         processes.worker("second")
-        wait_for(lambda: len(holders()) == 2, "both to share", START_S, processes.said())
+        eventually(lambda: len(holders()) == 2, "both to share", START_S, processes.said())
         for student_id in ("p1", "p2"):
             post(url, keys["app"], metric(student_id, "help_request", item="2"))
         os.kill(first.pid, signal.SIGKILL)
         for student_id in ("p3", "p4", "p5"):
             post(url, keys["app"], metric(student_id, "help_request", item="3"))
-        wait_for(lambda: holders() == {"second": 16}, "the second to take over", START_S, processes.said())
-        wait_for(
+        eventually(lambda: holders() == {"second": 16}, "the second to take over", START_S, processes.said())
+        eventually(
             lambda: TeacherDashboardAlert.objects.filter(alert_type="help").count() == 6,
             "all six alerts",
             ARRIVES_S,
@@ -232,7 +233,7 @@ def test_recorded_sequences_give_the_rows_signals_and_alerts_of_a_plain_count(
         ]
     alerts = TeacherDashboardAlert.objects.filter(alert_type="accuracy")
     signals = FrustrationEvent.objects.filter(details__findings__contains=[{"detector": "wheel_spinning"}])
-    wait_for(
+    eventually(
         lambda: alerts.count() >= len(failing) and signals.count() >= len(spinning),
         "the alerts",
         HOLD_S + ARRIVES_S,

@@ -23,7 +23,8 @@ from typing import Any
 import pytest
 import urllib3
 
-from tests.running import ROOT, UNMEASURED, Up, inherited, wait_for
+from tests.polling import eventually
+from tests.running import ROOT, UNMEASURED, Up, inherited
 
 LESSON_S = float(os.environ.get("GAIA_CHAOS_S", "40"))
 PUPILS = 8
@@ -151,7 +152,7 @@ def test_workers_killed_at_random_change_nothing(system):
         next_kill = 6.0
         for turn in range(int(LESSON_S)):
             due = began + turn
-            wait_for(lambda due=due: time.monotonic() >= due, "the next second of the lesson", 30)
+            eventually(lambda due=due: time.monotonic() >= due, "the next second of the lesson", 30)
             answer = http.request(
                 "POST",
                 f"{system.url}/api/v1/usability/metrics",

@@ -15,8 +15,8 @@ from django.db import connection, connections, transaction
 
 from gaia_site import throttling
 from gaia_site.keys import issue_session_token, principal_of
-from tests.cluster import eventually
 from tests.locks import beside, until_waited_for
+from tests.polling import eventually
 from tests.xapi.conftest import VERB, Store, statement
 from usability.xapi import pupils, values
 from usability.xapi import store as records
