@@ -90,6 +90,19 @@ def test_a_hand_that_had_no_card_yet_goes_along(other_room, charlie, judge):
     assert cards(other_room, charlie) == [("help", "Asked for help")]
 
 
+def test_a_hand_goes_along_that_has_overtaken_the_taking_back_of_an_earlier_one(
+    other_room, charlie, hand, judge
+):
+    """In the queue of gaia.js a request goes before all that waits."""
+    services.record_metrics([ASKS | {"metric_value": 0, "metadata": {"age_ms": 60_000}}])
+    judge()
+
+    move(to=other_room)
+    judge()
+
+    assert state_once_coming(hand, other_room, charlie) == "coming"
+
+
 def test_a_hand_waits_while_its_pupil_is_between_two_classes(other_room, charlie, hand, judge):
     move(to=None)
     judge()

@@ -326,6 +326,22 @@ def test_classmates_wait_for_no_stored_flood_and_it_buries_no_request_for_help(r
     assert told(student_id="p2")
 
 
+def test_nor_one_that_has_overtaken_the_taking_back_of_an_earlier_one(room, monkeypatch):
+    in_miniature(monkeypatch)
+    lesson = Lesson(room, begin_of_lesson())
+    for row in (lesson.does(25, "p0", "help_request"), lesson.does(20, "p0", "help_request", 0, delay_s=6)):
+        HelpRequest.objects.create(
+            id=row.id, student_id="p0", app_name=row.app_name, classroom=room, requested_at=row.timestamp
+        )
+    keys(lesson, "p0", 2_000, begin_s=30)
+    lesson.store()
+    clock = Clock(lesson.at(70))
+
+    run_until(worker_at(clock), clock, lesson.at(76), step_s=1)
+
+    assert told(student_id="p0", event_type="help")
+
+
 @pytest.mark.parametrize("any_of_them", [False, True])
 def test_a_day_that_is_all_one_pupils_is_not_read_for_another_class(room, other_room, any_of_them):
     lesson = Lesson(room, begin_of_lesson())

@@ -84,7 +84,7 @@ SELECT DISTINCT ON (id) {_COLUMNS} FROM ((
     SELECT DISTINCT ON (student_id) id, student_id, requested_at FROM usability_helprequest
     WHERE classroom_id = %(classroom)s AND student_id = ANY(%(students)s::text[])
       AND id > %(after)s AND id < %(before)s
-    ORDER BY student_id, id DESC
+    ORDER BY student_id, requested_at DESC, id DESC
   ) request, LATERAL (
     SELECT * FROM usability_metrics
     WHERE student_id = request.student_id AND "timestamp" = request.requested_at AND id = request.id

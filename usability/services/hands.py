@@ -67,9 +67,13 @@ def pass_on_hands(*, now: dt.datetime) -> int:
 
 
 def _latest_requests(student_ids: set[str]) -> list[uuid.UUID]:
-    """Of each in each app. Asked by itself: within another query the planner may compare each request with each."""
-    requests = HelpRequest.objects.filter(student__in=student_ids).order_by("student_id", "app_name", "-pk")
-    return list(requests.distinct("student_id", "app_name").values_list("pk", flat=True))
+    """Of each in each app, by when it was made: a request may overtake the taking back of an earlier one.
+
+    Asked by itself: within another query the planner may compare each request with each.
+    """
+    requests = HelpRequest.objects.filter(student__in=student_ids)
+    latest_first = requests.order_by("student_id", "app_name", "-requested_at", "-pk")
+    return list(latest_first.distinct("student_id", "app_name").values_list("pk", flat=True))
 
 
 def _left_behind(now: dt.datetime) -> QuerySet[HelpRequest]:
