@@ -279,6 +279,23 @@ def test_other_requests_for_help_stay_where_they_are(room, science, alice, charl
     assert alerts_of(science) == []
 
 
+@pytest.mark.parametrize(("age_ms", "cards"), [(0, 0), (60_000, 1)], ids=["this one", "an earlier one"])
+def test_a_request_that_was_taken_back_in_another_class_is_not_made_again(
+    room, science, charlie, hand_up, age_ms, cards
+):
+    """As when the lesson in which it was made is over: its card there does not hear of that."""
+    Classroom.objects.filter(pk=science.pk).update(app_names=[APP])
+    taken_back = {"metric_type": "help_request", "metric_value": 0, "metadata": {"age_ms": age_ms}}
+    services.record_metrics([KEYS | taken_back])
+    hand_up()
+    assert alerts_of(room) == [("p1", "help", "new")]
+
+    services.begin_lesson(science.pk, who=charlie)
+    hand_up()
+
+    assert len(alerts_of(science)) == cards
+
+
 def test_the_requests_of_a_button_in_a_loop_are_fetched_as_one(room, science, charlie, hand_up):
     alert = room.alerts.get()
     HelpRequest.objects.bulk_create(

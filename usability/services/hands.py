@@ -33,6 +33,8 @@ def ask_again(requests: QuerySet[HelpRequest], classroom_id: uuid.UUID) -> int:
     hands: defaultdict[tuple[str, str], list[uuid.UUID]] = defaultdict(list)
     for key, student_id, app_name in waiting.values_list("pk", "student_id", "app_name"):
         hands[student_id, app_name].append(key)
+    for hand in _taken_back({student_id for student_id, _ in hands}):
+        hands.pop(hand, None)
     there = TeacherDashboardAlert.objects.open().filter(classroom=classroom_id, alert_type="help")
     cards = {(one.student_id, one.app_name): one for one in there}
     for hand, keys in hands.items():
@@ -64,6 +66,12 @@ def pass_on_hands(*, now: dt.datetime) -> int:
             with transaction.atomic():
                 passed_on += ask_again(waiting.filter(student=student_id, app_name=app_name), classroom_id)
     return passed_on
+
+
+def _taken_back(student_ids: set[str]) -> list[tuple[str, str]]:
+    """The hands that are down, as pupil and app. A card does not hear of that where it was said in another class."""
+    latest = HelpRequest.objects.filter(pk__in=_latest_requests(student_ids))
+    return list(latest.filter(alert=None, done_at__isnull=False).values_list("student_id", "app_name"))
 
 
 def _latest_requests(student_ids: set[str]) -> list[uuid.UUID]:
