@@ -656,7 +656,8 @@ class HelpRequest(models.Model):
             is_over = timezone.now() - self.requested_at > HELP_RUNS_OUT
             return is_over or self.classroom_id is None or not settings.GAIA.frustration_detection_enabled
         has_ended_alone = not self.alert.is_open and self.alert.closed_by_id is None
-        return has_ended_alone and self.alert.helping_at is None and not self.alert.interventions.exists()
+        helped_since = self.alert.interventions.filter(at__gte=self.requested_at)  # it may have come back
+        return has_ended_alone and self.alert.helping_at is None and not helped_since.exists()
 
 
 class Intervention(Stamped):

@@ -7,7 +7,7 @@ from django.utils import timezone
 from usability_lessons import Clock, Lesson, arriving, run_until, settle, worker_at
 
 from usability import effects, selectors, services
-from usability.models import RoomCheckpoint
+from usability.models import HelpRequest, RoomCheckpoint
 from usability.services.profiles import save_version
 
 pytestmark = pytest.mark.usefixtures("days")
@@ -38,6 +38,23 @@ def test_a_low_rating_is_no_new_request_for_help(room, alice, lesson):
     watch.until(80)
 
     assert room.alerts.get().state == "resolved"
+
+
+def asks(lesson, seconds):
+    row = lesson.does(seconds, "p1", "help_request")
+    return HelpRequest.objects.create(
+        id=row.pk, student_id="p1", app_name=row.app_name, classroom=row.classroom, requested_at=row.timestamp
+    )
+
+
+def test_a_request_that_runs_out_is_unanswered_though_an_earlier_one_was_helped(room, alice, lesson):
+    requests = asks(lesson, 10), asks(lesson, 60)
+    watch = Watch(lesson).until(40)
+    services.helped(room.alerts.get().pk, who=alice, category="explained", now=lesson.at(40))
+
+    watch.until(1000, step_s=120)
+
+    assert [HelpRequest.objects.get(pk=one.pk).is_unanswered for one in requests] == [False, True]
 
 
 @pytest.mark.parametrize("alert_type", ["accuracy", "class_stuck"])
