@@ -57,6 +57,18 @@ def test_a_request_that_runs_out_is_unanswered_though_an_earlier_one_was_helped(
     assert [HelpRequest.objects.get(pk=one.pk).is_unanswered for one in requests] == [False, True]
 
 
+def test_a_second_visit_is_kept_once_where_the_card_came_back_and_has_ended_meanwhile(room, alice, lesson):
+    asks(lesson, 10), asks(lesson, 60), lesson.does(90, "p1", "completion")
+    watch, card = Watch(lesson).until(40), room.alerts.get()
+    services.helped(card.pk, who=alice, category="explained", now=lesson.at(40))
+    watch.until(100)
+
+    for seconds in (110, 111):
+        services.helped(card.pk, who=alice, category="explained", now=lesson.at(seconds))
+
+    assert sorted(one.at for one in card.interventions.all()) == [lesson.at(40), lesson.at(110)]
+
+
 @pytest.mark.parametrize("alert_type", ["accuracy", "class_stuck"])
 @pytest.mark.parametrize(
     ("marks", "state"), [("-----+", "resolved"), ("------", "new")], ids=["ended", "lasts"]

@@ -422,12 +422,19 @@ def _is_repeat(alert: TeacherDashboardAlert, verb: AlertVerb, who: Any, note: st
     last = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id").first()
     if last is None or last.verb != verb or verb == AlertVerb.SNOOZE or alert.state == AlertState.NEW:
         return False
+    if verb == AlertVerb.HELPED and _has_closed_anew(alert, last):
+        return False
     if last.actor_id != getattr(person(who), "pk", None):
         # A co-teacher says the same: that is the same step, but two who helped are two visits.
         return verb in (AlertVerb.ACKNOWLEDGE, AlertVerb.ON_MY_WAY) or (
             verb != AlertVerb.HELPED and not alert.is_open
         )
     return not note or note == alert.note
+
+
+def _has_closed_anew(alert: TeacherDashboardAlert, step: AlertStep) -> bool:
+    """Whether it came back after this step, which left it closed, and has ended since."""
+    return alert.closed_at != (_parsed("closed_at", step.before["closed_at"]) or step.at)
 
 
 def _acknowledge(alert: TeacherDashboardAlert, who: Any, at: dt.datetime) -> None:
