@@ -352,7 +352,7 @@ def _write_alert(
         # Who has noted their help while it was lost is on the way no more.
         if is_found and not alert.interventions.filter(at__gte=alert.closed_at).exists():
             alert.state, alert.closed_at = _state_while_open(alert), None
-        elif is_found or _comes_back(alert, told):
+        elif is_found or _comes_back(alert, told, now):
             # What was asked before has been answered; only the new request is open.
             rows.store_requests()
             HelpRequest.objects.filter(alert=alert, done_at=None).update(done_at=now)
@@ -374,13 +374,19 @@ def _state_while_open(alert: TeacherDashboardAlert) -> AlertState:
     return AlertState.NEW if alert.acknowledged_at is None else AlertState.ACKNOWLEDGED
 
 
-def _comes_back(alert: TeacherDashboardAlert, told: Told) -> bool:
+def _comes_back(alert: TeacherDashboardAlert, told: Told, now: dt.datetime) -> bool:
     """Whether a closed alert is a teacher's matter again. By when it happened: a worker may be catching up."""
     if alert.is_open:
         return False
     if told.episode.family == SignalFamily.HELP:
-        return not _requests(told.episode) <= set(alert.details.get("observations", ()))
+        new = _requests(told.episode).difference(alert.details.get("observations", ()))
+        return not all(_is_answered(request, alert, now) for request in new)
     return _outlasts_help(alert, told.episode.changed_ms)
+
+
+def _is_answered(request: str, alert: TeacherDashboardAlert, now: dt.datetime) -> bool:
+    """Whether a person closed the alert after the request was received. Where clocks disagree, the pupil is heard."""
+    return alert.closed_by_id is not None and from_ms(_received_ms(request)) < alert.closed_at <= now
 
 
 def _outlasts_help(alert: TeacherDashboardAlert, changed_ms: int) -> bool:
@@ -610,9 +616,12 @@ def _words(reason: Reason) -> dict[str, Any]:
 def _delay_s(told: Told, now: dt.datetime) -> float:
     """Seconds from the moment the alert was due to its row.
 
-    It is due when its newest evidence was received (which the observation's id tells, a UUIDv7) and, where it
-    had to hold on for a while, at the end of that while.
+    It is due when its newest evidence was received and, where it had to hold on for a while, at the end of that while.
     """
-    received_ms = [uuid.UUID(key).int >> 80 for key in _observations(told.episode)]
-    due_ms = max([told.episode.opened_ms, *received_ms])
+    due_ms = max([told.episode.opened_ms, *map(_received_ms, _observations(told.episode))])
     return max(0.0, round(now.timestamp() - due_ms / 1000, 3))
+
+
+def _received_ms(observation_id: str) -> int:
+    """The id tells it, a UUIDv7."""
+    return uuid.UUID(observation_id).int >> 80

@@ -69,6 +69,19 @@ def test_a_second_visit_is_kept_once_where_the_card_came_back_and_has_ended_mean
     assert sorted(one.at for one in card.interventions.all()) == [lesson.at(40), lesson.at(110)]
 
 
+@pytest.mark.parametrize(("again_s", "state"), [(50, "resolved"), (70, "new")], ids=["before", "after"])
+def test_a_worker_that_catches_up_raises_a_hand_again_only_for_a_request_after_the_help(
+    room, alice, lesson, again_s, state
+):
+    asks(lesson, 10), asks(lesson, again_s)
+    watch = Watch(lesson).until(40)
+    services.helped(room.alerts.get().pk, who=alice, category="explained", now=lesson.at(60))
+
+    watch.until(80, step_s=40)
+
+    assert room.alerts.get(alert_type="help").state == state
+
+
 @pytest.mark.parametrize("alert_type", ["accuracy", "class_stuck"])
 @pytest.mark.parametrize(
     ("marks", "state"), [("-----+", "resolved"), ("------", "new")], ids=["ended", "lasts"]
