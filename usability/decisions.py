@@ -78,6 +78,12 @@ class Lost:
     event_id: uuid.UUID | None
 
 
+class Held(EpisodeUpdated, frozen=True):
+    """An episode that is open in the state of its class at `clock_ms`, and whose rows are not as that has it."""
+
+    clock_ms: int
+
+
 Told = EpisodeOpened | EpisodeUpdated | EpisodeEscalated
 ToldOfClass = ClassStuckOpened | ClassStuckUpdated
 Numbered = tuple[uuid.UUID, int, Decision | Lost]
@@ -116,15 +122,17 @@ def amends(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, list[D
     """
     alerts = TeacherDashboardAlert.objects.exclude(
         alert_type__in=(SignalFamily.HELP, "recovered")
-    ).values_list("classroom_id", "pk", "event_id", "created_at")
+    ).values_list("classroom_id", "pk", "event_id", "event__revision", "created_at")
     going_on = FrustrationEvent.objects.open().filter(classroom__in=states)
     rows = alerts.open().filter(classroom__in=states).union(alerts.filter(event__in=going_on))
     held = {classroom_id: _held_by(state) for classroom_id, state in states.items()}
     lost: dict[uuid.UUID, list[Lost]] = {classroom_id: [] for classroom_id in states}
-    for classroom_id, alert_id, event_id, created_at in rows:
-        is_held = held[classroom_id].pop(alert_id, None) is not None
+    for classroom_id, alert_id, event_id, revision, created_at in rows:
+        own = held[classroom_id].pop(alert_id, None)
+        if isinstance(own, Held) and (revision or 0) > own.episode.revision:
+            held[classroom_id][alert_id] = own  # its next changes would pass for written
         is_passed = created_at <= from_ms(states[classroom_id].clock_ms)
-        if not is_held and is_passed and alert_id.version == NAMED_VERSION:
+        if own is None and is_passed and alert_id.version == NAMED_VERSION:
             lost[classroom_id].append(Lost(alert_id, event_id))
     # What is missing goes first: an event takes over a dismissal only from one that is still open.
     return {classroom_id: [*held[classroom_id].values(), *lost[classroom_id]] for classroom_id in states}
@@ -133,7 +141,9 @@ def amends(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, list[D
 def _held_by(state: ClassroomState) -> dict[uuid.UUID, Decision]:
     """Its cards by id, each as a decision that calls nobody: that moment is over."""
     held: list[Decision] = [
-        EpisodeUpdated(episode, ALERT_SEVERITY[episode.severity], interrupts=False, held_back="")
+        Held(
+            episode, ALERT_SEVERITY[episode.severity], interrupts=False, held_back="", clock_ms=state.clock_ms
+        )
         for episode in open_episodes(state)
         if episode.family not in (SignalFamily.HELP, SignalFamily.REFERENCE)
     ]
@@ -258,11 +268,11 @@ def _write_episode(
     if event is not None and event.details.get("closed_by") == LOST:
         # The new policy has only held it for longer, and counts its revisions anew.
         event.ended_at, event.revision = None, 0
+    dismissed = _take_up(rows, event, told) if event is not None and isinstance(told, Held) else None
     # An event of the pupil's other class may have ended this one; who asks again is heard all the same.
     is_over = event is not None and event.ended_at is not None and episode.family != SignalFamily.HELP
     if is_over or (event is not None and event.revision >= episode.revision):
         return False
-    dismissed = None
     if event is None:
         event = _new_event(classroom_id, episode)
         dismissed = _dismissed_before(event, rows.displaced_by(event))
@@ -281,6 +291,25 @@ def _write_episode(
         alert.state, alert.closed_at, alert.closed_by_id = AlertState.DISMISSED, now, dismissed.closed_by_id
         alert.is_interrupting = False
     return True
+
+
+def _take_up(rows: DecidedRows, event: FrustrationEvent, held: Held) -> TeacherDashboardAlert | None:
+    """Let an event go on of which another policy has counted more revisions, or has seen the end.
+
+    Answers the dismissed alert of the one that had followed it, if any.
+    """
+    if event.ended_at is None and event.revision > held.episode.revision:
+        event.revision = 0
+    alert = rows.alerts.get(_alert_id(held))
+    is_ended = alert is not None and alert.how_it_ended == AlertState.RESOLVED
+    if not is_ended or alert.closed_at > from_ms(held.clock_ms):
+        return None
+    if event.resolved_by_id is None:
+        event.resolved_at = None
+    event.ended_at, event.revision = None, 0
+    dismissed = _dismissed_before(event, rows.displaced_by(event))
+    rows.open_event(event)
+    return dismissed
 
 
 def _dismissed_before(
@@ -348,7 +377,8 @@ def _write_alert(
             created_at=now,
         )
     else:
-        is_found = alert.state == AlertState.EXPIRED and alert.details.get("closed_by") == LOST
+        has_ended_alone = alert.state == alert.how_it_ended and alert.closed_by_id is None
+        is_found = has_ended_alone and episode.family != SignalFamily.HELP
         # Who has noted their help while it was lost is on the way no more.
         if is_found and not alert.interventions.filter(at__gte=alert.closed_at).exists():
             alert.state, alert.closed_at = _state_while_open(alert), None

@@ -160,6 +160,41 @@ def test_a_signal_that_is_held_longer_by_the_new_profile_has_its_card_again(room
     assert (room.alerts.get().state, room.alerts.get().event.is_open) == (state, True)
 
 
+def test_a_card_follows_its_signal_where_the_new_profile_counts_fewer_changes_of_it(room, alice, lesson):
+    lesson.answers("p1", "-" * 24, every_s=4, item="8").does(150, "p1", "answer", 0, item="8")
+    watch = Watch(lesson).until(110, step_s=55)
+    settle(room.pk, alice, preset="later")
+
+    rebuilt(watch).until(130).until(330, step_s=100)
+
+    card = room.alerts.get(alert_type="accuracy")
+    assert (card.severity, card.details["reason"]) == ("critical", "25 wrong answers in a row on item 8")
+
+
+@pytest.mark.parametrize(
+    ("dismissed", "state"), [(None, "new"), ("first", "dismissed"), ("second", "dismissed")]
+)
+def test_two_signals_that_are_one_by_the_new_profile_have_one_card(room, alice, lesson, dismissed, state):
+    """Nothing holds for 15 s, which ends an episode under `balanced` and none under `later`."""
+    settle(room.pk, alice, off={"low_recent_success"})
+    lesson.answers("p1", "-" * 16 + "+" + "-" * 80, every_s=5, item="8")
+    watch = Watch(lesson).until(60, step_s=60)
+    first = room.alerts.get()
+    if dismissed == "first":
+        services.dismiss_alert(first.pk, who=alice, now=lesson.at(60))
+    watch.until(420, step_s=60)
+    second = room.alerts.exclude(pk=first.pk).get()
+    if dismissed == "second":
+        services.dismiss_alert(second.pk, who=alice, now=lesson.at(420))
+    settle(room.pk, alice, preset="later", off={"low_recent_success"})
+
+    rebuilt(watch).until(460)
+
+    first = room.alerts.get(pk=first.pk)
+    assert (first.state, first.event.is_open, first.how_it_ended) == (state, True, None)
+    assert not room.alerts.get(pk=second.pk).is_open
+
+
 def test_nobody_is_on_the_way_to_such_a_card_who_has_helped_meanwhile(room, alice, lesson):
     watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
     services.on_my_way(room.alerts.get().pk, who=alice, now=lesson.at(40))
