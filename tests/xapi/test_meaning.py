@@ -8,6 +8,7 @@ import logging
 import re
 import uuid
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -204,15 +205,12 @@ def test_an_old_statement_is_kept_and_makes_no_metric(store: Store) -> None:
 
 
 @pytest.mark.django_db
+@pytest.mark.usefixtures("without_store")
 def test_without_the_store_statements_become_metrics_and_nothing_of_them_is_kept(
-    key: Callable[..., str], settings: Any
+    key: Callable[..., str],
 ) -> None:
-    import dataclasses
-
-    import gaia_site.urls  # noqa: F401  a process reads its addresses once: not while there is no store
     from usability.xapi.models import XapiStatement
 
-    settings.GAIA = dataclasses.replace(settings.GAIA, xapi_lrs_enabled=False)
     sent = statement() | {"id": str(uuid.uuid4())}
     for _ in range(2):
         answer = posted("xapi/statements", [sent], key())
@@ -220,6 +218,26 @@ def test_without_the_store_statements_become_metrics_and_nothing_of_them_is_kept
 
     assert UsabilityMetric.objects.count() == 1
     assert not XapiStatement.objects.exists()
+
+
+@pytest.fixture
+def without_store(settings: Any) -> None:
+    import gaia_site.urls  # noqa: F401  a process reads its addresses once: not while there is no store
+
+    settings.GAIA = replace(settings.GAIA, xapi_lrs_enabled=False)
+
+
+@pytest.mark.django_db
+@pytest.mark.usefixtures("without_store")
+def test_without_the_store_a_statement_counts_once_whatever_it_comes_with(key: Callable[..., str]) -> None:
+    """A queue that has had no answer is sent again with what was added meanwhile."""
+    ada, ben = (statement(name, id=str(uuid.uuid4())) for name in ("ada", "ben"))
+    secret = key()
+
+    for queue in ([ada], [ada, ben], [ben, statement("cem")]):
+        posted("xapi/statements", queue, secret)
+
+    assert sorted(UsabilityMetric.objects.values_list("student_id", flat=True)) == ["ada", "ben", "cem"]
 
 
 def posted(path: str, body: Any, secret: str, **headers: str) -> Any:

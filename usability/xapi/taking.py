@@ -258,15 +258,14 @@ def _stored(requests: Sequence[_Request], sender: Sender) -> list[list[Arrival]]
 
 
 def _noted(requests: Sequence[_Request], app_name: str) -> list[list[Arrival]]:
-    """The same without a store of statements: a request is known by its ids, where the client gave all."""
+    """The same without a store of statements: each is known by its id, where the client gave one."""
     names = [
-        hashlib.sha256(b"".join(sorted(one.id.bytes for one in request.arrivals))).hexdigest()
-        if all("id" in one.statement for one in request.arrivals)
-        else None
+        hashlib.sha256(one.id.bytes).hexdigest() if "id" in one.statement else None
         for request in requests
+        for one in request.arrivals
     ]
-    are_new = direct.claim(f"x:{app_name}", names)
-    return [request.arrivals if is_new else [] for request, is_new in zip(requests, are_new, strict=True)]
+    are_new = iter(direct.claim(f"x:{app_name}", names))
+    return [[one for one in request.arrivals if next(are_new)] for request in requests]
 
 
 def _meaning_of(
