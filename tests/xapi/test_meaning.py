@@ -229,6 +229,20 @@ def without_store(settings: Any) -> None:
 
 @pytest.mark.django_db
 @pytest.mark.usefixtures("without_store")
+@pytest.mark.parametrize("form", ["%Y-%m-%dT%H:%M:%S", "%Y-%m-%dT%H:%M:%S,000Z", "%Y%m%dT%H%M%S+00"])
+def test_without_the_store_every_timestamp_that_is_allowed_dates_a_metric(
+    key: Callable[..., str], form: str
+) -> None:
+    at = dt.datetime.now(tz=dt.UTC).replace(microsecond=0) - dt.timedelta(seconds=30)
+
+    answer = posted("xapi/statements", statement(timestamp=at.strftime(form)), key())
+
+    assert answer.headers["X-Gaia-Metrics"] == "stored=1"
+    assert UsabilityMetric.objects.get().timestamp == at
+
+
+@pytest.mark.django_db
+@pytest.mark.usefixtures("without_store")
 def test_without_the_store_a_statement_counts_once_whatever_it_comes_with(key: Callable[..., str]) -> None:
     """A queue that has had no answer is sent again with what was added meanwhile."""
     ada, ben = (statement(name, id=str(uuid.uuid4())) for name in ("ada", "ben"))

@@ -277,7 +277,9 @@ def _meaning_of(
         if isinstance(found, adapter.LeftOut):
             left_out[found.reason] += 1
         elif settings.GAIA.usability_metrics_enabled:
-            items.append(clock.dated(found, one.given) if clock and one.given else found)
+            if one.given:  # as it was read: a statement may write a time in more ways than a metric
+                found = clock.dated(found, one.given) if clock else found | {"timestamp": one.given}
+            items.append(found)
     return _Meaning(judge_values(items, received_at=received_at, rules=Rules(app_name=app_name)), left_out)
 
 
