@@ -261,6 +261,31 @@ def test_a_hand_that_went_up_just_before_the_lesson_is_seen_in_it(room, science,
     assert alerts_of(room) == [("p1", "help", "new")]  # the tap may have been a mistake
 
 
+def test_so_is_a_hand_that_had_no_card_yet(room, science, charlie):
+    """As while the worker is behind, or being replaced."""
+    clock = Clock(timezone.now())
+    worker = worker_at(clock)
+    services.record_metrics([KEYS | {"metric_type": "help_request", "metric_value": 1}])
+
+    services.begin_lesson(science.pk, who=charlie)
+    judged(clock, worker)
+
+    assert alerts_of(science) == [("p1", "help", "new")]
+
+
+def test_a_request_without_a_card_stays_where_a_later_one_was_answered(
+    room, science, alice, charlie, hand_up
+):
+    """Of a button in a loop a card knows the latest requests alone."""
+    HelpRequest.objects.create(student_id="p1", classroom=room, app_name=APP, requested_at=ago(minutes=1))
+    services.on_my_way(room.alerts.get().pk, who=alice)
+
+    services.begin_lesson(science.pk, who=charlie)
+    hand_up()
+
+    assert alerts_of(science) == []
+
+
 @pytest.mark.parametrize("it_is", ["of the lesson before", "answered", "taken back", "of another pupil"])
 def test_other_requests_for_help_stay_where_they_are(room, science, alice, charlie, hand_up, it_is):
     if it_is == "of the lesson before":

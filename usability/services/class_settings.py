@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
+from django.db.models import Q
 from django.utils import timezone
 
 from usability.access import get_classroom
@@ -22,7 +23,7 @@ from usability.push import hint_after_commit
 from usability.querysets import LESSON_LENGTH
 from usability.selectors.classrooms import pupils_of
 from usability.selectors.signals import name_of
-from usability.services.hands import ask_again
+from usability.services.hands import ask_again, latest_requests
 from usability.services.looks import record_looks
 from usability.services.numbering import take_seq
 from usability.services.profiles import save_version
@@ -45,10 +46,11 @@ def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None)
         pupils = pupils_of(classroom.pk)
         record_looks(who, student_ids=pupils, action="begin_lesson")
         waiting = HelpRequest.objects.filter(
+            # One that detection has yet to see has no card; nor have the earlier ones of a button in a loop.
+            Q(alert__state=AlertState.NEW) | Q(alert=None, pk__in=latest_requests(set(pupils))),
             student__in=pupils,
             requested_at__gte=now - HAND_STILL_UP,
             done_at=None,
-            alert__state=AlertState.NEW,
         )
         ask_again(waiting.exclude(classroom=classroom), classroom.pk)
     return classroom

@@ -57,7 +57,7 @@ def pass_on_hands(*, now: dt.datetime) -> int:
     """
     waiting = _left_behind(now)
     # The latest request says how a hand stands: the pupil may have asked again, and been heard.
-    latest = _latest_requests(set(waiting.values_list("student_id", flat=True)))
+    latest = latest_requests(set(waiting.values_list("student_id", flat=True)))
     hands = list(waiting.filter(pk__in=latest).values_list("student_id", "app_name")[:HANDS_A_CALL])
     roster = Roster(places_of({student_id for student_id, _ in hands}))
     passed_on = 0
@@ -70,11 +70,11 @@ def pass_on_hands(*, now: dt.datetime) -> int:
 
 def _taken_back(student_ids: set[str]) -> list[tuple[str, str]]:
     """The hands that are down, as pupil and app. A card does not hear of that where it was said in another class."""
-    latest = HelpRequest.objects.filter(pk__in=_latest_requests(student_ids))
+    latest = HelpRequest.objects.filter(pk__in=latest_requests(student_ids))
     return list(latest.filter(alert=None, done_at__isnull=False).values_list("student_id", "app_name"))
 
 
-def _latest_requests(student_ids: set[str]) -> list[uuid.UUID]:
+def latest_requests(student_ids: set[str]) -> list[uuid.UUID]:
     """Of each in each app, by when it was made: a request may overtake the taking back of an earlier one.
 
     Asked by itself: within another query the planner may compare each request with each.
