@@ -284,6 +284,13 @@ async def test_a_batch_that_is_sent_again_does_not_count_twice_in_the_health_of_
     assert counts == {"accepted": 1, "dead_click": 3, "rejected": 1}
 
 
+async def test_a_report_of_no_clicks_counts_none(ingest: Ingest) -> None:
+    await sent(ingest, metric(app_name=COUNTED, metric_type="dead_click", metric_value=0))
+    await ingest.close()
+
+    assert await health_counts() == {"accepted": 1}
+
+
 async def test_more_clicks_than_there_can_be_do_not_stop_the_counting(ingest: Ingest) -> None:
     absurd = [metric(app_name=COUNTED, metric_type="dead_click", metric_value=1e15)] * 5_000
 
