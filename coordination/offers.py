@@ -72,5 +72,11 @@ def dependencies_of(task_ids: Iterable[UUID]) -> Mapping[UUID, list[tuple[UUID, 
     return found
 
 
+def cancelled_among(task_ids: Iterable[UUID]) -> set[UUID]:
+    """To be asked after `dependencies_of`: a task is cancelled in the transaction in which it loses a dependency."""
+    statuses = DistributedTask.objects.filter(pk__in=task_ids).values_list("pk", "status")
+    return {task_id for task_id, status in statuses if status == "cancelled"}
+
+
 def _in_ms(seconds: float | None) -> int:
     return 0 if seconds is None else max(1, round(seconds * 1000))

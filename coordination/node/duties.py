@@ -49,7 +49,7 @@ from coordination.node.backlog import Backlog
 from coordination.node.brake import BEHIND_EVENTS
 from coordination.node.replica import Replica
 from coordination.node.waiters import freed_by
-from coordination.offers import dependencies_of, offer_of
+from coordination.offers import cancelled_among, dependencies_of, offer_of
 from coordination.projection import (
     REVISION_MARGIN,
     Author,
@@ -367,6 +367,8 @@ class FeedDuty:
         if not rows:
             return False
         dependencies = dependencies_of({row.pk for row in rows})
+        if cancelled_among(dependencies):
+            return True  # the rows were read too early: again
         offers = [
             offer_of(
                 row,

@@ -237,6 +237,7 @@ def _write(cursor: CursorWrapper, changes: Changes) -> None:
         tables.update(cursor, tables.TASKS, changes.tasks.values())
     _write_locks(cursor, changes)
     _write_affinities(cursor, changes)
+    cancel_unqueued_dependants(cursor, changes.deleted_tasks)
     delete_tasks(cursor, changes.deleted_tasks)
     _delete_lessons(cursor, changes.deleted_lessons)
     tables.upsert(cursor, tables.HISTORY, changes.history, keep=True)
@@ -293,6 +294,29 @@ def _write_affinities(cursor: CursorWrapper, changes: Changes) -> None:
             [gone_for_any_work],
         )
     tables.upsert(cursor, tables.AFFINITIES, set_rows, only_if=_BOTH_EXIST)
+
+
+def cancel_unqueued_dependants(cursor: CursorWrapper, task_ids: Iterable[str]) -> None:
+    """Before these tasks' rows are deleted: end those that would fail with one, and of which the machine does not know.
+
+    They would lose the dependency with its row, and run. Cancelled, not failed: no lesson has counted them.
+    """
+    gone = sorted(task_ids)
+    if not gone:
+        return
+    # One that is stored from here on waits, and then finds no dependency.
+    cursor.execute(
+        "SELECT id FROM coordination_distributedtask WHERE id = ANY(%s::uuid[]) FOR UPDATE", [gone]
+    )
+    cursor.execute(
+        "UPDATE coordination_distributedtask AS t SET status = 'cancelled', run_after = NULL, completed_at = now(),"
+        " error_message = 'dependency ' || gone.id || ' was deleted', updated_at = now()"
+        " FROM coordination_distributedtask AS gone"
+        " JOIN coordination_distributedtask_depends_on AS link ON link.to_distributedtask_id = gone.id"
+        " WHERE gone.id = ANY(%s::uuid[]) AND gone.status <> 'completed' AND t.id = link.from_distributedtask_id"
+        " AND t.status = 'pending' AND t.enqueued_revision IS NULL AND t.on_dependency_failure = 'fail'",
+        [gone],
+    )
 
 
 def delete_tasks(cursor: CursorWrapper, task_ids: Iterable[str]) -> None:

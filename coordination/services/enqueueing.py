@@ -40,7 +40,7 @@ from coordination.models import (
     ProjectionState,
     new_id,
 )
-from coordination.offers import dependencies_of, offer_of
+from coordination.offers import cancelled_among, dependencies_of, offer_of
 from coordination.selectors import wait_until_projected, wait_until_projected_async
 from coordination.services.submitting import (
     accepted,
@@ -183,7 +183,7 @@ def enqueue_many(tasks: Sequence[NewTask], *, by: Caller) -> list[Enqueued | Coo
     """
     stored = _store(tasks, by.actor, sessions_named)
     rows = [one[0] for one in stored if not isinstance(one, CoordinationError)]
-    revisions = iter(_offered(rows, by))
+    revisions = iter(_offered(rows, by, has_dependants=any(task.depends_on for task in tasks)))
     answers: list[Enqueued | CoordinationError] = []
     for one in stored:
         if isinstance(one, CoordinationError):
@@ -390,7 +390,11 @@ async def _store_alone(task: NewTask, actor: str) -> tuple[DistributedTask, bool
         if isinstance(stored, CoordinationError):
             raise stored
         row, is_new = stored
-        return row, is_new, dependencies_of([row.pk])[row.pk] if task.depends_on else ()
+        if not task.depends_on:
+            return row, is_new, ()
+        dependencies = dependencies_of([row.pk])[row.pk]
+        _note_cancellations([row])
+        return row, is_new, dependencies
 
     try:
         return await in_database_aside(store)
@@ -408,12 +412,17 @@ def _compared(wish: DistributedTask, found: DistributedTask) -> tuple[Distribute
     return RejectedError("conflict", detail, {"task_id": str(found.pk)})
 
 
-def _offered(rows: Sequence[DistributedTask], by: Caller) -> list[int | RejectedError]:
+def _offered(
+    rows: Sequence[DistributedTask], by: Caller, *, has_dependants: bool
+) -> list[int | RejectedError]:
     """Offer to the machine the rows it does not have; the revision of each, or the refusal."""
     waiting = [row for row in rows if _waits_for_offer(row)]
     if not waiting:
         return [row.enqueued_revision or 0 for row in rows]
     dependencies, request = dependencies_of({row.pk for row in waiting}), id_or_fresh(by.request_id)
+    if has_dependants:
+        _note_cancellations(waiting)
+        waiting = [row for row in waiting if _waits_for_offer(row)]
     # Numbered among all: in a repetition fewer wait, and each must have its own id again.
     offers = [
         _offer(row, dependencies[row.pk], sub_id(request, part), by)
@@ -443,6 +452,13 @@ def _offer(row: DistributedTask, dependencies: _Dependencies, request_id: bytes,
 def _note_failure(row: DistributedTask, outcome: Accepted | Rejected) -> None:
     if isinstance(outcome, Accepted) and accepted(outcome, TaskAnswer)[0].status is TaskStatus.FAILED:
         row.status = "failed"  # with its dependency; the row was read before
+
+
+def _note_cancellations(rows: Sequence[DistributedTask]) -> None:
+    cancelled = cancelled_among([row.pk for row in rows])
+    for row in rows:
+        if row.pk in cancelled:
+            row.status = "cancelled"  # with the deletion of a dependency; the row was read before
 
 
 def _waits_for_offer(row: DistributedTask) -> bool:

@@ -27,6 +27,7 @@ from coordination.machine.kinds import RejectionCode, TaskStatus
 from coordination.machine.outcomes import ClaimAnswer, CompletedAnswer, Grant, Rejected, TaskAnswer
 from coordination.models import DistributedTask, ProjectionState, TaskAttempt
 from coordination.offers import dependencies_of, depends_of, spec_of
+from coordination.projection import cancel_unqueued_dependants
 from coordination.selectors import applied_revision, projected_revision, wait_until_projected
 from coordination.services.cluster import OTHER_ROWS, has_other_rows
 from coordination.services.enqueueing import sessions_named
@@ -206,6 +207,7 @@ def _delete_in_turn(task_id: uuid.UUID) -> None:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("SET LOCAL lock_timeout = '2s'")
             ProjectionState.hold()
+            cancel_unqueued_dependants(cursor, [str(task_id)])
             DistributedTask.objects.filter(pk=task_id).delete()
     except DatabaseError as error:
         raise OutcomeUnknown(f"task {task_id} is deleted, but its row is still there: ask again") from error

@@ -11,10 +11,12 @@ from coordination.log.contract import LEADER, Belief
 from coordination.machine.commands import PolicySet, TaskCancel, TaskDelete
 from coordination.machine.policy import Policy
 from coordination.models import DistributedTask, ProjectionState
+from coordination.node import duties
 from coordination.node.duties import FeedDuty
+from coordination.offers import dependencies_of
 from coordination.projection import project
 from coordination.selectors import wait_until_projected
-from coordination.services import NewTask, submitting, tasks
+from coordination.services import NewTask, enqueueing, submitting, tasks
 from tests.coordination.fleet import CALLER
 from tests.coordination.histories import History
 from tests.coordination.test_projection import US
@@ -81,6 +83,58 @@ def test_the_key_of_a_deleted_task_makes_a_new_one_at_once(history):
 
     assert again.is_new
     assert list(history.state.tasks) == [str(DistributedTask.objects.get().pk)]
+
+
+def deleted_with_its_row_left(history: History, status: str = "pending") -> uuid.UUID:
+    history.wish(PolicySet(policy=Policy()))
+    task = services.enqueue(NewTask("deleted", "review"), by=CALLER).task
+    project(history.events, US)
+    DistributedTask.objects.filter(pk=task.pk).update(status=status)
+    history.wish(TaskDelete(task_id=str(task.pk)))
+    return task.pk
+
+
+@pytest.mark.parametrize("by_whom", ["projection", "service"])
+def test_a_task_does_not_run_without_a_dependency_that_was_deleted_a_moment_before(history, by_whom):
+    deleted = deleted_with_its_row_left(history)
+    late = services.enqueue(NewTask("late", "review", depends_on=(deleted,)), by=CALLER).task
+
+    if by_whom == "service":
+        tasks._delete_in_turn(deleted)
+    project(history.events, US)
+    feed(history)
+
+    late.refresh_from_db()
+    assert not history.state.tasks
+    assert (late.status, late.error_message) == ("cancelled", f"dependency {deleted} was deleted")
+    assert late.completed_at is not None
+
+
+@pytest.mark.parametrize("reader", [enqueueing, duties], ids=["enqueue", "feeder"])
+def test_nor_where_that_row_goes_just_before_the_dependencies_are_read(history, monkeypatch, reader):
+    def read_after_the_projection(task_ids):
+        project(history.events, US)
+        return dependencies_of(task_ids)
+
+    deleted = deleted_with_its_row_left(history)
+    monkeypatch.setattr(reader, "dependencies_of", read_after_the_projection)
+
+    services.enqueue(NewTask("late", "review", depends_on=(deleted,)), by=CALLER)
+    feed(history)
+
+    assert not history.state.tasks
+
+
+@pytest.mark.parametrize(("status", "policy"), [("pending", "release"), ("completed", "fail")])
+def test_it_runs_where_that_was_completed_or_its_failure_releases(history, status, policy):
+    deleted = deleted_with_its_row_left(history, status)
+    late = DistributedTask.objects.create(idempotency_key="late", task_type="x", on_dependency_failure=policy)
+    late.depends_on.add(deleted)
+
+    project(history.events, US)
+    feed(history)
+
+    assert list(history.state.tasks) == [str(late.pk)]
 
 
 def test_a_retry_takes_back_no_change_that_the_row_does_not_show_yet(history):
