@@ -38,6 +38,8 @@ from coordination.machine.state import Snapshot
 
 MAGIC = b"GAIABACKUP1\n"
 DIGEST_BYTES = 32
+NO_DATA = frozenset({"lock", "lost+found"})
+"""What an empty data directory may have: from whoever had it open, and as the top of a file system."""
 
 
 class BackupDamaged(Exception):
@@ -87,10 +89,11 @@ def unpacked(backup: bytes) -> bytes:
 def restore(backup: bytes, data_dir: Path, node_id: str, name: str = "") -> Snapshot:
     """Make an empty data directory that of a member of the restored cluster; what it holds now.
 
-    Members of restores with different names refuse one another. Raises BackupDamaged, NotEmpty.
+    Members of restores with different names refuse one another. Raises BackupDamaged, NotEmpty, and what the disk
+    raises: then the directory is empty again.
     """
     state = unpacked(backup)
-    if data_dir.exists() and any(data_dir.iterdir()):
+    if data_dir.exists() and any(path.name not in NO_DATA for path in data_dir.iterdir()):
         raise NotEmpty(f"{data_dir} is not empty")
     # In the new log no term has begun: terms are counted anew, and the first leader lifts the revision before any command.
     restored = msgspec.structs.replace(decode_snapshot(state), term=0)
@@ -107,6 +110,10 @@ def restore(backup: bytes, data_dir: Path, node_id: str, name: str = "") -> Snap
         journal.close()
         instance = secrets.token_hex(identity.ID_BYTES)
         identity.store(disk, identity.Identity(node_id, instance, cluster_id, identity.MEMBER))
+    except BaseException:
+        for written in disk.names():
+            (data_dir / written).unlink()
+        raise
     finally:
         disk.close()
     return restored

@@ -19,7 +19,7 @@ from coordination import services
 from coordination.admin.cluster import sentence_of
 from coordination.errors import NotAvailable
 from coordination.log.client import node_client
-from coordination.log.disk import Folder
+from coordination.log.disk import DiskFull, Folder
 from coordination.log.journal import Journal
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.machine import Machine
@@ -177,6 +177,30 @@ def test_a_backup_is_not_restored_over_data(tmp_path, settings):
 
     with pytest.raises(CommandError, match="not empty"):
         said("restore", str(tmp_path / "backup"))
+
+
+def test_a_restore_that_finds_no_room_says_so_and_leaves_nothing_in_the_way_of_the_next(
+    tmp_path, settings, monkeypatch
+):
+    (tmp_path / "backup").write_bytes(packed(Machine().snapshot()))
+    settings.GAIA = dataclasses.replace(settings.GAIA, cluster_data_dir=tmp_path / "data")
+
+    with monkeypatch.context() as full:
+        full.setattr(Folder, "create", Mock(side_effect=DiskFull("no room")))
+        with pytest.raises(CommandError, match="no room"):
+            said("restore", str(tmp_path / "backup"))
+
+    assert said("restore", str(tmp_path / "backup"))
+
+
+def test_a_backup_is_restored_onto_a_disk_of_its_own(tmp_path, settings):
+    (tmp_path / "data" / "lost+found").mkdir(parents=True)
+    (tmp_path / "backup").write_bytes(packed(Machine().snapshot()))
+    settings.GAIA = dataclasses.replace(settings.GAIA, cluster_data_dir=tmp_path / "data")
+
+    said("restore", str(tmp_path / "backup"))
+
+    assert (tmp_path / "data" / "identity.json").exists()
 
 
 @pytest.mark.usefixtures("live_node")

@@ -13,6 +13,7 @@ from django.db import Error as DatabaseError
 
 from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown
 from coordination.log.client import ATTEMPT_TIMEOUT_S, NodeClient, node_client
+from coordination.log.disk import DirectoryInUse, DiskFailed, DiskFull
 from coordination.node.archive import (
     DAMAGED,
     MISSING,
@@ -32,6 +33,8 @@ from coordination.services import (
     transfer_leadership,
 )
 from gaia_site.arguments import not_empty
+
+OF_FILES = (BackupDamaged, NotEmpty, DirectoryInUse, DiskFull, DiskFailed, OSError)
 
 
 class Command(BaseCommand):
@@ -90,7 +93,7 @@ class Command(BaseCommand):
                 self.stdout.write(msgspec.json.encode(found).decode() if options["json"] else _as_text(found))
         except OutcomeUnknown as error:
             raise CommandError(f"it is not known whether this was done: {error}") from error
-        except (CoordinationError, BackupDamaged, NotEmpty, OSError, DatabaseError) as error:
+        except (CoordinationError, DatabaseError, *OF_FILES) as error:
             raise CommandError(str(error)) from error
 
 
