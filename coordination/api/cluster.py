@@ -159,9 +159,10 @@ class Transfer(CoordinationEndpoint):
         seen = services.cluster_status()
         node_id = wish.get("node_id") or _best_follower(seen)
         _check_member(node_id)
-        if node_id != seen.leader:
-            services.transfer_leadership(node_id)
-        return _cluster(self, 200)
+        if node_id == seen.leader:
+            return _cluster(self, 200)
+        services.transfer_leadership(node_id)
+        return _cluster(self, 200, services.status_after_change())
 
 
 def _check_member(node_id: str) -> None:

@@ -21,6 +21,7 @@ from coordination.services.cluster import (
     cluster_status,
     explain_task,
     remove_member,
+    status_after_change,
     take_snapshot,
     transfer_leadership,
 )
@@ -144,6 +145,7 @@ __all__ = [
     "set_session_health",
     "set_session_status",
     "start",
+    "status_after_change",
     "take_snapshot",
     "transfer_leadership",
     "update_affinity",

@@ -190,11 +190,21 @@ def take_snapshot() -> list[dict[str, Any]]:
     return node_client().snapshot()
 
 
+def status_after_change() -> ClusterStatus:
+    """As `cluster_status`, but raises OutcomeUnknown: NotAvailable would say that nothing was changed."""
+    try:
+        return cluster_status()
+    except NotAvailable as failure:
+        raise OutcomeUnknown(
+            f"the leader took the change, then no node answered ({failure.detail})"
+        ) from failure
+
+
 def _status_where(is_shown: Callable[[set[str]], bool]) -> ClusterStatus:
     """The status once the leader shows the change, which it has committed already."""
     ends_s = time.monotonic() + SHOWN_S
     while True:
-        status = cluster_status()
+        status = status_after_change()
         if is_shown({member.id for member in status.members}) or time.monotonic() > ends_s:
             return status
         time.sleep(0.05)

@@ -298,6 +298,30 @@ def test_a_transfer_that_may_have_happened_is_not_called_a_failure(believes, mon
     assert ("not known whether" in str(failed.value)) is is_unknown
 
 
+@pytest.mark.parametrize(
+    ("method", "path", "body", "change"),
+    [
+        ("POST", "members", {"id": "n2", "address": "host:1"}, "add_member"),
+        ("DELETE", "members/n1", {}, "remove_member"),
+        ("POST", "transfer-leadership", {}, "transfer"),
+    ],
+)
+def test_a_change_after_which_no_node_answers_is_not_said_to_have_changed_nothing(
+    believes, monkeypatch, admin_client, method, path, body, change
+):
+    believes("leader", ("follower", 0.1))
+    silent = Mock(side_effect=NotAvailable("no answer"))
+    monkeypatch.setattr(
+        node_client(), change, lambda *_: monkeypatch.setattr(node_client(), "statuses", silent)
+    )
+
+    answer = admin_client.generic(method, f"/api/v1/cluster/{path}", json.dumps(body), "application/json")
+
+    assert answer.status_code == 503
+    assert "Nothing was changed" not in answer.json()["detail"]
+    assert answer.json()["outcome"] == "unknown"
+
+
 def test_only_a_leader_tells_how_far_members_lag(believes, admin_client):
     page, zero = reverse("admin:coordination_projectionstate_changelist"), '<td class="end num">0</td>'
     believes("leader", ("follower", 0.1))
