@@ -91,19 +91,19 @@ class CoordinationEndpoint(Endpoint):
         return read()
 
     def check_items(
-        self, items: list[Any], serializer: type[serializers.Serializer]
+        self, items: list[Any], serializer: type[serializers.Serializer], loc: tuple[str, ...] = ("body",)
     ) -> tuple[dict[int, Any], dict[int, dict[str, Any]]]:
-        """The items of a batch that are valid by their place, and the refusals of the others."""
+        """The items of the batch at `loc` that are valid by their place, and the refusals of the others."""
         good: dict[int, Any] = {}
         bad: dict[int, dict[str, Any]] = {}
         for place, one in enumerate(items):
             if not isinstance(one, Mapping):
-                bad[place] = item(invalid(("body", place), "Must be a JSON object."))
+                bad[place] = item(invalid((*loc, place), "Must be a JSON object."))
                 continue
             try:
                 good[place] = the_one(serializer).run_validation(one)
             except serializers.ValidationError as error:
-                bad[place] = item(validation(list(field_errors(error.detail, ("body", place)))))
+                bad[place] = item(validation(list(field_errors(error.detail, (*loc, place)))))
         return good, bad
 
 

@@ -13,6 +13,7 @@ from rest_framework import serializers
 
 from coordination.machine.commands import TimeWindow
 from coordination.models import SESSION_NAME_PATTERN
+from coordination.services.submitting import as_json_text
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import BoundedListField, StrictCharField, StrictIntegerField
 from gaia_site.bodies import stored_bytes
@@ -116,7 +117,7 @@ class ObjectField(serializers.Field):
         """The object unchanged."""
         if not isinstance(data, dict):
             self.fail("invalid")
-        if stored_bytes(msgspec.json.encode(data)) > self.bytes_most:
+        if is_too_long(data, self.bytes_most):
             self.fail("too_long", most=self.bytes_most)
         return data
 
@@ -137,13 +138,24 @@ class AnyJSONField(serializers.Field):
 
     def to_internal_value(self, data: Any) -> Any:
         """The value unchanged."""
-        if stored_bytes(msgspec.json.encode(data)) > self.bytes_most:
+        if is_too_long(data, self.bytes_most):
             self.fail("too_long", most=self.bytes_most)
         return data
 
     def to_representation(self, value: Any) -> Any:
         """As stored."""
         return value
+
+
+def is_too_long(value: Any, bytes_most: int) -> bool:
+    """Whether a service would refuse this JSON for its length, and with it the whole of a batch.
+
+    Services write some numbers longer (1e-05 for 0.00001), never twice as long; their encoder is the slower one.
+    """
+    size_bytes = stored_bytes(msgspec.json.encode(value))
+    if 2 * size_bytes <= bytes_most:
+        return False
+    return size_bytes > bytes_most or stored_bytes(as_json_text(value).encode()) > bytes_most
 
 
 def capabilities(**options: Any) -> BoundedListField:

@@ -20,6 +20,7 @@ from msgspec import Meta, Struct
 from coordination import access, selectors, services
 from coordination.api import locks, sessions, tasks
 from coordination.api.endpoint import AGENTS
+from coordination.api.fields import is_too_long
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
 from coordination.errors import CoordinationError, NotFound
 from coordination.machine.kinds import SessionStatus
@@ -27,7 +28,7 @@ from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site import cors
 from gaia_site.api.endpoint import the_one
 from gaia_site.background import in_database
-from gaia_site.bodies import any_json, check_batch, decoder_of, stored_bytes
+from gaia_site.bodies import any_json, check_batch, decoder_of
 from gaia_site.hot import Handler, HotRequest, HotResponse, Route, decode
 from gaia_site.problems import FieldError, Problem, invalid, validation
 
@@ -364,7 +365,7 @@ def _decoded(request: HotRequest, decoder: msgspec.json.Decoder) -> Any:
 def _completion_of(part: bytes) -> Completion:
     """One of many. The service would refuse all of them for a result that is too long."""
     one: Completion = decode(part, _completion)
-    if stored_bytes(msgspec.json.encode(one.result)) > RESULT_BYTES_MAX:
+    if is_too_long(one.result, RESULT_BYTES_MAX):
         raise invalid(("body", "result"), f"Must be at most {RESULT_BYTES_MAX} bytes as JSON.")
     return one
 

@@ -224,7 +224,7 @@ class HeartbeatsField(serializers.ListField):
 class HeartbeatsSerializer(StrictSerializer):
     """Heartbeats of many sessions at once."""
 
-    heartbeats = HeartbeatsField(child=serializers.JSONField(), allow_empty=True)
+    heartbeats = HeartbeatsField(child=serializers.JSONField(allow_null=True), allow_empty=True)
 
 
 class RefusedHeartbeatSerializer(serializers.Serializer):
@@ -487,7 +487,7 @@ class Heartbeats(CoordinationEndpoint):
         self.only()
         items = self.body(HeartbeatsSerializer)["heartbeats"]
         check_batch(items)
-        good, bad = self.check_items(items, NamedHeartbeatSerializer)
+        good, bad = self.check_items(items, NamedHeartbeatSerializer, ("body", "heartbeats"))
         wishes = [heartbeat_of(wish["session_name"], wish) for wish in good.values()]
         done = services.record_heartbeats(wishes, by=self.by) if wishes else []
         answer = heartbeats_answer(wishes, done)

@@ -305,7 +305,7 @@ class CompletionsField(serializers.ListField):
 class CompletionsSerializer(StrictSerializer):
     """Many completions."""
 
-    completions = CompletionsField(child=serializers.JSONField(), allow_empty=True)
+    completions = CompletionsField(child=serializers.JSONField(allow_null=True), allow_empty=True)
 
 
 class FailSerializer(TokenSerializer):
@@ -628,7 +628,7 @@ class Completions(CoordinationEndpoint):
         self.only()
         items = self.body(CompletionsSerializer)["completions"]
         check_batch(items)
-        good, bad = self.check_items(items, CompletionSerializer)
+        good, bad = self.check_items(items, CompletionSerializer, ("body", "completions"))
         wishes = [
             services.Completion(wish["id"], wish["claim_token"], wish["result"]) for wish in good.values()
         ]

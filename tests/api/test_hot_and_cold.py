@@ -12,6 +12,8 @@ from django.db import connection, transaction
 
 from coordination.models import ClaudeSession, DistributedTask, Lesson
 from coordination.projection.writer import take_turn
+from coordination.services.sessions import METADATA_BYTES_MAX
+from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site.hot import SHORT_BYTES
 from tests.api.live import Caller
 from tests.locks import beside, until_waited_for
@@ -123,6 +125,53 @@ def test_both_ways_give_the_same_answers(site, name, life):
         bodies.append([body.replace(own, "own") for _, body in way.told])
 
     assert bodies[0] == bodies[1]
+
+
+def by_both_ways(site, path, body):
+    """Status and body of the answers to a key, and to a browser's login, which Django's view takes."""
+    hot = site.agent("POST", path, body)
+    cold = site.signed_in().post(f"/api/v1/{path}", body, content_type="application/json")
+    return [(hot.status, hot.json()), (cold.status_code, cold.json())]
+
+
+def test_by_both_ways_a_wrong_completion_is_refused_alone_and_at_its_place(site):
+    completions = [{"id": NOBODY, "claim_token": 1}, {"id": NOBODY}, None]
+
+    for status, lines in by_both_ways(site, "tasks/complete", {"completions": completions}):
+        assert status == 200
+        assert [line["status"] for line in lines] == [404, 400, 400]
+        assert [line["errors"][0]["loc"] for line in lines[1:]] == [
+            ["body", "completions", 1, "claim_token"],
+            ["body", "completions", 2],
+        ]
+
+
+def test_by_both_ways_a_heartbeat_that_is_null_holds_up_no_other(site, name):
+    session = site.session(name("s"))
+    beat = {field: session[field] for field in ("session_name", "lease_token")}
+
+    for status, answer in by_both_ways(site, "heartbeats", {"heartbeats": [None, beat]}):
+        assert (status, answer.get("accepted")) == (200, 1)
+
+
+def test_by_both_ways_a_result_that_is_too_long_only_as_it_is_stored_holds_up_no_other(site):
+    """0.00001 is stored as 1e-05, which counts as ten bytes."""
+    small = {"id": NOBODY, "claim_token": 1}
+    completions = [small | {"result": [0.00001] * (RESULT_BYTES_MAX // 10)}, small]
+
+    for status, lines in by_both_ways(site, "tasks/complete", {"completions": completions}):
+        assert status == 200
+        assert [line["status"] for line in lines] == [400, 404]
+
+
+def test_nor_does_such_metadata_in_a_list_of_sessions(site, name):
+    plain = {"session_name": name("s"), "tier": "worker", "provider": "claude"}
+    long = plain | {"metadata": {"rates": [0.00001] * (METADATA_BYTES_MAX // 10)}}
+
+    answer = site.agent("POST", "sessions", [long, plain])
+
+    assert answer.status == 200
+    assert [line["status"] for line in answer.json()] == [400, 201]
 
 
 @pytest.mark.parametrize(
