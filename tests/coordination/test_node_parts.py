@@ -1260,6 +1260,13 @@ def scripted():
         one.close()
 
 
+@pytest.fixture
+def refusals_are_heard(monkeypatch):
+    """However busy the machine: a node that seems to hang is left, and what it was sent has an unknown outcome."""
+    for name in ("client.SILENT_S", "client.LOOK_TIMEOUT_S", "links.SILENT_S"):
+        monkeypatch.setattr(f"coordination.log.{name}", ATTEMPT_TIMEOUT_S)
+
+
 DONE = (200, protocol.Submitted([Accepted(revision=1, value=Done())]))
 NO_LEADER = (503, protocol.Refusal(unknown=False, reason="no leader"))
 MAYBE = (503, protocol.Refusal(unknown=True, reason="leader changed"))
@@ -1278,7 +1285,7 @@ def test_a_refusal_is_tried_at_the_next_node(scripted):
 
 
 @pytest.mark.parametrize("lost", ["hang up", MAYBE, PROXYS], ids=["connection lost", "unknown", "a proxy's"])
-def test_a_lost_answer_is_asked_for_again_under_the_same_id(scripted, lost):
+def test_a_lost_answer_is_asked_for_again_under_the_same_id(scripted, refusals_are_heard, lost):
     first, second = scripted(lost), scripted(DONE)
 
     (outcome,) = NodeClient([first.url, second.url], SECRET).submit([NAMED])
@@ -1307,7 +1314,7 @@ def test_a_command_without_an_id_is_not_repeated(scripted):
     ids=["claim", "lock"],
 )
 async def test_a_long_poll_waits_at_the_next_node_for_the_time_that_is_left(
-    scripted, monkeypatch, kind, passed_s, left_ms, command
+    scripted, refusals_are_heard, monkeypatch, kind, passed_s, left_ms, command
 ):
     """Told its whole time again, that node would answer after web has given up."""
     first, second = scripted(NO_LEADER), scripted(DONE)
@@ -1359,12 +1366,6 @@ async def test_a_read_whose_answer_is_lost_has_no_outcome_to_be_unknown(scripted
     with pytest.raises(NotAvailable):
         await client.read_index(deadline_s=0.05)
     await client.close()
-
-
-@pytest.fixture
-def refusals_are_heard(monkeypatch):
-    """However busy the machine: what a client gave up waiting for has an unknown outcome."""
-    monkeypatch.setattr("coordination.log.client.SILENT_S", ATTEMPT_TIMEOUT_S)
 
 
 @pytest.fixture
