@@ -268,14 +268,14 @@ def _write_episode(
     if event is not None and event.details.get("closed_by") == LOST:
         # The new policy has only held it for longer, and counts its revisions anew.
         event.ended_at, event.revision = None, 0
-    dismissed = _take_up(rows, event, told) if event is not None and isinstance(told, Held) else None
+    closed = _take_up(rows, event, told) if event is not None and isinstance(told, Held) else None
     # An event of the pupil's other class may have ended this one; who asks again is heard all the same.
     is_over = event is not None and event.ended_at is not None and episode.family != SignalFamily.HELP
     if is_over or (event is not None and event.revision >= episode.revision):
         return False
     if event is None:
         event = _new_event(classroom_id, episode)
-        dismissed = _dismissed_before(event, rows.displaced_by(event))
+        closed = _closed_before(event, rows.displaced_by(event), AlertState.DISMISSED)
         rows.open_event(event)
     else:
         event.severity, event.details, event.revision = (
@@ -286,36 +286,42 @@ def _write_episode(
         rows.put_event(event)
     if episode.family != SignalFamily.REFERENCE:
         _write_alert(rows, classroom_id, event, told, seq, now)
-    if dismissed is not None:
-        alert = rows.alerts[_alert_id(told)]
-        alert.state, alert.closed_at, alert.closed_by_id = AlertState.DISMISSED, now, dismissed.closed_by_id
-        alert.is_interrupting = False
+    if closed is not None:
+        _close_like(rows.alerts[_alert_id(told)], closed)
     return True
 
 
 def _take_up(rows: DecidedRows, event: FrustrationEvent, held: Held) -> TeacherDashboardAlert | None:
     """Let an event go on of which another policy has counted more revisions, or has seen the end.
 
-    Answers the dismissed alert of the one that had followed it, if any.
+    Answers the alert of the one that had followed it, if a person has closed that.
     """
     if event.ended_at is None and event.revision > held.episode.revision:
         event.revision = 0
     alert = rows.alerts.get(_alert_id(held))
-    is_ended = alert is not None and alert.how_it_ended == AlertState.RESOLVED
-    if not is_ended or alert.closed_at > from_ms(held.clock_ms):
+    is_ended = alert is not None and alert.details.get("closed_by") in ("evidence", LOST)
+    if not is_ended or alert.closed_at > from_ms(held.clock_ms) or _goes_on_elsewhere(event):
         return None
     if event.resolved_by_id is None:
         event.resolved_at = None
     event.ended_at, event.revision = None, 0
-    dismissed = _dismissed_before(event, rows.displaced_by(event))
+    closed = _closed_before(event, rows.displaced_by(event), AlertState.DISMISSED, AlertState.RESOLVED)
     rows.open_event(event)
-    return dismissed
+    return closed
 
 
-def _dismissed_before(
-    event: FrustrationEvent, displaced: FrustrationEvent | None
+def _goes_on_elsewhere(event: FrustrationEvent) -> bool:
+    """Whether the pupil's other class has the open event of its kind."""
+    of_its_kind = FrustrationEvent.objects.open().filter(
+        student_id=event.student_id, app_name=event.app_name, event_type=event.event_type
+    )
+    return of_its_kind.exclude(classroom=event.classroom_id).exists()
+
+
+def _closed_before(
+    event: FrustrationEvent, displaced: FrustrationEvent | None, *states: AlertState
 ) -> TeacherDashboardAlert | None:
-    """The dismissed alert of the same struggle, to which another policy has given another onset and so another id."""
+    """The alert, if in one of these states, of the same struggle, to which another policy has given another onset and id."""
     if (
         displaced is None
         or displaced.classroom_id != event.classroom_id
@@ -324,8 +330,16 @@ def _dismissed_before(
         return None
     # One that was last heard of before this one began is another struggle.
     return TeacherDashboardAlert.objects.filter(
-        pk=alert_id_of(str(displaced.pk)), state=AlertState.DISMISSED, updated_at__gte=event.detected_at
+        pk=alert_id_of(str(displaced.pk)), state__in=states, updated_at__gte=event.detected_at
     ).first()
+
+
+def _close_like(alert: TeacherDashboardAlert, other: TeacherDashboardAlert) -> None:
+    """What a person did with the other card of its struggle holds for this one; help lifts no dismissal."""
+    if alert.state != AlertState.DISMISSED:
+        alert.state, alert.closed_by_id = other.state, other.closed_by_id
+        alert.closed_at = max(alert.created_at, other.closed_at)
+    alert.is_interrupting = False
 
 
 def _new_event(classroom_id: uuid.UUID, episode: Episode) -> FrustrationEvent:

@@ -7,7 +7,7 @@ from django.utils import timezone
 from usability_lessons import Clock, Lesson, arriving, run_until, settle, worker_at
 
 from usability import effects, selectors, services
-from usability.models import HelpRequest, RoomCheckpoint
+from usability.models import Enrollment, FrustrationEvent, HelpRequest, RoomCheckpoint
 from usability.services.profiles import save_version
 
 pytestmark = pytest.mark.usefixtures("days")
@@ -193,6 +193,51 @@ def test_two_signals_that_are_one_by_the_new_profile_have_one_card(room, alice, 
     first = room.alerts.get(pk=first.pk)
     assert (first.state, first.event.is_open, first.how_it_ended) == (state, True, None)
     assert not room.alerts.get(pk=second.pk).is_open
+
+
+def two_signals(room, alice, lesson):
+    """As above: the watch, and the second card."""
+    settle(room.pk, alice, off={"low_recent_success"})
+    lesson.answers("p1", "-" * 16 + "+" + "-" * 150, every_s=5, item="8")
+    watch = Watch(lesson).until(420, step_s=60)
+    return watch, room.alerts.open().get()
+
+
+def test_help_with_the_second_of_them_holds_for_its_five_minutes(room, alice, lesson):
+    watch, second = two_signals(room, alice, lesson)
+    services.helped(second.pk, who=alice, category="explained", now=lesson.at(420))
+    settle(room.pk, alice, preset="later", off={"low_recent_success"})
+
+    rebuilt(watch).until(460)
+    assert not room.alerts.open().exists()
+    watch.until(820, step_s=120)
+    assert room.alerts.open().count() == 1
+
+
+def test_the_second_of_them_has_its_card_again_where_the_profile_is_put_back(room, alice, lesson):
+    watch, second = two_signals(room, alice, lesson)
+    settle(room.pk, alice, preset="later", off={"low_recent_success"})
+    rebuilt(watch).until(460)
+    settle(room.pk, alice, preset="balanced", off={"low_recent_success"})
+
+    rebuilt(watch).until(500)
+
+    assert list(room.alerts.open()) == [second]
+
+
+def test_neither_goes_on_where_the_signal_is_that_of_another_class_by_now(
+    room, other_room, alice, lesson, caplog
+):
+    Enrollment.objects.create(student_id="p1", classroom=other_room)
+    lesson.rows += Lesson(other_room, lesson.at(360)).answers("p1", "-" * 12, item="8").rows
+    watch, _ = two_signals(room, alice, lesson)
+    settle(room.pk, alice, preset="later", off={"low_recent_success"})
+    assert FrustrationEvent.objects.open().get().classroom == other_room
+
+    rebuilt(watch).until(460)
+
+    assert FrustrationEvent.objects.open().get().classroom == other_room
+    assert "decision_refused" not in caplog.text
 
 
 def test_nobody_is_on_the_way_to_such_a_card_who_has_helped_meanwhile(room, alice, lesson):
