@@ -229,12 +229,13 @@ def test_neither_goes_on_where_the_signal_is_that_of_another_class_by_now(
     room, other_room, alice, lesson, caplog
 ):
     Enrollment.objects.create(student_id="p1", classroom=other_room)
-    lesson.rows += Lesson(other_room, lesson.at(360)).answers("p1", "-" * 12, item="8").rows
+    lesson.rows += Lesson(other_room, lesson.at(420)).answers("p1", "-" * 12, item="8").rows
     watch, _ = two_signals(room, alice, lesson)
+    watch.until(480, step_s=60)  # in a step of its own: within one the classes take turns by their ids
     settle(room.pk, alice, preset="later", off={"low_recent_success"})
     assert FrustrationEvent.objects.open().get().classroom == other_room
 
-    rebuilt(watch).until(460)
+    rebuilt(watch).until(520)
 
     assert FrustrationEvent.objects.open().get().classroom == other_room
     assert "decision_refused" not in caplog.text
