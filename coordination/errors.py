@@ -4,7 +4,8 @@ The API turns these into problem documents in one place; nothing here knows HTTP
 """
 
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 WAIT_WAS_OVER = "wait_was_over"
@@ -65,6 +66,15 @@ class OutcomeUnknown(CoordinationError):
     def __init__(self, detail: str) -> None:
         super().__init__(detail)
         self.detail = detail
+
+
+@contextmanager
+def after_a_change(preamble: str = "") -> Iterator[None]:
+    """Around a later step of a call that may have changed something: its NotAvailable would say that nothing was."""
+    try:
+        yield
+    except NotAvailable as failure:
+        raise OutcomeUnknown(preamble + failure.detail) from failure
 
 
 class Stored(OutcomeUnknown):

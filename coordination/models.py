@@ -524,11 +524,15 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
         """Live claims of one session; what it finished is in the attempts."""
         return self.listed().filter(claimed_by_id=session_id, status__in=LIVE_CLAIM)
 
+    def unqueued(self) -> "DistributedTaskQuerySet":
+        """Pending rows that are stored, and that the log has not taken as far as the rows show."""
+        return self.filter(status="pending", enqueued_revision__isnull=True)
+
     def unknown_to_machine(
         self, limit: int, after: "DistributedTask | None" = None
     ) -> "DistributedTaskQuerySet":
         """At most `limit` pending rows the log never took, in the order it shall take them; from behind `after` on."""
-        rows = self.filter(status="pending", enqueued_revision__isnull=True)
+        rows = self.unqueued()
         if after is not None:
             is_younger = Q(created_at__gt=after.created_at) | Q(created_at=after.created_at, id__gt=after.pk)
             rows = rows.filter(Q(priority__lt=after.priority) | Q(priority=after.priority) & is_younger)

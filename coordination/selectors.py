@@ -247,9 +247,7 @@ def fleet(now: datetime | None = None) -> Fleet:
         sessions_by_status=_counts(ClaudeSession.objects.all()),
         tasks_by_status=_counts(DistributedTask.objects.filter(status__in=(*LIVE, "failed"))),
         tasks_due=due["count"],
-        tasks_unknown_to_machine=DistributedTask.objects.filter(
-            status="pending", enqueued_revision__isnull=True
-        ).count(),
+        tasks_unknown_to_machine=DistributedTask.objects.unqueued().count(),
         locks_held=DistributedLock.objects.filter(expires_at__gt=now).count(),
         oldest_pending_s=(now - due["oldest"]).total_seconds() if due["oldest"] else None,
         revision=projected_revision(),

@@ -22,7 +22,7 @@ from urllib.parse import quote, unquote
 import msgspec
 import urllib3
 
-from coordination.errors import NotAvailable, NotFound, OutcomeUnknown, RejectedError
+from coordination.errors import NotAvailable, NotFound, OutcomeUnknown, RejectedError, after_a_change
 from coordination.log import protocol
 from coordination.log.contract import CONFLICT, MISSING
 from coordination.log.links import CONNECT_TIMEOUT_S, LOOK_PATH, LOOK_TIMEOUT_S, SILENT_S, Links
@@ -314,11 +314,8 @@ class NodeClient:
         except _Silent:
             if not self._is_there(url):
                 raise
-        try:
+        with after_a_change("no answer, then: "):  # the first request may be in its log
             return self._ask_one(url, method, path, body, timeout_s - SILENT_S, none_at_404=none_at_404)
-        except NotAvailable as refusal:
-            # That speaks for the second request alone.
-            raise OutcomeUnknown(f"no answer, then: {refusal.detail}") from refusal
 
     def _ask_if_there(
         self, url: str, method: str, path: str, body: bytes, timeout_s: float, *, none_at_404: bool = False

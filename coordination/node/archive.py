@@ -111,8 +111,7 @@ def restore(backup: bytes, data_dir: Path, node_id: str, name: str = "") -> Snap
         instance = secrets.token_hex(identity.ID_BYTES)
         identity.store(disk, identity.Identity(node_id, instance, cluster_id, identity.MEMBER))
     except BaseException:
-        for written in disk.names():
-            (data_dir / written).unlink()
+        disk.remove(*disk.names())
         raise
     finally:
         disk.close()

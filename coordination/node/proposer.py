@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from coordination.errors import NotAvailable, OutcomeUnknown
+from coordination.errors import NotAvailable, OutcomeUnknown, after_a_change
 from coordination.log.contract import PAYLOAD_BYTES_MAX, Committed, NotApplied, Outcome
 from coordination.log.protocol import weight_of
 from coordination.log.raft import Member
@@ -111,10 +111,8 @@ class Proposer:
         """One after the other; where the second is not applied, the first was all the same."""
         middle = len(commands) // 2
         first = await self._submit(commands[:middle])
-        try:
+        with after_a_change():
             return first + await self._submit(commands[middle:])
-        except NotAvailable as failure:
-            raise OutcomeUnknown(failure.detail) from failure
 
     def _enter(self, unit: _Unit) -> None:
         if all(isinstance(command, SessionHeartbeat) for command in unit.commands):

@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 
-from coordination.errors import WAIT_WAS_OVER, CoordinationError, NotAvailable, OutcomeUnknown
+from coordination.errors import WAIT_WAS_OVER, CoordinationError, after_a_change
 from coordination.log.protocol import WAIT_MS_MAX
 from coordination.machine import events as happened
 from coordination.machine.commands import LockAcquire, LockWaitCancel, TaskClaim
@@ -343,11 +343,8 @@ class WaitingLocks:
         # Where its caller has gone nobody hears that it failed; the wait then ends with its time.
         leaving.add_done_callback(lambda done: done.cancelled() or done.exception())
         await asyncio.wait([leaving])  # not `shield`, which in newer Pythons logs that failure
-        try:
+        with after_a_change():  # without the cancellation the request keeps its place, and may get the lock
             leaving.result()
-        except NotAvailable as failure:
-            # The cancellation was not applied, but the request was: it keeps its place, and may get the lock.
-            raise OutcomeUnknown(failure.detail) from failure
 
     def _refused(self, command: LockAcquire, revision: int) -> Rejected:
         holder = self._replica.read(lambda state: _holder(state, command.lock_key))

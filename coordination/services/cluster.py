@@ -10,7 +10,7 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error as DatabaseError
 
-from coordination.errors import InvalidError, NotAvailable, OutcomeUnknown
+from coordination.errors import InvalidError, NotAvailable, OutcomeUnknown, after_a_change
 from coordination.log.client import node_client
 from coordination.machine.fingerprint import Fingerprint, parted
 from coordination.projection import read_watermark
@@ -192,12 +192,8 @@ def take_snapshot() -> list[dict[str, Any]]:
 
 def status_after_change() -> ClusterStatus:
     """As `cluster_status`, but raises OutcomeUnknown: NotAvailable would say that nothing was changed."""
-    try:
+    with after_a_change("the leader took the change, then no node answered: "):
         return cluster_status()
-    except NotAvailable as failure:
-        raise OutcomeUnknown(
-            f"the leader took the change, then no node answered ({failure.detail})"
-        ) from failure
 
 
 def _status_where(is_shown: Callable[[set[str]], bool]) -> ClusterStatus:

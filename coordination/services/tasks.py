@@ -20,6 +20,7 @@ from coordination.errors import (
     NotFound,
     OutcomeUnknown,
     RejectedError,
+    after_a_change,
 )
 from coordination.log.client import node_client
 from coordination.machine import commands
@@ -168,7 +169,7 @@ def _submit_changes(
 
 
 def _unqueued(task_ids: Sequence[str]) -> set[str]:
-    rows = DistributedTask.objects.filter(pk__in=task_ids, status="pending", enqueued_revision__isnull=True)
+    rows = DistributedTask.objects.unqueued().filter(pk__in=task_ids)
     return {str(task_id) for task_id in rows.values_list("pk", flat=True)}
 
 
@@ -231,9 +232,7 @@ def _require_dependants_queued(task_id: uuid.UUID) -> None:
 
 def _delete_unknown(task_id: uuid.UUID) -> bool:
     """Delete a row that the machine was never given; whether there was one."""
-    deleted, _ = DistributedTask.objects.filter(
-        pk=task_id, status="pending", enqueued_revision__isnull=True
-    ).delete()
+    deleted, _ = DistributedTask.objects.unqueued().filter(pk=task_id).delete()
     return deleted > 0
 
 
@@ -389,12 +388,10 @@ def _cancellations_of_lost(answer: ClaimAnswer, payloads: Payloads) -> list[comm
 
 def _cancel_lost(cancellations: list[commands.TaskCancel], by: Caller) -> None:
     """Not by the word of a copy of the database, which lacks every task that was sent since it was made."""
-    try:
+    with after_a_change():  # the claim itself was granted
         if has_other_rows(node_client().status()):
             raise OutcomeUnknown(OTHER_ROWS)
         submit(cancellations, by)
-    except NotAvailable as failure:  # the claim itself was granted
-        raise OutcomeUnknown(failure.detail) from failure
 
 
 def _claimed_tasks(answer: ClaimAnswer, payloads: Payloads, revision: int) -> ClaimedTasks:
