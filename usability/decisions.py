@@ -43,7 +43,6 @@ from usability.kinds import AlertState
 from usability.models import Enrollment, FrustrationEvent, HelpRequest, TeacherDashboardAlert
 from usability.policies import REOPEN_AFTER, from_ms, to_ms
 from usability.push import hint_after_commit
-from usability.querysets import moment_of
 from usability.services.numbering import take_seqs_of_free
 
 if TYPE_CHECKING:
@@ -431,7 +430,7 @@ def _comes_back(alert: TeacherDashboardAlert, told: Told, now: dt.datetime) -> b
 
 def _is_answered(request: str, alert: TeacherDashboardAlert, now: dt.datetime) -> bool:
     """Whether a person closed the alert after the request was received. Where clocks disagree, the pupil is heard."""
-    return alert.closed_by_id is not None and moment_of(uuid.UUID(request)) < alert.closed_at <= now
+    return alert.closed_by_id is not None and from_ms(_received_ms(request)) < alert.closed_at <= now
 
 
 def _outlasts_help(alert: TeacherDashboardAlert, changed_ms: int) -> bool:
@@ -663,6 +662,10 @@ def _delay_s(told: Told, now: dt.datetime) -> float:
 
     It is due when its newest evidence was received and, where it had to hold on for a while, at the end of that while.
     """
-    received = [moment_of(uuid.UUID(key)) for key in _observations(told.episode)]
-    due = max([from_ms(told.episode.opened_ms), *received])
-    return max(0.0, round((now - due).total_seconds(), 3))
+    due_ms = max([told.episode.opened_ms, *map(_received_ms, _observations(told.episode))])
+    return max(0.0, round(now.timestamp() - due_ms / 1000, 3))
+
+
+def _received_ms(observation_id: str) -> int:
+    """The id tells it, a UUIDv7."""
+    return uuid.UUID(observation_id).int >> 80
