@@ -232,8 +232,13 @@ def _require_dependants_queued(task_id: uuid.UUID) -> None:
 
 def _delete_unknown(task_id: uuid.UUID) -> bool:
     """Delete a row that the machine was never given; whether there was one."""
-    deleted, _ = DistributedTask.objects.unqueued().filter(pk=task_id).delete()
-    return deleted > 0
+    row = DistributedTask.objects.unqueued().filter(pk=task_id)
+    with transaction.atomic(), connection.cursor() as cursor:
+        if not row.select_for_update().exists():
+            return False
+        cancel_unqueued_dependants(cursor, [str(task_id)])
+        row.delete()
+    return True
 
 
 def retry(task_id: uuid.UUID, *, by: Caller) -> TaskChange:

@@ -125,6 +125,25 @@ def test_nor_where_that_row_goes_just_before_the_dependencies_are_read(history, 
     assert not history.state.tasks
 
 
+def test_nor_where_it_is_stored_while_a_dependency_that_was_never_queued_is_being_deleted(
+    history, monkeypatch
+):
+    def submit_after_a_dependant_was_stored(*arguments):
+        late.depends_on.add(deleted)
+        return submitting.submit_one(*arguments)
+
+    history.wish(PolicySet(policy=Policy()))
+    project(history.events, US)
+    deleted, late = (DistributedTask.objects.create(idempotency_key=key, task_type="x") for key in "ab")
+    monkeypatch.setattr(tasks, "submit_one", submit_after_a_dependant_was_stored)
+
+    services.delete_task(deleted.pk, by=CALLER)
+    feed(history)
+
+    assert not history.state.tasks
+    assert list(DistributedTask.objects.values_list("pk", "status")) == [(late.pk, "cancelled")]
+
+
 @pytest.mark.parametrize(("status", "policy"), [("pending", "release"), ("completed", "fail")])
 def test_it_runs_where_that_was_completed_or_its_failure_releases(history, status, policy):
     deleted = deleted_with_its_row_left(history, status)
