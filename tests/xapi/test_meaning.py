@@ -532,6 +532,7 @@ def test_a_grade_has_its_assessment_as_skill_and_took_as_long_as_its_attempt() -
         ("no_score", graded(generated={})),
         ("no_item", graded(object=attempt(assignable={"id": "a:b", "type": "Assessment"}))),
         ("no_scale", simple("FeedbackEvent", "Ranked")),
+        ("no_scale", ranked("happy", type="MultiselectScale", itemValues=["happy", "unhappy"])),
         ("no_scale", ranked(10**400, minValue=0, maxValue=5)),
         ("no_scale", ranked(3, minValue=-(10**400), maxValue=5)),
     ],
@@ -586,6 +587,26 @@ def test_a_ranking_is_a_rating_from_1_to_5(key: Callable[..., str]) -> None:
 
     assert posted("caliper", envelope(event), key()).json()["accepted"] == 1
     assert SatisfactionRating.objects.get().rating == 5
+
+
+@pytest.mark.parametrize(
+    ("selection", "points", "rating"),
+    [
+        ("5", ["5", "4", "3", "2", "1"], 5),
+        ("2", ["5", "4", "3", "2", "1"], 2),
+        (10, [10, 9, 8], 5),
+        ("1", [-2, -1, 1, 2], 4),
+        (1, ["-2", "-1", "1", "2"], 4),
+        ("good", ["bad", "fair", "good"], 5),
+    ],
+)
+def test_a_scale_of_numbers_goes_by_them_and_one_of_words_by_their_order(
+    selection: Any, points: list[Any], rating: int
+) -> None:
+    made = caliper.meaning_of(ranked(selection, type="LikertScale", itemValues=points), app_name="maths")
+
+    assert isinstance(made, caliper.Rating)
+    assert made.rating == rating
 
 
 def ranked_ago(selection: int, **ago: int) -> dict[str, Any]:

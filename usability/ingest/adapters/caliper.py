@@ -193,17 +193,26 @@ def _ranked(told: _Event) -> Rating | LeftOut:
 
 def _share(scale: dict[str, Any], selection: Any) -> float | None:
     """Where a selection lies between the ends of its scale, 0 to 1."""
-    ordered = scale.get("itemValues")
-    if isinstance(ordered, list) and len(ordered) > 1 and selection in ordered:
-        return ordered.index(selection) / (len(ordered) - 1)
+    points, chosen = scale.get("itemValues"), _as_number(selection)
+    if isinstance(points, list) and len(points) > 1:
+        numbers = [number for number in map(_as_number, points) if number is not None]
+        if len(numbers) == len(points) and chosen in numbers:  # many scales are listed best first
+            return sorted(numbers).index(chosen) / (len(points) - 1)
+        if selection in points and scale.get("type") != "MultiselectScale":  # whose words have no order
+            return points.index(selection) / (len(points) - 1)
     least, most = scale.get("minValue"), scale.get("maxValue")
+    if chosen is None or not _is_number(least) or not _is_number(most):
+        return None
+    return (chosen - least) / (most - least) if least <= chosen <= most and least < most else None
+
+
+def _as_number(value: Any) -> float | None:
+    """Caliper writes the values of scales as texts, and some sensors as numbers."""
     try:
-        chosen = float(selection)
+        number = float(value)
     except (TypeError, ValueError, OverflowError):
         return None
-    if not _is_number(least) or not _is_number(most) or not least <= chosen <= most or least == most:
-        return None
-    return (chosen - least) / (most - least)
+    return number if _is_number(number) else None
 
 
 def _is_number(value: Any) -> bool:
