@@ -157,7 +157,8 @@ def signed(
     body = url64(json.dumps(payload or told).encode())
     jws = head + b"." + body + b"." + url64(key.sign(head + b"." + body, padding.PKCS1v15(), hashes.SHA256()))
     attachment = described(jws, usageType=SIGNATURE, contentType="application/octet-stream")
-    return mixed(told | {"attachments": [attachment]}, part(jws, "application/octet-stream"))
+    attachments = [*told.get("attachments", ()), attachment]
+    return mixed(told | {"attachments": attachments}, part(jws, "application/octet-stream"))
 
 
 def test_a_signed_statement_is_stored(store: Store) -> None:
@@ -170,8 +171,8 @@ def test_a_signature_that_is_attached_a_thousand_times_is_checked_once(monkeypat
     attachment = described(jws, usageType=SIGNATURE, contentType="application/octet-stream")
     body = taking.Body([statement() | {"attachments": [attachment] * 10}] * 100, {attachment["sha2"]: jws})
     checked = []
-    digest = taking.signatures.digest_of(body.statements[0])
-    monkeypatch.setattr(taking.signatures, "signed_digest", lambda *told: checked.append(told) or digest)
+    claims = taking.signatures.claims_of(body.statements[0])
+    monkeypatch.setattr(taking.signatures, "signed_claims", lambda *told: checked.append(told) or claims)
 
     taking.judged(body, Version.V1)
 
@@ -215,6 +216,45 @@ def test_a_signature_of_another_statement_is_refused(store: Store) -> None:
 
     assert answer.status_code == 400
     assert "not this statement" in answer.json()["detail"]
+
+
+ELSEWHERE = {"fileUrl": "https://files.example/p.png"}
+WHOLE = statement(
+    id="6f1c2a52-8d3e-4b7a-9c41-0a5e7d9b3f10",
+    timestamp="2026-03-02T09:00:00Z",
+    attachments=[described(PICTURE, **ELSEWHERE)],
+)
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        {"id": "6f1c2a52-8d3e-4b7a-9c41-0a5e7d9b3f11"},
+        {"id": None},
+        {"timestamp": "2026-03-01T09:00:00Z"},
+        {"timestamp": None},
+        {"attachments": [described(b"another picture", **ELSEWHERE)]},
+        {"attachments": None},
+    ],
+)
+def test_an_id_a_time_and_attachments_that_were_signed_cannot_be_changed(
+    store: Store, changed: dict[str, Any]
+) -> None:
+    answer = store("POST", "statements", **signed(statement(**WHOLE | changed), payload=WHOLE))
+
+    assert answer.status_code == 400
+    assert "not this statement" in answer.json()["detail"]
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [statement(), WHOLE | {"id": WHOLE["id"].upper(), "timestamp": "2026-03-02T10:00:00.000+01:00"}],
+    ids=["added", "written otherwise"],
+)
+def test_a_signed_statement_may_have_come_by_way_of_another_store(
+    store: Store, payload: dict[str, Any]
+) -> None:
+    assert store("POST", "statements", **signed(WHOLE, payload=payload)).status_code == 200
 
 
 def test_a_signature_that_is_right_for_one_statement_does_not_pass_for_the_next(store: Store) -> None:

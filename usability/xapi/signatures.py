@@ -8,6 +8,7 @@ the signer is, nobody vouches for: no chain is followed and no certificate is fe
 from __future__ import annotations
 
 import base64
+from hashlib import sha256
 from typing import Any
 
 from cryptography import x509
@@ -18,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from gaia_site.bodies import any_json, check_values
 from usability.xapi import sameness
 from usability.xapi.statement import SIGNATURE, statement
-from usability.xapi.values import Place, Wrong
+from usability.xapi.values import Place, Wrong, moment
 from usability.xapi.versions import Version
 
 ALGORITHMS: dict[str, type[hashes.HashAlgorithm]] = {
@@ -27,6 +28,8 @@ ALGORITHMS: dict[str, type[hashes.HashAlgorithm]] = {
     "RS512": hashes.SHA512,
 }
 KEY_BITS_LIMIT = 8_192
+
+Claims = frozenset[tuple[str, object]]
 
 
 def is_signature(attachment: dict[str, Any]) -> bool:
@@ -40,8 +43,8 @@ def check_type(attachment: dict[str, Any], loc: Place) -> None:
         raise Wrong((*loc, "contentType"), "a signature has the type application/octet-stream")
 
 
-def signed_digest(content: bytes, loc: Place, version: Version) -> bytes:
-    """The `digest_of` the statement that `content` is a signature of. Raises Wrong where it is none; payload-too-large."""
+def signed_claims(content: bytes, loc: Place, version: Version) -> Claims:
+    """The `claims_of` the statement that `content` is a signature of. Raises Wrong where it is none; payload-too-large."""
     parts = content.split(b".")
     if len(parts) != 3:
         raise Wrong(loc, "a signature is a JWS in its compact form")
@@ -51,12 +54,25 @@ def signed_digest(content: bytes, loc: Place, version: Version) -> bytes:
         raise Wrong(loc, f"a signature needs one of the algorithms {', '.join(ALGORITHMS)}")
     payload = _json(parts[1], loc, "the payload of the JWS")
     _check_key(header, parts, ALGORITHMS[algorithm](), loc)
-    return digest_of(statement(payload, loc, version))
+    return claims_of(statement(payload, loc, version))
 
 
-def digest_of(whole: dict[str, Any]) -> bytes:
-    """Of a statement without attachments: the signature was made before it became one."""
-    return sameness.digest({name: inner for name, inner in whole.items() if name != "attachments"})
+def claims_of(whole: dict[str, Any]) -> Claims:
+    """What a statement says, apart from its signatures. One is right for a statement that has all its claims.
+
+    It may have more: a store on its way adds an id and a time, and some signers leave attachments out.
+    """
+    told = {name: inner for name, inner in whole.items() if name != "attachments"}
+    claims: set[tuple[str, object]] = {("digest", sameness.digest(told))}
+    if "id" in whole:
+        claims.add(("id", whole["id"].lower()))
+    if "timestamp" in whole:
+        claims.add(("timestamp", moment(whole["timestamp"], ())))
+    if attached := sorted(
+        one["sha2"].lower() for one in whole.get("attachments", ()) if not is_signature(one)
+    ):
+        claims.add(("attachments", sha256(" ".join(attached).encode()).digest()))
+    return frozenset(claims)
 
 
 def _json(part: bytes, loc: Place, what: str) -> dict[str, Any]:

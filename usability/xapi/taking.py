@@ -27,6 +27,7 @@ from usability.ingest.decode import Decoded, Rules, judge_values
 from usability.ingest.direct import Committed
 from usability.xapi import multipart, pupils, signatures, statement, store
 from usability.xapi.clocks import Clock, clocks_of
+from usability.xapi.signatures import Claims
 from usability.xapi.statement import attachments_of
 from usability.xapi.store import Arrival
 from usability.xapi.values import Place, Wrong
@@ -145,7 +146,7 @@ def _body(value: Any, contents: dict[str, bytes], size_bytes: int) -> Body:
 def judged(body: Body, version: Version) -> list[Arrival]:
     """The statements of a body, each obeying the rules. Raises Wrong or SeveralWrong."""
     arrivals, wrongs = [], []
-    signed: dict[str, bytes] = {}
+    signed: dict[str, Claims] = {}
     for index, value in enumerate(body.statements):
         try:
             found = statement.statement(value, body.place(index), version)
@@ -169,14 +170,14 @@ def judged(body: Body, version: Version) -> list[Arrival]:
 
 
 def _check_attachments(
-    found: dict[str, Any], body: Body, loc: Place, version: Version, signed: dict[str, bytes]
+    found: dict[str, Any], body: Body, loc: Place, version: Version, signed: dict[str, Claims]
 ) -> None:
     """Every attachment came along or says where it is, and signatures are right.
 
     The digest proves the content; a `length` that differs from it is the client's word and stays. To check a signature
     takes as long as it is large: however often a request attaches it, it is read once, and `signed` keeps for what.
     """
-    digest = b""
+    claims = Claims()
     for index, one in enumerate(attachments_of(found)):
         place = (*loc, "attachments", index)
         sha2 = one["sha2"].lower()
@@ -187,13 +188,13 @@ def _check_attachments(
             continue
         if signatures.is_signature(one):
             signatures.check_type(one, place)
-            digest = digest or signatures.digest_of(found)
+            claims = claims or signatures.claims_of(found)
             if sha2 not in signed:
-                signed[sha2] = b""  # for nothing, where it is refused
-                signed[sha2] = signatures.signed_digest(content, place, version)
+                signed[sha2] = Claims()  # for nothing, where it is refused
+                signed[sha2] = signatures.signed_claims(content, place, version)
             if not signed[sha2]:
                 raise Wrong(place, "this signature was refused with an earlier statement")
-            if signed[sha2] != digest:
+            if not signed[sha2] <= claims:
                 raise Wrong(place, "what was signed is not this statement")
     for index, one in enumerate(found.get("attachments", ())):
         if signatures.is_signature(one) and one["sha2"].lower() not in body.contents:
