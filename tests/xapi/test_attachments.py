@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from gaia_site.bodies import VALUES_LIMIT
 from tests.xapi.conftest import Store, statement
-from usability.xapi import multipart, taking
+from usability.xapi import multipart, query, taking
 from usability.xapi.models import XapiAttachment, XapiStatement
 from usability.xapi.multipart import Part
 from usability.xapi.statement import SIGNATURE
@@ -101,6 +101,21 @@ def test_an_attachment_may_be_elsewhere(store: Store) -> None:
     there = described(PICTURE, fileUrl="https://files.example/p.png")
 
     assert store.put(statement() | {"attachments": [there]})
+
+
+def test_attachments_that_are_elsewhere_do_not_make_a_page_larger_than_its_size(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(query, "PAGE_BYTES", 25_000)
+    pictures = [bytes([number]) * 10_000 for number in range(5)]
+    for picture in pictures:
+        store("POST", "statements", **mixed(statement(attachments=[described(picture)]), part(picture)))
+    store.put(statement(attachments=[described(one, fileUrl="https://files.example/p") for one in pictures]))
+
+    answer = store("GET", "statements", attachments="true")
+
+    assert pictures[-1] in answer.content
+    assert len(answer.content) < 30_000
 
 
 def test_a_body_that_is_larger_than_five_mebibytes_is_refused(store: Store) -> None:

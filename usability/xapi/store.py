@@ -207,6 +207,8 @@ class _Row(msgspec.Struct):
 
 def _row(one: Arrival, stored: dt.datetime, contents: Mapping[str, bytes]) -> _Row:
     pseudonym = pseudonym_of(one.statement["actor"])
+    # Only these are answered with it: what others have brought under the digest of a fileUrl is not in its size.
+    brought = [sha2 for sha2 in one.attachments if sha2 in contents]
     return _Row(
         statement_id=one.id,
         stored=stored,
@@ -218,8 +220,8 @@ def _row(one: Arrival, stored: dt.datetime, contents: Mapping[str, bytes]) -> _R
         keys=keys_of(one.statement),
         target_id=one.target,
         is_voiding=one.is_voiding,
-        attachments=one.attachments,
-        attached_bytes=sum(len(contents.get(sha2, b"")) for sha2 in one.attachments),
+        attachments=brought,
+        attached_bytes=sum(len(contents[sha2]) for sha2 in brought),
     )
 
 
