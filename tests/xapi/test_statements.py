@@ -379,6 +379,32 @@ def test_what_is_known_of_an_activity_is_gathered(store: Store) -> None:
     assert canonical["statements"][0]["object"]["definition"]["name"] == {"de": "Sieben"}
 
 
+@pytest.mark.parametrize(
+    "newer",
+    [
+        {"correctResponsesPattern": ["a"]},
+        {"choices": [{"id": "a"}]},
+        {"choices": [{"id": "b"}, {"id": "a"}]},
+        {"extensions": {"a:b": {"points": 1}}},
+    ],
+)
+def test_a_definition_that_says_less_or_in_another_order_is_the_newest_too(
+    store: Store, newer: dict[str, Any]
+) -> None:
+    item = "https://maths.example/items/7"
+    first = {
+        "interactionType": "choice",
+        "correctResponsesPattern": ["a", "b"],
+        "choices": [{"id": "a"}, {"id": "b"}],
+        "extensions": {"a:b": {"points": 1, "is_optional": True}},
+    }
+
+    for definition in (first, first | newer):
+        store.put(statement(object={"id": item, "definition": definition}))
+
+    assert store("GET", "activities", activityId=item).json()["definition"] == first | newer
+
+
 def test_a_long_definition_makes_no_endless_page(store: Store) -> None:
     item, question = "https://maths.example/items/7", {"format": "canonical", "ascending": "true"}
     long = {"extensions": {"a:b": "x" * 1_000_000}}

@@ -297,26 +297,31 @@ def _keep_definitions(new: Sequence[Arrival], app_name: str) -> None:
     if not told:
         return
     ordered = sorted((key(Role.ACTIVITY, iri), iri, _encode(told[iri]).decode()) for iri in told)
-    deeper = " || ".join(
-        f"CASE WHEN a.definition ? '{name}' AND excluded.definition ? '{name}' THEN jsonb_build_object('{name}',"
-        f" (a.definition -> '{name}') || (excluded.definition -> '{name}')) ELSE '{{}}' END"
-        for name in ("name", "description", "extensions")
-    )
+    joined = _joined("a.definition", "excluded.definition")
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO xapi_activity AS a (app_name, key, iri, definition, updated_at)"  # noqa: S608 - constants
-            " SELECT %s, u.key, u.iri, u.definition::jsonb, now()"
-            " FROM unnest(%s::uuid[], %s::text[], %s::text[]) AS u (key, iri, definition)"
+            " SELECT %s, u.key, u.iri, u.definition, now()"
+            " FROM unnest(%s::uuid[], %s::text[], %s::text[]::jsonb[]) AS u (key, iri, definition)"
             # A conflict locks the row, changed or not: a class at one item would write one after the other.
-            " WHERE (SELECT k.definition @> u.definition::jsonb FROM xapi_activity k"
+            f" WHERE (SELECT k.definition = {_joined('k.definition', 'u.definition')} FROM xapi_activity k"
             " WHERE k.app_name = %s AND k.key = u.key) IS NOT TRUE"
             " ON CONFLICT (app_name, key) DO UPDATE"
-            f" SET definition = a.definition || excluded.definition || {deeper}, updated_at = now()"
-            " WHERE NOT a.definition @> excluded.definition"
+            f" SET definition = {joined}, updated_at = now() WHERE a.definition <> {joined}"
             # One that was told something new again and again would end larger than any answer.
             " AND octet_length(a.definition::text) + octet_length(excluded.definition::text) <= %s",
             [app_name, *(list(column) for column in zip(*ordered, strict=True)), app_name, PAGE_BYTES],
         )
+
+
+def _joined(known: str, newer: str) -> str:
+    """`activities.join` in SQL, of two columns."""
+    deeper = " || ".join(
+        f"CASE WHEN {known} ? '{name}' AND {newer} ? '{name}' THEN jsonb_build_object('{name}',"
+        f" ({known} -> '{name}') || ({newer} -> '{name}')) ELSE '{{}}' END"
+        for name in ("name", "description", "extensions")
+    )
+    return f"({known} || {newer} || {deeper})"
 
 
 # ---------------------------------------------------------------- what is kept no longer
