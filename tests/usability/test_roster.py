@@ -293,6 +293,24 @@ def test_an_id_that_tells_the_name_is_no_pseudonym(run: Any) -> None:
     assert Student.objects.get(sourced_id="u2").student_id.startswith("p-")
 
 
+@pytest.mark.parametrize(
+    "user",
+    [
+        "jose.garcia,José,García",
+        "garcia7,Jose\u0301,Garci\u0301a",
+        "j.mueller,Jörg,Müller",
+        "j.muller,Jörg,Müller",
+        "soren.k,Søren,Kjær",
+        "michal7,Michał,Wójcik",
+        "a.yilmaz,Ayşe,Y\u0131lmaz",
+    ],
+)
+def test_nor_is_one_that_spells_the_name_without_its_accents(run: Any, user: str) -> None:
+    run(zipped(edited("users", "x12,Bartek,Wolski", user)))
+
+    assert Student.objects.get(sourced_id="u2").student_id == pseudonym_of("u2")
+
+
 @pytest.mark.parametrize("identifier", [".", "..", "7b/../x12"])
 def test_an_id_that_a_browser_would_resolve_is_no_pseudonym(run: Any, identifier: str) -> None:
     run(zipped(edited("users", "S-001", identifier)))

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import datetime as dt
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
@@ -34,6 +35,11 @@ PSEUDONYM_LIMIT = 50
 USERNAME_LIMIT = 150
 # Shorter parts of a name are in half of all ids by chance.
 NAME_PART_AT_LEAST = 3
+_SPELT_OUT = str.maketrans({"ä": "ae", "å": "aa", "ö": "oe", "ø": "oe", "ü": "ue"})
+# Letters that Unicode does not take for a plain one with an accent.
+_PLAIN = str.maketrans(
+    {"æ": "ae", "đ": "d", "ð": "d", "\u0131": "i", "ł": "l", "ø": "o", "œ": "oe", "þ": "th"}
+)
 
 PUPIL_ROLES = frozenset({"student"})
 TEACHER_ROLES = frozenset({"teacher", "aide"})
@@ -710,8 +716,8 @@ def _name_of(user: User) -> str:
 
 def _ids_of(user: User) -> tuple[str, ...]:
     """What of a user may serve as a pseudonym: an id by its form that does not tell the name."""
-    parts = re.findall(r"\w+", f"{user.given_name} {user.family_name}".casefold())
-    names = [part for part in parts if len(part) >= NAME_PART_AT_LEAST]
+    parts = re.findall(r"\w+", _as_in_ids(f"{user.given_name} {user.family_name}"))
+    names = {part for part in parts if len(part) >= NAME_PART_AT_LEAST}
     return tuple(
         value
         for value in dict.fromkeys((user.identifier, user.username))
@@ -720,6 +726,13 @@ def _ids_of(user: User) -> tuple[str, ...]:
         and {".", ".."}.isdisjoint(value.split("/"))  # a browser resolves these in the link to the pupil
         and not any(name in value.casefold() for name in names)
     )
+
+
+def _as_in_ids(name: str) -> str:
+    """A name in the ways that ids spell it, which have no accents: Müller is muller and mueller."""
+    lower = unicodedata.normalize("NFC", name.casefold())
+    both = unicodedata.normalize("NFKD", f"{lower} {lower.translate(_SPELT_OUT)}".translate(_PLAIN))
+    return "".join(letter for letter in both if not unicodedata.combining(letter))
 
 
 def _check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
