@@ -311,6 +311,16 @@ def test_nor_is_one_that_spells_the_name_without_its_accents(run: Any, user: str
     assert Student.objects.get(sourced_id="u2").student_id == pseudonym_of("u2")
 
 
+@pytest.mark.parametrize("username", ["robert7", "smith7", "bob7", "jones7"])
+def test_nor_is_one_with_the_official_name_of_who_prefers_another(run: Any, username: str) -> None:
+    columns = "sourcedId,username,givenName,familyName,preferredGivenName,preferredFamilyName"
+
+    run(zipped(BULK | {"users": f"{columns}\nu2,{username},Robert,Smith,Bob,Jones\n"}))
+
+    pupil = Student.objects.get()
+    assert (pupil.student_id, pupil.display_name) == (pseudonym_of("u2"), "Bob Jones")
+
+
 @pytest.mark.parametrize("identifier", [".", "..", "7b/../x12"])
 def test_an_id_that_a_browser_would_resolve_is_no_pseudonym(run: Any, identifier: str) -> None:
     run(zipped(edited("users", "S-001", identifier)))

@@ -126,6 +126,7 @@ class User:
     identifier: str
     given_name: str
     family_name: str
+    official_name: str  # the two above are those they prefer
     orgs: tuple[str, ...]
     role: str
 
@@ -315,6 +316,7 @@ def _user(row: _Cells) -> User:
         identifier=row.text("identifier"),
         given_name=row.text("preferredGivenName", limit=100) or row.text("givenName", limit=100),
         family_name=row.text("preferredFamilyName", limit=99) or row.text("familyName", limit=99),
+        official_name=f"{row.text('givenName')} {row.text('familyName')}",
         orgs=(*filter(None, [row.text("primaryOrgSourcedId")]), *row.names("orgSourcedIds")),
         role=row.text("role").casefold(),
     )

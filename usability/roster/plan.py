@@ -716,7 +716,7 @@ def _name_of(user: User) -> str:
 
 def _ids_of(user: User) -> tuple[str, ...]:
     """What of a user may serve as a pseudonym: an id by its form that does not tell the name."""
-    parts = re.findall(r"\w+", _as_in_ids(f"{user.given_name} {user.family_name}"))
+    parts = re.findall(r"\w+", _as_in_ids(f"{_name_of(user)} {user.official_name}"))
     names = {part for part in parts if len(part) >= NAME_PART_AT_LEAST}
     return tuple(
         value
