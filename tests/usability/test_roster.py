@@ -635,6 +635,18 @@ def test_a_delta_changes_what_it_names_and_nothing_else(run: Any) -> None:
     assert len(teachers()) == 2
 
 
+def test_a_delta_renames_a_pupil_whose_role_and_places_have_not_changed(run: Any) -> None:
+    run(zipped(BULK))
+    columns = "sourcedId,status,dateLastModified,username,givenName,familyName,identifier"
+    rows = f"u1,active,{NOW},x11,Amara,Eze,S-001\np1,active,{NOW},y7,Grace,Eze,\n"
+
+    told = run(zipped({"users": f"{columns}\n{rows}"}, "delta"))
+
+    pupil = Student.objects.get(student_id="S-001")
+    assert (pupil.display_name, pupil.school.sourced_id) == ("Amara Eze", "o1")
+    assert told["pupils"]["added"] == []
+
+
 def test_a_delta_ends_a_teacher_whose_user_it_names(run: Any) -> None:
     run(zipped(BULK))
     users = "sourcedId,status,dateLastModified,username,givenName,familyName\n"

@@ -352,18 +352,19 @@ class _Planner:
         """Compare the pupils; gives the pseudonym of each by sourcedId."""
         users = self.roster.users.rows
         at_school = self._roles()
-        pupils = [
-            user
-            for user in users.values()
-            if not user.is_deleted
-            and (user.sourced_id in enrolled or (user.sourced_id, "student") in at_school)
-        ]
         known = {
             row.sourced_id: row
             for row in Student.objects.filter(
                 sourced_id__any=enrolled | {user.sourced_id for user in users.values()}
             ).select_related("school")
         }
+        # A delta repeats neither the role nor the places of a pupil whose name changes.
+        named = enrolled | known.keys() if self.roster.users.mode == "delta" else enrolled
+        pupils = [
+            user
+            for user in users.values()
+            if not user.is_deleted and (user.sourced_id in named or (user.sourced_id, "student") in at_school)
+        ]
         _check_sourced_ids(pupils, known)
         student_ids = {key: row.student_id for key, row in known.items()}
         student_ids |= self._pseudonyms([user for user in pupils if user.sourced_id not in known])
