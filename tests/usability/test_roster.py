@@ -647,6 +647,24 @@ def test_a_delta_renames_a_pupil_whose_role_and_places_have_not_changed(run: Any
     assert told["pupils"]["added"] == []
 
 
+@pytest.mark.parametrize("name_and_type", ["Oak Road School,school", ","])
+def test_a_delta_that_deletes_a_school_archives_the_classes_that_do_not_move(
+    run: Any, name_and_type: str
+) -> None:
+    run(zipped(BULK))
+    orgs = f"o1,tobedeleted,{NOW},{name_and_type}\no2,active,{NOW},Elm Road School,school\n"
+    files = {
+        "orgs": f"sourcedId,status,dateLastModified,name,type\n{orgs}",
+        "classes": f"sourcedId,status,dateLastModified,title,schoolSourcedId\nc2,active,{NOW},8C Science,o2\n",
+    }
+
+    told = run(zipped(files, "delta"))
+
+    assert "its classes are archived" in told["skipped"][0]["reason"]
+    assert dict(Classroom.objects.values_list("sourced_id", "is_archived")) == {"c1": True, "c2": False}
+    assert places() == {("c2", pseudonym_of("u3"))}
+
+
 def test_a_delta_ends_a_teacher_whose_user_it_names(run: Any) -> None:
     run(zipped(BULK))
     users = "sourcedId,status,dateLastModified,username,givenName,familyName\n"

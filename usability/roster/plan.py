@@ -203,6 +203,7 @@ class _Planner:
             row.sourced_id: row for row in Classroom.objects.exclude(sourced_id=None).select_related("school")
         }
         self.school_ids = set(self.schools)
+        self.gone_schools: set[str] = set()
         # The classes that go on: of the database until `_classes` has read the file.
         self.live_classes = {key for key, row in self.classes.items() if not row.is_archived}
         self.gone_classes: dict[str, str] = {}
@@ -248,9 +249,11 @@ class _Planner:
 
     def _schools(self) -> None:
         for org in self.roster.orgs.rows.values():
-            if org.kind != "school":
+            # A deleted row need not have its type.
+            if org.kind != "school" and not (org.is_deleted and org.sourced_id in self.schools):
                 continue
             if org.is_deleted:
+                self.gone_schools.add(org.sourced_id)
                 self._skip("orgs.csv", org, "a school is never deleted by a roster; its classes are archived")
                 continue
             self.school_ids.add(org.sourced_id)
@@ -266,6 +269,8 @@ class _Planner:
         for row in table.rows.values():
             if row.is_deleted:
                 self._end_class(row.sourced_id, "the class is deleted")
+            elif row.school in self.gone_schools:
+                self._end_class(row.sourced_id, "the school is deleted")
             elif self._is_over(row):
                 self._end_class(row.sourced_id, "all terms of the class are over")
             elif row.school not in self.school_ids:
@@ -273,10 +278,10 @@ class _Planner:
                 # Not known whose it is: what the database has of it stays as it is.
             else:
                 self._class(row)
-        if table.mode == "bulk":
-            for key, there in self.classes.items():
-                if key not in table.rows and there.school.sourced_id in self.scope:
-                    self._end_class(key, "the class is not in the roster any more")
+        told_in_full = self.gone_schools | (self.scope if table.mode == "bulk" else set())
+        for key, there in self.classes.items():
+            if key not in table.rows and there.school.sourced_id in told_in_full:
+                self._end_class(key, "the class is not in the roster any more")
 
     def _class(self, row: Class) -> None:
         there = self.classes.get(row.sourced_id)
