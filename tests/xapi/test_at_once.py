@@ -18,6 +18,7 @@ from gaia_site.keys import issue_session_token, principal_of
 from tests.locks import beside, until_waited_for
 from tests.polling import eventually
 from tests.xapi.conftest import VERB, Store, statement
+from tests.xapi.test_attachments import bring
 from usability.xapi import pupils, values
 from usability.xapi import store as records
 from usability.xapi.statement import statement as judged
@@ -165,6 +166,17 @@ def test_an_activity_that_is_named_anew_while_its_last_statement_goes_stays(stor
 
     assert erasing.result() == 1
     assert store("GET", "activities", activityId="a:item").json()["definition"] == item["definition"]
+
+
+def test_an_attachment_that_is_brought_anew_while_its_pupil_is_erased_stays(store: Store) -> None:
+    bring(store, "ada", b"worksheet")
+    with transaction.atomic():
+        bring(store, "ben", b"worksheet")
+        erasing = beside(records.delete_student, "ada")
+        until_waited_for()
+
+    assert erasing.result() == 1
+    assert b"worksheet" in store("GET", "statements", attachments="true").content
 
 
 def test_an_erasure_and_a_writer_who_changes_two_of_its_statements_both_end(store: Store) -> None:

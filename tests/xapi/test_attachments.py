@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 
 from gaia_site.bodies import VALUES_LIMIT
 from tests.xapi.conftest import Store, statement
+from usability import services
 from usability.xapi import multipart, query, taking
 from usability.xapi.models import XapiAttachment, XapiStatement
 from usability.xapi.multipart import Part
@@ -116,6 +117,36 @@ def test_attachments_that_are_elsewhere_do_not_make_a_page_larger_than_its_size(
 
     assert pictures[-1] in answer.content
     assert len(answer.content) < 30_000
+
+
+def bring(store: Store, student: str, *contents: bytes) -> None:
+    sent = statement(student, attachments=[described(one) for one in contents])
+    assert store("POST", "statements", **mixed(sent, *map(part, contents))).status_code == 200
+
+
+def test_a_pupils_export_has_what_their_statements_brought_once(store: Store) -> None:
+    bring(store, "ada", b"essay", b"worksheet")
+    bring(store, "ada", b"essay")
+    bring(store, "ben", b"drawing", b"worksheet")
+
+    lines = [json.loads(line) for line in services.export_pupil("ada", who=None)]
+
+    told = [base64.b64decode(line["content"]) for line in lines if line["record"] == "attachment"]
+    assert sorted(told) == [b"essay", b"worksheet"]
+
+
+def test_an_erasure_takes_the_attachments_that_nobody_else_in_the_app_has_brought(
+    store: Store, other: Store
+) -> None:
+    bring(store, "ada", b"essay", b"worksheet")
+    bring(store, "ada", b"essay")
+    bring(store, "ben", b"drawing", b"worksheet")
+    bring(other, "ben", b"essay")
+
+    list(services.erase_pupil("ada", who=None))
+
+    left = {(row.app_name, bytes(row.content)) for row in XapiAttachment.objects.all()}
+    assert left == {("maths", b"drawing"), ("maths", b"worksheet"), ("piano", b"essay")}
 
 
 def test_a_body_that_is_larger_than_five_mebibytes_is_refused(store: Store) -> None:

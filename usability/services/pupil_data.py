@@ -38,8 +38,8 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.services.looks import record_look
-from usability.xapi.models import XapiDocument, XapiStatement
-from usability.xapi.store import delete_student
+from usability.xapi.models import XapiAttachment, XapiDocument, XapiStatement
+from usability.xapi.store import attachments_of_student, delete_student
 
 ROWS_A_STEP = 1_000
 ROWS_A_READ = 2_000
@@ -139,6 +139,9 @@ def _lines(student_id: str) -> Generator[bytes, None, None]:
     for kind, rows in [*_kept(student_id), ("look", looks)]:
         for row in _in_parts(rows):
             yield msgspec.json.encode({"record": kind, **_plain(row)}) + b"\n"
+    for row_id, _ in attachments_of_student(student_id):  # one at a time: each may have megabytes
+        for row in XapiAttachment.objects.filter(pk=row_id):
+            yield msgspec.json.encode({"record": "attachment", **_plain(row)}) + b"\n"
     for card in _in_parts(_cards_naming(student_id).order_by("id")):
         yield msgspec.json.encode({"record": "mention", **_mention(card, student_id)}) + b"\n"
     for test in _in_parts(_tests_showing(student_id).order_by("id")):

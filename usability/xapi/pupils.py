@@ -114,7 +114,6 @@ def _beyond_the_pupil(statement: dict[str, Any], student_id: str) -> Iterator[tu
         yield ("object",), "speaks only of activities, and voids nothing"
     for name in sorted(statement.get("context", {}).keys() - CONTEXT):
         yield ("context", name), "names no other agent, group or statement"
-    # An app's statements share their attachments, so these would outlast the pupil's erasure.
     if statement.get("attachments"):
         yield ("attachments",), "sends no attachments"
 

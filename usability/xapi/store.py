@@ -353,14 +353,43 @@ def _delete_old(table: str, column: str, moment: dt.datetime, most: int) -> int:
 def delete_student(student_id: str) -> int:
     """Take out every statement and document of a learner, by the pseudonym; how many.
 
-    Activities that nobody else has named go with them.
+    Activities that nobody else has named go with them, and attachments that nobody else has brought.
     """
+    # First, for they are found by the statements.
+    for row_id, app_name in attachments_of_student(student_id):
+        _delete_attachment(row_id, app_name, student_id)
     deleted = 0
     while some := _delete_statements("student_id = %s AND student_id <> ''", student_id, ERASED_AT_ONCE):
         deleted += some
     with connection.cursor() as cursor:
         cursor.execute("DELETE FROM xapi_document WHERE student_id = %s", [student_id])
         return deleted + cursor.rowcount
+
+
+def attachments_of_student(student_id: str) -> list[tuple[int, str]]:
+    """Row and app of each that a learner's statements have brought, oldest first."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT id, app_name FROM xapi_attachment WHERE (app_name, sha2) IN ("
+            " SELECT app_name, unnest(attachments) FROM xapi_statement WHERE student_id = %s AND student_id <> '')"
+            " ORDER BY id",
+            [student_id],
+        )
+        return cursor.fetchall()
+
+
+def _delete_attachment(row_id: int, app_name: str, student_id: str) -> None:
+    """Unless somebody else's statement has brought the same bytes."""
+    with transaction.atomic(), connection.cursor() as cursor:
+        _begin(app_name, is_alone=True)  # a writer's statement is unseen until it commits
+        cursor.execute(
+            "DELETE FROM xapi_attachment a WHERE id = %s AND NOT EXISTS ("
+            # Materialized, or PostgreSQL would count on an early find and read the table.
+            " WITH found AS MATERIALIZED (SELECT app_name, student_id FROM xapi_statement"
+            " WHERE attachments <> '{}' AND attachments @> ARRAY[a.sha2])"
+            " SELECT FROM found WHERE found.app_name = a.app_name AND found.student_id <> %s)",
+            [row_id, student_id],
+        )
 
 
 def _delete_statements(condition: str, value: object, most: int) -> int:
