@@ -264,6 +264,38 @@ def test_an_account_that_is_there_is_used_and_left_as_it_is(run: Any, django_use
     assert account.has_usable_password()
 
 
+@pytest.mark.parametrize(("first", "last"), [("Nora", "Novak"), ("Nina", "Novakova")])
+def test_who_has_left_gets_no_class_of_a_new_teacher_with_their_username(
+    run: Any, first: str, last: str
+) -> None:
+    run(zipped(BULK))
+    anew = {name: text.replace("t1,", "t9,") for name, text in BULK.items()}
+    anew["users"] = anew["users"].replace("Nina,Novak", f"{first},{last}")
+
+    told = run(zipped(anew))
+    had = teachers()
+    get_user_model().objects.filter(username="ms.novak").update(username="ms.novak.left")
+    run(zipped(anew))
+
+    assert had == {("c1", "mr.aide", "assistant")}
+    assert "the account ms.novak bears another name" in str(told["skipped"])
+    assert ClassroomTeacher.objects.get(role="lead").user.get_full_name() == f"{first} {last}"
+
+
+@pytest.mark.parametrize(
+    ("sourced_id", "name"), [("t1", "Nina,Horvat"), ("t9", "NINA MARIA,Novák-Horvat"), ("t9", ",")]
+)
+def test_a_teacher_stays_who_they_are_by_their_sourced_id_or_their_name(
+    run: Any, sourced_id: str, name: str
+) -> None:
+    run(zipped(BULK))
+    anew = {file: text.replace("t1,", f"{sourced_id},") for file, text in BULK.items()}
+
+    run(zipped(anew | {"users": anew["users"].replace("Nina,Novak", name)}))
+
+    assert ("c1", "ms.novak", "lead") in teachers()
+
+
 def test_the_name_of_a_pupil_is_its_display_name_and_in_no_other_place(run: Any) -> None:
     told = run(zipped(BULK))
 

@@ -552,6 +552,7 @@ class _Planner:
         wanted: dict[tuple[str, str], TeacherRow] = {}
         issues: list[Issue] = []
         accounts: dict[str, User] = {}
+        namesakes = self._namesakes({row.user for row in rows}, there)
         for row in rows:
             user = self.roster.users.rows.get(row.user)
             if user is None:
@@ -568,6 +569,12 @@ class _Planner:
             elif msg := _wrong_username(user, accounts):
                 issues.append(Issue("users.csv", user.line, "username", msg))
                 continue
+            elif row.user in namesakes:
+                why = (
+                    f"the account {user.username} bears another name: mend that, or give it another username"
+                )
+                self._skip("enrollments.csv", row, why)
+                continue
             else:
                 username, is_aide = user.username, row.user in aides
                 accounts[username] = user
@@ -580,6 +587,22 @@ class _Planner:
             raise RosterError(list(dict.fromkeys(issues)))
         self._accounts(accounts)
         return wanted
+
+    def _namesakes(self, sourced_ids: set[str], there: Taught) -> set[str]:
+        """Of these users, those whose username is somebody else's here: a leaver's, or a teacher's of another school."""
+        users = [user for key, user in self.roster.users.rows.items() if key in sourced_ids]
+        accounts = get_user_model().objects.filter(username__any={user.username for user in users})
+        names = {
+            username: name for username, *name in accounts.values_list("username", "first_name", "last_name")
+        }
+        # Who has a class by this sourcedId, or from before those were kept, may change their name.
+        theirs = {(username, has.user_sourced_id) for (_, username), has in there.items()}
+        return {
+            user.sourced_id
+            for user in users
+            if theirs.isdisjoint({(user.username, user.sourced_id), (user.username, None)})
+            and _is_other_name(user, names.get(user.username, ()))
+        }
 
     def _accounts(self, accounts: dict[str, User]) -> None:
         known = set(
@@ -722,8 +745,7 @@ def _name_of(user: User) -> str:
 
 def _ids_of(user: User) -> tuple[str, ...]:
     """What of a user may serve as a pseudonym: an id by its form that does not tell the name."""
-    parts = re.findall(r"\w+", _as_in_ids(f"{_name_of(user)} {user.official_name}"))
-    names = {part for part in parts if len(part) >= NAME_PART_AT_LEAST}
+    names = {part for part in _all_names_of(user) if len(part) >= NAME_PART_AT_LEAST}
     return tuple(
         value
         for value in dict.fromkeys((user.identifier, user.username))
@@ -734,11 +756,21 @@ def _ids_of(user: User) -> tuple[str, ...]:
     )
 
 
-def _as_in_ids(name: str) -> str:
-    """A name in the ways that ids spell it, which have no accents: Müller is muller and mueller."""
+def _is_other_name(user: User, name: Collection[str]) -> bool:
+    """Whether both are whole names, and the given or the family name of `name` is none of the user's."""
+    is_whole = all((user.given_name, user.family_name, *name))
+    return is_whole and any(_all_names_of(user).isdisjoint(_as_in_ids(part)) for part in name)
+
+
+def _all_names_of(user: User) -> set[str]:
+    return _as_in_ids(f"{_name_of(user)} {user.official_name}")
+
+
+def _as_in_ids(name: str) -> set[str]:
+    """The words of a name in the ways that ids spell it, which have no accents: Müller is muller and mueller."""
     lower = unicodedata.normalize("NFC", name.casefold())
     both = unicodedata.normalize("NFKD", f"{lower} {lower.translate(_SPELT_OUT)}".translate(_PLAIN))
-    return "".join(letter for letter in both if not unicodedata.combining(letter))
+    return set(re.findall(r"\w+", "".join(letter for letter in both if not unicodedata.combining(letter))))
 
 
 def _check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
