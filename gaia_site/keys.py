@@ -284,7 +284,7 @@ def _read_all(prefixes: Sequence[str]) -> list[_Known]:
         key.pk for key in keys.values() if key.last_used_at is None or now - key.last_used_at > resolution
     ]
     if used:
-        with transaction.atomic():
+        with suppress(DatabaseError), transaction.atomic():  # keys open also where it takes no writes
             # A row that somebody works on waits for its next minute: here all keys would wait for it.
             free = ApiKey.objects.select_for_update(skip_locked=True).filter(pk__in=used)
             ApiKey.objects.filter(pk__in=list(free.values_list("pk", flat=True))).update(last_used_at=now)

@@ -360,6 +360,16 @@ def test_a_key_that_somebody_works_on_holds_up_nobody(owner):
         assert principal_of(secret).key_id == str(key.pk)
 
 
+@pytest.mark.django_db(transaction=True)
+def test_a_key_opens_while_the_database_takes_no_writes(owner):
+    key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
+    with connection.cursor() as cursor:
+        cursor.execute("SET default_transaction_read_only = on")  # until a refused write ends the connection
+
+    assert principal_of(secret).key_id == str(key.pk)
+    assert ApiKey.objects.get(pk=key.pk).last_used_at is None
+
+
 def test_the_pages_that_keys_list_are_looked_up_once_a_second_also_where_there_are_none(
     monkeypatch, django_assert_num_queries
 ):
