@@ -56,7 +56,8 @@ USED_RESOLUTION_S = 60
 TOKEN_TTL_LIMIT_S = 86_400
 
 _PREFIX = re.compile(r"[0-9a-f]{12}")
-_ORIGIN = re.compile(r"\*|[a-z][a-z0-9+.-]*://[^/\s]+")  # pages inside apps have schemes of their own
+# Pages inside apps have schemes of their own.
+_ORIGIN = re.compile(r"\*|[a-z][a-z0-9+.-]*://([a-z0-9._-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?")
 _USUAL_PORT = re.compile(r"\A(?:(https://.+):443|(http://.+):80)\Z")
 
 _IMPLIED: dict[str, frozenset[str]] = {
@@ -172,7 +173,7 @@ def origins_of(given: Iterable[str]) -> list[str]:
     origins = [_USUAL_PORT.sub(r"\1\2", origin.lower().rstrip("/")) for origin in given]
     for origin in origins:
         if not _ORIGIN.fullmatch(origin):
-            raise ValidationError(f"{origin!r} is no origin such as https://app.example; * allows all.")
+            raise ValidationError(f"{origin!r} is no origin such as https://app.example; * alone allows all.")
     return origins
 
 

@@ -302,6 +302,11 @@ def test_an_origin_is_kept_as_a_browser_says_it(owner):
     assert key.allowed_origins == ["https://app.example"]
 
 
+@pytest.mark.parametrize("origin", ["*", "capacitor://localhost", "http://[::1]:8001", "http://my_app-1:81"])
+def test_an_origin_may_be_of_any_scheme_and_kind_of_host(origin):
+    assert keys.origins_of([origin]) == [origin]
+
+
 def test_a_key_is_bound_to_an_app_of_any_name_that_metrics_may_have(owner):
     _, secret = issue_key(name="web", owner=owner, scopes=["metrics:write"], app_name="acme/maths")
 
@@ -316,7 +321,13 @@ def test_an_origin_loses_the_port_that_browsers_leave_out(owner):
     assert key.allowed_origins == ["https://a.example", "http://b.example", "http://c.example:443"]
 
 
-@pytest.mark.parametrize("origin", ["app.example", "https://app.example/page", "https://", "https://a b"])
+@pytest.mark.parametrize(
+    "origin",
+    [
+        *("app.example", "https://app.example/page", "https://", "https://a b"),
+        *("https://*.app.example", "https://app.example,", "https://app.example:*", "https://bücher.example"),
+    ],
+)
 def test_what_no_browser_says_is_refused_as_an_origin(owner, origin):
     with pytest.raises(ValidationError, match="no origin"):
         issue_key(name="web", owner=owner, scopes=["metrics:write"], allowed_origins=[origin])
