@@ -66,8 +66,10 @@ class PasswordAgainForm(SignInForm):
     }
 
     def __init__(self, request: HttpRequest) -> None:
-        super().__init__(request, posted(request), initial={"username": request.user.get_username()})
-        self.fields["username"].disabled = True
+        # In the request itself, whatever it sent: the name also says whether the browser is known, and has tries of its own.
+        request.POST = request.POST.copy()
+        request.POST["username"] = request.user.get_username()
+        super().__init__(request, posted(request))
         self.fields["password"].widget.attrs["autofocus"] = True
 
 

@@ -2,7 +2,9 @@
 
 import pytest
 from axes.models import AccessAttempt
+from django.test import Client
 
+from gaia_site.sign_in import BROWSER_COOKIE
 from tests.account.phone import PASSWORD, halfway, is_signed_in, signed_in_with
 from tests.losing import lost_at
 
@@ -46,6 +48,17 @@ def test_guesses_at_the_old_one_are_counted_and_the_new_one_is_not_kept_beside_t
 
     assert answers[-1] == 429
     assert NEW not in AccessAttempt.objects.get().post_data
+
+
+def test_a_browser_that_is_known_for_another_name_gives_no_more_guesses(as_ada, django_user_model):
+    """A colleague gets another such cookie at each sign-in of their own."""
+    django_user_model.objects.create_user("ben", password=PASSWORD)
+    for _ in range(10):
+        as_ada.post(PAGE, CHANGE | {"password": "guess"})
+    his = Client().post("/sign-in/", {"username": "ben", "password": PASSWORD})
+    as_ada.cookies[BROWSER_COOKIE] = his.cookies[BROWSER_COOKIE].value
+
+    assert as_ada.post(PAGE, CHANGE | {"username": "ben"}).status_code == 429
 
 
 def test_the_admins_own_page_which_counts_none_leads_here(as_ada):
