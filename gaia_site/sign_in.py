@@ -20,11 +20,14 @@ from ipaddress import IPv6Address, IPv6Network
 from typing import Any
 from weakref import WeakValueDictionary
 
+from axes.models import AccessAttempt
 from django.contrib import admin
 from django.contrib.admin.forms import AdminAuthenticationForm
 from django.contrib.auth.forms import AuthenticationForm
 from django.contrib.auth.views import LoginView, redirect_to_login
 from django.core.exceptions import ValidationError
+from django.db.models.signals import pre_save
+from django.dispatch import receiver
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.shortcuts import redirect
 from django.utils.translation import gettext as _
@@ -79,6 +82,12 @@ def _known_place(request: HttpRequest) -> str:
 
 def _digest(name: str) -> str:
     return hashlib.sha256(name.encode()).hexdigest()
+
+
+@receiver(pre_save, sender=AccessAttempt)
+def _keep_no_form(instance: AccessAttempt, **_signal: Any) -> None:
+    """django-axes would add each try's form and query to the row, which each try writes anew: a stranger's, without end."""
+    instance.get_data = instance.post_data = ""
 
 
 def _turn_of(name: str, place: str) -> threading.Lock:

@@ -13,6 +13,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from asgiref.sync import async_to_sync
+from axes.models import AccessAttempt
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
 from django.core.exceptions import PermissionDenied
 from django.db import connection, connections
@@ -170,6 +171,19 @@ def test_no_cookie_but_one_of_her_own_sign_in_gives_more_tries_at_her_password(a
         Client().post("/sign-in/", right | {"password": "guess"})
 
     assert showing(cookie).post("/sign-in/", right).status_code == 429
+
+
+def test_who_goes_on_trying_makes_no_row_longer(client):
+    """Each try writes the row anew, and it stays for as long as they come."""
+    sizes = set()
+    for _ in range(12):
+        client.post(
+            "/sign-in/?more=" + "x" * 999, {"username": "nobody", "password": "guess", "more": "x" * 999}
+        )
+        row = AccessAttempt.objects.get()
+        sizes.add(len(row.get_data + row.post_data))
+
+    assert (len(sizes), row.failures_since_start) == (1, 12)
 
 
 def test_nor_an_operator_out_of_the_admin(operator):
