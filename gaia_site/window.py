@@ -85,7 +85,7 @@ class Window(RowPage):
             field = self.opts.get_field(first)
             if field.related_model is not None:
                 rows = field.related_model._default_manager.filter(**{lookup: term})  # noqa: SLF001  Django documents it
-                found |= Q(**{f"{first}__in": list(rows[:MATCHES_MOST])})
+                found |= Q(**{f"{first}__in": list(rows.only(field.target_field.name)[:MATCHES_MOST])})
                 continue
             try:
                 found |= Q(**{name: field.to_python(term)})

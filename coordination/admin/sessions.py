@@ -104,9 +104,8 @@ class AttemptInline(admin.TabularInline):
         match = request.resolver_match
         session_id = match.kwargs.get("object_id") if match else None
         last = TaskAttempt.objects.filter(session_id=session_id).order_by("-started_at")[:ATTEMPTS_SHOWN]
-        return TaskAttempt.objects.filter(pk__in=list(last.values_list("pk", flat=True))).select_related(
-            "task"
-        )
+        shown = TaskAttempt.objects.filter(pk__in=list(last.values_list("pk", flat=True)))
+        return shown.select_related("task").defer("task__task_data", "task__result")
 
 
 @admin.register(ClaudeSession)

@@ -445,6 +445,15 @@ def test_a_task_leads_to_those_before_and_after_it_and_reads_none_of_their_paylo
     assert not [one for one in asked if "depends_on" in one["sql"] and "task_data" in one["sql"]]
 
 
+def test_neither_a_search_of_attempts_nor_a_sessions_page_reads_payloads(client, operator, fleet):
+    """They are a thousand and fifty tasks, each of up to a megabyte and a quarter."""
+    with CaptureQueriesContext(connection) as asked:
+        assert "k1" in page(client, "coordination_taskattempt_changelist", q="k")
+        assert "k1" in page(client, "coordination_claudesession_change", fleet[1].pk)
+
+    assert [one["sql"] for one in asked if '"task_data"' in one["sql"]] == []
+
+
 def test_a_deeply_nested_payload_does_not_swell_the_page(client, operator, fleet):
     nested = [0] * 100_000
     for _ in range(60):
