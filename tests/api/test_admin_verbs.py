@@ -181,6 +181,23 @@ def test_a_chain_is_cancelled_whole_also_from_a_list_that_has_the_oldest_first(s
     assert "3 tasks were cancelled" in answer.text
 
 
+def test_what_was_ticked_is_meant_also_where_it_has_left_the_lists_filter_since(site, operator, name):
+    kind = name("taken")
+    ticked = [site.task(name("t"), task_type=one)["id"] for one in (kind, name("waiting"))]
+    session = site.session(name("s"))
+    lease = {key: session[key] for key in ("session_name", "lease_token")}
+    assert site.agent("POST", "tasks/claim", lease | {"task_types": [kind]}).json()["tasks"]
+    projected(site)
+
+    answer = operator.post(
+        f"{reverse('admin:coordination_distributedtask_changelist')}?status__exact=pending",
+        {"action": "cancel", "_selected_action": ticked, "confirmed": "1", "reason": "bad batch"},
+        follow=True,
+    )
+
+    assert "2 tasks were cancelled" in answer.text
+
+
 def test_many_tasks_are_cancelled_and_requeued_with_few_posts(site, operator, name, posts):
     made = [site.task(name("t"))["id"] for _ in range(5)]
     projected(site)
