@@ -15,6 +15,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from daphne import http_protocol, server, ws_protocol
+from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 from twisted.internet import reactor
 from twisted.internet.address import IPv4Address, IPv6Address, UNIXAddress
 from twisted.internet.error import ConnectionDone, ConnectionLost
@@ -98,7 +99,8 @@ class Http(HttpToolsProtocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse; what has begun by then has to be whole in time."""
-        super().data_received(data)
+        self._unset_keepalive_if_required()
+        self._parse(data)
         if self._is_whole:
             self._no_end()
             # What came after its answer has stopped uvicorn's timer. A WebSocket has left `connections`.
@@ -136,6 +138,8 @@ class Http(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         """The application begins."""
+        if self._offers_another_protocol():
+            return
         self._has_head = True
         earlier = self.cycle
         super().on_headers_complete()
@@ -144,6 +148,8 @@ class Http(HttpToolsProtocol):
 
     def on_message_complete(self) -> None:
         """Nothing is missing any more."""
+        if self._offers_another_protocol():
+            return
         self._is_whole = self.scope["has_arrived"] = True  # type: ignore[typeddict-unknown-key]
         super().on_message_complete()
         if self._ends_when_whole:
@@ -193,6 +199,32 @@ class Http(HttpToolsProtocol):
             self._end_after_answers()
         else:
             super().handle_websocket_upgrade()
+
+    def _parse(self, data: bytes) -> None:
+        try:
+            self.parser.feed_data(data)
+        except HttpParserError:
+            self.send_400_response("Invalid HTTP request received.")
+        except HttpParserUpgrade as upgrade:
+            if not self._offers_another_protocol():
+                self.handle_websocket_upgrade()
+            elif self.parser.get_method() == b"CONNECT":
+                self.send_400_response("This is no proxy.")
+            else:
+                self._parse_without_offer(data[upgrade.args[0] :])
+
+    def _offers_another_protocol(self) -> bool:
+        return self.parser.should_upgrade() and not self._should_upgrade()
+
+    def _parse_without_offer(self, rest: bytes) -> None:
+        """The request once more, as if it had no `Upgrade` (RFC 9110, 7.8). The parser ends one that has with its head:
+        the body would be lost, or be taken for a request that no proxy has seen.
+        """
+        method, version = self.parser.get_method(), self.parser.get_http_version().encode()
+        fields = b"".join(b"%b: %b\r\n" % field for field in self.headers if field[0] != b"upgrade")
+        self.parser = HttpRequestParser(self)  # after `Connection: close` the old one hears nothing
+        self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn's own
+        self._parse(b"%b %b HTTP/%b\r\n%b\r\n%b" % (method, self.url, version, fields, rest))
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
         self._running = cycle

@@ -137,6 +137,7 @@ SERVER = """
     web_server.WebServer(application, listener, asyncio.Event()).run()
 """
 HEAD = b"POST /any?q=1 HTTP/1.1\r\nHost: x\r\n"
+LAST = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 UPGRADE = (
     b"GET / HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: MTIzNDU2Nzg5MDEyMzQ1Ng==\r\n\r\n"
@@ -343,6 +344,39 @@ def test_a_bad_request_behind_a_good_one_takes_no_answer_of_it(port: int, next_o
 
     assert answer.startswith(b"HTTP/1.1 200")
     assert answer.endswith(b"3 127.0.0.1 q=1")
+
+
+@pytest.mark.parametrize("connection", [b"Upgrade, HTTP2-Settings", b"Upgrade, close"])
+@pytest.mark.parametrize(
+    "rest", [b"Content-Length: 3\r\n\r\nabc", b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"]
+)
+def test_a_request_that_offers_another_protocol_keeps_its_body(
+    port: int, connection: bytes, rest: bytes
+) -> None:
+    """Java's own client offers HTTP/2 so, unless it is told not to."""
+    offer = HEAD + b"Upgrade: h2c\r\nConnection: %b\r\n" % connection + rest
+
+    answer = said(port, offer + LAST)
+
+    assert b"\r\n\r\n3 127.0.0.1 q=1" in answer
+    assert answer.count(b"HTTP/1.1 200") == (1 if b"close" in connection else 2)
+
+
+def test_nor_is_that_body_a_request_which_no_proxy_has_seen(port: int) -> None:
+    more = b"Upgrade: other\r\nConnection: Upgrade\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n"
+    with socket.create_connection(("127.0.0.1", port), 10) as client, client.makefile("rb") as answers:
+        client.sendall(HEAD + more % len(LAST))
+        assert answers.readline().startswith(b"HTTP/1.1 100")
+
+        client.sendall(LAST + LAST)
+
+        assert b"\r\n\r\n%d 127.0.0.1 q=1" % len(LAST) in answers.read()
+
+
+def test_a_tunnel_is_refused(port: int) -> None:
+    assert said(port, b"CONNECT / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").startswith(
+        b"HTTP/1.1 400"
+    )
 
 
 def test_a_bad_body_is_refused_as_its_own_request(port: int) -> None:
