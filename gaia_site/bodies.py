@@ -8,10 +8,11 @@ from __future__ import annotations
 import codecs
 import json
 import math
+import os
 import re
 import zlib
-from collections.abc import Callable, Iterator, Sized
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sized
+from typing import IO, Any
 
 import msgspec
 from django.conf import settings
@@ -69,7 +70,7 @@ def check_declared_size(content_length: str | None, limit_bytes: int = LIMIT_BYT
         return
     if not content_length.isascii() or not content_length.isdigit():
         raise invalid(("header", "content-length"), "Must be a number of bytes.")
-    if int(content_length) > limit_bytes:
+    if float(content_length) > limit_bytes:  # `int` raises for thousands of digits, also for zeros
         raise too_large()
 
 
@@ -111,6 +112,12 @@ class PlainRequest(ASGIRequest):
     take any codec for one: hex fails, punycode takes minutes. So forms are UTF-8. And one in parts, which no page sends,
     is refused for want of its boundary: each part has such headers. Django's test client knows none of this.
     """
+
+    def __init__(self, scope: Mapping[str, Any], body_file: IO[bytes]) -> None:
+        super().__init__(scope, body_file)
+        # A body that came in chunks declares no length, and DRF would take it for none.
+        self.META["CONTENT_LENGTH"] = str(body_file.seek(0, os.SEEK_END))
+        body_file.seek(0)
 
     def _set_content_type_params(self, meta: dict[str, Any]) -> None:
         if ";" in meta.get("CONTENT_TYPE", ""):

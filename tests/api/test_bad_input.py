@@ -6,6 +6,7 @@ import gzip
 import json
 
 import pytest
+import urllib3
 
 from gaia_site.bodies import DEPTH_LIMIT
 
@@ -262,8 +263,6 @@ def test_pages_take_no_more_than_calls_do(site, path):
 
 
 def test_a_chunked_body_is_counted_too(site):
-    import urllib3
-
     def chunks():
         for _ in range(7):
             yield b" " * (1024 * 1024)
@@ -278,6 +277,29 @@ def test_a_chunked_body_is_counted_too(site):
     )
 
     assert answer.status == 413
+
+
+def test_a_chunked_body_is_not_taken_for_none(site, name):
+    """So Node's `http` sends what it is given by `write`, and a proxy what came by HTTP/2 without a length."""
+    session = site.session(name("s"))
+
+    answer = urllib3.request(
+        "PATCH",
+        f"{site.url}/api/v1/sessions/{session['session_name']}",
+        body=iter([b'{"max_concurrent', b'_tasks": 9}']),
+        headers={"Authorization": f"Bearer {site.secrets['agent']}", "Content-Type": "application/json"},
+        retries=False,
+        timeout=30,
+    )
+
+    assert (answer.status, answer.json().get("max_concurrent_tasks")) == (200, 9)
+
+
+@pytest.mark.parametrize("path", ["tasks/claim", "tasks", "lessons", "/sign-in/"])
+def test_a_length_with_thousands_of_zeros_before_it_is_that_length(site, path):
+    padded = site.admin("POST", path, b"{}", Content_Length="2".zfill(5_000))
+
+    assert padded.status == site.admin("POST", path, b"{}").status
 
 
 @pytest.mark.parametrize("path", ["tasks/claim", "tasks"])
