@@ -6,6 +6,7 @@ import logging
 import time
 from contextlib import contextmanager
 from contextvars import ContextVar
+from http.client import responses
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -85,7 +86,7 @@ class WithoutAddress(logging.Filter):
             match = getattr(getattr(record, "request", None), "resolver_match", None)
             if match and match.route.startswith("^readyz"):
                 return False
-            said = record.args[0] if isinstance(record.args, tuple) and record.args else "request"
+            said = responses.get(getattr(record, "status_code", 0), "request")
             record.msg, record.args = "%s: %s", (said, match.route if match else "no such address")
             error = record.exc_info[1] if record.exc_info else None
             if record.levelno < logging.ERROR or (error and isinstance(error.__cause__, Silence)):

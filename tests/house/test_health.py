@@ -215,6 +215,16 @@ def test_a_refused_form_is_logged_with_the_kind_of_its_reason_and_nothing_of_the
     assert caplog.messages == [logged]
 
 
+def test_a_page_that_is_forbidden_is_logged_without_whom_it_was_about(
+    client: Client, django_user_model: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    client.force_login(django_user_model.objects.create_user("clerk", is_staff=True))
+
+    assert client.get("/admin/usability/student/ada-lovelace/change/").status_code == 403
+
+    assert caplog.messages == ["Forbidden: admin/usability/student/<path:object_id>/change/"]
+
+
 def test_a_broker_that_is_away_is_one_warning_and_a_defect_keeps_its_traceback(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
