@@ -76,19 +76,19 @@ class WithoutAddress(logging.Filter):
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Every line passes, some of them changed; but for "not ready", which the one who asks is told."""
+        """Every line passes, some of them changed; but for a 5xx without an exception, which `Drain` tells of."""
         if record.name.startswith("django.security"):
             # The message and the end of the traceback both quote what was refused.
             said = record.getMessage().removeprefix("Forbidden (")
             reason = next((f": {words}" for words in _CSRF_REASONS if said.startswith(words)), "")
             record.msg, record.args, record.exc_info = record.name.rpartition(".")[2] + reason, (), None
         elif record.name == "django.request":
-            match = getattr(getattr(record, "request", None), "resolver_match", None)
-            if match and match.route.startswith("^readyz"):
+            error = record.exc_info[1] if record.exc_info else None
+            if record.levelno >= logging.ERROR and error is None:
                 return False
+            match = getattr(getattr(record, "request", None), "resolver_match", None)
             said = responses.get(getattr(record, "status_code", 0), "request")
             record.msg, record.args = "%s: %s", (said, match.route if match else "no such address")
-            error = record.exc_info[1] if record.exc_info else None
             if record.levelno < logging.ERROR or (error and isinstance(error.__cause__, Silence)):
                 record.exc_info = None  # no failure of ours: its place in the code helps nobody
         record.__dict__.pop("request", None)

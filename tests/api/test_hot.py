@@ -403,15 +403,16 @@ def test_a_failure_is_logged_without_whom_it_was_about(site):
     assert "lovelace" not in site.web.log
 
 
-def test_the_log_knows_a_request_by_the_id_that_its_answer_has(site):
+def test_the_log_has_one_line_of_a_request_and_knows_it_by_the_id_that_its_answer_has(site):
     failed = site.agent("GET", f"tasks?min_index={10**12}", X_Request_Id="mine")
-    other = site.agent("POST", "tasks/claim", CLAIM)
+    other = site.nobody("GET", "tasks")
 
-    def loggers():
-        lines = [line for line in site.web.log.splitlines() if failed.headers["X-Request-Id"] in line]
-        return {json.loads(line)["logger"] for line in lines}
+    def loggers(answer):
+        lines = [line for line in site.web.log.splitlines() if answer.headers["X-Request-Id"] in line]
+        return [json.loads(line)["logger"] for line in lines]
 
-    eventually(lambda: loggers() == {"django.request", "gaia.web"}, "its lines of the log", 5)
+    eventually(lambda: "gaia.web" in loggers(failed), "its last line of the log", 5)
+    assert (loggers(failed), loggers(other)) == (["gaia.web"], ["django.request"])
     assert failed.headers["X-Request-Id"] not in ("mine", other.headers["X-Request-Id"])
 
 
