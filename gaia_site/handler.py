@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import IO
@@ -40,6 +41,8 @@ class Handler(ASGIHandler):
         with suppress(RequestAborted), await self.read_body(receive) as body:
             response = await self._respond_in_thread(scope, body)
             if response.streaming:
+                if scope["method"] == "HEAD":  # an endless one would hold up the connection's next request
+                    response.streaming_content = _nothing()
                 await self._stream(response, receive, send)
             else:
                 await self.send_response(response, send)
@@ -71,3 +74,7 @@ class Handler(ASGIHandler):
         finally:
             leaving.cancel()
             await sync_to_async(response.close)()
+
+
+async def _nothing() -> AsyncIterator[bytes]:
+    yield b""

@@ -443,3 +443,14 @@ async def test_under_daphne_by_itself_other_work_is_done_between_two_messages():
     await socket.say_all((b"1", b"2"))
 
     assert done == ["1", "heartbeat", "2", "heartbeat"]
+
+
+def test_the_head_of_a_stream_leaves_its_connection_to_the_next_request(site):
+    """A proxy gives that connection to somebody else."""
+    asked = {"Authorization": f"Bearer {site.secrets['agent']}", "Accept": "text/event-stream"}
+    with urllib3.HTTPConnectionPool("127.0.0.1", site.web.port, timeout=10, retries=False) as pool:
+        head = pool.request("HEAD", "/api/v1/events", headers=asked)
+
+        assert head.headers["Content-Type"].startswith("text/event-stream")
+        assert pool.request("GET", "/healthz").status == 200
+        assert pool.num_connections == 1
