@@ -132,6 +132,8 @@ class Postgres:
         )
         if done.returncode != 0:
             message = f"initdb could not make {unfinished}: {(done.stderr or done.stdout).strip()}"
+            if set(str(self.account.binaries.postgres)) & set('"$`'):
+                message += '\nIt gives its own path to a shell. Move the checkout to one without ", $ and `.'
             raise EmbeddedServerError(message)
         unfinished.rename(self.data)
 

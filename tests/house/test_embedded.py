@@ -210,6 +210,17 @@ def test_data_of_another_major_version_is_refused_with_what_to_do(folder: Path) 
         servers.postgres.prepare()
 
 
+@pytest.mark.parametrize("name", ['the "new" one', "$HOME", "`"])
+def test_programs_whose_path_a_shell_misreads_are_refused_with_what_to_do(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    in_checkout = accounts._copied(binaries.wheel_binaries(18), folder / name)
+    monkeypatch.setattr(accounts, "find_binaries", lambda _: in_checkout)
+
+    with pytest.raises(EmbeddedServerError, match="Move the checkout"):
+        servers_in(folder).postgres.prepare()
+
+
 def test_an_initdb_that_was_cut_short_is_begun_anew(folder: Path, started: Callable[[], Servers]) -> None:
     (folder / "postgres.unfinished").mkdir()
     (folder / "postgres.unfinished" / "PG_VERSION").write_text("18\n")
