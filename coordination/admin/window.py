@@ -88,13 +88,6 @@ def way_to_history(request: HttpRequest, subject: object) -> list[Way]:
 class Window(window.Window):
     """Read-only, with verbs."""
 
-    def response_action(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        """Rows that were ticked in a list are meant also where they have left its filter since, as a task that was claimed."""
-        is_from_list = "object_id" not in request.resolver_match.kwargs
-        if is_from_list and request.POST.get("select_across", "") in ("", "0"):
-            queryset = self.get_queryset(request)  # Django narrows it to them
-        return super().response_action(request, queryset)
-
     def perform(
         self, request: HttpRequest, rows: Sequence[Model], verb: Callable[[Any, Caller], object], *, done: str
     ) -> None:

@@ -341,6 +341,21 @@ def test_a_signal_is_seen_and_then_resolved_on_its_own_page(lasted_s, words, ope
     assert f">{words}<" in page.text
 
 
+def test_an_alert_that_was_ticked_is_meant_also_where_it_has_left_the_lists_filter(
+    operator, classroom, alice
+):
+    add_rows(classroom, alice, 0)
+    alert = classroom.alerts.get()
+    services.acknowledge_alert(alert.pk, who=alice)
+
+    operator.post(
+        f"{reverse('admin:usability_teacherdashboardalert_changelist')}?state__exact=new",
+        {"action": "resolve", "index": 0, "_selected_action": [alert.pk]},
+    )
+
+    assert classroom.alerts.get().state == "resolved"
+
+
 @pytest.mark.parametrize("key", ["", " ", "no-key", "\0"])
 @pytest.mark.parametrize(
     ("page", "action"),
