@@ -360,6 +360,13 @@ def test_the_command_names_an_owner_it_does_not_know():
         call_command("create_api_key", "--name", "ci", "--owner", "nobody", "--scope", "agent")
 
 
+def test_nor_does_it_print_a_key_that_would_not_open(django_user_model):
+    django_user_model.objects.create_user("gone", is_active=False)
+
+    with pytest.raises(CommandError, match="'gone' is not active"):
+        call_command("create_api_key", "--name", "ci", "--owner", "gone", "--scope", "agent")
+
+
 @pytest.mark.django_db(transaction=True)
 def test_a_key_that_somebody_works_on_holds_up_nobody(owner):
     key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
