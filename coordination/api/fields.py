@@ -51,9 +51,10 @@ class PercentField(StrictFloatField):
     def __init__(self, **options: Any) -> None:
         super().__init__(min_value=0, max_value=100, **options)
 
-    def to_internal_value(self, data: Any) -> int:
-        """A whole number."""
-        return int(super().to_internal_value(data))
+    def run_validation(self, *data: Any) -> int | None:
+        """A whole number, cut after its bounds were checked."""
+        percent = super().run_validation(*data)
+        return None if percent is None else int(percent)
 
 
 class StrictUUIDField(serializers.UUIDField):

@@ -61,11 +61,12 @@ def task_life(site, post, own):
     post(f"{at}/start", claim_token=token + 1)
     post(f"{at}/start", claim_token=token)
     post(f"{at}/renew", claim_token=token, progress=None)
+    post(f"{at}/renew", claim_token=token, progress={"percent": 100.5})
     post(f"{at}/renew", claim_token=token, progress={"percent": 12.5, "note": "so far"})
     assert site.agent("GET", f"{at}?consistency=linearizable").json()["progress_note"] == "so far"
     post(f"{at}/fail", claim_token=token)
     post(f"{at}/fail", claim_token=token, error_message="", retryable=False)
-    return [400, 400, 201, 200, 409, 404, 412, 200, 200, 200, 400, 200]
+    return [400, 400, 201, 200, 409, 404, 412, 200, 200, 400, 200, 400, 200]
 
 
 def dependent_life(site, post, own):
