@@ -28,6 +28,7 @@ READ_BYTES = 65_536
 STEP_S = 0.5
 READY_POLL_S = 0.05
 SIGNALS_TOGETHER_S = 1.0
+_SIGNAL_NAMES = {one.value: one.name for one in signal.Signals}  # real-time signals have none
 
 
 class PartFailed(Exception):
@@ -135,7 +136,10 @@ class Supervisor:
     def start(self, part: Part) -> None:
         """Start a part that is kept running from now on."""
         self._children[part.name] = self._spawn(part)
-        self._on_change()
+        try:
+            self._on_change()
+        except OSError as error:  # a part that died of a full disk would take all the others with it
+            self._log.write("up", f"the start of {part.name} could not be noted: {error}")
 
     def _spawn(self, part: Part) -> _Child:
         process = processes.spawn(
@@ -210,7 +214,7 @@ class Supervisor:
 
     def _schedule_restart(self, child: _Child) -> None:
         part, code = child.part, child.process.returncode
-        how = f"signal {signal.Signals(-code).name}" if code < 0 else f"code {code}"
+        how = f"signal {_SIGNAL_NAMES.get(-code, -code)}" if code < 0 else f"code {code}"
         now = time.monotonic()
         deaths = self._deaths.setdefault(part.name, deque(maxlen=DEATHS_ALLOWED))
         deaths.append(now)

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -84,6 +85,23 @@ def test_a_child_that_died_is_started_again_and_the_log_says_how_it_ended(
     step_until(supervisor, lambda: [one.pid for one in supervisor.running()] not in ([], [first]))
 
     assert "SIGKILL" in log.of("up")[0]
+
+
+def test_so_is_one_that_a_signal_without_a_name_has_ended(supervisor: Supervisor, log: Lines) -> None:
+    supervisor.start(shell("odd", "kill -40 $$"))
+
+    step_until(supervisor, lambda: "ended by signal 40; again" in str(log.of("up")))
+
+
+def test_parts_go_on_where_the_disk_has_no_room_to_note_them(log: Lines) -> None:
+    supervisor = Supervisor(log, lambda: Path("/dev/full").write_text("parts"))
+    try:
+        supervisor.start(shell("web", "exec sleep 60"))
+
+        assert [one.part.name for one in supervisor.running()] == ["web"]
+        assert "No space left on device" in str(log.of("up"))
+    finally:
+        supervisor.stop(())
 
 
 def test_what_must_be_done_before_a_restart_is_done(supervisor: Supervisor) -> None:
