@@ -17,6 +17,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from usability import services
+from usability.detection.policy import to_dict
 from usability.models import (
     ClassroomMetricsSnapshot,
     DetectorProfile,
@@ -410,6 +411,27 @@ def test_what_an_admin_has_tuned_stays_when_a_teacher_saves(as_alice, alice, cla
     row = DetectorProfile.objects.get(version=2)
     assert row.parameters["episodes"] == {"hold_s": 33}
     assert row.parameters["detectors"] == {"error_streak": {"warn": 4}, "idle": {"enabled": False}}
+
+
+def test_the_signals_that_are_ticked_are_on(as_alice, classroom):
+    ticked = re.findall(
+        r'name="detectors" value="(\w+)" checked', page_of(as_alice, classroom, "settings").text
+    )
+
+    assert "idle" in ticked
+    assert set(ticked) <= signals_on(DetectorProfile())
+
+
+def test_a_signal_that_an_admin_has_turned_on_stays_on_when_a_teacher_saves(as_alice, classroom):
+    save_version(who=None, classroom=None, changes={"parameters": {"shift": {"enabled": True}}})
+
+    save(as_alice, classroom)
+
+    assert "shift" in signals_on(DetectorProfile.objects.get(classroom=classroom))
+
+
+def signals_on(row):
+    return {name for name, one in to_dict(profile_of(row))["detectors"].items() if one["enabled"]}
 
 
 def told(client, classroom):

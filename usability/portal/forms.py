@@ -17,11 +17,8 @@ from usability.services import Wanted
 
 # A request for help always comes through; the others here make no signal about a pupil.
 NOT_OFFERED = {SignalFamily.HELP, SignalFamily.RECOVERY, SignalFamily.APP_HEALTH, SignalFamily.RATING}
-OFFERED = tuple(
-    detector.name
-    for detector in DETECTORS
-    if detector.family not in NOT_OFFERED and detector.family != SignalFamily.REFERENCE
-)
+# The page turns signals off. One that is off unless it is turned on is an admin's to set.
+OFFERED = tuple(one.name for one in DETECTORS if one.family not in NOT_OFFERED and one.Params().enabled)
 DAYS = (
     (1, gettext_lazy("Monday")),
     (2, gettext_lazy("Tuesday")),
