@@ -338,6 +338,15 @@ def test_saving_what_holds_already_makes_no_version(as_alice, classroom):
     assert DetectorProfile.objects.count() == 1
 
 
+def test_saving_what_holds_for_every_class_leaves_the_class_to_follow_it(as_alice, classroom):
+    save_version(who=None, classroom=None, changes={"parameters": {"error_streak": {"warn": 4}}})
+
+    answer = save(as_alice, classroom, alerts="1", burst="3", preset="balanced", detectors=OFFERED, quiet="")
+
+    assert answer.status_code == 302
+    assert not classroom.profiles.exists()
+
+
 def test_a_corrected_form_does_not_overwrite_a_co_teacher_either(as_alice, classroom, bob):
     def version_on(answer):
         return re.search(r'name="version" value="(\d+)"', answer.content.decode())[1]

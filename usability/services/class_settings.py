@@ -161,7 +161,8 @@ def save_settings(
         Classroom.objects.select_for_update(no_key=True).get(pk=classroom.pk)
         base = holding(classroom, "")
         changes["parameters"] = _parameters(base.parameters, wanted, offered)
-        if base.pk and all(getattr(base, name) == value for name, value in changes.items()):
+        holds = {name: getattr(base, name) for name in changes} | {"parameters": parts_of(base.parameters)}
+        if holds == changes and not base._state.adding:  # noqa: SLF001  Django documents it
             return None  # whatever the version: a save that is sent again has made the newest itself
         own = base if base.classroom_id else None
         if (own.version if own else 0) != known_version:
