@@ -45,6 +45,23 @@ def test_the_first_on_the_way_stays_the_helper(alice, bob, raised, now):
     assert stored(alert).helping_by == alice
 
 
+def test_the_note_of_who_acknowledges_second_is_kept(alice, bob, raised):
+    alert = raised()
+    services.acknowledge_alert(alert.pk, who=alice)
+    services.acknowledge_alert(alert.pk, who=bob, note="needs the number line")
+
+    assert (stored(alert).acknowledged_by, stored(alert).note) == (alice, "needs the number line")
+
+
+@pytest.mark.parametrize("close", [services.resolve_alert, services.dismiss_alert])
+def test_who_closes_second_is_told_that_the_note_was_not_kept(alice, bob, raised, close):
+    alert = raised()
+    close(alert.pk, who=alice)
+
+    with pytest.raises(Conflict):
+        close(alert.pk, who=bob, note="needs the number line")
+
+
 def test_two_teachers_who_helped_are_two_visits(alice, bob, raised, now):
     alert = raised()
     services.helped(alert.pk, who=alice, category="hinted", now=now)

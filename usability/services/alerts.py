@@ -422,14 +422,14 @@ def _is_repeat(alert: TeacherDashboardAlert, verb: AlertVerb, who: Any, note: st
     last = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id").first()
     if last is None or last.verb != verb or verb == AlertVerb.SNOOZE or alert.state == AlertState.NEW:
         return False
-    if verb == AlertVerb.HELPED and _has_closed_anew(alert, last):
+    if (note and note != alert.note) or (verb == AlertVerb.HELPED and _has_closed_anew(alert, last)):
         return False
     if last.actor_id != getattr(person(who), "pk", None):
         # A co-teacher says the same: that is the same step, but two who helped are two visits.
         return verb in (AlertVerb.ACKNOWLEDGE, AlertVerb.ON_MY_WAY) or (
             verb != AlertVerb.HELPED and not alert.is_open
         )
-    return not note or note == alert.note
+    return True
 
 
 def _has_closed_anew(alert: TeacherDashboardAlert, step: AlertStep) -> bool:
