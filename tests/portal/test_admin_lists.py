@@ -257,6 +257,15 @@ def test_an_operators_look_at_one_pupil_is_recorded_and_a_list_of_many_is_not(
     assert looks.count() == 2
 
 
+def test_a_search_for_a_pupil_is_recorded_though_the_pseudonym_is_part_of_another(operator, classroom):
+    for student_id in ("s-1", "s-10"):
+        services.record_rating(student_id=student_id, app_name="fractions-lab", session_id="s", rating=2)
+
+    operator.get(reverse("admin:usability_satisfactionrating_changelist"), {"q": "s-1"})
+
+    assert list(StudentAccess.objects.values_list("student_id", "action")) == [("s-1", "view_ratings")]
+
+
 @pytest.mark.parametrize(("action", "state"), [("resolve", "resolved"), ("dismiss", "dismissed")])
 def test_an_alert_is_closed_on_its_own_page_and_no_other_with_it(action, state, operator, classroom, alice):
     for number in range(2):

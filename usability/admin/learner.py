@@ -35,7 +35,9 @@ class OfLearner(admin.ModelAdmin):
         answer = super().changelist_view(request, extra_context)
         shown = (getattr(answer, "context_data", None) or {}).get("cl")
         if shown is not None:
-            self._note(request, {self.learner_of(row) for row in shown.result_list})
+            learners = {self.learner_of(row) for row in shown.result_list}
+            # A pseudonym also finds those that it is a part of.
+            self._note(request, learners & {shown.query.strip()} or learners)
         return answer
 
     def _note(self, request: HttpRequest, learners: set[str | None]) -> None:
