@@ -711,6 +711,18 @@ def test_a_window_is_counted_once_and_silence_takes_one_row(room, alice, begin):
     assert ShadowCount.objects.filter(profile=profile, classroom=room).count() == 1
 
 
+def test_what_is_raised_after_the_last_report_of_a_lesson_is_counted_in_shadow(room, alice, begin):
+    quarter = begin.replace(minute=begin.minute // 15 * 15, second=0)
+    Lesson(room, quarter).answers("p0", "-", begin_s=14 * 60).store()  # idle two minutes later
+    profile = save_version(who=alice, classroom=room, state="shadow", changes={})
+    DetectorProfile.objects.filter(pk=profile.pk).update(state_at=quarter)
+
+    for minutes in (16, 31, 46):
+        shadow.count_due(quarter + minutes * MINUTE)
+
+    assert sum(one.raised for one in profile.shadow_counts.all()) == 1
+
+
 def test_where_time_is_short_the_class_that_has_waited_longest_is_counted_first(
     room, alice, begin, monkeypatch
 ):

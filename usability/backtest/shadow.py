@@ -88,13 +88,13 @@ def _count(
     until: dt.datetime,
     now: dt.datetime,
 ) -> int:
-    present = room_policies([classroom.pk], now, since=since - WARM_UP)[classroom.pk]
-    if not rows.count_of(classroom.pk, since, until):
+    # The window before counts too: idle, away and whatever is held are raised after the last report.
+    if not rows.count_of(classroom.pk, since - WINDOW, until):
         return _note_silence(profile, classroom.pk, since, until)
     chunks = rows.observations(classroom.pk, since - WARM_UP, until)
     policies = [
-        present,
-        room_policies([classroom.pk], now, trying=profile, since=since - WARM_UP)[classroom.pk],
+        room_policies([classroom.pk], now, trying=trying, since=since - WARM_UP)[classroom.pk]
+        for trying in (None, profile)
     ]
     *_, outcomes = replay(
         str(classroom.pk), chunks, policies, time_zone=classroom.school.time_zone, until=until
