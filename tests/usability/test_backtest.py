@@ -653,13 +653,29 @@ def test_what_a_back_test_tries_is_what_holds_once_it_is_saved(
 
 
 def test_what_is_tried_goes_with_what_holds_in_the_class(room, alice, lesson):
-    save_version(who=alice, classroom=room, changes={"parameters": {"hesitation": {"long_s": 60}}})
     wish = wish_for(room, lesson, "hesitation.pause_s=90")
+    save_version(who=alice, classroom=room, changes={"parameters": {"hesitation": {"long_s": 60}}})
 
     with pytest.raises(WishError, match="long_s must be greater than pause_s") as wrong:
         run(wish)
 
     assert str(pickle.loads(pickle.dumps(wrong.value))) == str(wrong.value)
+
+
+def test_a_change_that_goes_with_the_class_and_not_with_the_defaults_can_be_tried(room, alice, lesson):
+    save_version(who=alice, classroom=room, changes={"parameters": {"error_streak": {"strong": 8}}})
+
+    wish = wish_for(room, lesson, "error_streak.warn=6")
+
+    tried = to_dict(policies_of(wish, room.pk)[CANDIDATE].profile)["detectors"]["error_streak"]
+    assert (tried["warn"], tried["strong"]) == (6, 8)
+
+
+def test_a_change_that_does_not_go_with_the_class_is_refused_before_it_waits(room, alice, lesson):
+    save_version(who=alice, classroom=room, changes={"parameters": {"hesitation": {"long_s": 60}}})
+
+    with pytest.raises(WishError, match="long_s must be greater than pause_s"):
+        wish_for(room, lesson, "hesitation.pause_s=90")
 
 
 def test_the_worker_takes_a_new_version_within_seconds_and_events_name_it(room, alice, begin):

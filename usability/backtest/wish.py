@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+from django.utils import timezone
 
 from usability.detection.policy import InvalidProfile, Profile, from_dict, to_dict
 from usability.detection.registry import DETECTORS
 from usability.models import Classroom, DetectorProfile
-from usability.policies import PRESETS, WINDOW_S, holding, parts_of, profile_of
+from usability.policies import PRESETS, WINDOW_S, holding, parts_of, profile_of, room_policies
 
 LONGEST = dt.timedelta(days=92)
 CLASSES_MOST = 500
@@ -89,8 +90,7 @@ def make_wish(
         errors.append(("until", f"must be after since ({since.isoformat()}), not {until.isoformat()}"))
     elif until - since > LONGEST:
         errors.append(("since", f"at most {LONGEST.days} days before until: metrics are not kept longer"))
-    if profile and profile not in PRESETS:
-        _stored_profile(profile, errors)
+    stored = _stored_profile(profile, errors) if profile and profile not in PRESETS else None
     parsed = _changes(changes, errors)
     if app_name:
         errors += [
@@ -100,7 +100,8 @@ def make_wish(
         ]
     if not errors:
         try:
-            changed(_base(profile) or from_dict({}), parsed)
+            for base in _bases(profile, stored, rooms, app_name):
+                changed(base, parsed)
         except WishError as wrong:
             errors += wrong.errors
     if errors:
@@ -210,16 +211,17 @@ def _told(place: tuple[str, ...], message: str, changes: tuple[Change, ...]) -> 
     return f"{name}: {message}" + (f", not {given!r}" if name in dict(changes) else "")
 
 
-def _base(profile: str) -> Profile | None:
-    """The profile a wish begins from; None: for each class and app what holds there now."""
-    if not profile:
-        return None
-    if profile in PRESETS:
-        return from_dict(PRESETS[profile])
-    row = DetectorProfile.objects.filter(pk=profile).first()
-    if row is None:
-        raise WishError([("profile", f"there is no profile {profile} any more")])
-    return profile_of(row)
+def _bases(
+    preset: str, stored: DetectorProfile | None, rooms: list[uuid.UUID], app_name: str
+) -> set[Profile]:
+    """The profiles that a wish's changes are made to: the one it names, else those that hold in its classes."""
+    if stored is not None:
+        return {profile_of(stored)}
+    if preset or not rooms:
+        return {from_dict(PRESETS.get(preset, {}))}
+    return {
+        one.app_profiles.get(app_name, one.profile) for one in room_policies(rooms, timezone.now()).values()
+    }
 
 
 def version_of(wish: Wish, classroom: Classroom | None) -> DetectorProfile:
