@@ -320,6 +320,14 @@ def test_a_version_is_back_tested_where_it_holds(operator, classroom, state):
     assert answer.status_code == 302
 
 
+def test_the_back_test_of_a_version_that_these_detectors_do_not_accept_is_told_so(operator, classroom):
+    row = DetectorProfile.objects.create(state="retired", parameters={"error_streak": {"of_old": 1}})
+
+    answer = operator.post(reverse(ADD), asked(classroom, timezone.now(), profile=str(row.pk)))
+
+    assert "of_old" in str(answer.context["adminform"].form.errors["profile"])
+
+
 def test_a_version_goes_through_its_states_on_its_own_page(operator, classroom):
     row = DetectorProfile.objects.create(classroom=classroom, state="draft")
     address = reverse("admin:usability_detectorprofile_change", args=[row.pk])

@@ -104,6 +104,8 @@ def make_wish(
                 changed(base, parsed)
         except WishError as wrong:
             errors += wrong.errors
+        except InvalidProfile as invalid:
+            errors.append(("profile", f"detection does not accept it: {invalid}"))
     if errors:
         raise WishError(errors)
     return Wish(tuple(rooms), since, until, app_name, profile, parsed)
