@@ -328,6 +328,16 @@ def test_the_back_test_of_a_version_that_these_detectors_do_not_accept_is_told_s
     assert "of_old" in str(answer.context["adminform"].form.errors["profile"])
 
 
+def test_the_version_of_an_app_that_is_not_registered_is_back_tested_for_that_app(operator, classroom):
+    row = DetectorProfile.objects.create(classroom=classroom, app_name="piano")
+
+    form = link_on_the_page_of(operator, row, "Back-test it").text
+    operator.post(reverse(ADD), asked(classroom, timezone.now(), profile=str(row.pk), app_name="piano"))
+
+    assert '<option value="piano" selected' in form
+    assert BackTest.objects.get().wish["app_name"] == "piano"
+
+
 def test_a_version_goes_through_its_states_on_its_own_page(operator, classroom):
     row = DetectorProfile.objects.create(classroom=classroom, state="draft")
     address = reverse("admin:usability_detectorprofile_change", args=[row.pk])

@@ -82,7 +82,9 @@ class AskForm(forms.ModelForm):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.fields["classrooms"].queryset = Classroom.objects.filter(is_archived=False).order_by("name")
-        apps = App.objects.order_by("name").values_list("name", flat=True)
+        # An app need not be registered to report, or to have a profile.
+        tuned = DetectorProfile.objects.exclude(app_name="").order_by().values_list("app_name", flat=True)
+        apps = sorted(App.objects.order_by().values_list("name", flat=True).union(tuned))
         self.fields["app_name"].choices = [("", "every app"), *((name, name) for name in apps)]
         self.fields["profile"].choices = [
             ("", "what holds now in each class"),
