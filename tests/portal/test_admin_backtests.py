@@ -201,6 +201,8 @@ def test_a_new_version_takes_the_place_of_the_one_in_its_state(operator, state):
         ("parameters", '{"error_streak": {"warn": "many"}}', "detectors.error_streak.warn"),
         ("parameters", '{"error_streak": {"worn": 4}}', "worn"),
         ("parameters", '{"episodes": {"hold_s": -1}}', "episodes.hold_s"),
+        ("parameters", '{"episodes": {"hold_s": 40}, "budget": {"burst": 1}}', "fields above"),
+        ("parameters", '{"episodes": {"hold_s": 40}, "quiet_hours": []}', "fields above"),
         ("parameters", "[1]", "An object such as"),
         ("parameters", "{", "Enter a valid JSON"),
         ("alert_burst", "-1", "greater than or equal to 0"),

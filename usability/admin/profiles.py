@@ -90,6 +90,8 @@ class ProfileForm(forms.ModelForm):
         found = self.cleaned_data["parameters"] or {}
         if not isinstance(found, dict):
             raise ValidationError('An object such as {"error_streak": {"warn": 4}}.')
+        if found.keys() & {"budget", "quiet_hours"}:
+            raise ValidationError("Budget and quiet hours are set in the fields above.")
         return found
 
     def clean(self) -> dict[str, Any]:
