@@ -160,6 +160,14 @@ def test_an_app_reads_its_own_records_of_a_pupil_and_no_class(callers, everythin
     assert answered(everything, callers["app's reading key"]) == {"student", "buckets"}
 
 
+def test_an_app_that_asks_for_the_counts_of_another_is_not_given_its_own(callers, everything):
+    span = {"since": timezone.now() - dt.timedelta(hours=1), "until": timezone.now(), "bucket_s": 60}
+    who = callers["app's reading key"]
+
+    assert selectors.student_buckets("p1", who=who, app_name=APP, **span)
+    assert selectors.student_buckets("p1", who=who, app_name="other-app", **span) == []
+
+
 def test_who_reads_metrics_alone_learns_no_name(alice, secret_of, everything):
     pages = ("students/p1/timeline", "students/p1/frustration", "students/p1/ratings", "ratings")
     secret = secret_of(alice, "metrics:read")

@@ -147,6 +147,8 @@ def student_buckets(
             place="query",
         )
     reach = access.reach_of(who)
+    if reach.app_name and app_name not in (None, reach.app_name):
+        return []
     return buckets_of(
         [student.student_id],
         since=since,
