@@ -86,6 +86,10 @@ def test_a_moment_with_its_offset_is_taken_from_a_link(as_alice, classroom, less
     assert "5 wrong answers in a row" in page
 
 
+def test_the_earliest_minute_can_be_asked_for(as_alice, classroom):
+    assert asked(as_alice, classroom, "1970-01-01T00:00").status_code == 200
+
+
 def test_the_present_minute_can_be_asked_for(as_alice, classroom, lesson):
     page = asked(as_alice, classroom, timezone.now()).content.decode()
 

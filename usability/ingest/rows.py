@@ -125,7 +125,7 @@ def next_rows_of_class(
 
 def least_id(moment: dt.datetime) -> uuid.UUID:
     """An id below those of all rows received from that moment on."""
-    return uuid.UUID(int=int(moment.timestamp() * 1000) << 80)
+    return uuid.UUID(int=max(0, int(moment.timestamp() * 1000)) << 80)
 
 
 def classrooms_heard(*, since: dt.datetime) -> set[uuid.UUID]:
