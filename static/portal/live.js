@@ -409,6 +409,7 @@ const VERBS = { w: "on-my-way", h: "helped", n: "dismiss", s: "snooze" };
 document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, textarea, select")) return;
   const key = event.key.toLowerCase();
+  if (event.repeat && (key === "u" || VERBS[key])) return; // held down, it would go on to the next pupil
   if (key === "u") { [...document.querySelectorAll("#toasts [data-verb=undo]")].at(-1)?.click(); return; }
   if (key === "escape") {
     const menu = event.target.closest("details[open]");

@@ -872,6 +872,18 @@ def test_by_keyboard_the_next_card_follows_the_one_that_was_dealt_with(teacher: 
     expect(page.locator("#toasts .toast")).to_have_text([re.compile(f"you helped {re.escape(name)}")])
 
 
+def test_a_key_that_is_still_held_down_does_nothing_to_the_next_card(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    name = asking(page, demo, demo.student_ids[0])
+    page.evaluate("window.taps = 0; addEventListener('click', () => { taps += 1; })")
+    page.keyboard.down("w")
+    card_of(page, name).focus()  # as when the card before it has gone
+
+    page.keyboard.down("w")  # the keyboard repeats it
+
+    assert page.evaluate("taps") == 0
+
+
 def test_each_request_for_help_is_said_by_name_and_once(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     page.evaluate(
