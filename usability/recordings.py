@@ -61,9 +61,9 @@ def read_metrics(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def is_sequence_file(path: Path) -> bool:
-    """Whether a file holds attempt sequences: its first line begins no JSON object or list."""
+    """Whether a file holds attempt sequences: its first line that is not blank begins no JSON object or list."""
     with _opened(path) as lines:
-        return not lines.readline().lstrip().startswith(("{", "["))
+        return not next(filter(None, map(str.strip, lines)), "").startswith(("{", "["))
 
 
 def _open(path: Path) -> TextIO:

@@ -128,6 +128,14 @@ def test_ndjson_is_played_in_order_of_its_times(tmp_path):
     assert [at_ms - T0 for at_ms, _ in recording(path)] == [0, 250, 500]
 
 
+def test_ndjson_may_begin_with_blank_lines(tmp_path):
+    path = tmp_path / "metrics.ndjson"
+    metric = {"student_id": "a", "timestamp": rfc3339(T0)}
+    path.write_text(f"\n \n{json.dumps(metric)}\n")
+
+    assert recording(path) == [(T0, metric)]
+
+
 @pytest.mark.parametrize("stamp", [None, "yesterday", "2025-10-09T08:53:20"])
 def test_ndjson_without_times_is_refused(tmp_path, stamp):
     path = tmp_path / "metrics.ndjson"
