@@ -5,13 +5,13 @@ row's receipt is its own time (to the second), which lies behind every worker's 
 left out, so an import that broke off is finished by the same import again.
 """
 
+import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from itertools import compress, groupby
 
-import msgspec
 from django.db import connection, transaction
 
 from usability import hours, snapshots
@@ -83,7 +83,8 @@ def _commits(timed: Iterable[Timed], rules: Rules) -> Iterator[list[_Batch]]:
     batches: list[_Batch] = []
     count = 0
     for received_ms, group in groupby(timed, key=lambda pair: pair[0] // 1000 * 1000 + 1000):
-        lines = [msgspec.json.encode(metric | {"timestamp": rfc3339(at_ms)}) for at_ms, metric in group]
+        # Python's json writes all that it reads, half an emoji too: the door refuses that metric alone.
+        lines = [json.dumps(metric | {"timestamp": rfc3339(at_ms)}).encode() for at_ms, metric in group]
         for start in range(0, len(lines), BATCH_LIMIT):
             body = b"\n".join(lines[start : start + BATCH_LIMIT])
             decoded = decode(body, is_lines=True, received_at=from_ms(received_ms), rules=rules)

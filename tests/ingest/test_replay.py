@@ -471,6 +471,33 @@ def test_the_command_plays_over_http_and_comes_back_when_asked_to(site):
     assert {each["batch_id"] for each in site.bodies} == {site.bodies[0]["batch_id"]}
 
 
+@pytest.fixture
+def half_an_emoji(tmp_path: Path) -> Path:
+    """As JavaScript writes a text that was cut to a length; and a good metric."""
+    good = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 1}
+    good["timestamp"] = rfc3339(T0)
+    path = tmp_path / "cut.ndjson"
+    path.write_text("\n".join(map(json.dumps, [good | {"metadata": {"skill": "adding \ud83d"}}, good])))
+    return path
+
+
+def test_half_an_emoji_is_played_for_the_site_to_judge(site, half_an_emoji):
+    url = f"http://127.0.0.1:{site.server_port}"
+
+    call_command("replay_metrics", half_an_emoji, "--url", url, "--key", "k", stdout=StringIO())
+
+    assert site.bodies[0]["metrics"][0]["metadata"] == {"skill": "adding \ud83d"}
+
+
+@pytest.mark.usefixtures("stored")
+def test_half_an_emoji_costs_an_import_that_metric_alone(half_an_emoji):
+    out = StringIO()
+
+    call_command("replay_metrics", half_an_emoji, "--import", stdout=out, stderr=StringIO())
+
+    assert "1 metrics stored at their original times, 1 rejected" in out.getvalue()
+
+
 def test_the_command_ends_with_what_the_site_said(site):
     url = f"http://127.0.0.1:{site.server_port}/elsewhere"
 

@@ -163,10 +163,11 @@ def _of_this_checkout(name: str, *keys: str) -> str:
 def _poster(url: str, key: str) -> Post:
     pool = urllib3.PoolManager(timeout=urllib3.Timeout(TIMEOUT_S), retries=False)
     address = f"{url.rstrip('/')}/api/v1/usability/metrics"
+    headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
 
     def post(body: dict[str, Any]) -> Answer:
         try:
-            answer = pool.request("POST", address, json=body, headers={"Authorization": f"Bearer {key}"})
+            answer = pool.request("POST", address, body=json.dumps(body).encode(), headers=headers)
         except urllib3.exceptions.HTTPError as error:
             # Not answered is not refused: the same batch id makes it safe to send it again.
             return Answer(503, {"detail": f"no answer from {address}: {type(error).__name__}"})
