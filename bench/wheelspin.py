@@ -14,32 +14,32 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from usability.evaluation import JUDGED_AFTER, Collector, Score, quality, scores
+from usability.evaluation import JUDGED_AFTER, Collector, Pair, Score, quality, scores
 from usability.recordings import read_sequences
 
 
 def errors_so_far(found: list[Score]) -> Iterator[Score]:
     """The number of wrong answers at the skill."""
-    wrong: dict[tuple[str, str], int] = defaultdict(int)
+    wrong: dict[Pair, int] = defaultdict(int)
     for score in found:
-        wrong[score.student, score.skill] += not score.correct
-        yield replace(score, score=wrong[score.student, score.skill])
+        wrong[score.pair] += not score.correct
+        yield replace(score, score=wrong[score.pair])
 
 
 def wrong_in_a_row(found: list[Score]) -> Iterator[Score]:
     """The number of wrong answers since the last right one at the skill."""
-    run: dict[tuple[str, str], int] = defaultdict(int)
+    run: dict[Pair, int] = defaultdict(int)
     for score in found:
-        pair = (score.student, score.skill)
+        pair = score.pair
         run[pair] = 0 if score.correct else run[pair] + 1
         yield replace(score, score=run[pair])
 
 
 def error_rate(found: list[Score]) -> Iterator[Score]:
     """The exponentially weighted error rate at the skill (weight 0.3, from 0.3)."""
-    rate: dict[tuple[str, str], float] = defaultdict(lambda: 0.3)
+    rate: dict[Pair, float] = defaultdict(lambda: 0.3)
     for score in found:
-        pair = (score.student, score.skill)
+        pair = score.pair
         rate[pair] += 0.3 * ((not score.correct) - rate[pair])
         yield replace(score, score=rate[pair])
 

@@ -8,7 +8,7 @@ Gong 2013).
 """
 
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
@@ -27,16 +27,24 @@ JUDGED_AFTER = (4, 5, 6)
 OPERATING_SCORE = DETECTOR.Params().score
 """At and above it the detector speaks, unless a profile says otherwise."""
 
+Pair = tuple[str, int, str]
+
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """The score after the `k`-th attempt of a student at a skill."""
+    """The score after the `k`-th attempt of a student at a skill. `place` is that of the sequence in its file."""
 
     student: str
     skill: str
     k: int
     score: float
     correct: bool
+    place: int
+
+    @property
+    def pair(self) -> Pair:
+        """Whose tries at what; an index that comes again, as in files that were joined, begins anew."""
+        return self.student, self.place, self.skill
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,18 +82,14 @@ class Quality:
 def scores(sequences: Iterable[Sequence]) -> Iterator[Score]:
     """One score after each attempt, in the order of the file."""
     norms = NO_NORMS
-    for sequence in sequences:
+    for place, sequence in enumerate(sequences):
         practice = NO_PRACTICE
+        tries: Counter[str] = Counter()  # the detector remembers only so many skills
         for attempt in sequence.attempts:
             practice = practice.after(attempt.skill, correct=attempt.correct, norms=norms)
-            standing = Standing(attempt.skill, practice, norms)
-            yield Score(
-                sequence.student,
-                attempt.skill,
-                standing.done.opportunities,
-                standing.score(),
-                attempt.correct,
-            )
+            tries[attempt.skill] += 1
+            score = Standing(attempt.skill, practice, norms).score()
+            yield Score(sequence.student, attempt.skill, tries[attempt.skill], score, attempt.correct, place)
         norms = learned(norms, practice)
 
 
@@ -93,13 +97,13 @@ class Collector:
     """Gathers scores as they pass and knows in the end which pairs are decided."""
 
     def __init__(self) -> None:
-        self._scores: dict[tuple[str, str], list[float]] = defaultdict(list)
-        self._runs: dict[tuple[str, str], int] = defaultdict(int)
-        self._mastered_at: dict[tuple[str, str], int] = {}
+        self._scores: dict[Pair, list[float]] = defaultdict(list)
+        self._runs: dict[Pair, int] = defaultdict(int)
+        self._mastered_at: dict[Pair, int] = {}
 
     def add(self, score: Score) -> None:
         """Take one score in; those beyond the tenth opportunity decide nothing."""
-        pair = (score.student, score.skill)
+        pair = score.pair
         if score.k > SPINNING_AFTER:
             return
         self._scores[pair].append(score.score)

@@ -4,6 +4,7 @@ The parts are separate from the command so that tests can play without a server 
 """
 
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -152,11 +153,17 @@ def _recorded_ms(metric: Metric) -> int:
 def _from_sequences(
     sequences: Iterable[Sequence], *, app_name: str, every_s: float, students: int | None
 ) -> list[Timed]:
-    """All students begin together. Ids get a letter in front, so that a number is told from a name."""
+    """All students begin together. Ids get a letter in front, so that a number is told from a name.
+
+    An index that comes again, as in files that were joined, is another student: `student-7.2`.
+    """
     timed: list[Timed] = []
+    seen: Counter[str] = Counter()
     for count, sequence in enumerate(sequences):
         if students is not None and count >= students:
             break
+        seen[sequence.student] += 1
+        again = f".{seen[sequence.student]}" if seen[sequence.student] > 1 else ""
         for index, attempt in enumerate(sequence.attempts):
             metadata = {"skill": f"skill-{attempt.skill}", "correct": attempt.correct}
             if attempt.item:
@@ -165,7 +172,7 @@ def _from_sequences(
                 (
                     round((index + 1) * every_s * 1000),
                     {
-                        "student_id": f"student-{sequence.student}",
+                        "student_id": f"student-{sequence.student}{again}",
                         "app_name": app_name,
                         "metric_type": "answer",
                         "metric_value": int(attempt.correct),

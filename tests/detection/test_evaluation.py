@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from django.core.management import CommandError, call_command
 
+from usability.detection.practice import KEPT_SKILLS
 from usability.evaluation import Collector, Judged, quality, scores
 from usability.recordings import RecordingError, is_sequence_file, read_metrics, read_sequences
 
@@ -130,6 +131,26 @@ def test_only_decided_pairs_are_judged_and_only_until_they_are_mastered():
     assert ("3", True) not in at_four  # eight attempts decide nothing
     assert ("1", True) in at_four
     assert len(collector.judged(6)) <= len(collector.judged(4))
+
+
+def test_two_sequences_with_one_index_are_judged_apart(tmp_path):
+    path = tmp_path / "joined.txt"
+    spinning, mastered = "0\n\n" + "3," * 10 + "\n" + "0," * 10 + "\n", "0\n\n3,3,3,3,3\n0,0,1,1,1\n"
+    path.write_text(spinning + mastered)
+    collector = Collector()
+
+    for score in scores(read_sequences(path)):
+        collector.add(score)
+
+    assert [each.is_spinning for each in collector.judged(4)] == [True, False]
+
+
+def test_attempts_are_counted_on_at_a_skill_that_the_detector_has_forgotten(tmp_path):
+    path = tmp_path / "many.txt"
+    skills = ["first", *map(str, range(KEPT_SKILLS)), "first"]
+    path.write_text(f"0\n\n{','.join(skills)}\n{'0,' * len(skills)}\n")
+
+    assert [score.k for score in scores(read_sequences(path)) if score.skill == "first"] == [1, 2]
 
 
 def naive_auc(judged):

@@ -93,6 +93,16 @@ def test_every_attempt_is_an_answer_in_order_of_time():
     assert {metric["student_id"] for _, metric in recording(students=2)} == {"student-0", "student-1"}
 
 
+def test_two_sequences_with_one_index_are_played_by_two_pupils(tmp_path):
+    path = tmp_path / "joined.txt"
+    path.write_text("0\n\n3,3\n1,1\n" + "0\n\n3\n0\n")
+
+    assert Counter(metric["student_id"] for _, metric in recording(path)) == {
+        "student-0": 2,
+        "student-0.2": 1,
+    }
+
+
 def test_other_pupils_can_play_a_recording():
     played = with_students(recording(), ["ann", "ben"])
 
