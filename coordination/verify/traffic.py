@@ -401,7 +401,8 @@ class Client:
         `certain`: a 503 `no-leader` says that nothing was done. Of a task that is enqueued the row is stored first
         and offered to the log again and again, so there it says nothing.
         """
-        idempotency_key = self.rng.randbytes(12).hex() if method != "GET" else ""
+        # Not from the seed: a running system remembers the keys of an earlier run.
+        idempotency_key = uuid.uuid4().hex if method != "GET" else ""
         ends_s = time.monotonic() + OPERATION_DEADLINE_S
         is_unknown = was_sent = False
         while True:

@@ -1,12 +1,13 @@
 """`manage.py verify --against`, beside a system that has work of its own."""
 
 import asyncio
+from contextlib import closing
 
 import pytest
 from django.core.management import CommandError, call_command
 
 from coordination.verify import run, verdict
-from coordination.verify.traffic import Load, Traffic
+from coordination.verify.traffic import Api, Load, Names, Recorder, Traffic
 
 
 async def test_it_leaves_the_tasks_of_others_alone(site, name, tmp_path):
@@ -48,6 +49,20 @@ async def test_its_heartbeats_are_paced_to_a_short_run(site, tmp_path, monkeypat
     await run.against(site.url, site.secrets["agent"], options, lambda line: None)
 
     assert intervals_s[0] * verdict.SUCCESSES_MIN <= options.seconds
+
+
+async def test_a_seed_may_be_used_again_beside_the_same_system(site, tmp_path):
+    async def first_enqueue(run_name):
+        recorder = Recorder(tmp_path / run_name)
+        async with Api([site.url], site.secrets["agent"]) as api:
+            client = Traffic(api, recorder, Names(run_name), Load(), seed=4).client("e0")
+            body = {"idempotency_key": run_name, "task_type": run_name, "required_capabilities": [run_name]}
+            with closing(recorder):
+                return await client.do("task.enqueue", run_name, "POST", "tasks", body)
+
+    answers = [await first_enqueue(f"verify-again-{number}") for number in (1, 2)]
+
+    assert [answer.status for answer in answers] == [201, 201]
 
 
 def test_ctrl_c_ends_the_command_without_a_traceback(monkeypatch):
