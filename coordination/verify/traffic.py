@@ -465,6 +465,7 @@ class Register:
             made = await api.ask("POST", "sessions", body, deadline_s=15.0)
             if not made.is_ok:
                 return
+            self._traffic.live_sessions[name] = made.body["lease_token"]
             await api.ask("GET", f"sessions/{name}?min_index={made.index}", deadline_s=15.0)
         except Refused:
             return

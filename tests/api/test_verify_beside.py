@@ -65,6 +65,15 @@ async def test_a_seed_may_be_used_again_beside_the_same_system(site, tmp_path):
     assert [answer.status for answer in answers] == [201, 201]
 
 
+async def test_none_of_its_sessions_stays_online(site, tmp_path):
+    options = run.Options(base=tmp_path, seed=5, seconds=2.0)
+
+    found = await run.against(site.url, site.secrets["agent"], options, lambda line: None)
+
+    sessions = site.agent("GET", "sessions?limit=500&consistency=linearizable").json()["results"]
+    assert {one["status"] for one in sessions if found.run in one["session_name"]} == {"offline"}
+
+
 def test_ctrl_c_ends_the_command_without_a_traceback(monkeypatch):
     def interrupted(folder):
         raise KeyboardInterrupt
