@@ -275,6 +275,7 @@ class ThrowAway:
         return {
             **kept,
             "PYTHONUNBUFFERED": "1",
+            "PYTHON_DOTENV_DISABLED": "1",  # the checkout's .env is of the system that runs there
             "DJANGO_SETTINGS_MODULE": "gaia_site.settings",
             "GAIA_DATA_DIR": str(self.folder),
             "DATABASE_URL": self._database.url,

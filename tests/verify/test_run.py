@@ -12,9 +12,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from django.core.management import CommandError, call_command
 
-from coordination.verify.cluster import THIS_VERSION
+from coordination.verify.cluster import THIS_VERSION, Settings, ThrowAway
 from coordination.verify.faults import Faults, Planned
 from coordination.verify.history import OPS, encode, read
+from coordination.verify.network import Proxies
 from coordination.verify.promises import Finding, Record, Result
 from coordination.verify.run import recheck
 from coordination.verify.verdict import Verdict, as_json
@@ -84,6 +85,21 @@ def test_an_upgrade_begins_with_the_earlier_version_and_starts_nothing_of_it_aga
     assert [fault["detail"].partition(":")[0] for fault in verdict["faults"]] == ["upgrade"]
     started = sorted((earlier / "started").read_text().split())
     assert started == ["coordination.verify.prepare", "raft_node", "web", "web"]
+
+
+def test_the_env_file_of_the_checkout_does_not_reach_the_throw_away_system(tmp_path: Path) -> None:
+    (tmp_path / ".env").write_text("ALLOWED_HOSTS=gaia.example\nMETRICS_ADDR=10.0.0.1:7611\n")
+    system = ThrowAway(Settings(tmp_path, nodes=0), Proxies())
+    system._database, system._broker = Mock(url=""), Mock(url="")
+    program = f"""
+import pathlib, gaia_site.env
+found = gaia_site.env.load(pathlib.Path({str(tmp_path)!r}))
+print("127.0.0.1" in found.allowed_hosts, found.metrics_addr)
+"""
+
+    said = subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env=system.environment("web"))
+
+    assert said.split() == [b"True", b"None"]
 
 
 def test_an_earlier_version_without_an_environment_is_refused(tmp_path: Path) -> None:
