@@ -106,24 +106,33 @@ class ErrandGiver:
 class ClassAtWork:
     """What the pupils' apps send: a batch every two seconds, each sent until it is acknowledged.
 
-    What was played until `ended_ms` is not played over: pupils would have done two things at once.
+    What was played until `ended_ms` is not played over: pupils would have done two things at once. After a laptop has
+    slept the class begins anew, as at a start: a night would be a million metrics.
     """
 
     def __init__(self, api: Api, student_ids: list[str], *, now_ms: int, ended_ms: int = 0) -> None:
-        self._api = api
-        self._simulator = ClassSimulator(
-            student_ids,
+        self._api, self._student_ids = api, student_ids
+        self._played_ms = now_ms
+        self._simulator = self._begun(now_ms, ended_ms)
+        self._waiting: deque[dict[str, Any]] = deque(maxlen=BATCHES_WAITING)
+
+    def _begun(self, now_ms: int, ended_ms: int) -> ClassSimulator:
+        return ClassSimulator(
+            self._student_ids,
             seed=now_ms // 1000,
             start_ms=min(now_ms, max(ended_ms, now_ms - ALREADY_AT_WORK_MS)),
             app_name=APP_NAME,
             struggles=STRUGGLES_A_LESSON,
         )
-        self._waiting: deque[dict[str, Any]] = deque(maxlen=BATCHES_WAITING)
 
     def send(self) -> None:
         """Send what happened since the last call. Raises Refused and urllib3's HTTPError."""
+        now_ms = wall_clock_ms()
+        if now_ms - self._played_ms > ALREADY_AT_WORK_MS:
+            self._simulator = self._begun(now_ms, self._played_ms)
+        self._played_ms = now_ms
         # By pupil: in order of time, the first batch of what lies behind would leave all of them silent since.
-        metrics = sorted(self._simulator.until(wall_clock_ms()), key=lambda metric: metric["student_id"])
+        metrics = sorted(self._simulator.until(now_ms), key=lambda metric: metric["student_id"])
         for start in range(0, len(metrics), METRICS_A_BATCH):
             batch = metrics[start : start + METRICS_A_BATCH]
             self._waiting.append({"batch_id": str(uuid.uuid4()), "metrics": batch})

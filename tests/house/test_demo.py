@@ -296,6 +296,15 @@ def test_a_class_that_was_at_work_a_minute_ago_goes_on_from_there() -> None:
     assert now_ms - datetime.fromisoformat(first).timestamp() * 1000 < 61_000
 
 
+def test_the_hours_in_which_a_laptop_slept_are_not_played() -> None:
+    answers, now_ms = Answers(), load.wall_clock_ms()
+
+    load.ClassAtWork(answers, ["demo-01", "demo-02"], now_ms=now_ms - 3 * 3_600_000).send()
+
+    first = min(metric["timestamp"] for _, body in answers.posted for metric in body["metrics"])
+    assert now_ms - datetime.fromisoformat(first).timestamp() * 1000 < load.ALREADY_AT_WORK_MS + 1000
+
+
 def test_each_errand_of_a_lesson_is_given_before_its_survey() -> None:
     answers = Answers()
 
