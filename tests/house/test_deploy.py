@@ -142,6 +142,16 @@ def test_each_node_is_one_of_three_founders_and_web_knows_where(
         assert f"http://{host}:{port}" in web.cluster_node_urls
 
 
+def test_the_command_by_hand_under_systemd_has_the_folder_of_the_node() -> None:
+    """Else a backup is restored into a folder that no node reads."""
+    unit = (DEPLOY / "systemd" / "gaia-node.service").read_text()
+    (command,) = re.findall(
+        r"^systemd-run .*?manage\.py", (ROOT / "docs/deploying.md").read_text(), re.MULTILINE | re.DOTALL
+    )
+
+    assert set(re.findall(r"^(?:Environment|StateDirectory).*", unit, re.MULTILINE)) <= set(command.split())
+
+
 def test_every_query_asks_a_job_that_is_scraped() -> None:
     scraped = yaml.safe_load((monitoring.FOLDER / "prometheus.yml").read_text())["scrape_configs"]
 
