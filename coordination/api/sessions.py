@@ -431,7 +431,8 @@ class Session(OneSession):
     @describes(
         tag=TAG,
         summary="Say goodbye",
-        about="Its claims go back to the queue at once and its locks are freed.",
+        about="Its claims go back to the queue at once and its locks are freed. A JSON body may have a `reason` and "
+        "the `lease_token`: without that, whoever has taken the name over is sent away.",
         answers={200: ReleasedSerializer},
         errors=(404, 409),
         operation_id="deregister_session",

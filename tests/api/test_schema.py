@@ -184,6 +184,10 @@ def test_the_refusal_of_a_lock_is_described_with_its_holder():
     assert {"type", "owner_id", "expires_at"} <= document["components"]["schemas"][name]["properties"].keys()
 
 
+def test_the_goodbye_of_a_session_tells_of_its_lease_token():
+    assert "`lease_token`" in schema()["paths"]["/api/v1/sessions/{name}"]["delete"]["description"]
+
+
 def test_the_document_says_where_it_is_served():
     assert schema()["servers"] == [{"url": "/"}]
 
