@@ -63,6 +63,10 @@ def test_the_band_of_the_usual_is_drawn_where_it_is_known():
     assert charts.band_on_strip(strip()) is None
 
 
+def test_a_band_above_the_strip_has_no_height_below_zero():
+    assert charts.band_on_strip(strip(usual=(0.6, 0.8))) == (1.0, 0.0)
+
+
 @pytest.mark.parametrize(("hours", "step"), [(1, 10), (24, 240), (24 * 7, 1440)])
 def test_an_axis_has_at_most_ten_round_ticks(hours, step):
     axis = charts.axis(NOON - dt.timedelta(hours=hours, minutes=7), NOON)

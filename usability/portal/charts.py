@@ -67,8 +67,8 @@ def band_on_strip(strip: Strip) -> tuple[float, float] | None:
     """Top and height of the pupil's usual range of corrections, where it is known."""
     if strip.usual_low is None or strip.usual_high is None:
         return None
-    top = STRIP_FLOOR - min(STRIP_FLOOR - 1, STRIP_BAR * strip.usual_high)
-    return round(top, 1), round(STRIP_FLOOR - STRIP_BAR * strip.usual_low - top, 1)
+    low, high = (min(STRIP_FLOOR - 1, STRIP_BAR * share) for share in (strip.usual_low, strip.usual_high))
+    return round(STRIP_FLOOR - high, 1), round(high - low, 1)
 
 
 @dataclass(frozen=True, slots=True)
