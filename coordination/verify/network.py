@@ -13,6 +13,7 @@ import contextlib
 import ctypes
 import os
 import re
+import shutil
 import signal
 import socket
 import subprocess
@@ -72,11 +73,11 @@ class Network(Protocol):
 
 
 def enter_namespaces() -> bool:
-    """Move this process into a network and a mount namespace of its own; whether that was allowed.
+    """Move this process into a network and a mount namespace of its own; whether that could be done.
 
     Call it before any thread is started: a namespace belongs to a thread and the threads it starts.
     """
-    if os.geteuid() != 0 or _libc.unshare(_CLONE_NEWNET | _CLONE_NEWNS) != 0:
+    if os.geteuid() != 0 or not shutil.which("ip") or _libc.unshare(_CLONE_NEWNET | _CLONE_NEWNS) != 0:
         return False
     _libc.mount(b"none", b"/", None, _MS_REC | _MS_PRIVATE, None)
     try:

@@ -177,3 +177,13 @@ def test_a_new_node_that_never_catches_up_is_a_trouble() -> None:
 
     (trouble,) = faults.troubles
     assert "did not catch up" in trouble
+
+
+def test_where_there_is_no_ip_as_in_a_slim_container_it_stays_out_of_namespaces(tmp_path: Path) -> None:
+    asking = "from coordination.verify.network import enter_namespaces; print(enter_namespaces())"
+
+    told = subprocess.check_output(
+        [sys.executable, "-c", asking], cwd=ROOT, env={"PATH": str(tmp_path)}, timeout=TIMEOUT_S
+    )
+
+    assert told.strip() == b"False"

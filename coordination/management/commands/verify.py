@@ -104,7 +104,7 @@ class Command(BaseCommand):
         seed = options["seed"] if options["seed"] is not None else random.randrange(1_000_000)
         is_inside = not options["against"] and options["network"] != "proxies" and enter_namespaces()
         if options["network"] == "namespaces" and not is_inside:
-            raise CommandError("--network namespaces: this account may not make them")
+            raise CommandError("--network namespaces: this account may not make them, or iproute2 is missing")
         return run.Options(
             base=Path(settings.GAIA.data_dir) / "verify",
             seed=seed,
