@@ -155,6 +155,9 @@ class UsabilityMetricQuerySet(models.QuerySet):
         )
 
 
+OPEN_EVENT = Q(ended_at=None, resolved_at=None)
+
+
 class FrustrationEventQuerySet(models.QuerySet):
     """Questions about episodes."""
 
@@ -168,7 +171,7 @@ class FrustrationEventQuerySet(models.QuerySet):
 
     def open(self) -> Self:
         """Events whose episode goes on and that nobody has resolved."""
-        return self.filter(ended_at__isnull=True, resolved_at__isnull=True)
+        return self.filter(OPEN_EVENT)
 
     def unresolved(self) -> Self:
         """Events without `resolved_at`, worst and oldest first."""

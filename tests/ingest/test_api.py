@@ -405,6 +405,16 @@ def test_events_are_filtered(world: World) -> None:
     assert (found("unresolved=1"), found("unresolved=0")) == (0, 1)
 
 
+def test_an_episode_that_was_lost_is_not_unresolved(world: World) -> None:
+    event = alerted(world).event
+    event.ended_at = event.detected_at
+    event.save()
+
+    found = [world.rosa("GET", f"frustration-events?unresolved={flag}").json() for flag in ("true", "false")]
+
+    assert [len(one["results"]) for one in found] == [0, 1]
+
+
 def test_the_first_acknowledgement_stays(world: World) -> None:
     alert = alerted(world)
 

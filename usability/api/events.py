@@ -17,6 +17,7 @@ from usability.api.endpoint import EmptySerializer, UsabilityEndpoint
 from usability.api.rows import FrustrationEventSerializer
 from usability.kinds import EventSeverity
 from usability.models import FrustrationEvent
+from usability.querysets import OPEN_EVENT
 
 TAG = "frustration-events"
 ORDERINGS = ("-detected_at", "created_at")
@@ -31,9 +32,7 @@ class EventFilter(django_filters.FilterSet):
     event_type = django_filters.CharFilter(max_length=100)
     classroom_id = django_filters.UUIDFilter(field_name="classroom_id")
     unresolved = Flag(
-        field_name="resolved_at",
-        lookup_expr="isnull",
-        help_text="Resolved neither by a person nor by the end of its episode.",
+        method="going_on", help_text="Resolved neither by a person nor by the end of its episode."
     )
     since = django_filters.IsoDateTimeFilter(field_name="detected_at", lookup_expr="gte")
     until = django_filters.IsoDateTimeFilter(field_name="detected_at", lookup_expr="lt")
@@ -41,6 +40,10 @@ class EventFilter(django_filters.FilterSet):
     class Meta:
         model = FrustrationEvent
         fields: tuple[str, ...] = ()
+
+    def going_on(self, rows: QuerySet, _name: str, wanted: bool) -> QuerySet:  # noqa: FBT001 - as django-filter calls it
+        """Those, or all others. An episode that was lost has an end and no `resolved_at`."""
+        return rows.filter(OPEN_EVENT if wanted else ~OPEN_EVENT)
 
 
 class FrustrationEvents(UsabilityEndpoint):
