@@ -364,6 +364,20 @@ def test_a_draft_tells_all_that_differs_and_promises_no_counts(operator):
     assert "is counted when it is over" not in page
 
 
+def test_a_new_version_from_that_of_an_archived_class_is_not_for_every_class(operator, classroom):
+    row = DetectorProfile.objects.create(classroom=classroom)
+    classroom.is_archived = True
+    classroom.save()
+    address = reverse("admin:usability_detectorprofile_add")
+
+    form = link_on_the_page_of(operator, row, "New version from this one").text
+    operator.post(address, a_profile(classroom=str(classroom.pk)))
+
+    assert f'<option value="{classroom.pk}" selected' in form
+    assert classroom.profiles.count() == 2
+    assert str(classroom.pk) not in operator.get(address).text
+
+
 def test_a_new_version_begins_from_another(operator, classroom, alice):
     row = save_version(
         who=alice,

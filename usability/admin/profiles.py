@@ -11,7 +11,7 @@ from django import forms
 from django.contrib import admin, messages
 from django.core.exceptions import ValidationError
 from django.db import transaction
-from django.db.models import QuerySet, Sum
+from django.db.models import Q, QuerySet, Sum
 from django.db.models.functions import TruncDate
 from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
@@ -75,7 +75,12 @@ class ProfileForm(forms.ModelForm):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         if "classroom" in self.fields:
-            rooms = Classroom.objects.filter(is_archived=False).select_related("school").order_by("name")
+            offered = Q(is_archived=False)
+            # The class it begins from, archived or not: else a browser would choose every class.
+            named = str(self.data.get("classroom") or self.initial.get("classroom"))
+            if re.fullmatch(UUIDConverter.regex, named):
+                offered |= Q(pk=named)
+            rooms = Classroom.objects.filter(offered).order_by("name")
             self.fields["classroom"] = forms.ModelChoiceField(
                 rooms, required=False, label="Class", empty_label="every class"
             )
