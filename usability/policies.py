@@ -17,7 +17,7 @@ from django.db import connection
 from django.db.models import OuterRef, Q, Subquery
 
 from usability.detection.budget import Controls, Stretch, is_quiet
-from usability.detection.policy import DEFAULT, InvalidProfile, Profile, QuietHours, from_dict
+from usability.detection.policy import ALERTS_LIMIT, DEFAULT, InvalidProfile, Profile, QuietHours, from_dict
 from usability.detection.student import NEVER
 from usability.kinds import AlertVerb, ProfileState
 from usability.models import Classroom, DetectorProfile, Enrollment
@@ -92,7 +92,7 @@ def profile_of(row: DetectorProfile) -> Profile:
         interval_s = round(
             min(LONGEST_INTERVAL_S, max(SHORTEST_INTERVAL_S, WINDOW_S / row.alerts_per_10_min))
         )
-        budget = {"interval_s": interval_s, "burst": min(50, row.alert_burst)}
+        budget = {"interval_s": interval_s, "burst": min(ALERTS_LIMIT, row.alert_burst)}
     else:
         budget = {"interval_s": LONGEST_INTERVAL_S, "burst": 0}
     return from_dict(

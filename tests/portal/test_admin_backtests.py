@@ -206,6 +206,8 @@ def test_a_new_version_takes_the_place_of_the_one_in_its_state(operator, state):
         ("parameters", "[1]", "An object such as"),
         ("parameters", "{", "Enter a valid JSON"),
         ("alert_burst", "-1", "greater than or equal to 0"),
+        ("alert_burst", "21", "less than or equal to 20"),
+        ("alerts_per_10_min", "20.5", "less than or equal to 20"),
     ],
 )
 def test_a_profile_that_detection_would_refuse_is_told_at_its_field(operator, field, value, said):

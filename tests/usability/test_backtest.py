@@ -369,6 +369,7 @@ def test_the_processes_of_a_run_end_with_it(settings):
         ("error_streak=4", "without a parameter"),
         ("episodes.weights=4", "episodes has no parameter weights"),
         ("episodes.hold_s=99999999", "episodes.hold_s"),
+        ("budget.burst=21", "budget.burst"),
     ],
 )
 def test_a_wrong_change_is_refused_by_its_name(room, lesson, change, said):

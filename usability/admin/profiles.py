@@ -25,7 +25,7 @@ from gaia_site.window import Window
 from usability.admin.app_filter import AppFilter
 from usability.admin.quiet_hours import DAYS, QuietHoursField
 from usability.backtest.wish import parameters
-from usability.detection.policy import DEFAULT, InvalidProfile, to_dict
+from usability.detection.policy import ALERTS_LIMIT, DEFAULT, InvalidProfile, to_dict
 from usability.errors import UsabilityError
 from usability.kinds import ProfileState
 from usability.models import Classroom, DetectorProfile, ShadowCount
@@ -53,6 +53,10 @@ class ProfileForm(forms.ModelForm):
             *("alerts_per_10_min", "alert_burst", "quiet_hours", "parameters"),
         ]
 
+    alerts_per_10_min = DetectorProfile._meta.get_field("alerts_per_10_min").formfield(
+        min_value=0, max_value=ALERTS_LIMIT
+    )
+    alert_burst = DetectorProfile._meta.get_field("alert_burst").formfield(max_value=ALERTS_LIMIT)
     parameters = forms.JSONField(
         required=False,
         encoder=PrettyJSON,
@@ -109,8 +113,7 @@ class ProfileForm(forms.ModelForm):
             profile_of(row)
         except InvalidProfile as wrong:
             for place, message in wrong.errors:
-                field = "alert_burst" if place and place[0] == "budget" else "parameters"
-                self.add_error(field, f"{'.'.join(place) or 'profile'}: {message}")
+                self.add_error("parameters", f"{'.'.join(place) or 'profile'}: {message}")
         return found
 
 

@@ -9,6 +9,8 @@ from usability.detection.detector import Params
 from usability.detection.kinds import SignalFamily
 from usability.detection.registry import BY_NAME, DETECTORS
 
+ALERTS_LIMIT = 20  # of a budget: in ten minutes, and at once
+
 Seconds = Annotated[int, msgspec.Meta(ge=0, le=86_400)]
 Weight = Annotated[float, msgspec.Meta(ge=0, le=10)]
 Clock = Annotated[str, msgspec.Meta(pattern=r"\A([01][0-9]|2[0-3]):[0-5][0-9]\Z")]
@@ -56,7 +58,7 @@ class BudgetPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Interruptions of a classroom: one in `interval_s` sustained, `burst` at once (after EEMUA 191)."""
 
     interval_s: Annotated[int, msgspec.Meta(ge=30, le=86_400)] = 600
-    burst: Annotated[int, msgspec.Meta(ge=0, le=50)] = 3
+    burst: Annotated[int, msgspec.Meta(ge=0, le=ALERTS_LIMIT)] = 3
 
 
 class ClassStuckPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -15,6 +15,7 @@ from django.db.models import Q
 from django.utils import timezone
 
 from usability.access import get_classroom
+from usability.detection.policy import ALERTS_LIMIT
 from usability.errors import Conflict, Invalid, NotFound
 from usability.kinds import AlertState
 from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollment, HelpRequest
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
 PAUSE_LIMIT_MINUTES = 24 * 60
-ALERTS_LIMIT = 20
 # A request for help that is older when a lesson begins is taken for one of the lesson before.
 HAND_STILL_UP = dt.timedelta(minutes=5)
 CLOCK = re.compile(r"([01]\d|2[0-3]):[0-5]\d")
