@@ -220,6 +220,13 @@ def test_a_profile_that_detection_would_refuse_is_told_at_its_field(operator, fi
     assert not DetectorProfile.objects.exists()
 
 
+def test_the_parameters_that_are_listed_below_a_profile_are_those_it_takes(operator):
+    page = operator.get(reverse("admin:usability_detectorprofile_add")).text
+
+    assert "<code>episodes.hold_s</code>" in page
+    assert "<code>budget." not in page
+
+
 def quiet_lines(*lines):
     """As a browser sends them: each is from, until and the days that are ticked."""
     ticked = {f"quiet_hours_{line}_{day}": "on" for line, one in enumerate(lines, 1) for day in one[2]}

@@ -24,7 +24,7 @@ from gaia_site.row_page import Way
 from gaia_site.window import Window
 from usability.admin.app_filter import AppFilter
 from usability.admin.quiet_hours import DAYS, QuietHoursField
-from usability.backtest.wish import parameters
+from usability.backtest.wish import Parameter, parameters
 from usability.detection.policy import ALERTS_LIMIT, DEFAULT, InvalidProfile, to_dict
 from usability.errors import UsabilityError
 from usability.kinds import ProfileState
@@ -186,7 +186,7 @@ class DetectorProfileAdmin(Window):
         self, request: HttpRequest, form_url: str = "", extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
         """The form, with all parameters listed below it."""
-        return super().add_view(request, form_url, {"parameters": parameters(), **(extra_context or {})})
+        return super().add_view(request, form_url, {"parameters": _parameters(), **(extra_context or {})})
 
     def save_model(self, request: HttpRequest, obj: DetectorProfile, form: Any, change: bool) -> None:  # noqa: FBT001
         """The next version of its place, by the service that numbers them."""
@@ -273,8 +273,8 @@ class DetectorProfileAdmin(Window):
         named = {**found["detectors"], "episodes": found["episodes"], "class_stuck": found["class_stuck"]}
         said = [
             f"{one.name} is {json.dumps(value)} (default {json.dumps(one.default)})"
-            for one in parameters()
-            if not one.name.startswith("budget.") and (value := _value(named, one.name)) != one.default
+            for one in _parameters()
+            if (value := _value(named, one.name)) != one.default
         ]
         if found["late_s"] != DEFAULT.late_s:
             said.append(f"late_s is {found['late_s']} (default {DEFAULT.late_s})")
@@ -309,6 +309,11 @@ class DetectorProfileAdmin(Window):
             ),
         )
         return format_html("<ul>{}</ul>", lines)
+
+
+def _parameters() -> list[Parameter]:
+    """Without the budget, which has fields of its own."""
+    return [one for one in parameters() if not one.name.startswith("budget.")]
 
 
 def _value(named: dict[str, Any], name: str) -> Any:
