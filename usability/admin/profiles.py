@@ -101,6 +101,8 @@ class ProfileForm(forms.ModelForm):
             raise ValidationError('An object such as {"error_streak": {"warn": 4}}.')
         if found.keys() & {"budget", "quiet_hours"}:
             raise ValidationError("Budget and quiet hours are set in the fields above.")
+        if unheeded := found.keys() & {"preset", "name", "version"}:  # `profile_of` passes over them
+            raise ValidationError(f"{min(unheeded)}: is not a parameter")
         return found
 
     def clean(self) -> dict[str, Any]:
