@@ -207,6 +207,7 @@ def test_a_new_version_takes_the_place_of_the_one_in_its_state(operator, state):
         ("parameters", '{"detectors": {}, "preset": "later"}', "preset: is not a parameter"),
         ("parameters", '{"detectors": {}, "name": NaN}', "name: is not a parameter"),
         ("parameters", '{"detectors": {}, "version": 7}', "version: is not a parameter"),
+        ("app_name", "Fractions Lab", "Only letters, digits and"),
         ("parameters", "[1]", "An object such as"),
         ("parameters", "{", "Enter a valid JSON"),
         ("alert_burst", "-1", "greater than or equal to 0"),

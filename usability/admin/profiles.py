@@ -28,7 +28,7 @@ from usability.backtest.wish import Parameter, parameters
 from usability.detection.policy import ALERTS_LIMIT, DEFAULT, InvalidProfile, to_dict
 from usability.errors import UsabilityError
 from usability.kinds import ProfileState
-from usability.models import Classroom, DetectorProfile, ShadowCount
+from usability.models import Classroom, DetectorProfile, ShadowCount, valid_id
 from usability.policies import profile_of
 from usability.selectors.settings import quiet_in_words
 from usability.services.profiles import save_version, set_state
@@ -93,6 +93,12 @@ class ProfileForm(forms.ModelForm):
                 (one.value, one.label) for one in ProfileState if one != ProfileState.RETIRED
             ]
             self.fields["state"].initial = ProfileState.DRAFT
+
+    def clean_app_name(self) -> str:
+        """One under which metrics can come, or none."""
+        if name := self.cleaned_data["app_name"]:
+            valid_id(name)
+        return name
 
     def clean_parameters(self) -> dict[str, Any]:
         """An object, empty where nothing differs."""
