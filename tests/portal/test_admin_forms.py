@@ -281,3 +281,11 @@ def test_a_pseudonym_is_given_once(operator, classroom):
 
         pupil.refresh_from_db()
         assert (pupil.student_id, pupil.display_name) == (student_id, "Ada")
+
+
+@pytest.mark.parametrize("student_id", [".", "..", "7b/../s-0"])
+def test_no_pseudonym_is_given_whose_link_would_lead_elsewhere(operator, student_id):
+    answer = operator.post(reverse("admin:usability_student_add"), {"student_id": student_id})
+
+    assert not Student.objects.exists()
+    assert list(answer.context["adminform"].form.errors) == ["student_id"]

@@ -34,6 +34,7 @@ from usability.models import (
     School,
     Student,
     TeacherDashboardAlert,
+    can_be_linked,
     valid_id,
 )
 from usability.policies import zone_of
@@ -235,9 +236,20 @@ class ClassroomAdmin(RosterAdmin):
         return classroom.open_count
 
 
+class StudentForm(forms.ModelForm):
+    """A pupil, whose page has an address."""
+
+    def clean_student_id(self) -> str:
+        """As an import would give it."""
+        if not can_be_linked(student_id := self.cleaned_data["student_id"]):
+            raise forms.ValidationError("Neither . nor .. may stand alone or between slashes.")
+        return student_id
+
+
 @admin.register(Student)
 class StudentAdmin(OfLearner, RowPage, RosterAdmin):
     look = "view_student"
+    form = StudentForm
     list_display = ["student_id", "display_name", "school", "first_seen_app", "created_at"]
     list_filter = [RosteredFilter, "school"]
     list_select_related = ["school"]

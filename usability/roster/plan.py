@@ -27,7 +27,15 @@ from django.contrib.auth import get_user_model
 from django.contrib.auth.validators import UnicodeUsernameValidator
 
 from usability.kinds import TeacherRole
-from usability.models import ID_PATTERN, Classroom, ClassroomTeacher, Enrollment, School, Student
+from usability.models import (
+    ID_PATTERN,
+    Classroom,
+    ClassroomTeacher,
+    Enrollment,
+    School,
+    Student,
+    can_be_linked,
+)
 from usability.policies import zone_of
 from usability.roster.parse import Class, Enrolled, Issue, Role, RosterError, RosterFile, User
 
@@ -751,7 +759,7 @@ def _ids_of(user: User) -> tuple[str, ...]:
         for value in dict.fromkeys((user.identifier, user.username))
         if len(value) <= PSEUDONYM_LIMIT
         and re.match(ID_PATTERN, value)
-        and {".", ".."}.isdisjoint(value.split("/"))  # a browser resolves these in the link to the pupil
+        and can_be_linked(value)
         and not any(name in value.casefold() for name in names)
     )
 
