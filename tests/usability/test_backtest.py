@@ -16,11 +16,12 @@ from types import SimpleNamespace
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 from usability_lessons import APP, Clock, Lesson, run_until, settle, worker_at
 
 from tests.detection.lesson import START_MS, Pupil
+from tests.locks import beside, until_waited_for
 from usability import selectors
 from usability.backtest import queue, rows, shadow
 from usability.backtest.compare import Label, difference, judged, matched
@@ -553,6 +554,19 @@ def test_two_are_not_run_at_once(room, lesson, operator):
 
     assert not queue.is_waiting(dt.datetime.now(tz=dt.UTC))
     assert not queue.run_next(processes=1)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_nor_are_two_taken_in_one_moment(committed, room, lesson, operator):
+    for _ in range(2):
+        queue.ask(wish_for(room, lesson), who=operator)
+
+    with transaction.atomic():
+        assert queue._take()
+        second = beside(queue.run_next, processes=1)
+        until_waited_for()
+
+    assert not second.result(20)
 
 
 def test_more_than_ten_may_not_wait(room, lesson, operator):

@@ -69,13 +69,14 @@ def run_next(*, processes: int) -> bool:
 
 def _take() -> BackTest | None:
     with transaction.atomic():
-        if BackTest.objects.filter(state=RunState.RUNNING).exists():
+        # All are held: whoever comes in the same moment waits, and then finds this one running.
+        held = BackTest.objects.select_for_update().filter(state__in=[RunState.QUEUED, RunState.RUNNING])
+        unfinished = list(held.order_by("created_at", "id"))
+        if {one.state for one in unfinished} != {RunState.QUEUED}:
             return None
-        waiting = BackTest.objects.select_for_update(skip_locked=True).filter(state=RunState.QUEUED)
-        row = waiting.order_by("created_at", "id").first()
-        if row is not None:
-            row.state, row.started_at = RunState.RUNNING, timezone.now()
-            row.save(update_fields=["state", "started_at", "updated_at"])
+        row = unfinished[0]
+        row.state, row.started_at = RunState.RUNNING, timezone.now()
+        row.save(update_fields=["state", "started_at", "updated_at"])
         return row
 
 
