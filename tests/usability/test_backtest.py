@@ -282,6 +282,28 @@ def test_a_card_about_the_class_that_comes_much_later_has_moved_while_the_first_
     assert (len(found.moved), found.new, found.lost) == (1, [], [])
 
 
+@pytest.mark.parametrize("in_one_chunk", [True, False])
+def test_quiet_hours_follow_the_clock_of_the_school_when_it_is_changed(in_one_chunk):
+    """Noon in Berlin, on the Friday before summer time ends and on the Monday after."""
+    noons = [dt.datetime(2025, 10, day, hour, tzinfo=dt.UTC) for day, hour in ((24, 10), (27, 11))]
+    days = [
+        Pupil(f"on-{noon.day}").answers("----", from_s=noon.timestamp() - START_MS / 1000, every_s=5)
+        for noon in noons
+    ]
+    profile = from_dict({"quiet_hours": [{"start": "12:00", "end": "13:00"}]})
+    lesson = Replay("class", RoomPolicy(profile=profile), "Europe/Berlin")
+
+    chunks = [one.observations for one in days]
+    for chunk in [[*chunks[0], *chunks[1]]] if in_one_chunk else chunks:
+        lesson.take(chunk)
+
+    found = lesson.outcome(noons[1] + 30 * MINUTE).raised
+    assert [(one.student_id, one.interrupts) for one in found if one.family == "accuracy"] == [
+        ("on-24", False),
+        ("on-27", False),
+    ]
+
+
 def test_alerts_of_other_pupils_families_or_times_are_new_and_lost():
     before = [raised("a", 1000)]
     after = [raised("b", 1000), raised("a", 1000, family="pause"), raised("a", 5000)]

@@ -24,6 +24,8 @@ from usability.detection.observations import Observation
 from usability.policies import RoomPolicy, from_ms, to_ms, utc_offset_minutes
 
 CLASS_STUCK = "class_stuck"
+# Clocks are changed at a full quarter of an hour of UTC.
+QUARTER_MS = 900_000
 
 
 class Raised(msgspec.Struct):
@@ -63,16 +65,28 @@ class Replay:
     def take(self, chunk: list[Observation]) -> None:
         """Fold the next chunk, which begins where the last one ended."""
         self._metrics += len(chunk)
-        self._step(chunk, max(one.received_ms for one in chunk))
+        self._advance(chunk, max(one.received_ms for one in chunk))
 
     def outcome(self, until: dt.datetime) -> Outcome:
         """Let the rest of the time pass, and say what was raised."""
-        self._step([], max(to_ms(until), self._state.clock_ms))
+        self._advance([], max(to_ms(until), self._state.clock_ms))
         raised = sorted(self._raised.values(), key=lambda one: (one.opened_ms, one.key))
         return Outcome(raised, self._metrics)
 
+    def _advance(self, chunk: list[Observation], now_ms: int) -> None:
+        """A step knows one offset, so one ends wherever the school's clock is changed."""
+        since_ms = self._state.clock_ms or min((one.received_ms for one in chunk), default=now_ms)
+        for at_ms in range(since_ms - since_ms % QUARTER_MS + QUARTER_MS, now_ms + 1, QUARTER_MS):
+            if self._offset(at_ms - 1) != self._offset(at_ms):
+                self._step([one for one in chunk if one.received_ms < at_ms], at_ms - 1)
+                chunk = [one for one in chunk if one.received_ms >= at_ms]
+        self._step(chunk, now_ms)
+
+    def _offset(self, at_ms: int) -> int:
+        return utc_offset_minutes(self._time_zone, from_ms(at_ms))
+
     def _step(self, chunk: list[Observation], now_ms: int) -> None:
-        offset, known = utc_offset_minutes(self._time_zone, from_ms(now_ms)), self._policy.controls
+        offset, known = self._offset(now_ms), self._policy.controls
         self._state, decisions = fold.step(
             self._state,
             chunk,
