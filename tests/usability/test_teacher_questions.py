@@ -324,6 +324,20 @@ def test_a_pupils_page_has_everything_of_that_stretch(room, alice, raised, lesso
     assert page.last_seen is not None
 
 
+def test_of_too_many_episodes_the_newest_are_shown(room, alice, now, monkeypatch):
+    monkeypatch.setattr("usability.selectors.students.ROWS_LIMIT", 2)
+    for ago in (90, 30, 20, 10):
+        at = now - ago * MINUTE
+        event = services.record_event(
+            student_id="p1", app_name=APP, event_type="accuracy", severity="high", details={}, detected_at=at
+        )
+        services.resolve_event(event.pk, who=alice, now=at + MINUTE)
+
+    page = selectors.student_page("p1", who=alice, since=now - 60 * MINUTE, until=now, now=now)
+
+    assert [one.started_at for one in page.episodes] == [now - 20 * MINUTE, now - 10 * MINUTE]
+
+
 def test_buckets_are_aligned_whatever_is_asked(lesson, alice, now):
     lesson.answers("p1", "+" * 40, every_s=10)
     lesson.store()

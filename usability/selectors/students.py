@@ -6,6 +6,7 @@ import datetime as dt
 from typing import TYPE_CHECKING, Any
 
 from django.db.models import F, Q
+from django.db.models.functions import Coalesce
 from django.utils import timezone
 
 from usability import access
@@ -169,15 +170,15 @@ def bucket_for(since: dt.datetime, until: dt.datetime) -> int:
 def episodes_of(
     student_id: str, *, who: Any, since: dt.datetime, until: dt.datetime, app_name: str | None = None
 ) -> list[Episode]:
-    """Episodes of the pupil that touch the stretch, oldest first."""
+    """Episodes of the pupil that touch the stretch, oldest first; of more than `ROWS_LIMIT` the newest."""
     events = access.visible_events(who).filter(
         student_id=student_id, detected_at__lt=until, detected_at__gte=since - dt.timedelta(days=1)
     )
-    events = events.without_reference()
+    events = events.without_reference().alias(end=Coalesce("ended_at", "resolved_at"))
+    events = events.filter(Q(end=None) | Q(end__gte=since))
     if app_name is not None:
         events = events.filter(app_name=app_name)
-    found = [_episode(event) for event in events.order_by("detected_at", "id")[:ROWS_LIMIT]]
-    return [one for one in found if one.ended_at is None or one.ended_at >= since]
+    return [_episode(event) for event in events.order_by("-detected_at", "-id")[:ROWS_LIMIT]][::-1]
 
 
 def _episode(event: FrustrationEvent) -> Episode:
