@@ -347,6 +347,24 @@ def test_saving_what_holds_for_every_class_leaves_the_class_to_follow_it(as_alic
     assert not classroom.profiles.exists()
 
 
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"alerts_per_10_min": 600 / 900},
+        {"alerts_per_10_min": 600 / 70},
+        {"parameters": {"idle": {"enabled": True}}},
+        {"parameters": {"idle": {}}},
+        {"parameters": {"episodes": {}}},
+    ],
+)
+def test_settings_that_are_saved_as_they_are_shown_make_no_version(as_alice, classroom, changes):
+    save_version(who=None, classroom=None, changes=changes)
+    shown = page_of(as_alice, classroom, "settings").context["form"].initial
+
+    assert save(as_alice, classroom, **shown).status_code == 302
+    assert not classroom.profiles.exists()
+
+
 def test_a_corrected_form_does_not_overwrite_a_co_teacher_either(as_alice, classroom, bob):
     def version_on(answer):
         return re.search(r'name="version" value="(\d+)"', answer.content.decode())[1]

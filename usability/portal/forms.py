@@ -93,8 +93,10 @@ class RulesForm(BudgetForm):
         others = tuple(
             {**one, "days": one.get("days") or range(1, 8)} for one in self.settings.quiet_hours[1:]
         )
+        # The budget is shown rounded.
+        is_as_shown = found["alerts"] == float(initial_of(self.settings)["alerts"])
         return Wanted(
-            alerts=found["alerts"],
+            alerts=self.settings.alerts_per_10_min if is_as_shown else found["alerts"],
             per_minutes=found["per_minutes"],
             burst=found["burst"],
             preset=None if found["preset"] == CUSTOM else found["preset"],

@@ -23,6 +23,7 @@ from usability.policies import PRESETS, holding, parts_of
 from usability.push import hint_after_commit
 from usability.querysets import LESSON_LENGTH
 from usability.selectors.classrooms import pupils_of
+from usability.selectors.settings import preset_of
 from usability.selectors.signals import name_of
 from usability.services.hands import ask_again, latest_requests
 from usability.services.looks import record_looks
@@ -117,7 +118,7 @@ def _budget_changes(alerts: float, per_minutes: float, burst: int) -> dict[str, 
         raise Invalid("per_minutes", f"from 1 to {24 * 60}, not {per_minutes}")
     if not 0 <= burst <= ALERTS_LIMIT:
         raise Invalid("burst", f"a whole number from 0 to {ALERTS_LIMIT}, not {burst}")
-    return {"alerts_per_10_min": alerts * 10 / per_minutes, "alert_burst": burst}
+    return {"alerts_per_10_min": alerts * (10 / per_minutes), "alert_burst": burst}
 
 
 def _quiet_entry(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -174,11 +175,13 @@ def save_settings(
 def _parameters(stored: Mapping[str, Any], wanted: Wanted, offered: Collection[str]) -> dict[str, Any]:
     """Stored parameters with the page's preset and switches; whatever else an admin has tuned stays."""
     found = parts_of(stored)
-    if wanted.preset is not None:
+    if wanted.preset not in (None, preset_of(stored)):
         found.pop("episodes", None)
         found.update(PRESETS[wanted.preset])
     detectors = found["detectors"]
     for name in offered:
+        if (detectors.get(name, {}).get("enabled") is False) == (name in wanted.off):
+            continue
         own = {key: value for key, value in detectors.get(name, {}).items() if key != "enabled"}
         if name in wanted.off:
             own["enabled"] = False
