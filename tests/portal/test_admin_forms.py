@@ -14,7 +14,7 @@ from coordination.models import ClaudeSession, DistributedTask, Lesson, Project,
 from tests.locks import beside, overtaken, until_waited_for
 from tests.portal.test_admin_lists import queries_of
 from usability import services
-from usability.models import ClassroomTeacher, Enrollment, Intervention, Student, TeacherDashboardAlert
+from usability.models import App, ClassroomTeacher, Enrollment, Intervention, Student, TeacherDashboardAlert
 
 pytestmark = pytest.mark.django_db
 
@@ -240,6 +240,17 @@ def test_a_form_takes_back_neither_apps_nor_a_time_zone(operator, classroom):
 
     assert (classroom.name, classroom.app_names) == ("New", ["fractions-lab"])
     assert (school.name, school.time_zone) == ("New", "Asia/Tokyo")
+
+
+def test_a_form_takes_back_no_metric_type_of_an_app(operator):
+    app = App.objects.create(name="lab")
+    sent = as_opened(operator, app)
+    App.objects.update(metric_types=["drag"])
+
+    operator.post(form_of(app), sent | {"title": "Lab"})
+
+    app.refresh_from_db()
+    assert (app.title, app.metric_types) == ("Lab", ["drag"])
 
 
 def test_a_seat_that_was_given_away_since_the_form_was_opened_is_refused(operator, classroom, alice):

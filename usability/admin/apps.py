@@ -17,6 +17,7 @@ from gaia_site.keys import principal_in_admin
 from gaia_site.window import StepFilter
 from usability import selectors
 from usability.admin.growing import Growing
+from usability.admin.roster import RosterAdmin
 from usability.detection.kinds import MetricType
 from usability.errors import NotFound
 from usability.hours import hour_of
@@ -72,7 +73,7 @@ class AppForm(forms.ModelForm):
 
 
 @admin.register(App)
-class AppAdmin(admin.ModelAdmin):
+class AppAdmin(RosterAdmin):
     form = AppForm
     list_display = ["name", "title", "metric_types", "health"]
     search_fields = ["name", "title"]
