@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
+from typing import Any
+
+from django import forms
 from django.conf import settings
 from django.contrib import admin, messages
 from django.contrib.auth.admin import UserAdmin
+from django.contrib.auth.forms import UserChangeForm
 from django.contrib.auth.hashers import UNUSABLE_PASSWORD_PREFIX
 from django.contrib.auth.models import User
 from django.db import transaction
@@ -19,11 +24,41 @@ from gaia_site.models import SecondFactor
 from gaia_site.row_page import RowPage
 
 
+class PersonForm(UserChangeForm):
+    """Django writes all that the page showed: one that was opened before would give back a right that was taken."""
+
+    opened = forms.CharField(required=False, widget=forms.HiddenInput)
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        user = self.instance
+        shown: list[Any] = [user.username, user.first_name, user.last_name, user.email]
+        shown += [user.is_active, user.is_staff, user.is_superuser]
+        shown += [sorted(rows.values_list("pk", flat=True)) for rows in (user.groups, user.user_permissions)]
+        self.initial["opened"] = hashlib.sha256(repr(shown).encode()).hexdigest()
+
+    def clean(self) -> dict[str, Any]:
+        """The person is still as the page showed them."""
+        if self.cleaned_data.get("opened") not in ("", self.initial["opened"]):
+            raise forms.ValidationError(
+                "Nothing was saved: this person has been changed since. Open the page anew."
+            )
+        return super().clean()
+
+
 class PersonAdmin(RowPage, UserAdmin):
     """Django's own, with the second factor."""
 
+    form = PersonForm
+    readonly_fields = ("last_login",)
     list_display = (*UserAdmin.list_display, "second_factor_state")
     actions = ("invite", "remove_second_factor", "lock_out")
+
+    def get_fieldsets(self, request: HttpRequest, obj: User | None = None) -> list[Any]:
+        """With the form's hidden field, for those who may save."""
+        (title, first), *others = super().get_fieldsets(request, obj)
+        hidden = ["opened"] if obj and self.has_change_permission(request, obj) else []
+        return [(title, {**first, "fields": [*first["fields"], *hidden]}), *others]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[User]:
         """Each with whether they have one."""

@@ -1,5 +1,7 @@
 """An account was stolen: what the thief has, or has made, ends at once and does not come back with its person."""
 
+import re
+
 import pytest
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
@@ -142,6 +144,32 @@ def test_a_form_that_is_saved_in_that_moment_brings_no_password_back(ada, admin_
     saving.result(20)
     ada.refresh_from_db()
     assert (ada.username, ada.has_usable_password()) == ("lovelace", False)
+
+
+@pytest.mark.parametrize("taken", ["is_active", "is_superuser", "user_permissions", None])
+def test_a_form_that_was_opened_before_gives_back_nothing_that_was_taken(ada, admin_client, taken):
+    page, row = f"{USERS}{ada.pk}/change/", type(ada).objects.filter(pk=ada.pk)
+    operate = Permission.objects.get(codename="operate")
+    row.update(is_superuser=True)
+    ada.user_permissions.add(operate)
+    sent = dict(
+        re.findall(
+            r'<input type="(?:hidden|text)" name="([^"]+)" value="([^"]*)"', admin_client.get(page).text
+        )
+    )
+    sent |= {"is_active": "on", "is_superuser": "on", "user_permissions": operate.pk, "first_name": "Augusta"}
+    if taken == "user_permissions":
+        ada.user_permissions.clear()
+    elif taken:
+        row.update(**{taken: False})
+
+    answer = admin_client.post(page, sent)
+
+    if taken:
+        assert not row.values_list(taken, flat=True).get()
+        assert "has been changed since" in answer.text
+    else:
+        assert row.get().first_name == "Augusta"
 
 
 @pytest.mark.django_db(transaction=True)
