@@ -57,6 +57,13 @@ class NewKeyForm(forms.ModelForm):
         fields: ClassVar = ["name", "owner", "scopes", "app_name", "allowed_origins", "expires_at"]
         widgets: ClassVar = {"expires_at": NamedDateTime}
 
+    def clean_owner(self) -> User:
+        """One whose keys open."""
+        owner = self.cleaned_data["owner"]
+        if not owner.is_active:
+            raise forms.ValidationError("This user is not active, so no key of theirs opens.")
+        return owner
+
     def clean_allowed_origins(self) -> list[str]:
         """The lines."""
         return origins_of(self.cleaned_data["allowed_origins"].split())

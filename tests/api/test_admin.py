@@ -625,6 +625,17 @@ def test_a_wrong_key_is_not_made(client, operator, field, value):
     assert not ApiKey.objects.exists()
 
 
+def test_no_key_is_made_that_would_not_open(client, operator, django_user_model):
+    gone = django_user_model.objects.create_user("gone", is_active=False)
+
+    answer = client.post(
+        reverse("admin:gaia_site_apikey_add"), {"name": "ci", "owner": gone.pk, "scopes": ["agent"]}
+    )
+
+    assert not ApiKey.objects.exists()
+    assert "is not active" in answer.text
+
+
 def test_a_key_that_ends_in_the_past_is_not_made(client, operator):
     past = datetime(2020, 1, 1, tzinfo=UTC)
 
