@@ -1063,6 +1063,34 @@ def test_a_class_whose_terms_are_over_is_not_made(run: Any) -> None:
     assert not Classroom.objects.filter(sourced_id="c2").exists()
 
 
+@pytest.mark.parametrize(
+    ("more", "is_back"),
+    [
+        ({}, False),
+        ({"enrollments": f"{DELTA_ENROLLMENTS}e1,tobedeleted,{NOW},c1,u1,student\n"}, False),
+        ({"enrollments": f"{DELTA_ENROLLMENTS}e4,active,{NOW},c1,t1,teacher\n"}, True),
+        (
+            {"academicSessions": f"sourcedId,status,dateLastModified,endDate\ny1,active,{NOW},2999-07-01\n"},
+            True,
+        ),
+    ],
+    ids=["alone", "with somebody who leaves", "with somebody who comes", "with a term that goes on"],
+)
+def test_a_delta_that_only_names_a_class_of_past_terms_does_not_bring_it_back(
+    run: Any, more: dict[str, str], *, is_back: bool
+) -> None:
+    """Back, it would be nobody's: its teachers would lose it for good."""
+    run(zipped(BULK))
+    over = {"academicSessions": "sourcedId,title,endDate\ny1,Last year,2020-07-01\n"}
+    run(zipped(edited("classes", "7B Maths,o1,,", "7B Maths,o1,y1,") | over))
+    columns = "sourcedId,status,dateLastModified,title,schoolSourcedId,termSourcedIds"
+
+    told = run(zipped({"classes": f"{columns}\nc1,active,{NOW},7B Maths,o1,y1\n", **more}, "delta"))
+
+    assert Classroom.objects.get(sourced_id="c1").is_archived != is_back
+    assert is_back or (len(teachers()), told["skipped"][0]["sourced_id"]) == (2, "c1")
+
+
 # ---------------------------------------------------------------- reading
 
 

@@ -274,6 +274,7 @@ class _Planner:
     def _classes(self) -> None:
         """The classes of the file, and what becomes of those it lacks."""
         table = self.roster.classes
+        staying_archived = self._staying_archived() if table.mode == "delta" else set()
         for row in table.rows.values():
             if row.is_deleted:
                 self._end_class(row.sourced_id, "the class is deleted")
@@ -284,12 +285,28 @@ class _Planner:
             elif row.school not in self.school_ids:
                 self._orphan("classes.csv", row, f"no school has the sourcedId {row.school}")
                 # Not known whose it is: what the database has of it stays as it is.
+            elif row.sourced_id in staying_archived:
+                self._skip(
+                    "classes.csv", row, "stays archived: the file has neither its terms nor anybody in it"
+                )
             else:
                 self._class(row)
         told_in_full = self.gone_schools | (self.scope if table.mode == "bulk" else set())
         for key, there in self.classes.items():
             if key not in table.rows and there.school.sourced_id in told_in_full:
                 self._end_class(key, "the class is not in the roster any more")
+
+    def _staying_archived(self) -> set[str]:
+        """Archived classes whose terms may be over, for the file does not repeat them, and that it puts nobody into."""
+        attended = {
+            row.classroom
+            for row in self.roster.enrollments.rows.values()
+            if not row.is_deleted and not _is_past(row.end_date, self._today_in(row.classroom))
+        }
+        archived = {key for key, there in self.classes.items() if there.is_archived}
+        terms = self.roster.sessions.rows.keys()
+        untold = {key for key, row in self.roster.classes.rows.items() if not terms >= set(row.terms)}
+        return (archived & untold) - attended
 
     def _class(self, row: Class) -> None:
         there = self.classes.get(row.sourced_id)
