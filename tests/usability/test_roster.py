@@ -296,6 +296,46 @@ def test_a_teacher_stays_who_they_are_by_their_sourced_id_or_their_name(
     assert ("c1", "ms.novak", "lead") in teachers()
 
 
+def test_a_class_that_was_given_by_hand_makes_no_account_a_new_teachers(
+    run: Any, django_user_model: Any
+) -> None:
+    run(zipped(without("users", "t1")))
+    substitute = django_user_model.objects.create_user("ms.novak", first_name="Nora", last_name="Novak")
+    ClassroomTeacher.objects.create(classroom=Classroom.objects.get(sourced_id="c2"), user=substitute)
+
+    run(zipped(BULK))
+
+    assert teachers() == {("c1", "mr.aide", "assistant")}
+
+
+@pytest.mark.parametrize(
+    ("rows", "stays"),
+    [
+        ("t1,tobedeleted,{now},,,,\nt9,active,{now},true,ms.novak,Nora,Novak\n", False),
+        ("t9,active,{now},false,ms.novak,Nora,Novak\n", True),
+    ],
+    ids=["she leaves and the other comes", "the other leaves"],
+)
+def test_a_teacher_neither_stays_nor_leaves_by_another_with_her_username(
+    run: Any, rows: str, *, stays: bool
+) -> None:
+    run(zipped(BULK))
+    columns = "sourcedId,status,dateLastModified,enabledUser,username,givenName,familyName"
+
+    run(zipped({"users": f"{columns}\n{rows.format(now=NOW)}"}, "delta"))
+
+    assert (("c1", "ms.novak", "lead") in teachers()) == stays
+
+
+def test_a_teacher_with_one_name_and_a_dot_for_the_other_is_not_taken_for_somebody_else(run: Any) -> None:
+    files = edited("users", "Nina,Novak", "Nina,.")
+    run(zipped(files))
+
+    run(zipped({name: text.replace("t1,", "t9,") for name, text in files.items()}))
+
+    assert ("c1", "ms.novak", "lead") in teachers()
+
+
 def test_the_name_of_a_pupil_is_its_display_name_and_in_no_other_place(run: Any) -> None:
     told = run(zipped(BULK))
 

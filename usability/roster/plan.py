@@ -620,8 +620,8 @@ class _Planner:
         names = {
             username: name for username, *name in accounts.values_list("username", "first_name", "last_name")
         }
-        # Who has a class by this sourcedId, or from before those were kept, may change their name.
-        theirs = {(username, has.user_sourced_id) for (_, username), has in there.items()}
+        # Who has a class of a roster by this sourcedId, or from before those were kept, may change their name.
+        theirs = {(username, has.user_sourced_id) for (_, username), has in there.items() if has.sourced_id}
         return {
             user.sourced_id
             for user in users
@@ -725,6 +725,8 @@ class _Planner:
             for user in self.roster.users.rows.values()
             if user.username and (user.sourced_id, "student") not in roles and user.sourced_id not in pupils
         ]
+        namesakes = self._namesakes({user.sourced_id for user in staff}, there)
+        staff = [user for user in staff if user.sourced_id not in namesakes]
         # One person may have two records, the old one disabled.
         active = {user.username for user in staff if user.is_enabled and not user.is_deleted}
         usernames = {user.username for user in staff}
@@ -783,7 +785,7 @@ def _ids_of(user: User) -> tuple[str, ...]:
 
 def _is_other_name(user: User, name: Collection[str]) -> bool:
     """Whether both are whole names, and the given or the family name of `name` is none of the user's."""
-    is_whole = all((user.given_name, user.family_name, *name))
+    is_whole = all(map(_as_in_ids, (user.given_name, user.family_name, *name)))
     return is_whole and any(_all_names_of(user).isdisjoint(_as_in_ids(part)) for part in name)
 
 
