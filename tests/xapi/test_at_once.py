@@ -15,12 +15,13 @@ from django.db import connection, connections, transaction
 
 from gaia_site import throttling
 from gaia_site.keys import issue_session_token, principal_of
-from tests.locks import beside, until_waited_for
+from tests.locks import beside, overtaken, until_waited_for
 from tests.polling import eventually
 from tests.xapi.conftest import VERB, Store, statement
 from tests.xapi.test_attachments import bring
 from usability.xapi import pupils, values
 from usability.xapi import store as records
+from usability.xapi.models import XapiAttachment
 from usability.xapi.statement import statement as judged
 from usability.xapi.versions import Version
 
@@ -177,6 +178,25 @@ def test_an_attachment_that_is_brought_anew_while_its_pupil_is_erased_stays(stor
 
     assert erasing.result() == 1
     assert b"worksheet" in store("GET", "statements", attachments="true").content
+
+
+def test_what_two_have_brought_goes_where_both_are_erased_at_once(store: Store) -> None:
+    bring(store, "ada", b"our essay")
+    bring(store, "ben", b"our essay")
+
+    with overtaken(lambda: records.delete_student("ben"), after="array_agg(id)"):
+        records.delete_student("ada")
+
+    assert not XapiAttachment.objects.exists()
+
+
+def test_what_a_pupil_brings_while_being_erased_does_not_outlast_its_statement(store: Store) -> None:
+    bring(store, "ada", b"essay")
+
+    with overtaken(lambda: bring(store, "ada", b"recording"), after="array_agg(id)"):
+        records.delete_student("ada")
+
+    assert not XapiAttachment.objects.exists()
 
 
 def test_an_erasure_and_a_writer_who_changes_two_of_its_statements_both_end(store: Store) -> None:

@@ -18,7 +18,10 @@ class Migration(migrations.Migration):
         AddIndexConcurrently(
             model_name="xapistatement",
             index=GinIndex(
-                fields=["attachments"], condition=~models.Q(attachments=[]), name="statement_by_attachment"
+                fields=["attachments"],
+                condition=~models.Q(attachments=[]),
+                name="statement_by_attachment",
+                fastupdate=False,
             ),
         ),
     ]

@@ -139,7 +139,7 @@ def _lines(student_id: str) -> Generator[bytes, None, None]:
     for kind, rows in [*_kept(student_id), ("look", looks)]:
         for row in _in_parts(rows):
             yield msgspec.json.encode({"record": kind, **_plain(row)}) + b"\n"
-    for row_id, _ in attachments_of_student(student_id):  # one at a time: each may have megabytes
+    for row_id in attachments_of_student(student_id):  # one at a time: each may have megabytes
         for row in XapiAttachment.objects.filter(pk=row_id):
             yield msgspec.json.encode({"record": "attachment", **_plain(row)}) + b"\n"
     for card in _in_parts(_cards_naming(student_id).order_by("id")):

@@ -59,7 +59,12 @@ class XapiStatement(models.Model):
             models.Index(fields=["app_name", "stored", "id"], name="statement_by_time"),
             models.Index(fields=["stored"], name="statement_by_age"),
             GinIndex(fields=["keys"], name="statement_by_key", fastupdate=False),
-            GinIndex(fields=["attachments"], condition=~Q(attachments=[]), name="statement_by_attachment"),
+            GinIndex(
+                fields=["attachments"],
+                condition=~Q(attachments=[]),
+                name="statement_by_attachment",
+                fastupdate=False,
+            ),
             models.Index(
                 fields=["app_name", "target_id"],
                 condition=Q(target_id__isnull=False),

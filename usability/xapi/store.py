@@ -330,7 +330,8 @@ def _joined(known: str, newer: str) -> str:
 def delete_older_than(moment: dt.datetime, *, most: int = 10_000) -> int:
     """Take out statements, attachments and documents that were last touched before `moment`; how many.
 
-    At most so many of each. An activity goes with the last statement that names it.
+    At most so many of each. An activity goes with the last statement that names it, an attachment with the last that
+    brought it; these are not counted.
     """
     return (
         _delete_statements("stored < %s", moment, most)
@@ -355,9 +356,6 @@ def delete_student(student_id: str) -> int:
 
     Activities that nobody else has named go with them, and attachments that nobody else has brought.
     """
-    # First, for they are found by the statements.
-    for row_id, app_name in attachments_of_student(student_id):
-        _delete_attachment(row_id, app_name, student_id)
     deleted = 0
     while some := _delete_statements("student_id = %s AND student_id <> ''", student_id, ERASED_AT_ONCE):
         deleted += some
@@ -366,34 +364,20 @@ def delete_student(student_id: str) -> int:
         return deleted + cursor.rowcount
 
 
-def attachments_of_student(student_id: str) -> list[tuple[int, str]]:
-    """Row and app of each that a learner's statements have brought, oldest first."""
+def attachments_of_student(student_id: str) -> list[int]:
+    """The rows of those that a learner's statements have brought, oldest first."""
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT id, app_name FROM xapi_attachment WHERE (app_name, sha2) IN ("
+            "SELECT id FROM xapi_attachment WHERE (app_name, sha2) IN ("
             " SELECT app_name, unnest(attachments) FROM xapi_statement WHERE student_id = %s AND student_id <> '')"
             " ORDER BY id",
             [student_id],
         )
-        return cursor.fetchall()
-
-
-def _delete_attachment(row_id: int, app_name: str, student_id: str) -> None:
-    """Unless somebody else's statement has brought the same bytes."""
-    with transaction.atomic(), connection.cursor() as cursor:
-        _begin(app_name, is_alone=True)  # a writer's statement is unseen until it commits
-        cursor.execute(
-            "DELETE FROM xapi_attachment a WHERE id = %s AND NOT EXISTS ("
-            # Materialized, or PostgreSQL would count on an early find and read the table.
-            " WITH found AS MATERIALIZED (SELECT app_name, student_id FROM xapi_statement"
-            " WHERE attachments <> '{}' AND attachments @> ARRAY[a.sha2])"
-            " SELECT FROM found WHERE found.app_name = a.app_name AND found.student_id <> %s)",
-            [row_id, student_id],
-        )
+        return [row_id for (row_id,) in cursor.fetchall()]
 
 
 def _delete_statements(condition: str, value: object, most: int) -> int:
-    """The oldest that meet the condition, with the activities that they alone name; how many.
+    """The oldest that meet the condition, with the activities that they alone name and the attachments they alone brought; how many.
 
     A transaction has those of one app, and about a page's bytes of them: a body may hold thousands of ids.
     """
@@ -424,8 +408,23 @@ def _delete_statements(condition: str, value: object, most: int) -> int:
                     "DELETE FROM xapi_activity WHERE app_name = %s AND key = ANY(%s)",
                     [app_name, [key(Role.ACTIVITY, iri) for iri in _named_only_by(ids, iris, app_name)]],
                 )
-            cursor.execute("DELETE FROM xapi_statement WHERE id = ANY(%s)", [ids])
+            cursor.execute("DELETE FROM xapi_statement WHERE id = ANY(%s) RETURNING attachments", [ids])
+            if digests := {sha2 for (brought,) in cursor.fetchall() for sha2 in brought}:
+                _delete_attachments(digests, app_name)
     return sum(len(ids) for _, ids in parts)
+
+
+def _delete_attachments(digests: set[str], app_name: str) -> None:
+    """Those of them that no statement of the app has brought. The caller holds the app's lock alone."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "DELETE FROM xapi_attachment a WHERE app_name = %s AND sha2 = ANY(%s) AND NOT EXISTS ("
+            # Materialized, or PostgreSQL would count on an early find and read the table.
+            " WITH found AS MATERIALIZED (SELECT app_name FROM xapi_statement"
+            " WHERE attachments <> '{}' AND attachments @> ARRAY[a.sha2])"
+            " SELECT FROM found WHERE found.app_name = a.app_name)",
+            [app_name, list(digests)],
+        )
 
 
 def _named_only_by(ids: Sequence[int], iris: Sequence[str], app_name: str) -> list[str]:
