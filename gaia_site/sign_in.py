@@ -3,7 +3,8 @@
 Ten wrong passwords for a name from one address shut it there for a while (django-axes). One counts as wrong once it is
 hashed: whoever sent a thousand at once had all of them tried before that. So each waits until the one before it has
 been judged. And a school has one address, or a proxy has it for all: a pupil would shut a teacher out. So a browser in
-which somebody has signed in before is a place of its own for that name.
+which somebody has signed in before is a place of its own for that name, until the password is another: it may be
+a thief's.
 
 To hash keeps a core, also once the sender has hung up. So only some from browsers that are not known wait for it at a
 time, and they leave a core to the others.
@@ -24,6 +25,7 @@ from axes.models import AccessAttempt
 from django.contrib import admin
 from django.contrib.admin.forms import AdminAuthenticationForm
 from django.contrib.auth.forms import AuthenticationForm
+from django.contrib.auth.models import User
 from django.contrib.auth.views import LoginView, redirect_to_login
 from django.core.exceptions import ValidationError
 from django.db.models.signals import pre_save
@@ -46,11 +48,11 @@ _strangers = threading.BoundedSemaphore(STRANGERS_MOST)
 _strangers_cores = threading.BoundedSemaphore(max(1, (os.cpu_count() or 1) - 1))
 
 
-def remember_browser(answer: HttpResponse, request: HttpRequest, name: str) -> None:
-    """Let the browser show at the next sign-in that this name has signed in there."""
+def remember_browser(answer: HttpResponse, request: HttpRequest, user: User) -> None:
+    """Let the browser show at the next sign-in that they have signed in there, with the password they have now."""
     answer.set_signed_cookie(
         BROWSER_COOKIE,
-        f"{secrets.token_hex(8)}.{_digest(name)}",
+        f"{secrets.token_hex(8)}.{_digest(user.get_username())}.{_password_mark(user)}",
         max_age=KNOWN_FOR,
         secure=request.is_secure(),
         httponly=True,
@@ -75,13 +77,20 @@ def _network_of(address: str) -> str:
 def _known_place(request: HttpRequest) -> str:
     """An address that stands for the browser, where this name has signed in there; else empty."""
     shown = request.get_signed_cookie(BROWSER_COOKIE, default="", max_age=KNOWN_FOR)
-    if shown.partition(".")[2] != _digest(request.POST.get("username", "").strip()):
+    name, marks = request.POST.get("username", "").strip(), shown.split(".")[1:]
+    # The name first: a stranger has nobody looked up.
+    user = User.objects.filter(username=name).first() if marks[:1] == [_digest(name)] else None
+    if user is None or marks[1:] != [_password_mark(user)]:
         return ""
     return str(IPv6Address(b"\xfd" + hashlib.sha256(shown.encode()).digest()[:15]))  # RFC 4193: no one's
 
 
-def _digest(name: str) -> str:
-    return hashlib.sha256(name.encode()).hexdigest()
+def _password_mark(user: User) -> str:
+    return _digest(user.get_session_auth_hash())
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
 @receiver(pre_save, sender=AccessAttempt)
@@ -101,9 +110,10 @@ class SignInForm(AuthenticationForm):
 
     def clean(self) -> dict[str, Any]:
         """Signs in, or says that it did not."""
-        hand_back_connection()
         turn = _turn_of(self.cleaned_data.get("username", ""), place_of(self.request))
-        if _known_place(self.request):
+        is_known = bool(_known_place(self.request))
+        hand_back_connection()
+        if is_known:
             with turn:
                 return super().clean()
         if not _strangers.acquire(blocking=False):
@@ -128,7 +138,7 @@ class PasswordStep(LoginView):
         if not halfway.begin(self.request, user):
             return redirect_to_login(self.get_success_url(), "account:code")
         answer = HttpResponseRedirect(self.get_success_url())
-        remember_browser(answer, self.request, user.get_username())
+        remember_browser(answer, self.request, user)
         return answer
 
 

@@ -60,7 +60,7 @@ def code(request: HttpRequest) -> HttpResponse:
         refused = halfway.finish(request, user, form.cleaned_data["code"])
         if refused is None:
             answer = HttpResponseRedirect(_onward(request) or _home(request))
-            remember_browser(answer, request, user.get_username())
+            remember_browser(answer, request, user)
             return answer
         form.add_error("code", words_for(refused))
     return _page(request, "code", form=form, name=user.get_username(), sign_in_url=settings.LOGIN_URL)
@@ -143,7 +143,9 @@ def password(request: HttpRequest) -> HttpResponse:
     with factors.still_signed_in(request):
         factors.change_password(request.user, form.cleaned_data["new_password1"])
         update_session_auth_hash(request, request.user)
-    return _page(request, "password")
+    answer = _page(request, "password")
+    remember_browser(answer, request, request.user)
+    return answer
 
 
 @never_cache

@@ -69,6 +69,17 @@ def test_a_new_password_lets_her_in_and_nothing_of_the_thief(ada, phone, admin_c
     assert principal_of(others).user == admin_user
 
 
+def test_the_thiefs_browser_has_no_tries_of_its_own_at_her_new_password(ada, admin_client):
+    """Each sign-in gave them another such cookie, with ten guesses every ten minutes for a year."""
+    thief = halfway()
+    lock_out(admin_client, ada, confirmed=1)
+    factors.change_password(ada, NEW)
+    for _ in range(10):
+        halfway("guess")
+
+    assert thief.post("/sign-in/", {"username": ada.username, "password": NEW}).status_code == 429
+
+
 def test_nobody_locks_themselves_out(ada, as_ada):
     lock_out(as_ada, ada, confirmed=1)
 

@@ -61,6 +61,18 @@ def test_a_browser_that_is_known_for_another_name_gives_no_more_guesses(as_ada, 
     assert as_ada.post(PAGE, CHANGE | {"username": "ben"}).status_code == 429
 
 
+def test_of_the_browsers_that_were_known_the_one_in_which_it_is_changed_stays_so(ada):
+    hers, other = halfway(), halfway()
+    hers.post(PAGE, CHANGE)
+    hers.post("/sign-out/")
+    for _ in range(10):
+        halfway("guess")
+
+    answers = [one.post("/sign-in/", {"username": ada.username, "password": NEW}) for one in (other, hers)]
+
+    assert [answer.status_code for answer in answers] == [429, 302]
+
+
 def test_the_admins_own_page_which_counts_none_leads_here(as_ada):
     assert as_ada.post("/admin/password_change/", {"old_password": "guess"})["Location"] == PAGE
 
