@@ -12,6 +12,7 @@ from django.contrib.admin.options import TO_FIELD_VAR
 from django.contrib.admin.templatetags.admin_urls import admin_urlname
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
+from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import reverse
@@ -74,6 +75,13 @@ class RowPage(admin.ModelAdmin):
             ]
             context["ways"] = self.ways_from(request, row)
         return super().render_change_form(request, context, *args, **kwargs)
+
+    def response_action(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+        """Rows that were ticked in a list are meant also where they have left its filter since, as a task that was claimed."""
+        is_from_list = "object_id" not in request.resolver_match.kwargs
+        if is_from_list and request.POST.get("select_across", "") in ("", "0"):
+            queryset = self.get_queryset(request)  # Django narrows it to them
+        return super().response_action(request, queryset)
 
     def change_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> HttpResponse:
         """The page of a row, or what one of its buttons does; then that page again, or the list if the row is gone."""

@@ -9,7 +9,7 @@ from django.contrib import admin
 from django.core.exceptions import ValidationError
 from django.db import connection
 from django.db.models import Q, QuerySet
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
@@ -68,13 +68,6 @@ class Window(RowPage):
     def has_act_permission(self, request: HttpRequest) -> bool:
         """Whether the actions of this page are for this person."""
         return request.user.has_perm(f"{self.opts.app_label}.change_{self.opts.model_name}")
-
-    def response_action(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        """Rows that were ticked in a list are meant also where they have left its filter since, as a task that was claimed."""
-        is_from_list = "object_id" not in request.resolver_match.kwargs
-        if is_from_list and request.POST.get("select_across", "") in ("", "0"):
-            queryset = self.get_queryset(request)  # Django narrows it to them
-        return super().response_action(request, queryset)
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str

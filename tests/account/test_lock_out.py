@@ -80,6 +80,14 @@ def test_the_thiefs_browser_has_no_tries_of_its_own_at_her_new_password(ada, adm
     assert thief.post("/sign-in/", {"username": ada.username, "password": NEW}).status_code == 429
 
 
+def test_who_was_ticked_is_locked_out_also_where_they_have_left_the_lists_filter(ada, as_ada, admin_client):
+    admin_client.post(
+        f"{USERS}?q=her-name-before", {"action": "lock_out", "_selected_action": ada.pk, "confirmed": 1}
+    )
+
+    assert not is_signed_in(as_ada)
+
+
 def test_nobody_locks_themselves_out(ada, as_ada):
     lock_out(as_ada, ada, confirmed=1)
 
