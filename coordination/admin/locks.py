@@ -7,11 +7,9 @@ from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
 
-from coordination import selectors, services
-from coordination.access import Caller
+from coordination import services
 from coordination.admin.sessions import left
-from coordination.admin.window import Window, seen_in, way_to_history
-from coordination.errors import CoordinationError
+from coordination.admin.window import Window, as_seen, way_to_history
 from coordination.models import DistributedLock
 from gaia_site.row_page import Way
 
@@ -51,23 +49,11 @@ class LockAdmin(Window):
         )
         if isinstance(reason, HttpResponse):
             return reason
-        seen = seen_in(request)
-        self.perform_in_parts(request, locks, lambda part, by: _free(part, reason, seen, by), done="freed")
+        free = as_seen(
+            request,
+            lambda part, by: services.force_release_lock.for_each([row.pk for row in part], reason, by=by),
+            granted="fencing_token",
+            news=lambda lock: f"it has gone to {lock.owner_id}",
+        )
+        self.perform_in_parts(request, locks, free, done="freed")
         return None
-
-
-def _free(locks: list[DistributedLock], reason: str, seen: int, by: Caller) -> list[object]:
-    """Not those granted after the revision `seen`, while the reason was typed or by this very form sent before."""
-    keys, newer = [lock.lock_key for lock in locks], {}
-    if seen:
-        selectors.wait_until_projected(selectors.applied_revision())
-        granted = DistributedLock.objects.filter(pk__in=keys, fencing_token__gt=seen)
-        newer = dict(granted.values_list("lock_key", "owner_id"))
-    meant = [key for key in keys if key not in newer]
-    answers = iter(services.force_release_lock.for_each(meant, reason, by=by) if meant else ())
-    return [
-        CoordinationError(f"it has gone to {newer[key]} since you were asked, and stays")
-        if key in newer
-        else next(answers)
-        for key in keys
-    ]

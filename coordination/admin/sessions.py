@@ -17,7 +17,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import selectors, services
-from coordination.admin.window import Window, badge, way_to_history
+from coordination.admin.window import Window, as_seen, badge, way_to_history
 from coordination.errors import NotAvailable
 from coordination.models import ClaudeSession, SessionAffinity, SessionStatus, TaskAttempt
 from gaia_site.row_page import Way
@@ -293,12 +293,13 @@ class SessionAdmin(Window):
         )
         if isinstance(reason, HttpResponse):
             return reason
-        self.perform_in_parts(
+        fail = as_seen(
             request,
-            sessions,
             lambda part, by: services.fail_sessions([row.session_name for row in part], reason, by=by),
-            done="marked as failed",
+            granted="lease_token",
+            news=lambda _: "it has registered anew",
         )
+        self.perform_in_parts(request, sessions, fail, done="marked as failed")
         return None
 
 

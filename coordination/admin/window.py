@@ -31,6 +31,8 @@ ROWS_MOST = 2_000
 PART_MOST = 200
 """Commands of one post: the calls of agents wait while it is applied."""
 
+InParts = Callable[[list[Any], Caller], Sequence[object]]
+
 BADGES = {
     "idle": ("badge-calm", "check"),
     "busy": ("badge-info", "play"),
@@ -67,10 +69,32 @@ def badge(state: str) -> SafeString:
     return format_html('<span class="badge {}">{}{}</span>', kind, icon(shape), state.replace("_", " "))
 
 
-def seen_in(request: HttpRequest) -> int:
+def _seen_in(request: HttpRequest) -> int:
     """The revision that the rows showed when `Window.ask` put its question; 0 before that."""
     seen = request.POST.get("seen", "")
     return int(seen) if re.fullmatch(r"[0-9]{1,19}", seen) else 0
+
+
+def as_seen(request: HttpRequest, verb: InParts, *, granted: str, news: Callable[[Any], str]) -> InParts:
+    """`verb`, but not for rows whose field `granted` has a later revision than the question of `Window.ask`.
+
+    Those were granted while the reason was typed, or by this very form sent before; `news` says so of one as it is now.
+    """
+    seen = _seen_in(request)
+
+    def guarded(rows: list[Any], by: Caller) -> list[object]:
+        selectors.wait_until_projected(selectors.applied_revision())
+        newer = type(rows[0]).objects.filter(**{f"{granted}__gt": seen}).in_bulk([row.pk for row in rows])
+        meant = [row for row in rows if row.pk not in newer]
+        answers = iter(verb(meant, by) if meant else ())
+        return [
+            CoordinationError(f"{news(newer[row.pk])} since you were asked, and stays")
+            if row.pk in newer
+            else next(answers)
+            for row in rows
+        ]
+
+    return guarded if seen else verb
 
 
 def way_to(request: HttpRequest, model: type[Model], words: str, page: str, **query: object) -> list[Way]:
@@ -98,7 +122,7 @@ class Window(window.Window):
         self,
         request: HttpRequest,
         rows: Iterable[Model],
-        verb: Callable[[list[Any], Caller], Sequence[object]],
+        verb: InParts,
         *,
         done: str,
         size: int = PART_MOST,
@@ -156,5 +180,5 @@ class Window(window.Window):
             count=rows.count(),
             is_missing=bool(request.POST.get("confirmed")),
             reason_most=REASON_MOST,
-            seen=seen_in(request) or selectors.projected_revision(),
+            seen=_seen_in(request) or selectors.projected_revision(),
         )

@@ -274,6 +274,25 @@ def test_a_lock_that_changed_hands_since_the_question_stays(site, operator, name
     assert site.agent("GET", f"locks/{passed}?consistency=linearizable").json()["owner_id"] == "b"
 
 
+def test_a_session_that_was_taken_over_since_the_question_is_not_marked_as_failed(site, operator, name):
+    stuck, restarted = site.session(name("s")), site.session(name("s"))
+    projected(site)
+    ticked, address = (stuck["id"], restarted["id"]), f"sessions/{restarted['session_name']}"
+    asked = act(operator, "claudesession", "mark_failed", *ticked)
+    form = dict(re.findall(r'type="hidden" name="(confirmed|seen)" value="(\d+)"', asked))
+    site.agent("DELETE", address, {"lease_token": restarted["lease_token"]})
+    anew = site.agent(
+        "POST", "sessions", {key: restarted[key] for key in ("session_name", "tier", "provider")}
+    )
+    assert anew.json()["lease_token"] > restarted["lease_token"]
+
+    text = act(operator, "claudesession", "mark_failed", *ticked, reason="they hang", **form)
+
+    assert "1 session was marked as failed" in text
+    assert ": it has registered anew since you were asked, and stays." in text
+    assert site.agent("GET", f"{address}?consistency=linearizable").json()["status"] == "idle"
+
+
 def test_a_lock_with_the_name_of_any_file_is_shown_and_freed(site, operator, name):
     key = f"{name('repo')}/[id]/50%25_3F <b>Übung?#.tsx"
     site.agent("POST", f"locks/{quote(key)}/acquire", {"owner_id": "a", "ttl_s": 600})
