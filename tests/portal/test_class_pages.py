@@ -347,6 +347,13 @@ def test_saving_what_holds_for_every_class_leaves_the_class_to_follow_it(as_alic
     assert not classroom.profiles.exists()
 
 
+def test_so_does_saving_the_defaults_before_an_admin_has_set_anything(as_alice, classroom):
+    answer = save(as_alice, classroom, alerts="1", burst="3", preset="balanced", detectors=OFFERED, quiet="")
+
+    assert answer.status_code == 302
+    assert not classroom.profiles.exists()
+
+
 @pytest.mark.parametrize(
     "changes",
     [

@@ -163,7 +163,7 @@ def save_settings(
         base = holding(classroom, "")
         changes["parameters"] = _parameters(base.parameters, wanted, offered)
         holds = {name: getattr(base, name) for name in changes} | {"parameters": parts_of(base.parameters)}
-        if holds == changes and not base._state.adding:  # noqa: SLF001  Django documents it
+        if holds == changes:
             return None  # whatever the version: a save that is sent again has made the newest itself
         own = base if base.classroom_id else None
         if (own.version if own else 0) != known_version:
