@@ -116,10 +116,11 @@ class LocalCounters:
 
     def add(self, name: str, more: int = 1) -> int:
         """So many more for `name`; the count now."""
-        count = self.counts.pop(name, 0) + more
-        self.counts[name] = count
-        if len(self.counts) > LOCAL_SIZE:
-            self.counts.popitem(last=False)
+        with _counting:
+            count = self.counts.pop(name, 0) + more
+            self.counts[name] = count
+            if len(self.counts) > LOCAL_SIZE:
+                self.counts.popitem(last=False)
         return count
 
 
@@ -130,6 +131,7 @@ class Block(msgspec.Struct, frozen=True):
     count: int
 
 
+_counting = threading.Lock()  # views count in their threads, hot calls in the event loop
 _local = LocalCounters()
 _blocks: OrderedDict[str, Block] = OrderedDict()
 _asking: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -228,8 +230,9 @@ def _block_size(rule: Policy) -> int:
 
 def _from_block(counter: str, rule: Policy) -> int | None:
     """The number of this request where the block at hand covers it."""
-    block = _blocks.get(counter) or Block(rule.unasked, rule.unasked)
-    return _take_one(counter, block) if block.left else None
+    with _counting:
+        block = _blocks.get(counter) or Block(rule.unasked, rule.unasked)
+        return _take_one(counter, block) if block.left else None
 
 
 def _open_block(counter: str, rule: Policy, count: int) -> int:
@@ -237,10 +240,11 @@ def _open_block(counter: str, rule: Policy, count: int) -> int:
 
     What is left of one that another thread opened meanwhile is part of it: Redis has counted that too.
     """
-    block, other = Block(_block_size(rule), rule.unasked + count), _blocks.get(counter)
-    if other is not None and other.left:
-        block = Block(block.left + other.left, max(block.count, other.count))
-    return _take_one(counter, block)
+    with _counting:
+        block, other = Block(_block_size(rule), rule.unasked + count), _blocks.get(counter)
+        if other is not None and other.left:
+            block = Block(block.left + other.left, max(block.count, other.count))
+        return _take_one(counter, block)
 
 
 def _take_one(counter: str, block: Block) -> int:

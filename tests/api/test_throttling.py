@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 
 import pytest
 
@@ -79,6 +83,23 @@ def test_blocks_that_two_threads_open_at_once_are_both_used(name, monkeypatch):
     monkeypatch.setattr(throttling, "_redis", overtaken)
 
     assert [take("hot", subject).remaining for _ in range(6)] == list(range(2_998, 2_992, -1))
+
+
+@pytest.mark.parametrize("rule", ["pupil", "hot"])
+def test_threads_that_count_at_once_lose_no_request(name, monkeypatch, rule):
+    """The first goes by blocks, the second by the process's own counters."""
+    monkeypatch.setattr(throttling, "_redis_rests_until_s", math.inf)
+    monkeypatch.setitem(throttling.DEFAULTS, "pupil", Policy("pupil", 3_000, 3600, unasked=3_000))
+    subject, usual_s = name("key"), sys.getswitchinterval()
+
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(4) as pool:
+            parts = list(pool.map(lambda _: [take(rule, subject).remaining for _ in range(750)], range(4)))
+    finally:
+        sys.setswitchinterval(usual_s)
+
+    assert sorted(chain(*parts)) == list(range(3_000))
 
 
 def test_a_new_window_begins_anew(name):
