@@ -335,7 +335,7 @@ def delete_older_than(moment: dt.datetime, *, most: int = 10_000) -> int:
     """
     return (
         _delete_statements("stored < %s", moment, most)
-        + _delete_old("xapi_attachment", "used_at", moment, most)
+        + _delete_old("xapi_attachment", "used_at", moment, most)  # what erasures of earlier versions left
         + _delete_old("xapi_document", "updated_at", moment, most)
     )
 
