@@ -100,6 +100,7 @@ class Http(HttpToolsProtocol):
     def data_received(self, data: bytes) -> None:
         """Parse; what has begun by then has to be whole in time."""
         self._unset_keepalive_if_required()
+        self._unparsed_bytes += len(data)
         self._parse(data)
         if self._is_whole:
             self._no_end()
@@ -109,12 +110,10 @@ class Http(HttpToolsProtocol):
                     self.timeout_keep_alive, self.timeout_keep_alive_handler
                 )
             return
-        if not self._has_head:
-            self._unparsed_bytes += len(data)
-            if self._unparsed_bytes > 2 * HEAD_BYTES_MAX and not self.transport.is_closing():
-                self.send_400_response("The head of the request is too large.")
-                return
-        if self._deadline is None:
+        # The parser keeps a field until its end comes, also one behind a body, and copies it for each part.
+        if self._unparsed_bytes > 2 * HEAD_BYTES_MAX and not self.transport.is_closing():
+            self.send_400_response("The head of the request is too large.")
+        elif self._deadline is None:
             self._end_in(REQUEST_TIMEOUT_S)
 
     def on_message_begin(self) -> None:
@@ -145,6 +144,11 @@ class Http(HttpToolsProtocol):
         super().on_headers_complete()
         if self.cycle is not earlier:
             self.cycle.transport = _Answer(self)  # type: ignore[assignment]
+
+    def on_body(self, body: bytes) -> None:
+        """A part of the body, whose size the application bounds."""
+        self._unparsed_bytes = 0
+        super().on_body(body)
 
     def on_message_complete(self) -> None:
         """Nothing is missing any more."""

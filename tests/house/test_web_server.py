@@ -243,6 +243,13 @@ def test_a_head_without_an_end_is_not_kept(port: int) -> None:
     assert said(port, HEAD + b"X: ", *[b"x" * 20_000] * 20).startswith(b"HTTP/1.1 400")
 
 
+@pytest.mark.parametrize("begun", [b"0\r\nX: ", b"3;x="], ids=["trailer", "extension"])
+def test_nor_is_what_stands_around_chunks(port: int, begun: bytes) -> None:
+    head = HEAD + b"Transfer-Encoding: chunked\r\n\r\n"
+
+    assert said(port, head + begun, *[b"x" * 20_000] * 20).startswith(b"HTTP/1.1 400")
+
+
 @pytest.mark.parametrize("begun", [b"", HEAD, HEAD + b"Content-Length: 10\r\n\r\n123"])
 def test_who_does_not_finish_a_request_is_cut_off(hasty: int, begun: bytes) -> None:
     started_s = time.monotonic()
