@@ -25,6 +25,10 @@ def is_known_login(session_key: str) -> bool:
 class SessionStore(db.SessionStore):
     """Its name is part of what signs the rows: under another, everybody would be signed out."""
 
+    def _validate_session_key(self, key: str | None) -> bool:
+        """A cookie can spell NUL, for which PostgreSQL cannot be asked."""
+        return bool(super()._validate_session_key(key)) and "\0" not in str(key)
+
     def load(self) -> dict[str, Any]:
         """Also notes whether somebody is signed in."""
         session_key = self.session_key  # Django drops one that has no row

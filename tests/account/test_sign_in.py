@@ -185,6 +185,12 @@ def test_a_cookie_that_was_planted_before_the_password_awaits_no_code(client, ph
     assert "This sign-in is over" in planted.get(CODE).text
 
 
+def test_a_cookie_that_no_database_could_hold_is_no_login(client):
+    answer = client.get("/admin/", headers={"Cookie": r'sessionid="12345678\000"'})
+
+    assert answer["Location"].startswith("/admin/login/")
+
+
 def test_who_signs_in_where_another_gave_up_stays_for_eight_hours(phone, django_user_model):
     django_user_model.objects.create_user("bob", password=RIGHT["password"])
     client = halfway()
