@@ -12,6 +12,7 @@ import django
 django.setup(set_prefix=False)  # must come before anything that imports models
 
 from collections.abc import Callable
+from ipaddress import ip_network
 from typing import Any
 from urllib.parse import urlparse
 
@@ -79,6 +80,12 @@ async def _no_such_socket(
     await send({"type": "websocket.close"})
 
 
+def _in_both_families(networks: tuple[str, ...]) -> list[str]:
+    """Who comes by IPv4 to a listener at `::` has an address of IPv6 there (RFC 4291, 2.5.5.2)."""
+    of_ipv4 = [network for network in map(ip_network, networks) if network.version == 4]
+    return [*networks, *(f"::ffff:{one.network_address}/{96 + one.prefixlen}" for one in of_ipv4)]
+
+
 websocket_urlpatterns: list[Any] = [*coordination_consumers.websocket_urlpatterns]
 if settings.GAIA.teacher_dashboard_enabled:
     websocket_urlpatterns += usability_consumers.websocket_urlpatterns
@@ -103,6 +110,6 @@ application = Drain(
 )
 application.end_on_signals()
 if settings.GAIA.trusted_proxies:
-    application = ProxyHeadersMiddleware(application, list(settings.GAIA.trusted_proxies))
+    application = ProxyHeadersMiddleware(application, _in_both_families(settings.GAIA.trusted_proxies))
 web_server.arrange()
 spare_the_collector()

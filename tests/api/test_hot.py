@@ -29,7 +29,7 @@ from gaia_site import hot, throttling
 from gaia_site.bodies import LIMIT_BYTES
 from gaia_site.keys import revoke_key
 from gaia_site.problems import Problem
-from tests.api.live import Caller, Web, gauge, waiting
+from tests.api.live import OURS, Caller, Web, gauge, waiting
 from tests.ingest.senders import app_key
 from tests.polling import eventually
 from tests.running import status_of
@@ -416,11 +416,21 @@ def test_the_log_has_one_line_of_a_request_and_knows_it_by_the_id_that_its_answe
     assert failed.headers["X-Request-Id"] not in ("mine", other.headers["X-Request-Id"])
 
 
+BOTH_FAMILIES = pytest.param(
+    "::ffff:127.0.0.1",  # as `::`, but for this machine alone
+    marks=pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="no IPv6 here"),
+)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", BOTH_FAMILIES])
 @pytest.mark.parametrize(
     ("trusted", "address"), [("127.0.0.0/8", "203.0.113.9"), ("10.0.0.0/8", "127.0.0.1")]
 )
-def test_a_wrong_password_counts_for_the_client_that_a_trusted_proxy_names(site, name, trusted, address):
-    web, username, token = Web(site.cluster, TRUSTED_PROXIES=trusted).start(), name("ada"), "t" * 32
+def test_a_wrong_password_counts_for_the_client_that_a_trusted_proxy_names(
+    site, name, host, trusted, address
+):
+    web = Web(site.cluster, command=(*OURS, "--host", host), TRUSTED_PROXIES=trusted).start()
+    username, token = name("ada"), "t" * 32
     try:
         Caller(web.url)(
             "POST",

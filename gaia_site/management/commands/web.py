@@ -57,7 +57,9 @@ def _listener(host: str, port: int, descriptor: int | None) -> socket.socket:
     try:
         if descriptor is not None:
             return socket.socket(fileno=descriptor)
-        return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+        if ":" in host:  # `::` is every address, as for `up`
+            return socket.create_server((host, port), family=socket.AF_INET6, dualstack_ipv6=True)
+        return socket.create_server((host, port))
     except (OSError, OverflowError, ValueError) as error:
         where = f"--host {host} --port {port}" if descriptor is None else f"--fd {descriptor}"
         raise CommandError(f"cannot listen at {where}: {error}") from error
