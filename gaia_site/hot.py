@@ -168,9 +168,7 @@ class Hot:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serves one HTTP request."""
         path = scope["path"]
-        headers = {
-            name.decode("latin-1").lower(): value.decode("latin-1") for name, value in scope["headers"]
-        }
+        headers = _headers_of(scope)
         if "\0" in path:
             await _send_problem(send, nothing_here(), path)
             return
@@ -263,6 +261,15 @@ class Hot:
         if waits:
             return _unless(work, lambda: _end_of_waiting(receive, self._ending, request.principal.key_id))
         return _unless(work, lambda: _hanging_up(receive)) if route.grants(request.body) else work
+
+
+def _headers_of(scope: Scope) -> dict[str, str]:
+    """The lines of one name are one list (RFC 9110, 5.3), as they are to Django."""
+    headers: dict[str, str] = {}
+    for raw_name, raw_value in scope["headers"]:
+        name, value = raw_name.decode("latin-1").lower(), raw_value.decode("latin-1")
+        headers[name] = f"{headers[name]},{value}" if name in headers else value
+    return headers
 
 
 def _attempt(

@@ -16,6 +16,7 @@ from unittest.mock import AsyncMock
 from urllib.parse import quote, urlencode
 
 import pytest
+import urllib3
 from asgiref.testing import ApplicationCommunicator
 from axes.models import AccessAttempt
 from django.db import connection, transaction
@@ -444,6 +445,15 @@ def test_a_wrong_password_counts_for_the_client_that_a_trusted_proxy_names(
         web.close()
 
     assert AccessAttempt.objects.get(username=username).ip_address == address
+
+
+@pytest.mark.parametrize(("name", "status"), [("Host", 400), ("Authorization", 401)])
+@pytest.mark.parametrize(("method", "path"), [("POST", "tasks/claim"), ("GET", "tasks")])
+def test_a_header_that_comes_twice_is_not_its_last_line_alone(site, method, path, name, status):
+    lines = [(name, "other"), ("Host", "127.0.0.1"), ("Authorization", f"Bearer {site.secrets['agent']}")]
+    address, body = f"{site.web.url}/api/v1/{path}", json.dumps(CLAIM)
+
+    assert urllib3.request(method, address, body=body, headers=urllib3.HTTPHeaderDict(lines)).status == status
 
 
 @pytest.mark.django_db(transaction=True)
