@@ -263,7 +263,7 @@ class Environment:
         "HTTPS_ONLY",
         BOOLEAN,
         "false",
-        "Secure cookies and HSTS behind a proxy that ends TLS and sets X-Forwarded-Proto.",
+        "Redirects to HTTPS, secure cookies and HSTS behind a proxy that ends TLS and sets X-Forwarded-Proto.",
     )
     trusted_proxies: tuple[str, ...] = _variable(
         "TRUSTED_PROXIES",

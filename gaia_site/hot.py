@@ -162,6 +162,7 @@ class Hot:
     def __init__(self, django: Application, routes: tuple[Route, ...], ending: asyncio.Event) -> None:
         self._django = django
         self._ending = ending
+        self._is_https_only = settings.SECURE_SSL_REDIRECT
         self._routes = [(route, route.pattern) for route in routes if "{" in route.path]
         self._exact = {(route.method, route.path): route for route in routes if "{" not in route.path}
 
@@ -175,6 +176,8 @@ class Hot:
         route, values = self._route(scope["method"], path)
         if route is not None and _yields(route, headers):
             route = None
+        if self._is_https_only and not _is_secure(scope, headers):
+            route = None  # Django redirects it
         body = None
         try:
             if route is not None and route.only_short:
@@ -527,6 +530,11 @@ def _yields(route: Route, headers: Mapping[str, str]) -> bool:
     if route.only_short and not _announces_short_json(headers):
         return True
     return route.yields_to_django and "authorization" not in headers
+
+
+def _is_secure(scope: Scope, headers: Mapping[str, str]) -> bool:
+    """By Django's rule: what the first proxy says."""
+    return headers.get("x-forwarded-proto", scope["scheme"]).partition(",")[0].strip() == "https"
 
 
 def _announces_short_json(headers: Mapping[str, str]) -> bool:

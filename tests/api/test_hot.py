@@ -447,6 +447,23 @@ def test_a_wrong_password_counts_for_the_client_that_a_trusted_proxy_names(
     assert AccessAttempt.objects.get(username=username).ip_address == address
 
 
+def test_where_only_https_will_do_a_hot_call_is_sent_there_as_any_other(site):
+    web = Web(site.cluster, HTTPS_ONLY="true").start()
+    agent = Caller(web.url, site.secrets["agent"])
+    try:
+        for said, statuses in [
+            ({}, (301, 301)),
+            ({"X_Forwarded_Proto": "http"}, (301, 301)),
+            ({"X_Forwarded_Proto": "http, https"}, (301, 301)),
+            ({"X_Forwarded_Proto": "https"}, (404, 200)),
+            ({"X_Forwarded_Proto": "https, http"}, (404, 200)),
+        ]:
+            answers = agent("POST", "tasks/claim", CLAIM, **said), agent("GET", "tasks", **said)
+            assert tuple(answer.status for answer in answers) == statuses, said
+    finally:
+        web.close()
+
+
 @pytest.mark.parametrize(("name", "status"), [("Host", 400), ("Authorization", 401)])
 @pytest.mark.parametrize(("method", "path"), [("POST", "tasks/claim"), ("GET", "tasks")])
 def test_a_header_that_comes_twice_is_not_its_last_line_alone(site, method, path, name, status):
