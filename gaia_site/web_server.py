@@ -102,17 +102,16 @@ class Http(HttpToolsProtocol):
         self._unset_keepalive_if_required()
         self._unparsed_bytes += len(data)
         self._parse(data)
-        if self._is_whole:
+        # The parser keeps a field until its end comes, also one behind a body, and passes over empty lines for ever.
+        if self._unparsed_bytes > 2 * HEAD_BYTES_MAX and not self.transport.is_closing():
+            self.send_400_response("The head of the request is too large.")
+        elif self._is_whole:
             self._no_end()
             # What came after its answer has stopped uvicorn's timer. A WebSocket has left `connections`.
             if self in self.connections and self.cycle is not None and self.cycle.response_complete:
                 self.timeout_keep_alive_task = self.loop.call_later(
                     self.timeout_keep_alive, self.timeout_keep_alive_handler
                 )
-            return
-        # The parser keeps a field until its end comes, also one behind a body, and copies it for each part.
-        if self._unparsed_bytes > 2 * HEAD_BYTES_MAX and not self.transport.is_closing():
-            self.send_400_response("The head of the request is too large.")
         elif self._deadline is None:
             self._end_in(REQUEST_TIMEOUT_S)
 

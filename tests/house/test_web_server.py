@@ -250,6 +250,12 @@ def test_nor_is_what_stands_around_chunks(port: int, begun: bytes) -> None:
     assert said(port, head + begun, *[b"x" * 20_000] * 20).startswith(b"HTTP/1.1 400")
 
 
+def test_empty_lines_behind_a_request_are_not_read_for_ever(port: int) -> None:
+    answer = said(port, HEAD + b"\r\n", *[b"\r\n" * 10_000] * 20)  # which waits for the connection's end
+
+    assert answer.count(b"HTTP/1.1 200") <= 1
+
+
 @pytest.mark.parametrize("begun", [b"", HEAD, HEAD + b"Content-Length: 10\r\n\r\n123"])
 def test_who_does_not_finish_a_request_is_cut_off(hasty: int, begun: bytes) -> None:
     started_s = time.monotonic()
