@@ -78,6 +78,7 @@ class Http(HttpToolsProtocol):
     _has_head = False
     _is_whole = False
     _ends_when_whole = False
+    _is_kept_when_whole = False
     _deadline: asyncio.TimerHandle | None = None
     _reading: asyncio.TimerHandle | None = None
     _running: RequestResponseCycle | None = None
@@ -142,6 +143,9 @@ class Http(HttpToolsProtocol):
         earlier = self.cycle
         super().on_headers_complete()
         if self.cycle is not earlier:
+            if self.expect_100_continue:
+                # Who is answered before its body may send that or its next request: nobody can tell which (RFC 9110, 10.1.1).
+                self._is_kept_when_whole, self.cycle.keep_alive = self.cycle.keep_alive, False
             self.cycle.transport = _Answer(self)  # type: ignore[assignment]
 
     def on_body(self, body: bytes) -> None:
@@ -154,6 +158,8 @@ class Http(HttpToolsProtocol):
         if self._offers_another_protocol():
             return
         self._is_whole = self.scope["has_arrived"] = True  # type: ignore[typeddict-unknown-key]
+        if self._is_kept_when_whole:
+            self._is_kept_when_whole, self.cycle.keep_alive = False, not self.cycle.response_started
         super().on_message_complete()
         if self._ends_when_whole:
             self.transport.close()

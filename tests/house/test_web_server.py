@@ -292,6 +292,20 @@ def test_a_refusal_is_read_by_a_client_that_sends_the_whole_body_first(port: int
     client.close()
 
 
+@pytest.mark.parametrize(("path", "is_last"), [(b"/refused", True), (b"/any", False)])
+def test_an_answer_to_who_still_waits_to_send_its_body_is_the_last(
+    port: int, path: bytes, is_last: bool
+) -> None:
+    """It may send the body after all, or its next request, which would be taken for the body."""
+    with socket.create_connection(("127.0.0.1", port), 10) as client, client.makefile("rb") as answers:
+        client.sendall(HEAD.replace(b"/any", path) + b"Expect: 100-continue\r\nContent-Length: 3\r\n\r\n")
+        if answers.readline().startswith(b"HTTP/1.1 100"):
+            client.sendall(b"abc")
+            assert (answers.readline(), answers.readline()) == (b"\r\n", b"HTTP/1.1 200 OK\r\n")
+
+        assert (http.client.parse_headers(answers)["Connection"] == "close") is is_last
+
+
 def test_a_connection_whose_body_came_after_its_answer_is_not_kept_for_ever(hasty: int) -> None:
     with socket.create_connection(("127.0.0.1", hasty), 10) as client:
         client.sendall(b"POST /refused HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n")
