@@ -70,8 +70,8 @@ async def test_none_of_its_sessions_stays_online(site, tmp_path):
 
     found = await run.against(site.url, site.secrets["agent"], options, lambda line: None)
 
-    sessions = site.agent("GET", "sessions?limit=500&consistency=linearizable").json()["results"]
-    assert {one["status"] for one in sessions if found.run in one["session_name"]} == {"offline"}
+    newest = site.agent("GET", "sessions?ordering=-created_at&limit=500&consistency=linearizable").json()
+    assert {one["status"] for one in newest["results"] if found.run in one["session_name"]} == {"offline"}
 
 
 def test_ctrl_c_ends_the_command_without_a_traceback(monkeypatch):
