@@ -271,7 +271,7 @@ def test_a_budget_is_a_new_version_and_the_old_one_stays(room, alice):
     from usability.models import DetectorProfile
     from usability.policies import room_policies
 
-    settle(room.pk, alice)
+    settle(room.pk, alice, burst=4)
     settle(room.pk, alice, alerts=2, burst=5)
 
     versions = DetectorProfile.objects.filter(classroom=room).order_by("version")
