@@ -62,11 +62,12 @@ def remember_browser(answer: HttpResponse, request: HttpRequest, user: User) -> 
 
 def place_of(request: HttpRequest) -> str:
     """Where tries are counted (`AXES_CLIENT_IP_CALLABLE`): a known browser's place, or the client's address."""
-    return _known_place(request) or _network_of(request.META.get("REMOTE_ADDR", ""))
+    return _known_place(request) or _network_of(request)
 
 
-def _network_of(address: str) -> str:
+def _network_of(request: HttpRequest) -> str:
     """Whoever has one IPv6 address has all of its /64 (RFC 6177): the first stands for them."""
+    address = request.META.get("REMOTE_ADDR", "")
     try:
         parsed = IPv6Address(address)
     except ValueError:
@@ -110,10 +111,10 @@ class SignInForm(AuthenticationForm):
 
     def clean(self) -> dict[str, Any]:
         """Signs in, or says that it did not."""
-        turn = _turn_of(self.cleaned_data.get("username", ""), place_of(self.request))
-        is_known = bool(_known_place(self.request))
+        known = _known_place(self.request)
         hand_back_connection()
-        if is_known:
+        turn = _turn_of(self.cleaned_data.get("username", ""), known or _network_of(self.request))
+        if known:
             with turn:
                 return super().clean()
         if not _strangers.acquire(blocking=False):
