@@ -216,12 +216,9 @@ def _delete_in_turn(task_id: uuid.UUID) -> None:
 
 def _require_dependants_queued(task_id: uuid.UUID) -> None:
     """The machine fails those it has. Another would lose the dependency with its row, and run as if that were done."""
-    unqueued = DistributedTask.objects.filter(
-        depends_on__in=DistributedTask.objects.filter(pk=task_id).exclude(status="completed"),
-        on_dependency_failure="fail",
-        status="pending",
-        enqueued_revision__isnull=True,
-    ).values_list("pk", flat=True)
+    not_done = DistributedTask.objects.filter(pk=task_id).exclude(status="completed")
+    rows = DistributedTask.objects.unqueued().filter(depends_on__in=not_done, on_dependency_failure="fail")
+    unqueued = rows.values_list("pk", flat=True)
     if not unqueued.exists():
         return
     wait_until_projected(applied_revision(), timeout_s=2.0)  # it may have been queued a moment ago
