@@ -38,6 +38,7 @@ from usability.models import (
 )
 from usability.policies import zone_of
 from usability.roster.parse import Class, Enrolled, Issue, Role, RosterError, RosterFile, User
+from usability.selectors.signals import without_accents
 
 PSEUDONYM_LIMIT = 50
 USERNAME_LIMIT = 150
@@ -796,8 +797,8 @@ def _all_names_of(user: User) -> set[str]:
 def _as_in_ids(name: str) -> set[str]:
     """The words of a name in the ways that ids spell it, which have no accents: Müller is muller and mueller."""
     lower = unicodedata.normalize("NFC", name.casefold())
-    both = unicodedata.normalize("NFKD", f"{lower} {lower.translate(_SPELT_OUT)}".translate(_PLAIN))
-    return set(re.findall(r"\w+", "".join(letter for letter in both if not unicodedata.combining(letter))))
+    both = f"{lower} {lower.translate(_SPELT_OUT)}".translate(_PLAIN)
+    return set(re.findall(r"\w+", without_accents(both)))
 
 
 def _check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:

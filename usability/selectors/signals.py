@@ -49,10 +49,14 @@ def short_name(name: str) -> str:
 
 def register_key(name: str) -> tuple[str, str]:
     """Where a name stands in a register: accents and capitals tell equals apart, and no more."""
+    return without_accents(name).casefold(), name
+
+
+def without_accents(name: str) -> str:
+    """Letters that Unicode takes for a plain one with an accent, as that one."""
     if name.isascii():
-        return name.casefold(), name
-    letters = (one for one in unicodedata.normalize("NFKD", name) if not unicodedata.combining(one))
-    return "".join(letters).casefold(), name
+        return name
+    return "".join(one for one in unicodedata.normalize("NFKD", name) if not unicodedata.combining(one))
 
 
 def roster_of(classroom_id: uuid.UUID) -> dict[str, Pupil]:
