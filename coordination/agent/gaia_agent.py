@@ -936,11 +936,27 @@ class Work:
         self.renewed_every_s = task.get("claim_expires_in_s", math.inf) / 3  # an older server does not say
         self.cancelled = threading.Event()  # the claim is void: stop, and report nothing
         self.child: Child | None = None
+        self._beginning = threading.Lock()  # a command runs before `child` names it
         self.is_waiting = False  # its command said "not now"
         self.is_reported = False  # from when the report sets out: only its answer tells why the claim ended
         # What is said of it waits for the server as long as the claim lives: hours of work may depend on it.
         self.patience = {"retry_s": math.inf, "stop": self.cancelled.is_set}
         self._progress_path = folder / f"{self.id}-{self.token}.progress"
+
+    def begin(self, command: list[str], environment: dict[str, str], watchdog: Watchdog) -> Child | None:
+        """Start its command; None if it is cancelled. Raises OSError."""
+        with self._beginning:
+            if self.cancelled.is_set():
+                return None
+            self.child = Child(command, environment, json.dumps(self.task).encode(), watchdog)
+            return self.child
+
+    def stop(self, grace_s: float) -> None:
+        """End the command of cancelled work, also one that is being started just now."""
+        with self._beginning:
+            child = self.child
+        if child is not None:
+            child.stop(grace_s)
 
     def environment(self, session_name: str, *, is_alone: bool) -> dict[str, str]:
         """What the command is told."""
@@ -1099,8 +1115,7 @@ class Worker:
         for work in left:
             work.cancelled.set()  # all first: their threads stop them side by side, within one grace
         for work in left:
-            if (child := work.child) is not None:
-                child.stop(self._arguments.grace_s)
+            work.stop(self._arguments.grace_s)
             work.forget_progress()
             self._tell("handed_back", task=work.id)
         self._has_stopped.set()
@@ -1118,8 +1133,6 @@ class Worker:
             if task is None:
                 self._give_back_reservation()
                 continue
-            if self._claiming_stops.is_set():
-                return  # it came too late; the goodbye hands it back
             self._work_on(Work(task, self._session.memory.path.parent))
 
     def _reserve(self) -> bool:
@@ -1202,6 +1215,8 @@ class Worker:
 
     def _work_on(self, work: Work) -> None:
         with self._lock:
+            if self._claiming_stops.is_set():
+                return  # it came too late; the goodbye hands it back
             self._running.append(work)
         self._tell("claimed", task=work.id, type=work.task["task_type"], attempt=work.task["attempt"])
         try:
@@ -1251,19 +1266,18 @@ class Worker:
 
     def _run_once(self, work: Work) -> int | None:
         """The command's exit status; None where nothing is to be reported."""
-        given = json.dumps(work.task).encode()
         environment = work.environment(self._session.name, is_alone=self._arguments.max_concurrent == 1)
         try:
-            work.child = Child(self._arguments.command, environment, given, self._watchdog)
+            child = work.begin(self._arguments.command, environment, self._watchdog)
         except OSError as error:  # no fault of the task: the goodbye hands it back, for a worker that can
             self._fatal = AgentError(USAGE, f"cannot run {self._arguments.command[0]}: {error}")
             self._claiming_stops.set()
             return None
         status = None
-        while status is None and not work.cancelled.is_set():
-            status = work.child.wait(0.1)
+        while child is not None and status is None and not work.cancelled.is_set():
+            status = child.wait(0.1)
         if status is None or work.cancelled.is_set():
-            work.child.stop(self._arguments.grace_s)
+            work.stop(self._arguments.grace_s)
             self._drop(work)
             return None
         if status < 0 and self._signals:  # systemd signals all processes of a service: the task did not fail

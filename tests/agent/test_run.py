@@ -18,7 +18,7 @@ import pytest
 
 from coordination.agent import gaia_agent
 from gaia_site.embedded import processes
-from tests.agent.server import ALIVE, CLIENT, GRANTED, page, problem, task
+from tests.agent.server import ALIVE, CLIENT, GRANTED, Running, page, problem, task
 from tests.polling import eventually
 
 ECHO = [
@@ -558,6 +558,52 @@ def test_what_runs_out_first_is_kept_during_the_grace(server, agent, tmp_path, i
         status = running.end()[0]
 
     assert status == 0
+
+
+def ended_within(agent, place, *, held_most_s):
+    """The events of a worker that is told to end while a thread of it is held up before `place`, as on a busy machine."""
+    program = f"""
+import json, os, signal, sys, threading, time
+sys.path.insert(0, {str(CLIENT.parent)!r})
+from gaia_agent import Child, Session, Watchdog, Work, main
+
+def before(method, first):
+    return lambda *given, **named: (first(), method(*given, **named))[1]
+
+def held_up():
+    os.kill(os.getpid(), signal.SIGTERM)
+    leaves.wait({held_most_s})
+
+def tell(event):
+    return lambda: print(json.dumps(dict(event=event)), flush=True)
+
+leaves = threading.Event()
+{place} = before({place}, held_up)
+Session.goodbye = before(Session.goodbye, lambda: (leaves.set(), time.sleep(0.3)))
+Child.__init__ = before(Child.__init__, tell("begun"))
+Child._stop = before(Child._stop, tell("asked_to_end"))
+sys.exit(main())
+"""
+    words = ["run", "--json", "--drain-s", "0", "--", "sleep", "30"]
+    return kinds(Running([sys.executable, "-c", program, *words], agent.environment).events())
+
+
+def test_a_command_that_has_only_just_begun_is_asked_to_end_before_its_task_is_handed_back(server, agent):
+    server.works(task(0))
+
+    events = ended_within(agent, "Watchdog.watch", held_most_s=1)
+
+    assert events == ["registered", "claimed", "begun", "asked_to_end", "handed_back", "goodbye"]
+
+
+@pytest.mark.parametrize("place", ["Work.__init__", "Work.environment"])
+def test_no_command_begins_while_its_task_is_handed_back(server, agent, place):
+    server.works(task(0))
+
+    events = ended_within(agent, place, held_most_s=20)
+
+    assert "begun" not in events
+    assert events[-1] == "goodbye"
 
 
 def test_a_draining_session_finishes_its_task_and_leaves(server, agent, tmp_path):
