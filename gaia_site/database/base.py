@@ -9,6 +9,7 @@ import psycopg
 from django.db.backends.postgresql import base
 from psycopg_pool import PoolTimeout
 
+from gaia_site.database import adapters
 from gaia_site.database.lookout import lookout_of
 from gaia_site.database.session import SET_UP
 from gaia_site.database.watched import Silence
@@ -92,5 +93,6 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def _configure_connection(self, connection: Any) -> bool:
         """Once for each new connection; whether there is something to commit."""
         super()._configure_connection(connection)
+        adapters.register(connection.adapters)
         connection.execute(SET_UP, prepare=False)
         return True

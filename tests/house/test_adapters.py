@@ -1,0 +1,60 @@
+"""Moments and arrays of JSON take a quicker way than Django's, and arrive the same."""
+
+from __future__ import annotations
+
+import datetime as dt
+import json
+
+import pytest
+from django.db import DataError, connection
+from hypothesis import given
+from hypothesis import strategies as st
+from psycopg.adapt import PyFormat, Transformer
+from psycopg.pq import Format
+from psycopg.types.json import Jsonb
+
+from gaia_site.database.adapters import MomentLoader
+
+pytestmark = pytest.mark.django_db
+
+TEXTS = st.text('a"\\{},é \n😀', max_size=6)
+DOCUMENTS = (
+    st.none() | TEXTS | st.integers() | st.dictionaries(TEXTS, st.lists(TEXTS, max_size=2), max_size=2)
+)
+
+
+def answer(sql, *parameters):
+    with connection.cursor() as cursor:
+        cursor.execute(sql, parameters or None)
+        return cursor.fetchone()[0]
+
+
+@given(st.datetimes(timezones=st.just(dt.UTC)))
+def test_a_moment_comes_back_as_it_went_and_in_utc(moment):
+    found = answer("SELECT %s", moment)
+
+    assert (found, found.tzinfo) == (moment, dt.UTC)
+    assert answer("SELECT %s", [moment]) == [moment]
+
+
+@pytest.mark.parametrize("text", ["infinity", "10000-01-01", "0044-03-15 BC"])
+def test_a_moment_that_python_has_not_is_an_error_of_the_data(text):
+    with pytest.raises(DataError):
+        answer("SELECT %s::timestamptz", text)
+
+
+@given(st.lists(DOCUMENTS, max_size=4))
+def test_an_array_of_json_arrives_the_same_as_a_parameter_and_in_the_statement(documents):
+    sql, array = "SELECT to_jsonb(%s::jsonb[])", [None, *map(Jsonb, documents)]
+
+    assert json.loads(answer(sql, array)) == [None, *documents]
+    assert json.loads(answer(connection.ops.compose_sql(sql, [array]))) == [None, *documents]
+
+
+def test_the_cursors_of_django_take_those_ways():
+    with connection.cursor() as cursor:
+        transformer, oid = Transformer(cursor.cursor), cursor.adapters.types["timestamptz"].oid
+
+        assert transformer.get_dumper([Jsonb({})], PyFormat.AUTO).format == Format.BINARY
+        assert transformer.get_dumper(["text"], PyFormat.AUTO).format == Format.TEXT
+        assert isinstance(transformer.get_loader(oid, Format.TEXT), MomentLoader)
