@@ -6,9 +6,11 @@ Detection gets its policy as data and asks nobody; this module is where the data
 from __future__ import annotations
 
 import datetime as dt
+import json
 import logging
 from copy import copy, deepcopy
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -29,8 +31,11 @@ if TYPE_CHECKING:
 
     from django.db.models import QuerySet
 
-    Places = Mapping[uuid.UUID | None, Mapping[str, DetectorProfile]]
-    """Profiles by class and then by app; None is every class, and "" every app."""
+    ByApp = Mapping[str, DetectorProfile]
+    Places = Mapping[uuid.UUID | None, ByApp]
+    """Rows by class and then by app; None is every class, and "" every app."""
+    Profiles = tuple[Profile, Mapping[str, Profile]]
+    """That of a class, and those of the apps which have another there."""
 
 log = logging.getLogger("gaia.detection")
 
@@ -44,6 +49,11 @@ REOPEN_AFTER = dt.timedelta(minutes=5)
 
 # The parts of a profile that stand beside the detectors' parameters.
 _PARTS = frozenset({"detectors", "episodes", "class_stuck", "late_s"})
+
+# All of a stored profile that detection goes by, and its key for the log.
+_TOLD = ("id", "app_name", "version", "parameters", "alerts_per_10_min", "alert_burst", "quiet_hours")
+# Of so many classes with settings of their own the profiles are kept: more than one worker can have at work.
+CLASSES_KEPT = 2_048
 
 # One row a class, for it is asked every second. It begins at the steps, which are few beside the alerts.
 _ANSWERED = """
@@ -124,43 +134,61 @@ def room_policies(
     *,
     trying: DetectorProfile | None = None,
     since: dt.datetime | None = None,
+    recent: Mapping[uuid.UUID, Controls] | None = None,
 ) -> dict[uuid.UUID, RoomPolicy]:
     """The policy of each classroom, in seven queries at most whatever their number; `trying`: as if that one were active.
 
     With the lessons that have ended and the dismissals `since`; by default as far back as a worker may have to catch up.
+    The lessons of other classes take longer to find than all the rest. A class keeps those of its `recent` controls, unless
+    a lesson of its own was begun or ended meanwhile.
     """
     since = since or now - REBUILD
-    classrooms = Classroom.objects.filter(pk__in=classroom_ids).select_related("school")
-    profiles = _by_place([*_active_for(classroom_ids), *([trying] if trying else [])])
-    copied = _copied_by(classroom_ids, profiles)
+    classrooms = Classroom.objects.filter(pk__in=classroom_ids).order_by()
+    rooms = classrooms.values_list("pk", "paused_until", "lesson_ends_at", "school__time_zone")
+    ends_ms = {one: to_ms(ends_at) if ends_at else 0 for one, _, ends_at, _ in rooms}
+    profiles = _profiles_in(classroom_ids, trying)
     answered = _answered(classroom_ids, since, now)
-    places = Enrollment.objects.current().filter(classroom__in=classroom_ids)
+    enrolled, snoozed = _enrolled_and_snoozed(_places_in(classroom_ids), now)
+    away = {
+        one: had.elsewhere for one, had in (recent or {}).items() if had.lesson_ends_ms == ends_ms.get(one)
+    }
+    away |= _elsewhere({one: pupils for one, pupils in enrolled.items() if one not in away}, since, now)
+    return {
+        one: RoomPolicy(
+            enrolled.get(one, frozenset()),
+            *profiles.get(one, profiles[None]),
+            Controls(
+                paused_until_ms=to_ms(paused_until) if paused_until else 0,
+                snoozed_until_ms=snoozed.get(one, {}),
+                answered=answered.get(one, {}),
+                elsewhere=away.get(one, {}),
+                lesson_ends_ms=ends_ms[one],
+                utc_offset_minutes=utc_offset_minutes(time_zone, now),
+            ),
+        )
+        for one, paused_until, _, time_zone in rooms
+    }
+
+
+def _places_in(classroom_ids: Collection[uuid.UUID]) -> QuerySet[Enrollment]:
+    return Enrollment.objects.current().filter(classroom__in=classroom_ids)
+
+
+def _elsewhere(
+    rosters: Mapping[uuid.UUID, frozenset[str]], since: dt.datetime, now: dt.datetime
+) -> dict[uuid.UUID, dict[str, list[Stretch]]]:
+    """By class and pupil, the lessons of other classes."""
+    if not rosters:
+        return {}
     lessons: dict[str, list[tuple[uuid.UUID, Stretch]]] = {}
-    of_pupils = Enrollment.objects.filter(student_id__in=places.values("student_id"))
+    of_pupils = Enrollment.objects.filter(student_id__in=_places_in(rosters).values("student_id"))
     for classroom_id, begun_at, ends_at, learners in of_pupils.lessons(since, now):
         lesson = classroom_id, Stretch(to_ms(begun_at), to_ms(ends_at))
         for student_id in learners:
             lessons.setdefault(student_id, []).append(lesson)
-    enrolled, snoozed = _enrolled_and_snoozed(places, now)
     return {
-        room.pk: RoomPolicy(
-            roster=enrolled.get(room.pk, frozenset()),
-            profile=_for(profiles, room.pk, "", {}),
-            app_profiles=_app_profiles(profiles, room.pk, copied.get(room.pk, {})),
-            controls=Controls(
-                paused_until_ms=to_ms(room.paused_until) if room.paused_until else 0,
-                snoozed_until_ms=snoozed.get(room.pk, {}),
-                answered=answered.get(room.pk, {}),
-                elsewhere={
-                    student_id: others
-                    for student_id in lessons.keys() & enrolled.get(room.pk, ())
-                    if (others := _away_from(room.pk, lessons[student_id]))
-                },
-                lesson_ends_ms=to_ms(room.lesson_ends_at) if room.lesson_ends_at else 0,
-                utc_offset_minutes=utc_offset_minutes(room.school.time_zone, now),
-            ),
-        )
-        for room in classrooms
+        one: {pupil: others for pupil in pupils if (others := _away_from(one, lessons.get(pupil, ())))}
+        for one, pupils in rosters.items()
     }
 
 
@@ -211,7 +239,8 @@ def _away_from(classroom_id: uuid.UUID, lessons: Iterable[tuple[uuid.UUID, Stret
     found: list[Stretch] = []
     for there, lesson in lessons:
         if there == classroom_id:
-            found = [Stretch(one.since_ms, min(one.until_ms, lesson.since_ms)) for one in found]
+            begun_ms = lesson.since_ms
+            found = [one if one.until_ms <= begun_ms else Stretch(one.since_ms, begun_ms) for one in found]
         else:
             found.append(lesson)
     return found
@@ -243,9 +272,36 @@ def _by_place(rows: Iterable[DetectorProfile]) -> Places:
     return found
 
 
-def _for(profiles: Places, classroom_id: uuid.UUID, app_name: str, copied: Mapping[str, Any]) -> Profile:
-    row = _holding_among(profiles, classroom_id, app_name, copied)
-    return DEFAULT if row is None else _usable(row)
+def _profiles_in(
+    classroom_ids: Collection[uuid.UUID], trying: DetectorProfile | None
+) -> dict[uuid.UUID | None, Profiles]:
+    """Those of the classes that have any of their own; under None, those of the others."""
+    places = _by_place([*_active_for(classroom_ids), *([trying] if trying else [])])
+    own = {one: _text_of(rows) for one, rows in places.items() if one}
+    common, copied = _text_of(places.get(None, {})), _copied_by(own, places)
+    return {
+        one: _profiles_of(text, common, json.dumps(copied.get(one, {})))
+        for one, text in (own | {None: "{}"}).items()
+    }
+
+
+def _text_of(rows: ByApp) -> str:
+    told = {app_name: {name: getattr(row, name) for name in _TOLD} for app_name, row in rows.items()}
+    return json.dumps(told, default=str)
+
+
+def _rows_in(text: str) -> ByApp:
+    return {app_name: DetectorProfile(**told) for app_name, told in json.loads(text).items()}
+
+
+@lru_cache(maxsize=CLASSES_KEPT)
+def _profiles_of(own_text: str, common_text: str, copied_text: str) -> Profiles:
+    """Kept by all that they are made of, so never out of date. They are asked for every second, and to check those of a
+    class takes as long as to fold a second of its lesson.
+    """
+    own, common, copied = _rows_in(own_text), _rows_in(common_text), json.loads(copied_text)
+    found = {app: _usable(_holding_among(own, common, app, copied)) for app in sorted({"", *own, *common})}
+    return found.pop(""), found
 
 
 def _copied_by(classroom_ids: Collection[uuid.UUID], profiles: Places) -> dict[uuid.UUID, dict[str, Any]]:
@@ -268,14 +324,15 @@ def _copied_by(classroom_ids: Collection[uuid.UUID], profiles: Places) -> dict[u
 
 
 def _holding_among(
-    profiles: Places, classroom_id: uuid.UUID | None, app_name: str, copied: Mapping[str, Any]
+    here: ByApp, everywhere: ByApp, app_name: str, copied: Mapping[str, Any]
 ) -> DetectorProfile | None:
     """The most specific: classroom and app, then classroom, then app, then everybody's.
 
     A class has its own as soon as its teacher sets a budget. What it has left as for everybody stays as tuned for the app.
     """
-    places = (classroom_id, app_name), (classroom_id, ""), (None, app_name), (None, "")
-    of_both, of_class, of_app, of_all = (profiles.get(where, {}).get(app) for where, app in places)
+    of_both, of_class, of_app, of_all = (
+        rows.get(app) for rows in (here, everywhere) for app in (app_name, "")
+    )
     if of_both or not (of_class and of_app):
         return of_both or of_class or of_app or of_all
     own, tuned, common = (parts_of(row.parameters if row else {}) for row in (of_class, of_app, of_all))
@@ -301,29 +358,24 @@ def _over(
     return kept | {name: value for name, value in own.items() if name in changed}
 
 
-def _usable(row: DetectorProfile) -> Profile:
-    """The profile of a row; the defaults where it is not acceptable to these detectors, and that is logged.
+def _usable(row: DetectorProfile | None) -> Profile:
+    """The profile of a row; the defaults without one, and where these detectors do not accept it, which is logged.
 
     Forms refuse such a row; one may come from a restore or from detectors that had other parameters.
     """
     try:
-        return profile_of(row)
+        return profile_of(row) if row else DEFAULT
     except InvalidProfile as wrong:
         log.exception("profile_unusable", extra={"profile": str(row.pk), "why": str(wrong)})
         return DEFAULT
-
-
-def _app_profiles(profiles: Places, classroom_id: uuid.UUID, copied: Mapping[str, Any]) -> dict[str, Profile]:
-    apps = {*profiles.get(None, ()), *profiles.get(classroom_id, ())} - {""}
-    return {app_name: _for(profiles, classroom_id, app_name, copied) for app_name in sorted(apps)}
 
 
 def holding(classroom: Classroom | None, app_name: str) -> DetectorProfile:
     """The row that holds there; an unsaved one with the defaults where there is none."""
     profiles = _by_place(_active_for([classroom.pk] if classroom else []))
     copied = _copied_by([classroom.pk], profiles).get(classroom.pk, {}) if classroom else {}
-    row = _holding_among(profiles, classroom.pk if classroom else None, app_name, copied)
-    return row or DetectorProfile()
+    own = profiles.get(classroom.pk, {}) if classroom else {}
+    return _holding_among(own, profiles.get(None, {}), app_name, copied) or DetectorProfile()
 
 
 def active_profiles(classrooms: Collection[Classroom]) -> dict[uuid.UUID, DetectorProfile]:

@@ -61,6 +61,8 @@ log = logging.getLogger("gaia.detection")
 LAG = dt.timedelta(milliseconds=200)
 STEP_EVERY_S = 0.1
 POLICIES_EVERY_S = 1.0
+# But the lessons of other classes: detection heeds one only LESSON_KNOWN_AFTER_MS after its beginning.
+LESSONS_EVERY_S = 10.0
 # Rooms that had something to fold within so long have their policies read together.
 LATELY_S = 10.0
 CHECKPOINT_EVERY_S = 20.0
@@ -140,6 +142,7 @@ class Room:
     state: ClassroomState
     policy: RoomPolicy
     policy_read_s: float
+    lessons_read_s: float
     worked_s: float
     checkpoint_due_s: float
     due_ms: float
@@ -365,6 +368,7 @@ class Worker:
             state,
             policy,
             policy_read_s=at_s,
+            lessons_read_s=at_s,
             worked_s=at_s if state.desks else float("-inf"),
             checkpoint_due_s=at_s + QUIET_CHECKPOINT_EVERY_S,
             due_ms=room_fold.next_due_ms(state),
@@ -449,13 +453,23 @@ class Worker:
         # Between two readings for all, one that wakes is read alone: when lessons begin, each step has such a one.
         if self._is_due("_policies_s", POLICIES_EVERY_S):
             stale = self.classrooms_at_work(LATELY_S)
-        policies = room_policies(stale, now)
-        for classroom_id in stale:
-            if classroom_id in policies:
-                room = self.rooms[classroom_id]
-                room.policy, room.policy_read_s = policies[classroom_id], at_s
-            else:
-                del self.rooms[classroom_id]
+        self._read_policies({one: self.rooms[one] for one in stale}, now, at_s)
+
+    def _read_policies(self, rooms: Mapping[uuid.UUID, Room], now: dt.datetime, at_s: float) -> None:
+        """A room whose class is gone is dropped."""
+        recent = {
+            one: room.policy.controls
+            for one, room in rooms.items()
+            if at_s - room.lessons_read_s < LESSONS_EVERY_S
+        }
+        policies = room_policies(list(rooms), now, recent=recent)
+        for one, room in rooms.items():
+            if one not in policies:
+                del self.rooms[one]
+                continue
+            room.policy, room.policy_read_s = policies[one], at_s
+            if one not in recent:
+                room.lessons_read_s = at_s
 
     # ------------------------------------------------------------ folding and writing
 

@@ -91,9 +91,9 @@ def test_a_successor_takes_the_classes_in_a_lesson_first_however_slowly_policies
     clock = Clock(lesson.at(60))
     read = workers.room_policies
 
-    def slowly(*args):
+    def slowly(*args, **more):
         clock.now += dt.timedelta(seconds=2 * workers.SET_UP_S)
-        return read(*args)
+        return read(*args, **more)
 
     monkeypatch.setattr(workers, "room_policies", slowly)
     monkeypatch.setattr(workers, "SET_UP_ROOMS", 1)
@@ -113,7 +113,9 @@ def test_a_class_that_begins_does_not_have_the_policies_of_all_at_work_read_agai
     clock, read, asked = Clock(lesson.begin), workers.room_policies, []
     worker = worker_at(clock)
     run_until(worker, clock, lesson.at(5))
-    monkeypatch.setattr(workers, "room_policies", lambda ids, now: asked.append(ids) or read(ids, now))
+    monkeypatch.setattr(
+        workers, "room_policies", lambda ids, now, **more: asked.append(ids) or read(ids, now, **more)
+    )
 
     run_until(worker, clock, lesson.at(10.9), step_s=0.3, before_step=arriving(lesson.rows + other.rows))
 

@@ -26,6 +26,8 @@ from usability.detection.student import FAMILIES, NEVER, OF_COUNTS, StudentState
 FORGET_MS = 7_200_000  # silent for so long: the pupil's state is dropped
 SESSIONS_KEPT = 3  # side by side: the page's, its server's, another tab's
 MARKS_NOTED = 8  # of the strip, before they go into the record without an answer
+# Each class with settings of its own has one for each app. Were fewer kept than are in use, each step would make its own.
+PLANS_KEPT = 4096
 TRAILING_MS = 1500  # counts so soon after a wrong answer or a completion are of the work that led to it
 
 # Signals of these make no episode: recovery makes a positive card, app health speaks of the app, a rating
@@ -77,7 +79,7 @@ class Plan(msgspec.Struct, frozen=True):
         return self.audiences.get(metric_type, NOBODY)
 
 
-@lru_cache(maxsize=512)
+@lru_cache(maxsize=PLANS_KEPT)
 def plan(profile: Profile) -> Plan:
     """The plan of a profile: its enabled detectors by what they listen to."""
     enabled = tuple(

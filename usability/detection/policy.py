@@ -147,8 +147,10 @@ def _detectors(value: object, errors: list[tuple[tuple[str, ...], str]]) -> tupl
         return ()
     errors.extend((("detectors", str(name)), "is not a detector") for name in value if name not in BY_NAME)
     return tuple(
-        _converted(value.get(detector.name, {}), detector.Params, ("detectors", detector.name), errors)
-        for detector in DETECTORS
+        _converted(value[detector.name], detector.Params, ("detectors", detector.name), errors)
+        if detector.name in value
+        else default
+        for detector, default in zip(DETECTORS, DEFAULT.detectors, strict=True)
     )
 
 

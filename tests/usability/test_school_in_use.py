@@ -1,0 +1,115 @@
+"""Stored profiles and lessons are asked for every second. They cost a worker little, and it misses no change by that."""
+
+from __future__ import annotations
+
+import datetime as dt
+
+import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
+from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
+
+from usability import services
+from usability.detection import engine
+from usability.detection.budget import LESSON_KNOWN_AFTER_MS, Stretch
+from usability.detection.policy import DEFAULT, Profile
+from usability.models import DetectorProfile, Enrollment
+from usability.policies import CLASSES_KEPT, holding, profile_of, room_policies, to_ms
+from usability.worker import LESSONS_EVERY_S
+
+pytestmark = pytest.mark.usefixtures("days")
+
+
+def policy_of(room, **more):
+    return room_policies([room.pk], timezone.now(), **more)[room.pk]
+
+
+@pytest.fixture
+def tuned(room):
+    """Everybody's profile, the app's and that of the class."""
+    return DetectorProfile.objects.bulk_create(
+        [
+            DetectorProfile(parameters={"idle": {"warn_s": 100}}),
+            DetectorProfile(app_name=APP, parameters={"away": {"away_s": 90}}),
+            DetectorProfile(classroom=room, alert_burst=5),
+        ]
+    )
+
+
+def test_profiles_that_have_not_changed_are_not_made_again(room, other_room, tuned):
+    for one in (room, other_room):
+        first, again = policy_of(one), policy_of(one)
+
+        assert again.profile is first.profile
+        assert again.app_profiles[APP] is first.app_profiles[APP]
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        {"parameters": {"error_streak": {"warn": 2}}},
+        {"alerts_per_10_min": 2.5},
+        {"alert_burst": 1},
+        {"quiet_hours": [{"from": "12:00", "until": "13:00"}]},
+        {"version": 7},
+        {"state": "retired"},
+    ],
+    ids=lambda changed: next(iter(changed)),
+)
+def test_a_row_that_is_changed_in_place_holds_at_once(room, other_room, tuned, changed):
+    for row in tuned:
+        before = [policy_of(room), policy_of(other_room)]
+
+        DetectorProfile.objects.filter(pk=row.pk).update(**changed)
+
+        assert [policy_of(room), policy_of(other_room)] != before
+
+
+def test_what_is_kept_is_what_the_rows_say(room, other_room, tuned):
+    for one in (room, other_room):
+        assert policy_of(one).profile == profile_of(holding(one, ""))
+        assert policy_of(one).app_profiles == {APP: profile_of(holding(one, APP))}
+
+
+def test_a_profile_that_cannot_be_used_is_logged_once(room, caplog):
+    row = DetectorProfile.objects.create(classroom=room, parameters={"no_such_detector": {}})
+
+    assert [policy_of(room).profile for _ in range(3)] == [DEFAULT] * 3
+    assert [one.profile for one in caplog.records if one.msg == "profile_unusable"] == [str(row.pk)]
+
+
+def test_each_class_of_a_full_worker_keeps_a_plan_of_its_own():
+    first, *_ = [engine.plan(Profile(name="own", version=n + 1)) for n in range(CLASSES_KEPT)]
+
+    assert engine.plan(Profile(name="own")) is first
+
+
+def test_lessons_of_other_classes_are_read_seldom_and_in_time(room, other_room, charlie):
+    Enrollment.objects.create(student_id="p1", classroom=other_room)
+    lesson = Lesson(room, (timezone.now() - dt.timedelta(minutes=20)).replace(microsecond=0))
+    for second in range(40):
+        lesson.does(second, "p2", "keypress")
+    clock, known_after_s = Clock(lesson.begin), LESSON_KNOWN_AFTER_MS / 1000
+    worker, stored = worker_at(clock), arriving(lesson.rows)
+    run_until(worker, clock, lesson.at(1), step_s=1, before_step=stored)
+    services.begin_lesson(other_room.pk, who=charlie, now=clock.now)
+
+    with CaptureQueriesContext(connection) as asked:
+        run_until(worker, clock, lesson.at(known_after_s), step_s=1, before_step=stored)
+
+    assert worker.rooms[room.pk].policy.controls.elsewhere.keys() == {"p1"}
+    assert sum('AS "learners"' in one["sql"] for one in asked) == known_after_s // LESSONS_EVERY_S
+
+
+def test_a_lesson_of_the_class_itself_fetches_its_pupils_back_at_once(room, other_room, alice, charlie):
+    Enrollment.objects.create(student_id="p1", classroom=other_room)
+    left_at, back_at = (timezone.now() - dt.timedelta(seconds=ago_s) for ago_s in (60, 30))
+    services.begin_lesson(other_room.pk, who=charlie, now=left_at)
+    recent = {room.pk: policy_of(room).controls}
+
+    services.begin_lesson(room.pk, who=alice, now=back_at)
+
+    assert policy_of(room, recent=recent).controls.elsewhere == {
+        "p1": [Stretch(to_ms(left_at), to_ms(back_at))]
+    }
