@@ -5,10 +5,14 @@ A pseudonym no roster knows is given a `Student` row without a classroom: an adm
 
 from __future__ import annotations
 
+import json
 import uuid
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from functools import cache
 
+from django.db.models import TextField
+from django.db.models.functions import Cast
 from django.utils import timezone
 
 from usability.models import App, Enrollment, Student
@@ -61,10 +65,13 @@ def places_of(student_ids: Collection[str], *, is_of_now: bool = True) -> dict[s
         Enrollment.objects.current()
         .filter(student_id__in=student_ids)
         .order_by("-created_at", "-id")
-        .values_list("student_id", "classroom_id", "classroom__app_names")
+        .values_list(
+            "student_id", Cast("classroom_id", TextField()), Cast("classroom__app_names", TextField())
+        )
     )
+    place_of = cache(_place_of)  # a class is decoded and kept once, not once for each of its learners
     for student_id, classroom_id, app_names in rows:
-        found[student_id] = (*found.get(student_id, ()), Place(classroom_id, frozenset(app_names)))
+        found[student_id] = (*found.get(student_id, ()), place_of(classroom_id, app_names))
     if classless := [student_id for student_id in student_ids if student_id not in found]:
         known = Student.objects.filter(student_id__in=classless).values_list("student_id", flat=True)
         found |= dict.fromkeys(known, ())
@@ -73,6 +80,10 @@ def places_of(student_ids: Collection[str], *, is_of_now: bool = True) -> dict[s
         for classroom_id, _, _, learners in Enrollment.objects.filter(student_id__in=torn).lessons(now, now):
             found |= dict.fromkeys(learners, (Place(classroom_id, frozenset()),))
     return found
+
+
+def _place_of(classroom_id: str, app_names: str) -> Place:
+    return Place(uuid.UUID(classroom_id), frozenset(json.loads(app_names)))
 
 
 def look_up(apps: Mapping[str, str], *, is_of_now: bool = True) -> dict[str, tuple[Place, ...]]:
