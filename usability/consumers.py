@@ -3,7 +3,8 @@
 First comes `hello` with the whole state; then each alert that is new or has changed after the socket's
 cursor, in the order of change, then what is new from moment to moment. A client that reconnects with
 `?after=CURSOR` misses nothing and sees nothing twice. Hints make it quick; the rows make it complete.
-Seats are in no order with alerts. With `?html=1` an alert that nobody has attended to brings its card.
+Seats are in no order with alerts. With `?html=1` an alert that nobody has attended to brings its card, unless
+only its words have changed since: then it says `reworded`.
 
 A client that is not signed in is closed with 4401, one that asks for another's classroom with 4403, a
 malformed cursor with 4400. While rows cannot be read, or too many look on, sockets close with 1013.
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from django.db import Error as DatabaseError
@@ -60,6 +62,7 @@ class ClassroomConsumer(Socket):
         """Accepts, then closes with the reason where there is one: a refused handshake has no code."""
         self._held: list[News] | None = []
         self._telling = asyncio.Lock()
+        self._standing: dict[uuid.UUID, tuple[object, ...]] = {}  # of the cards sent, while unattended
         self._is_polling, self._beat_s = False, time.monotonic()
         await self.accept(SUBPROTOCOL if SUBPROTOCOL in self.scope.get("subprotocols", ()) else None)
         try:
@@ -149,21 +152,35 @@ class ClassroomConsumer(Socket):
 
     async def _send_changes(self, changes: Sequence[AlertChange], known: int) -> None:
         """Send each once; `known` is the cursor of which the client knows everything."""
-        for change in changes:
-            if change.cursor <= self._cursor:
-                continue
-            if change.teacher_id is None or self._is_for_me(change.teacher_id):
-                message = {
-                    "type": change.type_for(known),
-                    "cursor": change.cursor,
-                    "alert": alert_json(change.signal),
-                }
-                if self._is_page and _is_unattended(change.signal):
-                    message["html"] = await in_database(card_html, self._classroom, change.signal)
-                await self.say(message)
-            self._cursor = change.cursor
+        new = [change for change in changes if change.cursor > self._cursor]
+        mine = [one for one in new if one.teacher_id is None or self._is_for_me(one.teacher_id)]
+        cards = await self._cards_of([one.signal for one in mine]) if self._is_page else {}
+        for change in mine:
+            message = {
+                "type": change.type_for(known),
+                "cursor": change.cursor,
+                "alert": alert_json(change.signal),
+            }
+            await self.say(message | cards.get(change.signal.alert_id, {}))
+        if new:
+            self._cursor = new[-1].cursor
 
-    @property
+    async def _cards_of(self, signals: Sequence[Signal]) -> dict[uuid.UUID, dict[str, Any]]:
+        """What a page is told besides, by alert.
+
+        It has no use for a card that stays in its place, and a request for help would wait while those are drawn.
+        """
+        stood = {one.alert_id: self._standing.pop(one.alert_id, None) for one in signals}
+        unattended = [one for one in signals if _is_unattended(one)]
+        self._standing |= {one.alert_id: (one.severity, one.interrupts, one.since) for one in unattended}
+        moved = [one for one in unattended if self._standing[one.alert_id] != stood[one.alert_id]]
+        drawn = await in_database(self._drawn, moved) if moved else {}
+        return {one.alert_id: {"reworded": True} for one in unattended} | drawn
+
+    def _drawn(self, signals: Sequence[Signal]) -> dict[uuid.UUID, dict[str, Any]]:
+        return {one.alert_id: {"html": card_html(self._classroom, one)} for one in signals}
+
+    @cached_property
     def _is_page(self) -> bool:
         return self.query("html") == "1"
 

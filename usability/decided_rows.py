@@ -5,6 +5,7 @@ So a step of the worker asks the database as often for a hundred signals as for 
 
 import uuid
 from collections.abc import Collection, Iterable
+from operator import attrgetter
 
 from django.db import connection
 
@@ -46,6 +47,7 @@ class DecidedRows:
             row.pk: row
             for row in TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk__in=alerts)
         }
+        self._stood = {key: _standing(row) for key, row in self.alerts.items()}
         # In one statement, and so in one order: the worker of a pupil's other class may want the same.
         locked = FrustrationEvent.objects.select_for_update(no_key=True).order_by("pk")
         self.events = {row.pk: row for row in locked.filter(pk__in=[*events, *_named_or_replaced(episodes)])}
@@ -85,6 +87,11 @@ class DecidedRows:
             self._own.setdefault((uuid.UUID(request),), alert.pk)
         self._brought.setdefault((alert.classroom_id, alert.student_id, alert.app_name), alert.pk)
 
+    def pressing(self) -> dict[uuid.UUID, int]:
+        """By classroom, the last number of an alert that is new, or of which more has changed than words and evidence."""
+        changed = sorted((self.alerts[key] for key in self._changed_alerts), key=attrgetter("seq"))
+        return {row.classroom_id: row.seq for row in changed if _standing(row) != self._stood.get(row.pk)}
+
     def store_requests(self) -> None:
         """Give those that were put their alerts, which may not be stored yet: foreign keys are checked by the commit."""
         with connection.cursor() as cursor:
@@ -119,6 +126,15 @@ def _named_or_replaced(episodes: Collection[Episode]) -> list[uuid.UUID]:
     there = {row[0]: row[1:] for row in rows.values_list("pk", "student_id", "app_name", "event_type")}
     new = {kind for key, kind in named.items() if key not in there}
     return [*named, *(key for key, kind in there.items() if kind in new)]
+
+
+def _standing(alert: TeacherDashboardAlert) -> tuple[object, ...]:
+    return (
+        alert.state,
+        alert.is_interrupting,
+        alert.details.get("severity"),
+        alert.details.get("asked_again_at"),
+    )
 
 
 def _kind_of(event: FrustrationEvent) -> tuple[str, str, str]:

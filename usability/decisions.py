@@ -94,7 +94,7 @@ def write(decided: Mapping[uuid.UUID, Sequence[Decision | Lost]], *, now: dt.dat
     """Write the decisions of each classroom, in order; the classrooms for which that is done.
 
     One whose row somebody else has locked, as an import of the roster does, is not waited for; neither is one that is
-    gone. Must be called within a transaction; one hint a classroom leaves after the commit. Of a pupil who is
+    gone. Must be called within a transaction; hints of what is pressing leave after the commit. Of a pupil who is
     in the class no more, or erased, only what ends an episode is written; what PostgreSQL refuses is left out.
     A row that is deleted in this very moment fails the commit instead.
     """
@@ -105,12 +105,8 @@ def write(decided: Mapping[uuid.UUID, Sequence[Decision | Lost]], *, now: dt.dat
         for classroom_id, first_seq in first_seqs.items()
         for seq, decision in enumerate(decided[classroom_id], start=first_seq)
     ]
-    newest: dict[uuid.UUID, int] = {}
-    for classroom_id, seq, decision in _write_storable(numbered, now):
+    for *_, decision in _write_storable(numbered, now):
         DECISIONS.labels(type(decision).__name__).inc()
-        newest[classroom_id] = seq
-    for classroom_id, seq in newest.items():
-        hint_after_commit(classroom_id, seq)
     return set(first_seqs)
 
 
@@ -184,6 +180,9 @@ def _write_together(numbered: list[Numbered], now: dt.datetime) -> list[Numbered
         and _write_one(rows, classroom_id, _naming_only(places, classroom_id, decision), seq, now)
     ]
     rows.store()
+    # New words wait for the sockets' next poll: where a class is stuck, each answer brings some.
+    for classroom_id, seq in rows.pressing().items():
+        hint_after_commit(classroom_id, seq)
     return written
 
 
@@ -273,19 +272,16 @@ def _write_episode(
     is_over = event is not None and event.ended_at is not None and episode.family != SignalFamily.HELP
     if is_over or (event is not None and event.revision >= episode.revision):
         return False
+    details = details_of(told)
     if event is None:
         event = _new_event(classroom_id, episode)
         closed = _closed_before(event, rows.displaced_by(event), AlertState.DISMISSED)
         rows.open_event(event)
     else:
-        event.severity, event.details, event.revision = (
-            str(episode.severity),
-            details_of(told),
-            episode.revision,
-        )
+        event.severity, event.details, event.revision = str(episode.severity), details, episode.revision
         rows.put_event(event)
     if episode.family != SignalFamily.REFERENCE:
-        _write_alert(rows, classroom_id, event, told, seq, now)
+        _write_alert(rows, classroom_id, event, told, dict(details), seq, now)
     if closed is not None:
         _close_like(rows.alerts[_alert_id(told)], closed)
     return True
@@ -366,11 +362,11 @@ def _write_alert(
     classroom_id: uuid.UUID,
     event: FrustrationEvent,
     told: Told,
+    details: dict[str, Any],
     seq: int,
     now: dt.datetime,
 ) -> None:
     episode = told.episode
-    details = details_of(told)
     alert = rows.alerts.get(_alert_id(told))
     if alert is None:
         details["delay_s"] = _delay_s(told, now)

@@ -1,6 +1,6 @@
 // The live class page. The server renders everything; this script keeps the picture fresh and never moves a
 // card under a finger. A socket message makes the page ask for the current fragment, at most once a second for
-// alerts and every five for seats; a new alert brings its card along, which is shown until that picture has come.
+// alerts and every five for seats and new words; a new alert brings its card along, shown until that picture has come.
 // Without a socket, or with one that is late or silent, it asks every five seconds and says so.
 "use strict";
 
@@ -10,7 +10,7 @@ const POLL_MS = 5000;
 const QUIET_MS = 15000;
 const PATIENT_MS = 30000; // so long a busy server may put off a picture that no alert has asked for
 const OLD_MS = 45000; // longer than that and the wait for the answer: the device has slept
-const MUTE_MS = 3000; // a socket that for so long has not told what a picture knows is dead
+const MUTE_MS = 5000; // a socket that for so long has not told what a picture knows is dead: new words take three
 const SILENT_MS = 7000; // the server speaks every five seconds at least: after that the page asks instead
 const DEAD_MS = 60000; // and only now takes another socket, which costs a busy server more
 const LIVE_AGE_S = 5;
@@ -44,7 +44,7 @@ let asked = 0;
 let timer = null;
 let loading = false;
 let again = false;
-let isBehind = false; // seats have changed, or the server has put a picture off
+let isBehind = false; // seats or words have changed, or the server has put a picture off
 let drawnAt = Date.now();
 let drawnWhen = root.dataset.when; // in words, by the school's clock as all times on the page
 let held = null;
@@ -342,8 +342,9 @@ function connect() {
     attempts = 0; // not when it opens: a server without its database accepts, and closes at once
     pictureAt = heardAt = Date.now();
     socketCursor = message.cursor;
-    // When a lesson begins all seats of a school change: alerts shall not wait behind their pictures.
-    if (message.type === "student") isBehind = true;
+    // When a lesson begins all seats of a school change, and where a class is stuck the words of its cards do with each
+    // answer: alerts shall not wait behind their pictures.
+    if (message.type === "student" || message.reworded) isBehind = true;
     else if (message.type === "delivery") { isSocketLate = message.polling; showFreshness(); }
     else if (message.type.startsWith("alert")) { showEarly(message); refreshSoon(); }
   });

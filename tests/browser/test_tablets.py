@@ -91,6 +91,18 @@ def test_a_socket_is_replaced_where_a_picture_knows_more(
     assert live.evaluate("sockets.length") == sockets
 
 
+@pytest.mark.parametrize("is_reworded", [True, False])
+def test_new_words_wait_for_the_next_routine_picture(live: Page, *, is_reworded: bool) -> None:
+    hearing = """(reworded) => {
+      [timer, isBehind] = [null, false];
+      const data = JSON.stringify({ type: "alert.updated", cursor: socketCursor, alert: { id: "a" }, reworded });
+      socket.dispatchEvent(new MessageEvent("message", { data }));
+      return { isAsking: timer !== null, isBehind };
+    }"""
+
+    assert live.evaluate(hearing, is_reworded) == {"isAsking": not is_reworded, "isBehind": is_reworded}
+
+
 def test_a_page_asks_while_its_socket_is_silent_and_takes_another_in_the_end(live: Page) -> None:
     live.evaluate("socket.isDead = true")
 

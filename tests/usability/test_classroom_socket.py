@@ -27,6 +27,7 @@ from usability import consumers, push, services, snapshots, watching
 from usability.models import Classroom, ClassroomTeacher, TeacherDashboardAlert
 from usability.selectors.signals import CHANGES_LIMIT, alerts_after
 from usability.selectors.watch import news_of_alerts
+from usability.services.numbering import take_seq
 
 pytestmark = pytest.mark.usefixtures("committed")
 
@@ -532,6 +533,37 @@ async def test_the_card_of_an_alert_comes_where_it_is_asked_for_until_somebody_a
 
     assert str(alert.pk) in message["html"]
     assert "Bartek W." in message["html"]
+
+
+@transaction.atomic
+def change(alert: TeacherDashboardAlert, *, is_interrupting: bool = False, **details: str) -> None:
+    alert.seq, alert.is_interrupting = take_seq(alert.classroom_id), is_interrupting
+    alert.details |= details
+    alert.save()
+    push.hint_after_commit(alert.classroom_id, alert.seq)
+
+
+@pytest.mark.parametrize(
+    ("changed", "besides"),
+    [
+        ({}, "reworded"),
+        ({"severity": "critical"}, "html"),
+        ({"is_interrupting": True}, "html"),
+        ({"asked_again_at": "2026-03-02T09:00:00Z"}, "html"),
+    ],
+)
+async def test_a_card_is_drawn_anew_only_where_more_than_its_words_has_changed(
+    room, raised, alices_key, changed, besides
+):
+    alert = await in_thread(raised)
+    await in_thread(change, alert)
+    async with Socket(room.pk, alices_key, "?html=1&after=0") as socket:
+        await socket.next("alert")
+        await in_thread(change, alert, reason="6 wrong answers in a row", **changed)
+        message = await socket.next("alert.updated")
+
+    assert message.keys() == {"type", "cursor", "alert", besides}
+    assert message["alert"]["reason"] == "6 wrong answers in a row"
 
 
 async def test_it_opens_while_the_broker_is_away_and_takes_hints_when_that_is_back(
