@@ -12,7 +12,7 @@ from usability import services, snapshots
 from usability.models import AlertStep, Classroom, DetectorProfile, TeacherDashboardAlert
 from usability.policies import room_policies
 from usability.selectors.activity import ROWS_A_PUPIL, presence_of, strips_of
-from usability.selectors.watch import Known, news_of_seats
+from usability.selectors.watch import Known, news_of_alerts, news_of_seats
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -126,3 +126,22 @@ def test_the_policy_of_a_class_reads_no_alerts_but_those_that_were_dismissed(roo
     execute("ANALYZE teacher_dashboard_alerts, usability_alertstep")
 
     assert most_read("teacher_dashboard_alerts", lambda: room_policies([room.pk], noon)) < 100
+
+
+@pytest.mark.parametrize("classes", [1, 50])
+def test_a_poll_reads_no_alerts_but_those_that_have_changed(room, classes):
+    each = 5_000 // classes
+    rooms = Classroom.objects.bulk_create(
+        Classroom(school=room.school, name=str(n), alert_seq=each) for n in range(classes)
+    )
+    TeacherDashboardAlert.objects.bulk_create(
+        TeacherDashboardAlert(classroom=one, severity="info", seq=n + 1) for n in range(each) for one in rooms
+    )
+    execute("ANALYZE teacher_dashboard_alerts")
+
+    def ask() -> None:
+        assert all(
+            len(news.changes) == 2 for news in news_of_alerts([Known(one.pk, each - 2) for one in rooms[:5]])
+        )
+
+    assert most_read("teacher_dashboard_alerts", ask) < 100

@@ -86,6 +86,21 @@ def test_the_room_keeps_its_shape_and_says_the_condition_of_each_seat(room, alic
     assert seats[1].words == "5 wrong answers in a row"
 
 
+def test_the_news_of_many_classes_take_the_queries_of_one(
+    room, other_room, raised, django_assert_max_num_queries
+):
+    first, second = raised("p1"), raised("p2")
+    theirs = services.raise_alert(
+        classroom=other_room, student_id="q0", app_name="lab", alert_type="pace", severity="info", details={}
+    )
+
+    with django_assert_max_num_queries(5):
+        found = news_of_alerts([Known(room.pk), Known(other_room.pk), Known(room.pk, first.seq)])
+
+    told = [[change.signal.alert_id for change in news.changes] for news in found]
+    assert told == [[first.pk, second.pk], [theirs.pk], [second.pk]]
+
+
 @pytest.mark.parametrize(("read", "queries"), [(news_of_alerts, 1), (news_of_seats, 4)])
 def test_classes_read_together_cost_the_queries_of_one_and_each_gets_its_own(
     room, other_room, raised, django_assert_num_queries, read, queries

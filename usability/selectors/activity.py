@@ -87,9 +87,13 @@ def presence_of(student_ids: Iterable[str], *, since: dt.datetime, until: dt.dat
     return {student_id: Presence(*found) for student_id, *found in rows}
 
 
-def present_in(classroom_id: uuid.UUID, presence: Mapping[str, Presence]) -> dict[str, Presence]:
-    """Without those whose last report counted in another class: how they do there is not for this one to know."""
-    return {key: one for key, one in presence.items() if one.classroom_id in (None, classroom_id)}
+def present_in(
+    classroom_id: uuid.UUID, pupils: Iterable[str], presence: Mapping[str, Presence]
+) -> dict[str, Presence]:
+    """Of its pupils, but not those whose last report counted in another class: that is not for this one to know."""
+    return {
+        key: one for key in pupils if (one := presence.get(key)) and one.classroom_id in (None, classroom_id)
+    }
 
 
 def strips_of(

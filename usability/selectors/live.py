@@ -62,7 +62,7 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
         pupils = roster_of(classroom.pk)
         alerts = [alert for alert in _open_alerts(classroom, who) if _is_here(alert, pupils)]
         presence = presence_of(pupils, since=now - LOOK_BACK, until=now)
-        present = present_in(classroom.pk, presence)
+        present = present_in(classroom.pk, pupils, presence)
         strips = strips_of(
             {alert.student_id for alert in alerts if alert.student_id}, until=now, within=[classroom.pk]
         )

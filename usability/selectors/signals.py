@@ -8,8 +8,10 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from django.db.models.expressions import RawSQL
 from django.utils.dateparse import parse_datetime
 
+from gaia_site.database.plans import along_btrees
 from usability import access
 from usability.errors import NotFound
 from usability.models import Classroom, Enrollment, TeacherDashboardAlert
@@ -28,6 +30,15 @@ KIND_RANK = {"help": 0, "class": 1, "student": 2}
 HELP_TYPES = frozenset({"help", "asked_for_help", "help_request"})
 UNDO_S = 10
 CHANGES_LIMIT = 200
+# The planner takes a third of all alerts for changed, and would read the table. So it is shown one class at a time,
+# and then an array, which it takes for ten.
+_CHANGED = """
+SELECT unnest(ARRAY(
+  SELECT changed.id FROM unnest(%s::uuid[], %s::bigint[]) AS known (room, seq), LATERAL (
+    SELECT id FROM teacher_dashboard_alerts WHERE classroom_id = known.room AND seq > known.seq OFFSET 0
+  ) changed
+))
+"""
 
 
 def with_people(alerts: QuerySet[TeacherDashboardAlert]) -> QuerySet[TeacherDashboardAlert]:
@@ -185,29 +196,32 @@ def cursor_of(classroom_id: uuid.UUID) -> int:
     return found
 
 
-def alerts_after(
-    classroom_id: uuid.UUID, seq: int, *, limit: int | None = CHANGES_LIMIT
-) -> list[AlertChange]:
+def alerts_after(classroom_id: uuid.UUID, seq: int, *, limit: int = CHANGES_LIMIT) -> list[AlertChange]:
     """What changed in the classroom after the cursor, in the order of change; at most `limit`.
 
     An alert that changed several times is there once, as it is now: its earlier numbers are gone.
     The caller has checked who asks; alerts addressed to one teacher alone are for that teacher (`teacher_id`).
     """
-    rows = list(
-        with_people(TeacherDashboardAlert.objects.filter(classroom_id=classroom_id).after(seq))[:limit]
-    )
-    if not rows:
-        return []
-    pupils = roster_of(classroom_id)
-    return [
-        AlertChange(
-            cursor=row.seq,
-            first_seq=row.first_seq,
-            signal=signal_of(row, pupils),
-            teacher_id=row.teacher_id,
-        )
-        for row in rows
-    ]
+    changed = TeacherDashboardAlert.objects.filter(classroom_id=classroom_id).after(seq)
+    return _changes_of(with_people(changed)[:limit]).get(classroom_id, [])
+
+
+def alerts_after_each(cursors: Mapping[uuid.UUID, int]) -> dict[uuid.UUID, list[AlertChange]]:
+    """All `alerts_after` the cursor of each classroom that has any, by the same queries however many there are."""
+    if not cursors:
+        return {}
+    changed = RawSQL(_CHANGED, [list(cursors), list(cursors.values())])  # noqa: S611  a constant
+    with along_btrees():
+        return _changes_of(with_people(TeacherDashboardAlert.objects.filter(pk__in=changed).order_by("seq")))
+
+
+def _changes_of(alerts: QuerySet[TeacherDashboardAlert]) -> dict[uuid.UUID, list[AlertChange]]:
+    changes: dict[uuid.UUID, list[AlertChange]] = {row.classroom_id: [] for row in alerts}
+    rosters = rosters_of(changes)
+    for row in alerts:
+        signal = signal_of(row, rosters[row.classroom_id])
+        changes[row.classroom_id].append(AlertChange(row.seq, row.first_seq, signal, row.teacher_id))
+    return changes
 
 
 def help_request_state(request_id: Any, *, who: Any) -> dict[str, Any]:

@@ -23,6 +23,16 @@ def visits_to_note(classroom_id: uuid.UUID, *, who: Any, now: dt.datetime) -> li
 
     Help that works ends its signal before the teacher is back at the tablet. Without these only help that failed is noted.
     """
+    lately = Q(
+        classroom_id=classroom_id,
+        helping_by=who,
+        helping_at__gte=now - WINDOW,
+        closed_at__gte=now - WINDOW,
+        closed_by=None,
+    )
+    # Nearly always there is none, and to put the whole question together takes a fifth of the time of a picture.
+    if not TeacherDashboardAlert.objects.filter(lately).exists():
+        return []
     pupil = OuterRef("student_id")
     noted = Intervention.objects.filter(
         Q(alert=OuterRef("pk")) | Q(alert__student=pupil), at__gte=OuterRef("helping_at")
@@ -30,15 +40,7 @@ def visits_to_note(classroom_id: uuid.UUID, *, who: Any, now: dt.datetime) -> li
     still_there = TeacherDashboardAlert.objects.open().filter(
         classroom_id=classroom_id, student=pupil, helping_by=who
     )
-    ended = access.visible_alerts(who).filter(
-        ~Exists(noted),
-        ~Exists(still_there),
-        classroom_id=classroom_id,
-        helping_by=who,
-        helping_at__gte=now - WINDOW,
-        closed_at__gte=now - WINDOW,
-        closed_by=None,
-    )
+    ended = access.visible_alerts(who).filter(lately, ~Exists(noted), ~Exists(still_there))
     alerts = list(with_people(ended).order_by("helping_at", "id"))
     pupils = roster_of(classroom_id) if alerts else {}
     return [signal_of(alert, pupils) for alert in alerts]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from django.utils import timezone
@@ -12,7 +13,7 @@ from usability.errors import NotFound
 from usability.models import Classroom, ClassroomMetricsSnapshot, TeacherDashboardAlert
 from usability.selectors.activity import presence_of, present_in
 from usability.selectors.live import LOOK_BACK, seats_of
-from usability.selectors.signals import alerts_after, rosters_of, signal_of, with_people
+from usability.selectors.signals import alerts_after_each, rosters_of, signal_of, with_people
 
 if TYPE_CHECKING:
     import uuid
@@ -54,14 +55,21 @@ class News:
 def news_of_alerts(classes: Sequence[Known]) -> list[News]:
     """The alerts that have changed in each.
 
-    One query however many classes there are, and two for each that has any. Raises `NotFound` where one is gone.
+    One query however many classes there are, and a few more, for all together, where any has some. Raises `NotFound` where one is gone.
     """
     keys = {known.classroom_id for known in classes}
     # Read before the rows: a number that is visible has all below it visible, so the cursor never runs ahead.
     newest = dict(Classroom.objects.filter(pk__in=keys).order_by().values_list("pk", "alert_seq"))
     if len(newest) < len(keys):
         raise NotFound
-    return [_changed_alerts(one, newest[one.classroom_id]) for one in classes]
+    # A class that is asked for twice is read from its lower cursor.
+    by_cursor = sorted(classes, key=attrgetter("cursor"), reverse=True)
+    behind = {one.classroom_id: one.cursor for one in by_cursor if one.cursor < newest[one.classroom_id]}
+    # All at once: a page could end between an alert's first number and its last, and it would never be told as new.
+    changes = alerts_after_each(behind)
+    return [
+        _changed_alerts(one, newest[one.classroom_id], changes.get(one.classroom_id, ())) for one in classes
+    ]
 
 
 def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -> list[News]:
@@ -80,11 +88,10 @@ def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -
     return [_changed_seats(one, seats[one.classroom_id], snapshots[one.classroom_id]) for one in classes]
 
 
-def _changed_alerts(known: Known, newest: int) -> News:
+def _changed_alerts(known: Known, newest: int, found: Sequence[AlertChange]) -> News:
     if newest <= known.cursor:
         return News(replace(known, cursor=newest))  # a lower one where a failover has lost the last changes
-    # All at once: a page could end between an alert's first number and its last, and it would never be told as new.
-    changes = tuple(alerts_after(known.classroom_id, known.cursor, limit=None))
+    changes = tuple(one for one in found if one.cursor > known.cursor)
     told = changes[-1].cursor if changes else known.cursor
     return News(replace(known, cursor=max(newest, told)), changes)
 
@@ -106,4 +113,7 @@ def _seats(keys: Collection[uuid.UUID], now: dt.datetime) -> dict[uuid.UUID, dic
     ):
         signals[alert.classroom_id].append(signal_of(alert, rosters[alert.classroom_id]))
     presence = presence_of(set().union(*rosters.values()), since=now - LOOK_BACK, until=now)
-    return {key: seats_of(rosters[key], signals[key], present_in(key, presence), now) for key in keys}
+    return {
+        key: seats_of(rosters[key], signals[key], present_in(key, rosters[key], presence), now)
+        for key in keys
+    }
