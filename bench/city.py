@@ -9,7 +9,9 @@ With --pages all are in browsers. Each pupil has a session token and a connectio
 seconds, and asks how a request for help stands, here for a minute. The teachers are signed in, and ask for their picture as
 static/portal/live.js does. The message then has the card that the page shows; a second clock runs until a whole picture, with
 seats and counts, has arrived that is as new.
-Run: python -m bench.city [--seconds 600] [--pages]
+With --in-use pupils have six classes, teachers begin lessons, and profiles are stored (`bench.school`).
+With --all-wrong the app takes no answer for right in so many classes.
+Run: python -m bench.city [--seconds 600] [--pages] [--in-use] [--all-wrong 0]
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from bench.connection import Connection
 from bench.figures import percentile, report
 from bench.idle import stolen_s, used_s
 from bench.ingest import METRICS
-from bench.school import PUPILS_A_CLASS, new_classes
+from bench.school import PUPILS_A_CLASS, marked_wrong, new_classes
 from bench.system import running_system
 from gaia_site.runtime import allow_all_files
 from tests.running import Up
@@ -89,11 +91,11 @@ class Page:
         self._has_alert = asyncio.Event()
         self._due_s = self._asked_s = self.drawn_s = 0.0
 
-    def hear(self, kind: str) -> None:
+    def hear(self, message: dict[str, Any]) -> None:
         self.is_open.set()
-        if kind == "student":
+        if message["type"] == "student" or message.get("reworded"):
             self.ask_soon()
-        elif kind.startswith("alert"):
+        elif message["type"].startswith("alert"):
             self._has_alert.set()
 
     def ask_soon(self) -> None:
@@ -126,6 +128,7 @@ class City:
         self._teacher = {"Authorization": f"Bearer {demo['keys']['teacher']}"}
         self._classes = classes
         self._has_pages = False
+        self.all_wrong = 0
         self.on_socket, self.in_picture = Stopwatch(), Stopwatch()
         self.stored = self.pictures = 0
 
@@ -179,7 +182,8 @@ class City:
         while (began := time.monotonic()) < ends:
             batches: dict[str, list[dict[str, Any]]] = {}
             for metric in lesson.until(round(time.time() * 1000)):
-                batches.setdefault(metric["student_id"], []).append(metric)
+                sent = marked_wrong(metric) if number < self.all_wrong else metric
+                batches.setdefault(metric["student_id"], []).append(sent)
             await asyncio.gather(
                 *(after(random.uniform(0, 0.9 * every_s), self.send(batch)) for batch in batches.values())
             )
@@ -192,7 +196,7 @@ class City:
         async with self._http.ws_connect(url, params=asked, headers=self._teacher) as socket:
             async for message in socket:
                 heard = json.loads(message.data)
-                page.hear(heard["type"])
+                page.hear(heard)
                 alert = heard.get("alert")
                 if alert and alert["kind"] == "help":
                     self.on_socket.stop(alert["student_id"])
@@ -280,11 +284,15 @@ async def after(delay_s: float, sending: Awaitable[object]) -> None:
     await sending
 
 
-async def measure(system: Up, demo: dict[str, Any], seconds: float, *, has_pages: bool) -> None:
+async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace) -> None:
+    seconds, has_pages = options.seconds, options.pages
     connector = aiohttp.TCPConnector(limit=0)
     jar = aiohttp.DummyCookieJar()
     async with aiohttp.ClientSession(timeout=TIMEOUT, connector=connector, cookie_jar=jar) as http:
-        city = City(http, demo, new_classes(system.run_file()["database_url"], CLASSES))
+        city = City(
+            http, demo, new_classes(system.run_file()["database_url"], CLASSES, is_in_use=options.in_use)
+        )
+        city.all_wrong = options.all_wrong
         if has_pages:
             await city.sign_in(demo["logins"]["teacher"])
         async with city.watched():
@@ -316,10 +324,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--pages", action="store_true")
+    parser.add_argument("--in-use", action="store_true")
+    parser.add_argument("--all-wrong", type=int, default=0)
     options = parser.parse_args()
     allow_all_files()
     with running_system() as (system, demo):
-        asyncio.run(measure(system, demo, options.seconds, has_pages=options.pages))
+        asyncio.run(measure(system, demo, options))
 
 
 if __name__ == "__main__":

@@ -5,7 +5,8 @@ runs in this process, where its objects can be counted. Its time includes the st
 and the checkpoints; it does not include the duties, or the time of PostgreSQL and Redis. The states are as young as the
 run: `bench.detection` has them at their largest. Goals: 50,000 observations a second; 4 KiB a pupil.
 With --stall it stands still for so many seconds at the end, and the figures are how long it then takes to catch up, and with how much memory.
-Run: python -m bench.folding [--classes 200] [--seconds 60] [--stall 0]
+With --in-use pupils have six classes, teachers begin lessons, and profiles are stored (`bench.school`).
+Run: python -m bench.folding [--classes 200] [--seconds 60] [--stall 0] [--in-use]
 """
 
 from __future__ import annotations
@@ -157,13 +158,14 @@ def measure(options: argparse.Namespace) -> None:
         if options.stall:
             stall(worker, options.stall)
         else:
-            tell(looks, held_by(worker), options.classes)
+            tell(looks, held_by(worker), options.classes, is_in_use=options.in_use)
 
 
-def tell(looks: list[Look], held: Held, classes: int) -> None:
+def tell(looks: list[Look], held: Held, classes: int, *, is_in_use: bool) -> None:
     rates = [round(one.observations / one.used_s) for one in looks]
     share = sum(one.used_s for one in looks) / sum(one.lasted_s for one in looks)
-    report("folding", "observations", rates, "1/s of CPU time", classes=classes, of_a_core=round(share, 2))
+    about = {"classes": classes, "in_use": is_in_use, "of_a_core": round(share, 2)}
+    report("folding", "observations", rates, "1/s of CPU time", **about)
     pupils = classes * PUPILS_A_CLASS
     beside = (held.all_bytes - held.state_bytes) // pupils
     report("folding", "state at the end", [held.state_bytes // pupils], "bytes a pupil")
@@ -175,9 +177,10 @@ def main() -> None:
     parser.add_argument("--classes", type=int, default=200)
     parser.add_argument("--seconds", type=float, default=60.0, help="40 at least: ids are kept for a minute")
     parser.add_argument("--stall", type=float, default=0.0)
+    parser.add_argument("--in-use", action="store_true")
     options = parser.parse_args()
     with running_system(FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):
-        classes = new_classes(system.run_file()["database_url"], options.classes)
+        classes = new_classes(system.run_file()["database_url"], options.classes, is_in_use=options.in_use)
         os.environ.update(GAIA_DATA_DIR=str(system.data), DJANGO_SETTINGS_MODULE="gaia_site.settings")
         pupils = multiprocessing.Process(target=pupils_at_work, args=(demo, list(chain(*classes.values()))))
         pupils.start()

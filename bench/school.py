@@ -1,5 +1,7 @@
 """Classes and pupils for a benchmark."""
 
+from typing import Any
+
 import psycopg
 
 PUPILS_A_CLASS = 30
@@ -25,12 +27,55 @@ FROM usability_classroom WHERE name LIKE 'class-%%';
 """
 """What is not named here is left to the defaults of the database."""
 
+TIMETABLE = """
+UPDATE usability_classroom SET lesson_begun_at = now(), lesson_ends_at = now() + '45 min' WHERE name LIKE 'class-%';
+INSERT INTO usability_classroom (
+  id, school_id, name, subject, app_names, alert_seq, is_archived, lesson_begun_at, lesson_ends_at, created_at, updated_at
+)
+SELECT gen_random_uuid(), school_id, 'earlier-' || n || '-' || name, '', '[]', 0, false, began, began + '45 min', now(), now()
+FROM usability_classroom, generate_series(1, 5) n, LATERAL (SELECT now() - n * interval '50 min' AS began) lesson
+WHERE name LIKE 'class-%';
+INSERT INTO usability_enrollment (id, student_id, classroom_id, seat, created_at, updated_at)
+SELECT gen_random_uuid(), e.student_id, earlier.id, e.seat, now(), now()
+FROM usability_enrollment e JOIN usability_classroom c ON c.id = e.classroom_id CROSS JOIN generate_series(1, 5) n
+JOIN usability_classroom earlier ON earlier.name = 'earlier-' || n || '-' || c.name;
+"""
+"""A lesson has just begun in each class, and its pupils have had five others today."""
 
-def new_classes(database_url: str, count: int) -> dict[str, list[str]]:
-    """So many classes of the demonstration's teacher; the pupils of each, by its id."""
+PROFILES = """
+INSERT INTO usability_detectorprofile (
+  id, classroom_id, app_name, parameters, quiet_hours,
+  version, state, state_at, alerts_per_10_min, alert_burst, note, created_at, updated_at
+)
+SELECT gen_random_uuid(), wanted.*, 1, 'active', now(), 1, 3, '', now(), now() FROM (
+  SELECT NULL::uuid, app_name, jsonb_build_object('late_s', 600 + n), '[]'::jsonb
+  FROM unnest('{"", simulated-maths, reader, writer, words, slides}'::text[]) WITH ORDINALITY AS apps (app_name, n)
+  UNION ALL
+  SELECT id, '', '{"late_s": 601, "episodes": {"hold_s": 30}}', jsonb_build_array(jsonb_build_object(
+    'from', to_char(now() + '2 h', 'HH24:MI'), 'until', to_char(now() + '3 h' + n * interval '1 min', 'HH24:MI')
+  )) FROM generate_series(2, 1200, 2) n JOIN usability_classroom ON name = 'class-' || n
+) wanted;
+"""
+"""An admin has tuned detection for everybody and for five apps, and every other teacher has saved settings of their own."""
+
+
+def marked_wrong(metric: dict[str, Any]) -> dict[str, Any]:
+    """As an app would send it that takes no answer for right, so that every pupil has cards at once."""
+    if metric["metric_type"] != "answer":
+        return metric
+    return metric | {"metric_value": 0, "metadata": metric["metadata"] | {"correct": False}}
+
+
+def new_classes(database_url: str, count: int, *, is_in_use: bool = False) -> dict[str, list[str]]:
+    """So many classes of the demonstration's teacher; the pupils of each, by its id.
+
+    A school that `is_in_use` has a `TIMETABLE` and `PROFILES`.
+    """
     with psycopg.connect(database_url) as connection:
         cursor = psycopg.ClientCursor(connection)
         cursor.execute(CITY + PUPILS, {"classes": count, "size": PUPILS_A_CLASS})
+        if is_in_use:
+            cursor.execute(TIMETABLE + PROFILES + "ANALYZE")
         cursor.execute(
             "SELECT c.id::text, array_agg(e.student_id ORDER BY e.student_id) FROM usability_classroom c"
             " JOIN usability_enrollment e ON e.classroom_id = c.id WHERE c.name LIKE 'class-%' GROUP BY c.id"
