@@ -37,12 +37,14 @@ settings.GAIA.require("SECRET_KEY", "DATABASE_URL", "CLUSTER_SECRET")
 WatchedConnection.patience_s = 0.0  # here somebody waits for each answer, and can ask again
 
 
-def _checked_host(application: Callable[..., Any]) -> Callable[..., Any]:
-    """Refuse sockets that were opened under a name that is not ours, as Django refuses requests."""
+def _checked_address(application: Callable[..., Any]) -> Callable[..., Any]:
+    """Refuse sockets that were opened under a name that is not ours, or in the clear where only HTTPS will do."""
 
     async def route(scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]) -> None:
-        host = next((value for name, value in scope["headers"] if name == b"host"), b"").decode("latin-1")
-        await (application if hot.is_our_host(host) else _no_such_socket)(scope, receive, send)
+        headers = hot.headers_of(scope)
+        is_in_clear = settings.GAIA.https_only and not hot.is_secure(scope, headers)
+        is_let_in = hot.is_our_host(headers.get("host", "")) and not is_in_clear
+        await (application if is_let_in else _no_such_socket)(scope, receive, send)
 
     return route
 
@@ -101,7 +103,7 @@ application = Drain(
     ProtocolTypeRouter(
         {
             "http": http,
-            "websocket": _checked_host(
+            "websocket": _checked_address(
                 _checked_origin(SessionMiddlewareStack(URLRouter(websocket_urlpatterns)))
             ),
         }

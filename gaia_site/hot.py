@@ -163,20 +163,24 @@ class Hot:
         self._django = django
         self._ending = ending
         self._is_https_only = settings.SECURE_SSL_REDIRECT
+        self._hsts = (b"strict-transport-security", b"max-age=%d" % settings.SECURE_HSTS_SECONDS)
         self._routes = [(route, route.pattern) for route in routes if "{" in route.path]
         self._exact = {(route.method, route.path): route for route in routes if "{" not in route.path}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serves one HTTP request."""
         path = scope["path"]
-        headers = _headers_of(scope)
+        headers = headers_of(scope)
+        send_of_django, is_in_clear = send, self._is_https_only and not is_secure(scope, headers)
+        if self._is_https_only and not is_in_clear:
+            send = _with_header(send, self._hsts)
         if "\0" in path:
             await _send_problem(send, nothing_here(), path)
             return
         route, values = self._route(scope["method"], path)
         if route is not None and _yields(route, headers):
             route = None
-        if self._is_https_only and not _is_secure(scope, headers):
+        if is_in_clear:
             route = None  # Django redirects it
         body = None
         try:
@@ -192,7 +196,7 @@ class Hot:
                 await self._serve(route, values, scope, headers, body, receive, send)
             else:
                 check_declared_size(headers.get("content-length"))
-                await self._django(scope, _bounded(receive), send)
+                await self._django(scope, _bounded(receive), send_of_django)
         except ClientGone:
             return
         except Problem as problem:
@@ -266,7 +270,7 @@ class Hot:
         return _unless(work, lambda: _hanging_up(receive)) if route.grants(request.body) else work
 
 
-def _headers_of(scope: Scope) -> dict[str, str]:
+def headers_of(scope: Scope) -> dict[str, str]:
     """The lines of one name are one list (RFC 9110, 5.3), as they are to Django."""
     headers: dict[str, str] = {}
     for raw_name, raw_value in scope["headers"]:
@@ -532,9 +536,17 @@ def _yields(route: Route, headers: Mapping[str, str]) -> bool:
     return route.yields_to_django and "authorization" not in headers
 
 
-def _is_secure(scope: Scope, headers: Mapping[str, str]) -> bool:
-    """By Django's rule: what the first proxy says."""
-    return headers.get("x-forwarded-proto", scope["scheme"]).partition(",")[0].strip() == "https"
+def is_secure(scope: Scope, headers: Mapping[str, str]) -> bool:
+    """Whether it came by TLS, by Django's rule: what the first proxy says. Of a socket Traefik says `wss`."""
+    scheme = headers.get("x-forwarded-proto", scope.get("scheme", "")).partition(",")[0].strip()
+    return scheme == "https" or (scheme == "wss" and scope["type"] == "websocket")
+
+
+def _with_header(send: Send, header: tuple[bytes, bytes]) -> Send:
+    def sending(message: dict[str, Any]) -> Awaitable[None]:
+        return send(message | {"headers": [*message["headers"], header]} if "headers" in message else message)
+
+    return sending
 
 
 def _announces_short_json(headers: Mapping[str, str]) -> bool:

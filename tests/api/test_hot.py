@@ -17,6 +17,7 @@ from urllib.parse import quote, urlencode
 
 import pytest
 import urllib3
+import websockets.sync.client
 from asgiref.testing import ApplicationCommunicator
 from axes.models import AccessAttempt
 from django.db import connection, transaction
@@ -460,6 +461,40 @@ def test_where_only_https_will_do_a_hot_call_is_sent_there_as_any_other(site):
         ]:
             answers = agent("POST", "tasks/claim", CLAIM, **said), agent("GET", "tasks", **said)
             assert tuple(answer.status for answer in answers) == statuses, said
+    finally:
+        web.close()
+
+
+def test_where_only_https_will_do_every_answer_by_it_says_so_once(site):
+    def told(web, method, path, proto="https"):
+        headers = {"Authorization": f"Bearer {site.secrets['agent']}", "X-Forwarded-Proto": proto}
+        answer = urllib3.request(method, f"{web.url}/api/v1/{path}", headers=headers, redirect=False)
+        return answer.headers.getlist("Strict-Transport-Security")
+
+    web = Web(site.cluster, HTTPS_ONLY="true").start()
+    try:
+        assert told(web, "POST", "tasks/claim") == told(web, "GET", "tasks") == ["max-age=31536000"]
+        assert told(web, "POST", "tasks/claim", "http") == told(site.web, "POST", "tasks/claim") == []
+    finally:
+        web.close()
+
+
+def test_where_only_https_will_do_no_socket_opens_in_the_clear(site):
+    def status(proto):
+        address = f"ws{web.url.removeprefix('http')}/ws/coordination/?key={site.secrets['agent']}"
+        headers = {"X-Forwarded-Proto": proto} if proto else {}
+        try:
+            with websockets.sync.client.connect(
+                address, additional_headers=headers, proxy=None, open_timeout=60, max_queue=None
+            ):
+                return 101
+        except websockets.InvalidStatus as refused:
+            return refused.response.status_code
+
+    wanted = {"": 403, "http": 403, "ws": 403, "http, https": 403, "https": 101, "wss": 101}
+    web = Web(site.cluster, HTTPS_ONLY="true").start()
+    try:
+        assert {proto: status(proto) for proto in wanted} == wanted
     finally:
         web.close()
 
