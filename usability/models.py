@@ -334,6 +334,9 @@ class IngestBatch(models.Model):
     fingerprint = models.BinaryField(
         max_length=16, help_text="of the body: the same id may not carry another"
     )
+    first_help_id = models.UUIDField(
+        null=True, blank=True, help_text="of its first request for help, if it has any"
+    )
     received_at = models.DateTimeField(default=timezone.now, db_default=Now())
 
     class Meta:

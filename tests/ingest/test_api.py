@@ -780,3 +780,12 @@ def test_a_repeated_batch_is_not_told_of_the_call_for_help_in_another_app(world:
     recorded("stu-0001", app_name="piano", metric_type="help_request", metric_value=1)
 
     assert world.app("POST", "metrics", batch).json()["help_requests"] == first.json()["help_requests"]
+
+
+def test_a_repeated_batch_is_not_told_of_a_later_call_for_help(world: World) -> None:
+    batch = {"batch_id": "b-1", "metrics": [metric(metric_type="help_request", metric_value=1)] * 2}
+    first = world.app("POST", "metrics", batch).json()
+    own = [str(asked.pk) for asked in HelpRequest.objects.order_by("pk")]
+    world.app("POST", "metrics", batch | {"batch_id": "b-2"})
+
+    assert world.app("POST", "metrics", batch).json()["help_requests"] == first["help_requests"] == own

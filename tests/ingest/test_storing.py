@@ -207,6 +207,21 @@ async def test_a_repeated_request_for_help_is_told_the_same_id(ingest: Ingest) -
     assert await HelpRequest.objects.acount() == 1
 
 
+@pytest.mark.parametrize(("batch_id", "key"), [("h-1", None), (None, "k-1"), ("h-1", "k-1")])
+async def test_a_repeated_batch_is_told_its_own_requests_for_help(
+    ingest: Ingest, batch_id: str | None, key: str | None
+) -> None:
+    asking = metric(metric_type="help_request", metric_value=1)
+    batch = {"batch_id": batch_id, "metrics": [metric(), asking, metric(), asking]}
+    how = {"principal": app_key("maths")} | ({"idempotency_key": key} if key else {})
+    first = await sent(ingest, batch, **how)
+    await sent(ingest, metric(metric_type="help_request", metric_value=0))
+
+    again = await sent(ingest, batch, **how)
+
+    assert again.body["help_requests"] == first.body["help_requests"]
+
+
 async def test_requests_that_come_together_share_a_commit_and_each_gets_its_own_answer(
     ingest: Ingest,
 ) -> None:

@@ -9,7 +9,6 @@ import datetime as dt
 from collections.abc import Mapping
 from typing import IO, Any, ClassVar
 
-from django.db import transaction
 from drf_spectacular.types import OpenApiTypes
 from drf_spectacular.utils import OpenApiParameter
 from rest_framework import serializers
@@ -157,12 +156,12 @@ class Metrics(UsabilityEndpoint):
         rules = Rules(self.caller.app_name, self.caller.student_id, own_types)
         media_type = (request.content_type or "").partition(";")[0].strip().lower()
         decoded = judged(media_type, request.data, received_at=received_at, rules=rules)
-        is_known = False
+        is_known, help_ids = False, None
         if decoded.metrics and not is_trial:
-            with transaction.atomic():
-                is_known = not all(direct.claim(f"b:{owner_of(self.caller)}", [decoded.batch_id]))
-                if not is_known:
-                    direct.store(decoded, received_at=received_at)
+            scope = f"b:{owner_of(self.caller)}"
+            help_ids = direct.store_once(decoded, scope=scope, received_at=received_at)
+            if is_known := help_ids is None:
+                help_ids = calls_for_help(who_asks(decoded), (scope, decoded.batch_id))
         if not is_trial and not is_known:
             health.count(decoded, {}, app_name=self.caller.app_name, received_at=received_at)
         answer = {
@@ -170,6 +169,6 @@ class Metrics(UsabilityEndpoint):
             "rejected": [rejection.as_json() for rejection in decoded.rejected],
             "duplicate": is_known,
         }
-        if not is_trial and (help_ids := calls_for_help(who_asks(decoded))):
+        if help_ids:
             answer["help_requests"] = help_ids
         return Response(answer, status=200 if is_trial else 202)

@@ -107,6 +107,12 @@ class Batch:
         self.size_bytes = sum(map(len, self.rows)) + ROW_OVERHEAD_BYTES * len(self.rows) + 200
 
     @property
+    def first_help_id(self) -> str | None:
+        """By which a repetition finds its requests for help; None where it has none."""
+        calls = self.encoded.help_calls
+        return calls[0].id.hex() if calls else None
+
+    @property
     def rows(self) -> list[bytes]:
         """Its rows."""
         return self.encoded.rows
@@ -441,13 +447,14 @@ class GroupCommit:
         async with connection.pipeline():
             await connection.execute("BEGIN")
             inserted = await connection.execute(
-                "INSERT INTO usability_ingestbatch (scope, batch_id, fingerprint)"
-                " SELECT * FROM unnest(%s::text[], %s::text[], %s::bytea[])"
+                "INSERT INTO usability_ingestbatch (scope, batch_id, fingerprint, first_help_id)"
+                " SELECT * FROM unnest(%s::text[], %s::text[], %s::bytea[], %s::uuid[])"
                 " ON CONFLICT (scope, batch_id) DO NOTHING RETURNING scope, batch_id",
                 [
                     [scope for scope, _ in keys],
                     [key for _, key in keys],
                     [named[key].fingerprint for key in keys],
+                    [named[key].first_help_id for key in keys],
                 ],
             )
         new = set(await inserted.fetchall())

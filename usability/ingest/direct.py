@@ -17,7 +17,7 @@ from usability import partitions
 from usability.ingest import roster
 from usability.ingest.copy import COPY_STATEMENT, Encoded, Encoder, HelpCall, copy_data, ids_from
 from usability.ingest.decode import Decoded, Metric, Rejection
-from usability.models import HelpRequest
+from usability.models import HelpRequest, IngestBatch
 
 Committed = Callable[[Encoded], None]
 """Told, after the commit, which rows of metrics it holds."""
@@ -32,14 +32,14 @@ class Recorded:
     duplicate: bool = False
 
 
-def store(decoded: Decoded, *, received_at: dt.datetime, committed: Committed | None = None) -> None:
-    """Store a judged batch in one transaction.
+def store(decoded: Decoded, *, received_at: dt.datetime, committed: Committed | None = None) -> list[str]:
+    """Store a judged batch in one transaction; the ids of its requests for help.
 
     Durable when the surrounding transaction has committed; then `committed` is told what was stored. Without it detection
     finds the rows by reading the table.
     """
     if not decoded.metrics:
-        return
+        return []
     encoder = Encoder(_classrooms(decoded.metrics).classroom_of)
     received_us = round(received_at.timestamp() * 1e6)
     ids = ids_from(received_us, len(decoded.metrics))
@@ -51,6 +51,20 @@ def store(decoded: Decoded, *, received_at: dt.datetime, committed: Committed | 
             raise
         partitions.ensure_partitions(received_at.astimezone(dt.UTC).date())
         _store(encoded, committed)
+    return [str(call.uuid) for call in encoded.help_calls]
+
+
+def store_once(decoded: Decoded, *, scope: str, received_at: dt.datetime) -> list[str] | None:
+    """As `store`; None where a batch of that scope has been stored under its id."""
+    with transaction.atomic():
+        if not all(claim(scope, [decoded.batch_id])):
+            return None
+        help_ids = store(decoded, received_at=received_at)
+        if help_ids and decoded.batch_id:
+            IngestBatch.objects.filter(scope=scope, batch_id=decoded.batch_id).update(
+                first_help_id=help_ids[0]
+            )
+    return help_ids
 
 
 def _store(encoded: Encoded, committed: Committed | None) -> None:

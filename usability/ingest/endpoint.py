@@ -31,7 +31,7 @@ from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
 from gaia_site.throttling import ITEMS_A_REQUEST, Portion
 from usability.ingest import health, roster
-from usability.ingest.buffer import Batch, GroupCommit, Mismatch, Overloaded, Refused, Unavailable
+from usability.ingest.buffer import Batch, BatchKey, GroupCommit, Mismatch, Overloaded, Refused, Unavailable
 from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rejection, Rules, TooManyItems, decode
 from usability.ingest.stream import Streamer
@@ -135,21 +135,24 @@ class Ingest:
         The key is noted after the rows are durable. A process that dies in between leaves rows that the batch
         id keeps from being stored again, and a key that is still free: nothing is lost and nothing doubled.
         """
-        first = await self._first_answer(verdict, call)
+        batch_key = _own_key(request, decoded)
+        first = await self._first_answer(verdict, call, batch_key)
         if first is not None:
             return first
         is_duplicate, help_ids = await self._keep(request, decoded, verdict, None)
         ours = _answer(202, verdict, is_duplicate=is_duplicate, help_ids=help_ids)
         if await self._note(call, is_duplicate=is_duplicate):
             return ours
-        return await self._first_answer(verdict, call) or ours
+        return await self._first_answer(verdict, call, batch_key) or ours
 
-    async def _first_answer(self, verdict: Verdict, call: Call) -> HotResponse | None:
+    async def _first_answer(
+        self, verdict: Verdict, call: Call, batch_key: BatchKey | None
+    ) -> HotResponse | None:
         """What this key was answered before; None where it is new."""
         is_duplicate = await in_database_ahead(_noted, call)
         if is_duplicate is None:
             return None
-        help_ids = await in_database_ahead(calls_for_help, verdict.asking)
+        help_ids = await in_database_ahead(calls_for_help, verdict.asking, batch_key)
         return _answer(202, verdict, is_duplicate=is_duplicate, help_ids=help_ids, is_replay=True)
 
     async def _note(self, call: Call, *, is_duplicate: bool) -> bool:
@@ -179,7 +182,8 @@ class Ingest:
         batch = self._batch(request, decoded, call, verdict.received_at)
         decoded.clear()
         if await self._store(batch):
-            return True, await in_database_ahead(calls_for_help, verdict.asking) if verdict.asking else []
+            asking = verdict.asking
+            return True, await in_database_ahead(calls_for_help, asking, batch.batch_key) if asking else []
         self._count(verdict)
         return False, [str(asked.uuid) for asked in batch.encoded.help_calls]
 
@@ -245,7 +249,7 @@ class Ingest:
         encoded = self._encoder.encode(decoded, ids, received_us)
         if decoded.batch_id is not None:
             # It speaks for itself: a client may send the rest of it anew, with another `sent_at`.
-            key, fingerprint = (f"b:{owner_of(request.principal)}", decoded.batch_id), b""
+            key, fingerprint = _own_key(request, decoded), b""
         elif call is not None:
             key, fingerprint = call.key, call.fingerprint(is_duplicate=False)
         else:
@@ -346,6 +350,10 @@ def _call_of(request: HotRequest) -> Call | None:
     return Call((f"i:{owner_of(request.principal)}", name), hashlib.sha256(request.body).digest()[:15])
 
 
+def _own_key(request: HotRequest, decoded: Decoded) -> BatchKey | None:
+    return None if decoded.batch_id is None else (f"b:{owner_of(request.principal)}", decoded.batch_id)
+
+
 def owner_of(principal: Principal) -> str:
     """Whose batch ids these are: an app's keys share them."""
     if principal.student_id or not principal.app_name:
@@ -383,8 +391,18 @@ def who_asks(decoded: Decoded) -> list[tuple[str, str]]:
     ]
 
 
-def calls_for_help(asking: list[tuple[str, str]]) -> list[str]:
-    """For a repeated batch: the requests of these learners that the first one made."""
+def calls_for_help(asking: list[tuple[str, str]], batch_key: BatchKey | None = None) -> list[str]:
+    """For a repeated batch: the requests that the first one made.
+
+    Where it has noted none, as an earlier version did not, the newest of these learners.
+    """
+    if asking and batch_key:
+        scope, batch_id = batch_key
+        noted = IngestBatch.objects.filter(scope=scope, batch_id=batch_id)
+        if first := noted.values_list("first_help_id", flat=True).first():
+            # The ids of a batch count up from a random one.
+            own = HelpRequest.objects.filter(id__gte=first, id__lt=uuid.UUID(int=first.int + BATCH_LIMIT))
+            return [str(key) for key in own.order_by("id").values_list("id", flat=True)]
     newest = {}
     for student_id, app_name in set(asking):  # a button in a loop fills a batch
         known = HelpRequest.objects.filter(student_id=student_id, app_name=app_name)
