@@ -206,7 +206,13 @@ async def claim_tasks(
     lease = {"lease_token": lease_token}
     heard = await _call("POST", f"sessions/{session_name}/heartbeat", lease)
     wish = {"session_name": session_name, "max": max, "wait_s": wait_s, "task_types": task_types}
-    claimed = await _call("POST", "tasks/claim", wish | lease)
+    try:
+        claimed = await _call("POST", "tasks/claim", wish | lease)
+    except ToolError as refusal:
+        if not heard["directives"]:
+            raise
+        # Some are said only once, and the heartbeat has taken them.
+        raise ToolError(f"{refusal}\nHeed these directives: {json.dumps(heard['directives'])}") from refusal
     # A claim that ran out puts its task first in the queue: a model would read "take it" and "drop it" in one answer.
     taken = {task["id"] for task in claimed["tasks"]}
     told = [one for one in heard["directives"] if one["kind"] != "cancel_task" or one["task_id"] not in taken]

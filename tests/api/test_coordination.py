@@ -1086,3 +1086,21 @@ def test_a_page_of_large_tasks_ends_sooner_and_none_is_missed(site, name):
     assert len(first["results"]) < 40
     assert [task["idempotency_key"] for task in first["results"] + second["results"]] == keys[::-1]
     assert second["next"] is None
+
+
+def test_an_assistant_whose_claim_is_refused_still_hears_what_is_said_once(site, name):
+    session = site.session(name("s"))
+    lease = {key: session[key] for key in ("session_name", "lease_token")}
+    for verb in ("pause", "resume"):
+        assert site.agent("POST", f"sessions/{lease['session_name']}/{verb}", {}).status == 200
+    call = {"name": "claim_tasks", "arguments": lease | {"task_types": ["x" * 1000]}}
+    body = {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": call}
+
+    first, again = (
+        site.agent("POST", "/mcp", body, Accept="application/json, text/event-stream").json()["result"]
+        for _ in range(2)
+    )
+
+    assert (first["isError"], again["isError"]) == (True, True)
+    assert '"kind": "resume"' in first["content"][0]["text"]
+    assert "directives" not in again["content"][0]["text"]
