@@ -392,6 +392,48 @@ def test_a_new_version_from_that_of_an_archived_class_is_not_for_every_class(ope
     assert str(classroom.pk) not in operator.get(address).text
 
 
+def saved_from(operator, page, **changed):
+    (opened,) = re.findall(r'name="opened_at" value="([^"]+)"', page.text) or [""]
+    return operator.post(
+        reverse("admin:usability_detectorprofile_add"), a_profile(opened_at=opened, **changed)
+    )
+
+
+@pytest.mark.parametrize("state", ["active", "draft"])
+def test_a_new_version_is_held_back_once_for_a_change_made_meanwhile(operator, classroom, alice, state):
+    page = operator.get(reverse("admin:usability_detectorprofile_add"))
+    hers = save_version(who=alice, classroom=classroom, changes={"alert_burst": 1})
+
+    warned = saved_from(operator, page, classroom=classroom.pk, state=state)
+
+    assert list(classroom.profiles.all()) == [hers]
+    assert "since this form was opened" in warned.text
+    assert reverse("admin:usability_detectorprofile_change", args=[hers.pk]) in warned.text
+    assert saved_from(operator, warned, classroom=classroom.pk, state=state).status_code == 302
+
+
+def test_a_change_made_before_or_elsewhere_holds_back_no_version(operator, classroom, alice):
+    save_version(who=alice, classroom=classroom, changes={})
+    page = operator.get(reverse("admin:usability_detectorprofile_add"))
+    save_version(who=alice, classroom=classroom, app_name="piano", changes={})
+    save_version(who=alice, classroom=None, changes={})
+
+    assert saved_from(operator, page, classroom=classroom.pk, state="active").status_code == 302
+
+
+@pytest.mark.parametrize("states", [("draft", "active"), ("active", "draft")])
+def test_who_makes_a_draft_active_is_told_of_a_change_made_meanwhile(operator, classroom, alice, states):
+    rows = {state: save_version(who=alice, classroom=classroom, state=state, changes={}) for state in states}
+
+    page = operator.post(
+        reverse("admin:usability_detectorprofile_changelist"),
+        {"action": "make_active", "_selected_action": [rows["draft"].pk]},
+        follow=True,
+    )
+
+    assert ("That one is retired now" in page.text) is (states[0] == "draft")
+
+
 def test_a_new_version_begins_from_another(operator, classroom, alice):
     row = save_version(
         who=alice,

@@ -16,6 +16,7 @@ from django.db.models.functions import TruncDate
 from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 from django.urls.converters import UUIDConverter
+from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
@@ -31,7 +32,8 @@ from usability.kinds import ProfileState
 from usability.models import Classroom, DetectorProfile, ShadowCount, valid_id
 from usability.policies import profile_of
 from usability.selectors.settings import quiet_in_words
-from usability.services.profiles import save_version, set_state
+from usability.selectors.signals import name_of
+from usability.services.profiles import made_active_since, save_version, set_state
 
 SHADOW_DAYS = 14
 
@@ -75,9 +77,11 @@ class ProfileForm(forms.ModelForm):
             " A line without times is left out."
         ),
     )
+    opened_at = forms.DateTimeField(required=False, widget=forms.HiddenInput)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        self.initial["opened_at"] = timezone.now().isoformat()
         if "classroom" in self.fields:
             offered = Q(is_archived=False)
             # The class it begins from, archived or not: else a browser would choose every class.
@@ -116,12 +120,18 @@ class ProfileForm(forms.ModelForm):
         found = super().clean() or self.cleaned_data
         if self.errors:
             return found
-        row = DetectorProfile(**{name: found[name] for name in self.Meta.fields if name in found})
+        row = DetectorProfile(**{name: found[name] for name in ProfileForm.Meta.fields if name in found})
         try:
             profile_of(row)
         except InvalidProfile as wrong:
             for place, message in wrong.errors:
                 self.add_error("parameters", f"{'.'.join(place) or 'profile'}: {message}")
+        opened_at = found["opened_at"]
+        if opened_at and (newer := made_active_since(opened_at, row.classroom, row.app_name)):
+            self.data = self.data.copy()
+            self.data["opened_at"] = newer.state_at.isoformat()  # of this one they have been told now
+            words = "Nothing was saved: {} since this form was opened. Take over what shall stay of it, and save again."
+            raise ValidationError(format_html(words, _made_active(newer)))
         return found
 
 
@@ -147,7 +157,7 @@ class DetectorProfileAdmin(Window):
         """A form for a new version, a page of words for one that is there."""
         if obj is None:
             return [
-                ("Where it holds", {"fields": ["classroom", "app_name", "state", "note"]}),
+                ("Where it holds", {"fields": ["classroom", "app_name", "state", "note", "opened_at"]}),
                 (
                     "Alert budget",
                     {
@@ -250,12 +260,16 @@ class DetectorProfileAdmin(Window):
         for row in queryset:
             try:
                 with transaction.atomic():
+                    newer = made_active_since(row.created_at, row.classroom, row.app_name)
                     moved = set_state(row.pk, state, who=principal_in_admin(request.user))
                     self.log_change(request, moved, f"State: {moved.get_state_display()}.")
             except UsabilityError as refusal:
                 messages.error(request, refusal.detail)
                 continue
             messages.success(request, f"{moved}: {moved.get_state_display()}.")
+            if moved.is_active and newer not in (None, moved):
+                words = "{} after version {} was written. That one is retired now, with what it changed."
+                messages.warning(request, format_html(words, _made_active(newer), moved.version))
 
     # ------------------------------------------------------------ words
 
@@ -317,6 +331,15 @@ class DetectorProfileAdmin(Window):
             ),
         )
         return format_html("<ul>{}</ul>", lines)
+
+
+def _made_active(row: DetectorProfile) -> SafeString:
+    return format_html(
+        '{} made <a href="{}" target="_blank">version {}</a> active',
+        name_of(row.state_by) or "Somebody",
+        reverse("admin:usability_detectorprofile_change", args=[row.pk]),
+        row.version,
+    )
 
 
 def _parameters() -> list[Parameter]:

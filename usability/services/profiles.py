@@ -88,6 +88,15 @@ def set_state(profile_id: Any, state: str, *, who: Any) -> DetectorProfile:
     return row
 
 
+def made_active_since(
+    moment: dt.datetime, classroom: Classroom | None, app_name: str
+) -> DetectorProfile | None:
+    """The active version of that place, if it became so later. Within a transaction, until whose end no other does."""
+    _lock(classroom)
+    here = DetectorProfile.objects.filter(classroom=classroom, app_name=app_name)
+    return here.filter(state=ProfileState.ACTIVE, state_at__gt=moment).first()
+
+
 def checked(row: DetectorProfile) -> None:
     """Raises `Invalid` naming the parameter where detection would not accept the row."""
     try:
