@@ -122,6 +122,15 @@ def parts_of(stored: Mapping[str, Any]) -> dict[str, Any]:
     return {"detectors": {}} | {name: value for name, value in parts.items() if name != "preset"}
 
 
+def with_preset(stored: Mapping[str, Any], preset: str | None) -> dict[str, Any]:
+    """`parts_of` these, with the episodes of that preset if it is one. Whatever else an admin has tuned stays."""
+    parts = parts_of(stored)
+    if preset in PRESETS:
+        parts.pop("episodes", None)
+        parts |= deepcopy(PRESETS[preset])
+    return parts
+
+
 def _quiet(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Stored quiet hours count Monday as 1 (ISO 8601), detection's as 0."""
     days = entry.get("days") or range(1, 8)

@@ -662,6 +662,23 @@ def test_a_candidate_is_saved_with_the_changes_on_what_holds(room, alice, lesson
     assert row.version == 2
 
 
+@pytest.mark.parametrize(("preset", "hold_s"), [("later", 60), ("balanced", 25)])
+def test_a_preset_leaves_tuned_detectors_as_they_are(room, alice, lesson, preset, hold_s):
+    tuned = {"detectors": {"error_streak": {"warn": 4}}, "episodes": {"hold_s": 40}}
+    save_version(who=alice, classroom=room, changes={"parameters": tuned})
+
+    tried = to_dict(policies_of(wish_for(room, lesson, profile=preset), room.pk)[CANDIDATE].profile)
+
+    assert (tried["detectors"]["error_streak"]["warn"], tried["episodes"]["hold_s"]) == (4, hold_s)
+
+
+def test_changes_to_a_preset_are_checked_against_tuned_detectors(room, alice, lesson):
+    save_version(who=alice, classroom=room, changes={"parameters": {"hesitation": {"long_s": 60}}})
+
+    with pytest.raises(WishError, match="long_s must be greater than pause_s"):
+        wish_for(room, lesson, "hesitation.pause_s=90", profile="later")
+
+
 def nameless(policy: RoomPolicy) -> tuple[dict, dict]:
     """What detection is told, without what the profiles are called."""
     raw = {app: to_dict(profile) for app, profile in {"": policy.profile, **policy.app_profiles}.items()}

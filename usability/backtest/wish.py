@@ -15,7 +15,7 @@ from django.utils import timezone
 from usability.detection.policy import InvalidProfile, Profile, from_dict, to_dict
 from usability.detection.registry import DETECTORS
 from usability.models import Classroom, DetectorProfile
-from usability.policies import PRESETS, WINDOW_S, holding, parts_of, profile_of, room_policies
+from usability.policies import PRESETS, WINDOW_S, holding, profile_of, room_policies, with_preset
 
 LONGEST = dt.timedelta(days=92)
 CLASSES_MOST = 500
@@ -216,14 +216,12 @@ def _told(place: tuple[str, ...], message: str, changes: tuple[Change, ...]) -> 
 def _bases(
     preset: str, stored: DetectorProfile | None, rooms: list[uuid.UUID], app_name: str
 ) -> set[Profile]:
-    """The profiles that a wish's changes are made to: the one it names, else those that hold in its classes."""
+    """The profiles that a wish's changes are made to: the one it names, else those of its classes, with its preset."""
     if stored is not None:
         return {profile_of(stored)}
-    if preset or not rooms:
-        return {from_dict(PRESETS.get(preset, {}))}
-    return {
-        one.app_profiles.get(app_name, one.profile) for one in room_policies(rooms, timezone.now()).values()
-    }
+    policies = room_policies(rooms, timezone.now()).values()
+    holds = {one.app_profiles.get(app_name, one.profile) for one in policies} or {Profile()}
+    return {from_dict(with_preset(to_dict(one), preset)) for one in holds}
 
 
 def version_of(wish: Wish, classroom: Classroom | None) -> DetectorProfile:
@@ -239,7 +237,7 @@ def version_of(wish: Wish, classroom: Classroom | None) -> DetectorProfile:
     row = DetectorProfile(
         classroom=classroom,
         app_name=wish.app_name,
-        parameters=parts_of(PRESETS.get(wish.profile, source.parameters)),
+        parameters=with_preset(source.parameters, wish.profile),
         alerts_per_10_min=source.alerts_per_10_min,
         alert_burst=source.alert_burst,
         quiet_hours=source.quiet_hours,

@@ -19,7 +19,7 @@ from usability.detection.policy import ALERTS_LIMIT
 from usability.errors import Conflict, Invalid, NotFound
 from usability.kinds import AlertState
 from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollment, HelpRequest
-from usability.policies import PRESETS, holding, parts_of
+from usability.policies import PRESETS, holding, parts_of, with_preset
 from usability.push import hint_after_commit
 from usability.querysets import LESSON_LENGTH
 from usability.selectors.classrooms import pupils_of
@@ -174,10 +174,7 @@ def save_settings(
 
 def _parameters(stored: Mapping[str, Any], wanted: Wanted, offered: Collection[str]) -> dict[str, Any]:
     """Stored parameters with the page's preset and switches; whatever else an admin has tuned stays."""
-    found = parts_of(stored)
-    if wanted.preset not in (None, preset_of(stored)):
-        found.pop("episodes", None)
-        found.update(PRESETS[wanted.preset])
+    found = parts_of(stored) if wanted.preset == preset_of(stored) else with_preset(stored, wanted.preset)
     detectors = found["detectors"]
     for name in offered:
         if (detectors.get(name, {}).get("enabled") is False) == (name in wanted.off):
