@@ -540,3 +540,17 @@ def test_a_learner_is_erased_by_the_pseudonym(store: Store) -> None:
 
     assert delete_student("ada") == 2
     assert len(store.ids()) == 1
+
+
+def test_a_statement_stays_voided_when_who_voided_it_is_erased(store: Store) -> None:
+    from usability.xapi.store import delete_student
+
+    wrong, right, void = store.put(
+        [statement("ada"), statement("ada"), voiding(new_id()) | {"actor": statement("ada")["actor"]}]
+    )
+    store.put([voiding(wrong), voiding(void), statement("teacher", object=ref(right))])
+
+    assert delete_student("teacher") == 3
+
+    assert set(store.ids()) == {right, void}
+    assert store("GET", "statements", voidedStatementId=wrong).json()["id"] == wrong

@@ -46,6 +46,9 @@ class XapiStatement(models.Model):
     keys = ArrayField(models.UUIDField(), help_text="what it is found by, that of its targets included")
     target_id = models.UUIDField(null=True, help_text="the statement its object points to")
     is_voiding = models.BooleanField(default=False)
+    stays_voided = models.BooleanField(
+        default=False, db_default=False, help_text="what voided it has been deleted"
+    )
     attachments = ArrayField(models.CharField(max_length=128), default=list, help_text="their SHA-2 digests")
     size_bytes = models.PositiveBigIntegerField()
 

@@ -2,6 +2,7 @@
 
 Voided is what another statement voids and is not itself a voiding one; that is looked up when it is read, so nothing
 has to be changed when either of the two arrives first. xAPI 1.0.3, part three, section 2.1.3 and part two, 2.3.2.
+Only when the voiding one is deleted is it noted at the other.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ encode = msgspec.json.Encoder().encode
 
 # Not EXISTS: PostgreSQL would gather all voiding statements into a hash for it. This looks one up in the index.
 _VOIDED = (
-    "(NOT s.is_voiding AND (SELECT true FROM xapi_statement v WHERE v.app_name = s.app_name"
+    "(s.stays_voided OR NOT s.is_voiding AND (SELECT true FROM xapi_statement v WHERE v.app_name = s.app_name"
     " AND v.target_id = s.statement_id AND v.is_voiding LIMIT 1) IS NOT NULL)"
 )
 

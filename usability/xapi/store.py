@@ -408,10 +408,23 @@ def _delete_statements(condition: str, value: object, most: int) -> int:
                     "DELETE FROM xapi_activity WHERE app_name = %s AND key = ANY(%s)",
                     [app_name, [key(Role.ACTIVITY, iri) for iri in _named_only_by(ids, iris, app_name)]],
                 )
+            _keep_voided(ids, app_name)
             cursor.execute("DELETE FROM xapi_statement WHERE id = ANY(%s) RETURNING attachments", [ids])
             if digests := {sha2 for (brought,) in cursor.fetchall() for sha2 in brought}:
                 _delete_attachments(digests, app_name)
     return sum(len(ids) for _, ids in parts)
+
+
+def _keep_voided(ids: Sequence[int], app_name: str) -> None:
+    """What these statements void stays so without them. The caller holds the app's lock alone."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT target_id FROM xapi_statement WHERE id = ANY(%s) AND is_voiding", [ids])
+        if targets := [target for (target,) in cursor.fetchall()]:
+            cursor.execute(
+                "UPDATE xapi_statement SET stays_voided = true"
+                " WHERE app_name = %s AND statement_id = ANY(%s) AND NOT is_voiding",
+                [app_name, targets],
+            )
 
 
 def _delete_attachments(digests: set[str], app_name: str) -> None:
