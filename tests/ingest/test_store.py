@@ -403,6 +403,15 @@ def test_what_the_reference_thresholds_say_is_no_struggle_in_the_view(room: Clas
         assert cursor.fetchall() == [(1, 1)]
 
 
+def test_an_episode_that_was_lost_is_not_unresolved_in_the_view(room: Classroom) -> None:
+    event(room, "ada", NOW)
+    event(room, "ben", NOW, ended_at=NOW)
+
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT event_count, unresolved_event_count FROM classroom_struggle_analysis")
+        assert cursor.fetchall() == [(2, 1)]
+
+
 def test_an_hour_with_ratings_alone_is_in_the_view(room: Classroom) -> None:
     rating(room, "ada", 2, dt.datetime(2026, 3, 2, 9, 5, tzinfo=dt.UTC))
 
