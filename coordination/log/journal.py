@@ -296,6 +296,12 @@ class Journal(JournalInterface):  # type: ignore[misc]
             position += 1
         return taken
 
+    def count_bytes_after(self, index: int) -> None:
+        """After a start: the entries behind the snapshot that ends here count towards the next one."""
+        self.bytes_since_compaction = sum(
+            OVERHEAD_BYTES + len(command) for command, at, _ in self._entries if at > index
+        )
+
     def cut_from(self, index: int) -> None:
         """Forget the entry with this index and all behind it."""
         self.deleteEntriesFrom(index - self._entries[0][1])

@@ -109,6 +109,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
             # Stored, but the crash came before the journal followed: what the journal has instead was never committed.
             self.journal.reset(newest.index, newest.term)
         self.snapshot_index = newest.index if newest else 0
+        self.journal.count_bytes_after(self.snapshot_index)
         return newest
 
     # ---- the step

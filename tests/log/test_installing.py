@@ -8,9 +8,10 @@ import pytest
 
 from coordination.log import identity, members, snapshot, wire
 from coordination.log.contract import Unknown
+from coordination.log.replica import Replica
 from tests.log.machines import Items
 from tests.log.test_counting import entry
-from tests.log.test_refusals import FOUNDERS
+from tests.log.test_refusals import FOUNDERS, Wire
 from tests.log.test_turn import LAST, Following, Leading
 from tests.log.world import PowerLost
 
@@ -126,3 +127,15 @@ def test_a_snapshot_is_due_once_after_so_many_bytes_of_journal(monkeypatch) -> N
         following.replica.step()
 
         assert following.replica.snapshot_index == LAST + 1
+
+
+def test_bytes_since_the_snapshot_count_on_after_a_restart(monkeypatch) -> None:
+    following = Following(monkeypatch)
+    following.replica._settings = replace(following.settings, snapshot_bytes=1000)
+    for index, size in enumerate([1000, 1000, 600], start=LAST + 1):
+        following.hear("n2", 1, wire.AppendEntries(1, index, index - 1, 1, 2, [(bytes(size), index, 1)]))
+        following.replica.step()
+
+    again = Replica(following.settings, following.disk, Wire(), Items(), lambda *_: None)
+
+    assert 600 <= again.journal.bytes_since_compaction <= following.replica.journal.bytes_since_compaction
