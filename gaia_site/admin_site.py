@@ -30,18 +30,23 @@ def _check_selection(form: QueryDict, key: Field[Any, Any]) -> None:
         raise BadRequest("what was selected is no row")
 
 
+def _without_nul(query: QueryDict) -> QueryDict:
+    """PostgreSQL cannot be asked for NUL. Left out it would widen a filter, so U+FFFD stands for it."""
+    return QueryDict(query.urlencode().replace("%00", "%EF%BF%BD"))
+
+
 class AdminSite(admin.AdminSite):
-    """Refuses (400) a selection of rows that none of its pages sends."""
+    """Refuses (400) a selection of rows that none of its pages sends. A search or filter with NUL finds nothing."""
 
     def admin_view(self, view: Callable[..., Any], cacheable: bool = False) -> Any:  # noqa: FBT001, FBT002
         """The view for those who may enter; that of a model after a look at the selection."""
         owner = getattr(view, "__self__", None)
-        if not isinstance(owner, admin.ModelAdmin):
-            return super().admin_view(view, cacheable)
 
         @functools.wraps(view)
         def checked(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-            _check_selection(request.POST, owner.opts.pk)
+            request.GET = _without_nul(request.GET)
+            if isinstance(owner, admin.ModelAdmin):
+                _check_selection(request.POST, owner.opts.pk)
             return view(request, *args, **kwargs)
 
         return super().admin_view(checked, cacheable)

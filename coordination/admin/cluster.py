@@ -121,10 +121,7 @@ class ClusterAdmin(Window):
     def events_view(self, request: HttpRequest) -> HttpResponse:
         """The audit log, newest first, by kind, subject or actor."""
         self._check_view(request)
-        asked = {
-            name: request.GET.get(name, "").replace("\0", "").strip()[:300]
-            for name in ("kind", "subject", "actor")
-        }
+        asked = {name: request.GET.get(name, "").strip()[:300] for name in ("kind", "subject", "actor")}
         rows = CoordinationEvent.objects.filter(**{name: value for name, value in asked.items() if value})
         if before := re.fullmatch(r"([0-9]{1,18})\.([0-9]{1,9})", request.GET.get("before", "")):
             rows = rows.filter(pk__lt=tuple(map(int, before.groups())))

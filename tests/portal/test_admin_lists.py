@@ -396,3 +396,22 @@ def test_an_action_is_for_all_rows_only_where_that_is_said(
     )
 
     assert (answer.status_code, alerts.filter(state="resolved").count()) == (status, resolved)
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "auth/user/?q=a%00",
+        "usability/detectorprofile/?app_name=%00&app_name=maths",
+        "coordination/distributedtask/?task_type=%00",
+        "autocomplete/?app_label=usability&model_name=enrollment&field_name=student&term=%00",
+    ],
+)
+def test_nul_in_a_search_or_filter_is_answered(operator, address):
+    assert operator.get(f"/admin/{address}").status_code == 200
+
+
+def test_a_search_for_nul_finds_nothing(operator):
+    pages = [operator.get("/admin/auth/user/", {"q": text}) for text in ("operator", "operator\0", "\0")]
+
+    assert [page.context["cl"].result_count for page in pages] == [1, 0, 0]
