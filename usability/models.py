@@ -50,11 +50,6 @@ USER = settings.AUTH_USER_MODEL
 HELP_RUNS_OUT = timedelta(minutes=15)
 
 
-def can_be_linked(student_id: str) -> bool:
-    """Whether the link to that pupil leads there: a browser resolves `.` and `..` in it."""
-    return {".", ".."}.isdisjoint(student_id.split("/"))
-
-
 def _one_of(field: str, choices: type[models.TextChoices], name: str) -> models.CheckConstraint:
     return models.CheckConstraint(condition=Q(**{f"{field}__in": choices.values}), name=name)
 

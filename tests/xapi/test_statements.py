@@ -554,3 +554,12 @@ def test_a_statement_stays_voided_when_who_voided_it_is_erased(store: Store) -> 
 
     assert set(store.ids()) == {right, void}
     assert store("GET", "statements", voidedStatementId=wrong).json()["id"] == wrong
+
+
+def test_an_account_whose_name_no_metric_may_have_is_erased_all_the_same(store: Store) -> None:
+    from usability.xapi.store import delete_student
+
+    store.put([statement("..")])
+    store("PUT", "activities/state", {"at": 3}, activityId="a:b", agent=statement("..")["actor"], stateId="s")
+
+    assert delete_student("..") == 2

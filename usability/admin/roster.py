@@ -27,6 +27,7 @@ from gaia_site.row_page import RowPage
 from usability import services
 from usability.admin.chosen import ChosenForm, ChosenInline, save_changed
 from usability.admin.learner import OfLearner
+from usability.ingest.decode import LINK_RULE, can_be_linked
 from usability.models import (
     Classroom,
     ClassroomTeacher,
@@ -34,7 +35,6 @@ from usability.models import (
     School,
     Student,
     TeacherDashboardAlert,
-    can_be_linked,
     valid_id,
 )
 from usability.policies import zone_of
@@ -242,7 +242,7 @@ class StudentForm(forms.ModelForm):
     def clean_student_id(self) -> str:
         """As an import would give it."""
         if not can_be_linked(student_id := self.cleaned_data["student_id"]):
-            raise forms.ValidationError("Neither . nor .. may stand alone or between slashes.")
+            raise forms.ValidationError(LINK_RULE)
         return student_id
 
 

@@ -14,7 +14,7 @@ from gaia_site.keys import TOKEN_TTL_LIMIT_S
 from gaia_site.schema import describes
 from usability import selectors, services
 from usability.api.endpoint import SINCE, UNTIL, UsabilityEndpoint
-from usability.api.fields import IdField, described
+from usability.api.fields import IdField, PseudonymField, described
 from usability.selectors.shapes import AppHealth
 
 TAG = "apps"
@@ -25,7 +25,7 @@ AppHealthSerializer = described(AppHealth)
 class NewSessionTokenSerializer(StrictSerializer):
     """For whom, and for how long."""
 
-    student_id = IdField(max_length=50)
+    student_id = PseudonymField()
     app_name = IdField(max_length=50)
     ttl_s = StrictIntegerField(min_value=1, max_value=TOKEN_TTL_LIMIT_S, default=3600)
 

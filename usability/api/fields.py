@@ -13,6 +13,7 @@ from django.core.validators import RegexValidator
 from rest_framework import serializers
 
 from gaia_site.api.fields import StrictCharField
+from usability.ingest.decode import LINK_RULE, STUDENT_ID_LIMIT, can_be_linked
 from usability.models import valid_id
 
 SLUG_PATTERN = r"\A[a-z0-9_-]{1,50}\Z"
@@ -23,6 +24,19 @@ class IdField(StrictCharField):
 
     def __init__(self, *, max_length: int, **options: Any) -> None:
         super().__init__(max_length=max_length, validators=[valid_id], **options)
+
+
+class PseudonymField(IdField):
+    """The id of a pupil, whose page has an address."""
+
+    def __init__(self) -> None:
+        super().__init__(max_length=STUDENT_ID_LIMIT)
+
+    def to_internal_value(self, data: Any) -> str:
+        """As a metric may have it."""
+        if not can_be_linked(student_id := super().to_internal_value(data)):
+            raise serializers.ValidationError(LINK_RULE)
+        return student_id
 
 
 class NoteField(StrictCharField):

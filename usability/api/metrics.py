@@ -20,7 +20,7 @@ from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.parsers import JSONWhateverIsAccepted, read
 from gaia_site.schema import describes, one_or_many
 from usability.api.endpoint import UsabilityEndpoint
-from usability.api.fields import IdField
+from usability.api.fields import IdField, PseudonymField
 from usability.ingest import direct, health
 from usability.ingest.decode import BATCH_ID_LIMIT, METRIC_TYPES, Rules
 from usability.ingest.endpoint import asks_for_trial, calls_for_help, judged, owner_of, who_asks
@@ -49,7 +49,7 @@ class MetadataSerializer(StrictSerializer):
 class NewMetricSerializer(StrictSerializer):
     """One metric."""
 
-    student_id = IdField(max_length=50)
+    student_id = PseudonymField()
     app_name = IdField(max_length=50)
     metric_type = IdField(
         max_length=100,

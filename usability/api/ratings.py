@@ -14,7 +14,7 @@ from gaia_site.problems import Problem
 from gaia_site.schema import describes, list_parameters
 from usability import access, selectors, services
 from usability.api.endpoint import APP_NAME, SINCE, UsabilityEndpoint
-from usability.api.fields import IdField, NoteField, described
+from usability.api.fields import IdField, NoteField, PseudonymField, described
 from usability.api.rows import RatingPage, RatingSerializer
 from usability.models import SatisfactionRating
 from usability.selectors import RatingsSummary
@@ -30,7 +30,7 @@ RatingsSummarySerializer = described(RatingsSummary)
 class NewRatingSerializer(StrictSerializer):
     """A rating of one sitting; a second one of the same sitting replaces the first."""
 
-    student_id = IdField(max_length=50)
+    student_id = PseudonymField()
     app_name = IdField(max_length=50)
     session_id = IdField(max_length=100)
     rating = StrictIntegerField(min_value=1, max_value=5)

@@ -31,6 +31,7 @@ METADATA_ID_LIMIT = 100
 VERSION_LIMIT = 32
 NUMBER_LIMIT = 1e15
 KEY_SHOWN_LIMIT = 60
+LINK_RULE = "Neither . nor .. may stand alone or between slashes."
 
 METRIC_TYPES = frozenset(
     {
@@ -448,6 +449,11 @@ def is_id(text: str, limit: int) -> bool:
     return True
 
 
+def can_be_linked(student_id: str) -> bool:
+    """Whether the link to that pupil leads there: a browser resolves `.` and `..` in it."""
+    return {".", ".."}.isdisjoint(student_id.split("/"))
+
+
 def _id_rule(limit: int) -> str:
     return f"expected 1 to {limit} of letters, digits and . _ : / -"
 
@@ -612,6 +618,8 @@ def _wrong_field(metric: Metric, rules: Rules) -> Wrong | None:
     """The first field that breaks a rule: its place, words, reason."""
     if not is_id(metric.student_id, STUDENT_ID_LIMIT):
         return ("student_id",), _id_rule(STUDENT_ID_LIMIT), "bad_id"
+    if not can_be_linked(metric.student_id):
+        return ("student_id",), LINK_RULE, "bad_id"
     if not is_id(metric.app_name, APP_NAME_LIMIT):
         return ("app_name",), _id_rule(APP_NAME_LIMIT), "bad_id"
     if rules.app_name and metric.app_name != rules.app_name:

@@ -26,6 +26,7 @@ from typing import Any, Generic, TypeVar
 from django.contrib.auth import get_user_model
 from django.contrib.auth.validators import UnicodeUsernameValidator
 
+from usability.ingest.decode import can_be_linked
 from usability.kinds import TeacherRole
 from usability.models import (
     ID_PATTERN,
@@ -34,7 +35,6 @@ from usability.models import (
     Enrollment,
     School,
     Student,
-    can_be_linked,
 )
 from usability.policies import zone_of
 from usability.roster.parse import Class, Enrolled, Issue, Role, RosterError, RosterFile, User

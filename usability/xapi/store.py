@@ -18,7 +18,7 @@ import msgspec
 from django.db import connection, transaction
 
 from gaia_site.bodies import LIMIT_BYTES, stored_bytes, too_large
-from usability.ingest.decode import STUDENT_ID_LIMIT, is_id
+from usability.ingest.adapters.ids import kept_under
 from usability.xapi import sameness, values
 from usability.xapi.activities import join
 from usability.xapi.actors import pseudonym_of
@@ -212,7 +212,7 @@ def _row(one: Arrival, stored: dt.datetime, contents: Mapping[str, bytes]) -> _R
     return _Row(
         statement_id=one.id,
         stored=stored,
-        student_id=pseudonym if is_id(pseudonym, STUDENT_ID_LIMIT) else "",
+        student_id=kept_under(pseudonym),
         verb=one.statement["verb"]["id"],
         body=msgspec.Raw(_encode(one.statement)),
         digest=one.digest.hex(),

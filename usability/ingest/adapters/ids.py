@@ -6,7 +6,7 @@ import re
 from hashlib import sha256
 from itertools import islice
 
-from usability.ingest.decode import METADATA_ID_LIMIT, STUDENT_ID_LIMIT, is_id
+from usability.ingest.decode import METADATA_ID_LIMIT, STUDENT_ID_LIMIT, can_be_linked, is_id
 
 _SCHEMES = ("https://", "http://", "urn:uuid:")
 _NUMBERED = re.compile(r"(?:^|[?&])((?:cm|chapter|page|question|item)?id)=([0-9]{1,20})(?=[?&]|$)")
@@ -39,4 +39,9 @@ def last_part(iri: str) -> str:
 
 def student_id(text: str) -> str:
     """A pseudonym; "" where it is none."""
-    return text if is_id(text, STUDENT_ID_LIMIT) else ""
+    return text if is_id(text, STUDENT_ID_LIMIT) and can_be_linked(text) else ""
+
+
+def kept_under(name: str) -> str:
+    """By what the record store exports and erases an account's rows: any id, also one that no metric may have; else ""."""
+    return name if is_id(name, STUDENT_ID_LIMIT) else ""

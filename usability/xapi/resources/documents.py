@@ -10,7 +10,7 @@ from django.utils.http import http_date
 
 from gaia_site.bodies import decode_json
 from gaia_site.problems import Problem
-from usability.ingest.adapters.ids import student_id
+from usability.ingest.adapters.ids import kept_under
 from usability.xapi import asking, documents, pupils
 from usability.xapi.actors import identifier_of, pseudonym_of
 from usability.xapi.documents import ConditionFailed, Conditions, Exists, Owner, Unconditional
@@ -152,7 +152,7 @@ class State(Documents):
             kind=self.kind,
             activity=asking.iri(call, "activityId") or "",
             agent=identifier_of(found),
-            student_id=student_id(pseudonym_of(found)),
+            student_id=kept_under(pseudonym_of(found)),
             registration=asking.identity(call, "registration"),
         )
 
@@ -185,5 +185,5 @@ class AgentProfile(Documents):
             app_name=call.app_name,
             kind=self.kind,
             agent=identifier_of(found),
-            student_id=student_id(pseudonym_of(found)),
+            student_id=kept_under(pseudonym_of(found)),
         )

@@ -1,0 +1,39 @@
+"""No door takes a pseudonym that an address cannot spell: `7b/../ada` would lead to Ada."""
+
+from __future__ import annotations
+
+import datetime as dt
+
+import pytest
+
+from tests.ingest.senders import metric
+from usability.api.apps import NewSessionTokenSerializer
+from usability.api.ratings import NewRatingSerializer
+from usability.ingest.adapters import ids
+from usability.ingest.decode import Rules, judge_values
+
+pytestmark = pytest.mark.parametrize(
+    ("student_id", "is_taken"),
+    [(".", False), ("..", False), ("7b/../ada", False), ("ada/.", False), ("...", True), ("7b/.a..b", True)],
+)
+
+
+def test_a_metric_needs_a_pseudonym_that_can_be_linked(student_id: str, is_taken: bool) -> None:
+    decoded = judge_values(
+        [metric(student_id=student_id)], received_at=dt.datetime.now(dt.UTC), rules=Rules()
+    )
+
+    assert [(one.loc[-1], one.reason) for one in decoded.rejected] == (
+        [] if is_taken else [("student_id", "bad_id")]
+    )
+
+
+def test_a_token_and_a_rating_need_one_that_can_be_linked(student_id: str, is_taken: bool) -> None:
+    whose = {"student_id": student_id, "app_name": "maths"}
+
+    assert NewSessionTokenSerializer(data=whose).is_valid() is is_taken
+    assert NewRatingSerializer(data=whose | {"session_id": "s", "rating": 3}).is_valid() is is_taken
+
+
+def test_an_actor_of_xapi_or_caliper_needs_one_that_can_be_linked(student_id: str, is_taken: bool) -> None:
+    assert ids.student_id(student_id) == (student_id if is_taken else "")
