@@ -16,7 +16,7 @@ from django.utils import timezone
 
 from gaia_site.account.admin import PersonAdmin
 from gaia_site.account.factors import still_signed_in
-from gaia_site.keys import issue_key, origins_of, revoke_key
+from gaia_site.keys import active_owner, issue_key, origins_of, revoke_key
 from gaia_site.models import ApiKey, Scope
 from gaia_site.row_page import RowPage
 
@@ -59,10 +59,7 @@ class NewKeyForm(forms.ModelForm):
 
     def clean_owner(self) -> User:
         """One whose keys open."""
-        owner = self.cleaned_data["owner"]
-        if not owner.is_active:
-            raise forms.ValidationError("This user is not active, so no key of theirs opens.")
-        return owner
+        return active_owner(self.cleaned_data["owner"])
 
     def clean_allowed_origins(self) -> list[str]:
         """The lines."""

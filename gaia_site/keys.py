@@ -155,7 +155,7 @@ def issue_key(
     secret = f"{KEY_MARK}_{prefix}_{secrets.token_urlsafe(32)}"
     key = ApiKey(
         name=name,
-        owner=owner,
+        owner=active_owner(owner),
         prefix=prefix,
         digest=_digest(secret),
         scopes=sorted(set(scopes)),
@@ -166,6 +166,13 @@ def issue_key(
     key.full_clean()
     key.save(force_insert=True)
     return key, secret
+
+
+def active_owner(user: AbstractBaseUser) -> AbstractBaseUser:
+    """That user. Raises ValidationError for one whose keys would not open."""
+    if not user.is_active:
+        raise ValidationError(f"The user {user.get_username()!r} is not active, so no key of theirs opens.")
+    return user
 
 
 def origins_of(given: Iterable[str]) -> list[str]:

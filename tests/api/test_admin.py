@@ -679,8 +679,10 @@ def test_the_index_counts_the_keys_that_run_out_until_they_are_revoked(client, o
 
 
 def test_the_key_of_an_inactive_owner_is_not_listed_as_alive(client, operator):
-    gone = get_user_model().objects.create_user("gone", is_active=False)
+    gone = get_user_model().objects.create_user("gone")
     issue_key(name="app", owner=gone, scopes=["metrics:write"])
+    gone.is_active = False
+    gone.save()
 
     assert '<td class="field-is_alive"><img src="/static/admin/img/icon-no' in page(
         client, "gaia_site_apikey_changelist"

@@ -101,11 +101,13 @@ def test_the_key_of_a_disabled_person_is_refused(owner):
 
 
 def test_the_waits_of_a_key_that_has_expired_or_whose_owner_is_disabled_end_too(owner, django_user_model):
-    left = django_user_model.objects.create_user("left", is_active=False)
+    left = django_user_model.objects.create_user("left")
     holding, expired, disabled = (
         str(issue_key(name="k", owner=person, scopes=["agent"])[0].pk) for person in (owner, owner, left)
     )
     ApiKey.objects.filter(pk=expired).update(expires_at=timezone.now())
+    left.is_active = False
+    left.save()
 
     assert keys._over_among({holding, expired, disabled}) == {expired, disabled}
 
@@ -353,6 +355,13 @@ def test_the_pages_of_a_key_that_is_over_are_listed_no_longer(owner):
     assert cors._read_origins() & {f"https://{one}.example" for one in ("alive", "expired", "revoked")} == {
         "https://alive.example"
     }
+
+
+def test_no_key_is_issued_to_a_user_who_is_not_active(django_user_model):
+    gone = django_user_model.objects.create_user("gone", is_active=False)
+
+    with pytest.raises(ValidationError, match="'gone' is not active"):
+        issue_key(name="ci", owner=gone, scopes=["agent"])
 
 
 def test_the_command_names_an_owner_it_does_not_know():

@@ -84,6 +84,4 @@ def _owner(username: str | None) -> Any:
     owner = users.filter(username=username).first()
     if owner is None:
         raise CommandError(f"There is no user {username!r}.")
-    if not owner.is_active:
-        raise CommandError(f"The user {username!r} is not active, so no key of theirs opens.")
     return owner
