@@ -33,6 +33,10 @@ if TYPE_CHECKING:
 HEAD_BYTES_MAX = 32 * 1024
 """Request line and headers; a header counts for its name, its value and 32 bytes of keeping it (RFC 9113, 6.5.2)."""
 
+CHUNKS_MOST = 20_000
+"""Of one body, the empty last one included: four for each line of a full batch of metrics. One of a single byte keeps the
+event loop as long as one of a thousand."""
+
 REQUEST_TIMEOUT_S = 60.0
 """For a whole request to arrive, and for the first one of a connection to begin."""
 
@@ -75,6 +79,7 @@ class Http(HttpToolsProtocol):
 
     _head_bytes = 0
     _unparsed_bytes = 0
+    _chunks = 0
     _has_head = False
     _is_whole = False
     _ends_when_whole = False
@@ -121,7 +126,7 @@ class Http(HttpToolsProtocol):
         if len(self.pipeline) >= QUEUED_MOST:
             raise ValueError("too many requests wait")  # to the parser it is a bad one
         super().on_message_begin()
-        self._head_bytes = self._unparsed_bytes = 0
+        self._head_bytes = self._unparsed_bytes = self._chunks = 0
         self._has_head = self._is_whole = False
 
     def on_url(self, url: bytes) -> None:
@@ -147,6 +152,12 @@ class Http(HttpToolsProtocol):
                 # Who is answered before its body may send that or its next request: nobody can tell which (RFC 9110, 10.1.1).
                 self._is_kept_when_whole, self.cycle.keep_alive = self.cycle.keep_alive, False
             self.cycle.transport = _Answer(self)  # type: ignore[assignment]
+
+    def on_chunk_header(self) -> None:
+        """A chunk begins."""
+        self._chunks += 1
+        if self._chunks > CHUNKS_MOST:
+            raise ValueError("the body has too many chunks")  # the parser makes a 400 of it
 
     def on_body(self, body: bytes) -> None:
         """A part of the body, whose size the application bounds."""

@@ -250,6 +250,20 @@ def test_nor_is_what_stands_around_chunks(port: int, begun: bytes) -> None:
     assert said(port, head + begun, *[b"x" * 20_000] * 20).startswith(b"HTTP/1.1 400")
 
 
+def in_crumbs(count: int, more: bytes = b"") -> bytes:
+    return HEAD + more + b"Transfer-Encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * count + b"0\r\n\r\n"
+
+
+def test_a_body_in_too_many_chunks_is_refused(port: int) -> None:
+    assert said(port, in_crumbs(20_000, b"Connection: close\r\n")).startswith(b"HTTP/1.1 400")
+
+
+def test_each_body_of_a_connection_may_have_so_many_chunks(port: int) -> None:
+    answer = said(port, in_crumbs(19_999), in_crumbs(19_999, b"Connection: close\r\n"))
+
+    assert answer.count(b"19999 127.0.0.1") == 2
+
+
 def test_empty_lines_behind_a_request_are_not_read_for_ever(port: int) -> None:
     answer = said(port, HEAD + b"\r\n", *[b"\r\n" * 10_000] * 20)  # which waits for the connection's end
 
