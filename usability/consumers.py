@@ -4,7 +4,7 @@ First comes `hello` with the whole state; then each alert that is new or has cha
 cursor, in the order of change, then what is new from moment to moment. A client that reconnects with
 `?after=CURSOR` misses nothing and sees nothing twice. Hints make it quick; the rows make it complete.
 Seats are in no order with alerts. With `?html=1` an alert that nobody has attended to brings its card, unless
-only its words have changed since: then it says `reworded`.
+only its words have changed since: then it says `reworded`. A request for help that interrupts brings its `call` too.
 
 A client that is not signed in is closed with 4401, one that asks for another's classroom with 4403, a
 malformed cursor with 4400. While rows cannot be read, or too many look on, sockets close with 1013.
@@ -31,7 +31,7 @@ from usability import access, selectors, watching
 from usability.errors import NotFound
 from usability.kinds import AlertState
 from usability.policies import zone_of
-from usability.portal.cards import Card
+from usability.portal.cards import Card, call_of
 from usability.portal.words import HELP_KINDS
 from usability.selectors.signals import CHANGES_LIMIT
 
@@ -178,7 +178,9 @@ class ClassroomConsumer(Socket):
         return {one.alert_id: {"reworded": True} for one in unattended} | drawn
 
     def _drawn(self, signals: Sequence[Signal]) -> dict[uuid.UUID, dict[str, Any]]:
-        return {one.alert_id: {"html": card_html(self._classroom, one)} for one in signals}
+        return {
+            one.alert_id: {"html": card_html(self._classroom, one), **_call_ahead(one)} for one in signals
+        }
 
     @cached_property
     def _is_page(self) -> bool:
@@ -296,6 +298,11 @@ def snapshot_json(row: Any) -> dict[str, Any]:
 
 def _is_unattended(signal: Signal) -> bool:
     return signal.state == AlertState.NEW and signal.snoozed_until is None
+
+
+def _call_ahead(signal: Signal) -> dict[str, Any]:
+    """A raised hand chimes with its card: a busy server may take many seconds for the picture."""
+    return {"call": call_of(signal)} if signal.kind == "help" and signal.interrupts else {}
 
 
 def card_html(classroom: Classroom, signal: Signal) -> str:

@@ -153,13 +153,15 @@ const parsed = (html) => new DOMParser().parseFromString(html, "text/html").body
 // While servers of two versions answer, every other picture is of the other one: a page just loaded anew makes do with it.
 const mayLoadAnew = () => performance.getEntriesByType("navigation")[0]?.type !== "reload" || performance.now() > 60000;
 
+const isDrawn = (message) => message.cursor <= Number(cursor);
+
 function apply(html, card) {
   const fresh = parsed(html);
   if (fresh.dataset.login !== root.dataset.login && mayLoadAnew()) { location.reload(); return; } // another login or version
   cursor = fresh.dataset.cursor;
   ahead = aheadOf(fresh);
   drawnWhen = fresh.dataset.when;
-  for (const [alert, message] of early) if (!addCard(message, fresh)) early.delete(alert);
+  for (const [alert, message] of early) if (isDrawn(message)) early.delete(alert); else addCard(message, fresh);
   show(fresh, ["halted", "archived", "pause", "tally", "snoozed", "map", "rest", "projected"], card);
   calls = JSON.parse(fresh.dataset.calls);
   announce();
@@ -169,11 +171,12 @@ function showEarly(message) {
   early.set(message.alert.id, message);
   const fresh = (held ?? root).cloneNode(true);
   if (addCard(message, fresh)) show(fresh, [], null);
+  if (message.call) setTimeout(announce, GATHER_MS);
 }
 
 // In the place that the server will give it; not where the picture is as new, or has as grave a card of that pupil.
 function addCard(message, fresh) {
-  if (!message.html || message.cursor <= Number(cursor)) return false;
+  if (!message.html || isDrawn(message)) return false;
   const card = parsed(message.html);
   const cards = [...fresh.querySelectorAll("#signals [data-card]")];
   const lesser = cards.filter((one) => Number(one.dataset.rank) > Number(card.dataset.rank));
@@ -290,13 +293,14 @@ function identity(node) {
 // What it is to interrupt: the card lights up, a screen reader says it, it chimes, and the tab counts it until it is answered.
 // Each call once: a request for help at once, others when the last one is ten seconds old.
 function announce() {
-  const waiting = cardsOf(calls).size;
+  const all = [...calls, ...earlyCalls()];
+  const waiting = cardsOf(all).size;
   const title = waiting > 0 ? `(${waiting}) ${TITLE}` : TITLE;
   if (document.title !== title) document.title = title;
   if (announcer.hidden) return; // projected: who still waits afterwards is said then
-  const news = calls.filter((call) => !announced.has(call.id));
+  const news = all.filter((call) => !announced.has(call.id));
   if (news.length > 0 && !news.some((call) => call.isHelp) && since(lastAnnounced) < SAID_MS) return;
-  announced = new Set(calls.map((call) => call.id));
+  announced = new Set(all.map((call) => call.id));
   if (news.length === 0) return;
   lastAnnounced = Date.now();
   // An element of its own: the same words once more would be no change.
@@ -304,6 +308,13 @@ function announce() {
   ring(news.filter((call) => call.card));
   for (const card of cardsOf(news)) unlit.add(card);
   light();
+}
+
+// Of hands that the picture does not know yet. In quiet hours that has none either.
+function earlyCalls() {
+  if (document.getElementById("pause").dataset.why === "quiet_hours") return [];
+  const isNew = (call) => calls.every((one) => one.id !== call.id);
+  return [...early.values()].flatMap((message) => (isDrawn(message) ? [] : message.call ?? [])).filter(isNew);
 }
 
 // A pupil who raises a hand and takes it back, again and again, has no bell to play with.

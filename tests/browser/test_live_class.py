@@ -927,6 +927,26 @@ def test_what_interrupts_is_heard_and_seen_and_counts_in_the_title_until_it_is_a
     expect(page).to_have_title(re.compile(r"^\(1\) "))
 
 
+@pytest.mark.parametrize(("rest", "before_the_picture"), [("paused", [5, 1]), ("quiet_hours", [2, 0])])
+def test_a_hand_is_heard_with_its_card_and_not_again_with_its_picture(
+    teacher: Page, demo: Demo, rest: str, before_the_picture: list[int]
+) -> None:
+    teacher.add_init_script(CALLS_ARE_COUNTED)
+    teacher.route("**/fragment/", lambda picture: picture.fulfill(status=204))
+    page = opened(teacher, demo)
+    page.get_by_role("switch", name="Sound").click()
+    page.wait_for_function("() => tones === 2")
+    page.locator("#pause").evaluate("(note, why) => { note.dataset.why = why; }", rest)
+
+    asking(page, demo, demo.student_ids[0])
+    assert page.evaluate("announce(); [tones, lit]") == before_the_picture
+
+    page.unroute("**/fragment/")
+    page.evaluate("refresh()")
+    expect(page.locator("#map .seat-help")).to_have_count(1)
+    assert page.evaluate("[tones, lit]") == [5, 1]
+
+
 def test_a_hand_that_is_raised_again_and_again_is_seen_each_time_and_heard_once_a_minute(
     teacher: Page, demo: Demo
 ) -> None:
@@ -969,6 +989,7 @@ def test_a_signal_soon_after_another_is_said_later(teacher: Page, demo: Demo) ->
     page = opened(teacher, demo)
     expect(page.locator("#announcer")).to_contain_text(asking(page, demo, demo.student_ids[0]))
     page.route("**/fragment/", lambda one: one.abort())
+    page.wait_for_function("() => !loading")  # a picture on its way would bring its own calls
 
     page.evaluate("calls = [{ id: 'new', isHelp: false, words: 'Ben O.: 5 wrong answers.' }]; announce()")
 

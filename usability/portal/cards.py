@@ -6,6 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 
+from django.utils.translation import gettext as _
+
 from usability.kinds import AlertState
 from usability.selectors.shapes import Signal
 from usability.selectors.signals import rank_of
@@ -51,6 +53,25 @@ def cards_of(signals: Iterable[Signal]) -> list[Card]:
     for one in signals:
         cards.setdefault(Card(one).key, []).append(one)
     return [_card([one for one in found if one.family != "recovery"] or found) for found in cards.values()]
+
+
+def call_of(signal: Signal) -> dict[str, object]:
+    """What a page needs to call the teacher: which card lights up, which chime, and the words for a screen reader."""
+    return {
+        "id": str(signal.alert_id),
+        "card": Card(signal).key,
+        "isHelp": signal.kind == "help",
+        "words": _spoken(signal),
+    }
+
+
+def _spoken(signal: Signal) -> str:
+    if signal.pupil is None:
+        return f"{signal.reason}."
+    who = signal.pupil.short_name
+    if signal.pupil.seat:
+        who = _("%(name)s, seat %(seat)s") % {"name": who, "seat": signal.pupil.seat}
+    return f"{who}: {signal.reason}."
 
 
 def _card(signals: list[Signal]) -> Card:

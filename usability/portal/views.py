@@ -36,7 +36,7 @@ from usability.errors import UsabilityError
 from usability.kinds import AlertState, AlertVerb
 from usability.models import AlertStep, InterventionKind
 from usability.portal import timeline, why
-from usability.portal.cards import Card, cards_of
+from usability.portal.cards import Card, call_of, cards_of
 from usability.portal.context import THEME_COOKIE, THEMES
 from usability.portal.doors import teacher_page
 from usability.portal.pacing import paced
@@ -175,7 +175,7 @@ def _calls(picture: LiveClass) -> str:
     """
     rest = picture.pause.why if picture.pause else ""
     calls = [
-        {"id": str(one.alert_id), "card": card.key, "isHelp": one.kind == "help", "words": _spoken(one)}
+        call_of(one)
         for card in cards_of(picture.signals)
         for one in (card.signal, *card.also)
         if one.interrupts and one.state == AlertState.NEW
@@ -185,15 +185,6 @@ def _calls(picture: LiveClass) -> str:
         words = _("Signals of pupils go to another of their classes.")
         calls.append({"id": "elsewhere", "isHelp": False, "words": words})
     return json.dumps(calls)
-
-
-def _spoken(signal: Signal) -> str:
-    if signal.pupil is None:
-        return f"{signal.reason}."
-    who = signal.pupil.short_name
-    if signal.pupil.seat:
-        who = _("%(name)s, seat %(seat)s") % {"name": who, "seat": signal.pupil.seat}
-    return f"{who}: {signal.reason}."
 
 
 VERBS = {
