@@ -10,7 +10,9 @@ const POLL_MS = 5000;
 const QUIET_MS = 15000;
 const PATIENT_MS = 30000; // so long a busy server may put off a picture that no alert has asked for
 const OLD_MS = 45000; // longer than that and the wait for the answer: the device has slept
-const MUTE_MS = 5000; // a socket that for so long has not told what a picture knows is dead: new words take three
+// A socket that for so long has not told what a picture knows is dead. New words take three seconds, and after five
+// the next picture has the count begin anew.
+const MUTE_MS = 4000;
 const SILENT_MS = 7000; // the server speaks every five seconds at least: after that the page asks instead
 const DEAD_MS = 60000; // and only now takes another socket, which costs a busy server more
 const LIVE_AGE_S = 5;

@@ -91,6 +91,18 @@ def test_a_socket_is_replaced_where_a_picture_knows_more(
     assert live.evaluate("sockets.length") == sockets
 
 
+def test_a_dead_socket_is_replaced_though_a_picture_comes_every_five_seconds(live: Page, demo: Demo) -> None:
+    live.evaluate("window.stands = Date.now(), Date.now = () => stands, socket.isDead = true")
+    demo.asks_for_help(demo.student_ids[0])
+    until(live, "refresh().then(() => document.querySelector('.tally__help') !== null)")
+    until(live, "!loading && timer === null")
+
+    with live.expect_request("**/fragment/"):  # the last one took half a second
+        live.evaluate("isBehind = true, pictureAt = asked + 500, stands = asked + POLL_MS")
+
+    assert live.evaluate("sockets.length") == 2
+
+
 @pytest.mark.parametrize("is_reworded", [True, False])
 def test_new_words_wait_for_the_next_routine_picture(live: Page, *, is_reworded: bool) -> None:
     hearing = """(reworded) => {
