@@ -41,6 +41,9 @@ RECHECK_S = 5.0
 """All waiting claims go through the log this often, for what no event announces: a time window that opens, a node that
 is cut off."""
 
+_Demands = set[tuple[str, frozenset[str]]]
+"""The tiers and capabilities that some tasks ask of a session."""
+
 
 @dataclass(slots=True, eq=False)
 class _WaitingClaim:
@@ -77,6 +80,14 @@ class _WaitingClaim:
         while (known := state.remembers(self.next_id)) is not None and _is_worth_waiting(known):
             self._advance()
         return known
+
+    def meets_any(self, state: State, demands: _Demands) -> bool:
+        """Whether its session does. `is_worth_asking` goes through the demands of the whole queue."""
+        session = state.session_named(self.command.session_name)
+        if session is None:
+            return False
+        has = frozenset(session.capabilities)
+        return any(needed <= has and tier in ("", session.tier) for tier, needed in demands)
 
     def is_worth_asking(self, state: State) -> bool:
         """Whether there is an answer for it."""
@@ -180,6 +191,11 @@ class WaitingClaims:
             if not one.command.task_types or not types.isdisjoint(one.command.task_types)
         ]
 
+    def _demands_of(self, task_ids: list[str]) -> _Demands:
+        with self._replica.reading() as state:
+            specs = [state.tasks[task_id].spec for task_id in task_ids if task_id in state.queue]
+        return {(spec.tier, frozenset(spec.required_capabilities)) for spec in specs}
+
     def _of_sessions(self, names: Iterable[str]) -> list[_WaitingClaim]:
         claims = [claim for name in names for claim in self._of_session.get(name, ())]
         return sorted(claims, key=attrgetter("since_s"))
@@ -190,13 +206,18 @@ class WaitingClaims:
         On account of new tasks: as many as these at first, then twice as many each time, until they are all gone.
         """
         left, at_once = iter(claims), len(task_ids) if task_ids else AT_ONCE_MAX
+        demands = self._demands_of(task_ids) if task_ids else set()
         while length_hint(left):
             with self._replica.reading() as state:
                 while task_ids and task_ids[-1] not in state.queue:
                     task_ids.pop()
                     if not task_ids:
                         return
-                worth = (claim for claim in islice(left, AT_ONCE_MAX) if claim.is_worth_asking(state))
+                worth = (
+                    claim
+                    for claim in islice(left, AT_ONCE_MAX)
+                    if (not demands or claim.meets_any(state, demands)) and claim.is_worth_asking(state)
+                )
                 some = list(islice(worth, at_once))
             if some:
                 await self._ask(some)

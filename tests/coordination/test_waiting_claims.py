@@ -21,7 +21,7 @@ from coordination.machine.commands import (
     TaskFail,
     TaskSpec,
 )
-from coordination.machine.kinds import RejectionCode
+from coordination.machine.kinds import RejectionCode, Tier
 from coordination.machine.policy import Policy
 from coordination.node import brake, waiters
 from coordination.node.replica import Replica
@@ -57,10 +57,12 @@ class Node:
         await self.answers.wait()
         return outcomes
 
-    def claim_of(self, name: str, *task_types: str) -> TaskClaim:
+    def claim_of(self, name: str, *task_types: str, **traits) -> TaskClaim:
         """The claim of a new session with room for one task."""
         (outcome,) = self.apply(
-            SessionRegister(session_id=name, session_name=name, max_concurrent_tasks=1, accepts_push=True)
+            SessionRegister(
+                session_id=name, session_name=name, max_concurrent_tasks=1, accepts_push=True, **traits
+            )
         )
         lease = outcome.value.lease_token
         return TaskClaim(
@@ -138,6 +140,8 @@ async def test_who_leaves_or_runs_out_of_time_at_the_brake_leaves_the_task_to_ot
         (TaskSpec(task_type="work"), "a"),
         (TaskSpec(task_type="work", target_session="c"), "c"),
         (TaskSpec(task_type="other"), ""),
+        (TaskSpec(task_type="work", required_capabilities=("rust",)), ""),
+        (TaskSpec(task_type="work", tier="manager"), ""),
     ],
 )
 async def test_a_task_that_nobody_takes_does_not_make_each_new_one_a_search_of_the_fleet(
@@ -153,6 +157,18 @@ async def test_a_task_that_nobody_takes_does_not_make_each_new_one_a_search_of_t
     await settled()
 
     assert [call.args[1].session_name for call in looks.call_args_list] == [*looked_at]
+
+
+async def test_tasks_that_come_together_each_reach_who_meets_their_demand(node):
+    able = await node.wait(node.claim_of("a", capabilities=("go", "rust")))
+    manager = await node.wait(node.claim_of("b", tier=Tier.MANAGER))
+
+    node.apply(
+        TaskEnqueue(task_id="t1", spec=TaskSpec(task_type="work", tier="manager")),
+        TaskEnqueue(task_id="t2", spec=TaskSpec(task_type="work", required_capabilities=("rust",))),
+    )
+
+    assert (await granted(manager), await granted(able)) == (["t1"], ["t2"])
 
 
 async def test_a_task_that_came_with_a_snapshot_is_offered(node):
