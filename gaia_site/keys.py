@@ -23,17 +23,18 @@ from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib import import_module
 from typing import Any
+from uuid import UUID
 
 import msgspec
 from django.conf import settings
-from django.contrib.auth import get_user
+from django.contrib.auth import get_user, get_user_model
 from django.contrib.auth.models import AbstractBaseUser
 from django.core.exceptions import ValidationError
 from django.db import Error as DatabaseError
-from django.db import transaction
+from django.db import connection, transaction
 from django.http import HttpRequest
 from django.utils import timezone
 from rest_framework import authentication
@@ -285,7 +286,7 @@ def _stale(prefix: str, error: Exception) -> _Known:
 def _read_all(prefixes: Sequence[str]) -> list[_Known]:
     """What the database says about each prefix; also notes, at most once a minute, that a key is in use."""
     read_at_s, now = time.monotonic(), timezone.now()
-    found = ApiKey.objects.select_related("owner").filter(prefix__in=prefixes)
+    found = _keys_with_owners(prefixes)
     keys = {key.prefix: key for key in found if key.is_usable(now) and key.owner.is_active}
     resolution = timedelta(seconds=USED_RESOLUTION_S)
     used = [
@@ -293,14 +294,42 @@ def _read_all(prefixes: Sequence[str]) -> list[_Known]:
     ]
     if used:
         with suppress(DatabaseError), transaction.atomic():  # keys open also where it takes no writes
-            # A row that somebody works on waits for its next minute: here all keys would wait for it.
-            free = ApiKey.objects.select_for_update(skip_locked=True).filter(pk__in=used)
-            ApiKey.objects.filter(pk__in=list(free.values_list("pk", flat=True))).update(last_used_at=now)
+            _note_use(used, now)
     return [_known_of(keys.get(prefix), read_at_s) for prefix in prefixes]
 
 
 _read_together = Folded(_read_all)
 """From the event loop: every hot call waits for its key, so it does not queue behind other work."""
+
+
+def _keys_with_owners(prefixes: Sequence[str]) -> list[ApiKey]:
+    """An agent with a key of its own has it read for most calls, and to build the query is most of what that costs."""
+    with connection.cursor() as cursor:
+        cursor.execute(f"{_select_keys()} WHERE prefix IN ({', '.join(['%s'] * len(prefixes))})", prefixes)
+        return [_key_of(row) for row in cursor.fetchall()]
+
+
+@cache
+def _select_keys() -> str:
+    """All columns of a key, then all of its owner, each in the order of its model."""
+    return str(ApiKey.objects.select_related("owner").order_by().query)
+
+
+def _key_of(row: tuple[Any, ...]) -> ApiKey:
+    width = len(ApiKey._meta.concrete_fields)  # noqa: SLF001  Django documents it
+    key = ApiKey.from_db(connection.alias, (), row[:width])  # a whole row needs no names
+    key.owner = get_user_model().from_db(connection.alias, (), row[width:])
+    return key
+
+
+def _note_use(key_ids: list[UUID], now: datetime) -> None:
+    """A row that somebody works on waits for its next minute: here all keys would wait for it."""
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "UPDATE gaia_site_apikey SET last_used_at = %s"
+            " WHERE id IN (SELECT id FROM gaia_site_apikey WHERE id = ANY(%s) FOR UPDATE SKIP LOCKED)",
+            [now, key_ids],
+        )
 
 
 def _known_of(key: ApiKey | None, read_at_s: float) -> _Known:

@@ -1,17 +1,19 @@
 """Keys: issued once, judged by hash, scope and time."""
 
 from datetime import timedelta
+from unittest.mock import Mock
 
 import psycopg
 import pytest
 from django.core.exceptions import ValidationError
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection
+from django.forms import model_to_dict
 from django.utils import timezone
 
 from gaia_site import cors, keys
 from gaia_site.keys import forget_keys, issue_key, issue_session_token, principal_of, revoke_key
-from gaia_site.models import ApiKey
+from gaia_site.models import ApiKey, ApiKeyQuerySet
 from gaia_site.problems import Problem
 
 pytestmark = pytest.mark.django_db
@@ -236,6 +238,17 @@ def test_what_was_last_known_of_a_key_stands_without_the_database_but_not_for_ev
     monkeypatch.setattr(keys, "STALE_LIMIT_S", -1.0)
     with pytest.raises(Problem, match="cannot be checked"):
         principal_of(secret)
+
+
+def test_a_further_key_is_read_with_its_whole_owner_and_no_query_is_built(owner, monkeypatch):
+    first, further = (issue_key(name=name, owner=owner, scopes=["agent"])[1] for name in "ab")
+    principal_of(first)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ApiKeyQuerySet, "__init__", Mock(side_effect=AssertionError("a query is built")))
+        principal = principal_of(further)
+
+    assert model_to_dict(principal.user) == model_to_dict(owner)
 
 
 def test_keys_that_are_made_up_push_no_good_one_out_of_memory(owner, monkeypatch, django_assert_num_queries):
