@@ -35,6 +35,9 @@ from django.contrib.auth.models import AbstractBaseUser
 from django.core.exceptions import ValidationError
 from django.db import Error as DatabaseError
 from django.db import connection, transaction
+from django.db.models import TextField
+from django.db.models.expressions import RawSQL
+from django.db.models.functions import Cast
 from django.http import HttpRequest
 from django.utils import timezone
 from rest_framework import authentication
@@ -399,8 +402,10 @@ async def _watch() -> None:
 
 
 def _over_among(key_ids: set[str]) -> set[str]:
-    holding = ApiKey.objects.usable().filter(pk__in=key_ids, owner__is_active=True)
-    return key_ids - set(map(str, holding.values_list("pk", flat=True)))
+    # As text both ways: else each id is made a UUID twice, and each number of them is another statement.
+    asked = RawSQL("SELECT unnest(string_to_array(%s, ',')::uuid[])", [",".join(key_ids)])
+    holding = ApiKey.objects.usable().filter(pk__in=asked, owner__is_active=True).order_by()
+    return key_ids - set(holding.values_list(Cast("pk", TextField()), flat=True))
 
 
 # --- session tokens ------------------------------------------------------------------------------

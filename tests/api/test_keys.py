@@ -114,6 +114,18 @@ def test_the_waits_of_a_key_that_has_expired_or_whose_owner_is_disabled_end_too(
     assert keys._over_among({holding, expired, disabled}) == {expired, disabled}
 
 
+def test_the_keys_of_a_fleet_are_watched_by_the_statement_that_watches_one(owner):
+    key_ids = [str(issue_key(name="k", owner=owner, scopes=["agent"])[0].pk) for _ in range(3)]
+    sent = Mock(side_effect=lambda execute, *statement: execute(*statement))
+
+    with connection.execute_wrapper(sent):
+        keys._over_among({key_ids[0]})
+        keys._over_among(set(key_ids))
+
+    of_one, of_all = (call.args[1] for call in sent.call_args_list)
+    assert of_all == of_one
+
+
 def test_admin_includes_agent_and_reading_but_not_writing_metrics(owner):
     _, secret = issue_key(name="k", owner=owner, scopes=["admin"])
 
