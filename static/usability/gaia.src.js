@@ -7,7 +7,9 @@
 (() => {
   "use strict";
 
-  const VERSION = "1.0.0";
+  const VERSION = "1.1.0";
+  const EVERY_S = 2;
+  const BEHIND_S = 30;
   const BATCH_ROWS = 50;
   const BATCH_CHARS = 16000;
   const QUEUE_CHARS = 500000;
@@ -436,7 +438,8 @@
 
   function tick() {
     fold();
-    if ((run.ticks += 1) % 2 === 0) seal();
+    // Behind others a batch fills up: a school that gets its network back would else send hundreds for each pupil.
+    if ((run.ticks += 1) % (queue.length ? BEHIND_S : EVERY_S) === 0) seal();
     send();
   }
 
@@ -531,6 +534,8 @@
         queueMicrotask(() => tell(state)); // where it fails, the sending goes on
         if (state !== "sent") resolve(state);
       });
+      // What is under way may hang. Its own turn comes all the same, and is answered as a repetition.
+      if (run.isBusy) call("metrics", bodyOf(batch)).catch(() => {});
       hurry();
     });
   }

@@ -82,7 +82,7 @@ def test_the_file_is_small_and_is_made_of_its_source() -> None:
     source = (FOLDER / "gaia.src.js").read_bytes()
 
     assert len(gzip.compress(built, 9)) <= 5_000
-    assert hashlib.sha256(source).hexdigest().encode() in built.splitlines()[0], "run: sh .ci/sdk"
+    assert hashlib.sha256(source).hexdigest()[:16].encode() in built.splitlines()[0], "run: sh .ci/sdk"
     version = re.search(rb'VERSION = "([\d.]+)"', source)
     assert version is not None
     assert b'"%s"' % version[1] in built
@@ -492,6 +492,25 @@ def test_the_network_cut_and_back_loses_nothing_and_doubles_nothing(
     assert page.evaluate("GAIA.status().dropped") == 0
 
 
+def test_what_was_kept_without_a_network_goes_in_few_batches(app: AppSite, context: BrowserContext) -> None:
+    student, page = pupil(), context.new_page()
+    page.clock.install()
+    settled(app.open(context, student, page=page, auto=False))
+    context.set_offline(True)
+    page.evaluate(
+        "for (let n = 0; n < 60; n += 1) setTimeout(() => GAIA.attempt({ correct: true }), 2000 * n)"
+    )
+
+    page.clock.run_for(150_000)
+
+    kept = page.evaluate("Object.values(localStorage).map((text) => JSON.parse(text).rows.length)")
+    assert sum(kept) == 60, "after half a minute each outlives a crash"
+    assert len(kept) <= 6
+    context.set_offline(False)
+    settled(page)
+    comes_to(app, student, {"answer": 60})
+
+
 def test_an_answer_that_never_came_back_is_sent_again_and_stored_once(
     app: AppSite, context: BrowserContext
 ) -> None:
@@ -865,6 +884,30 @@ def test_the_pupil_learns_that_the_teacher_saw_the_request(
     card.get_by_role("button", name="Explained it").click()
     until(page, "told.at(-1) === 'done'", within_s=30)
     assert page.evaluate("told") == ["sent", "seen", "coming", "done"]
+
+
+def test_a_request_for_help_does_not_wait_for_a_batch_that_hangs(
+    app: AppSite, context: BrowserContext
+) -> None:
+    student = pupil()
+    page = app.open(context, student, auto=False)
+    settled(page)
+    page.evaluate(
+        """() => {
+          const real = fetch;
+          window.fetch = () => { window.fetch = real; return new Promise((_, fail) => { window.fail = fail; }); };
+          GAIA.attempt({ correct: true });
+          GAIA.flush();
+        }"""
+    )
+    until(page, "'fail' in window")
+
+    page.evaluate("window.told = []; void GAIA.helpPlease((state) => told.push(state))")
+
+    comes_to(app, student, {"help_request": 1, "answer": 0})
+    page.evaluate("fail()")
+    until(page, "told[0] === 'sent'")
+    comes_to(app, student, {"help_request": 1, "answer": 1})
 
 
 def test_help_nobody_can_answer_is_told_so(app: AppSite, context: BrowserContext) -> None:
