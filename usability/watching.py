@@ -32,8 +32,7 @@ POLL_EVERY_S = 3.0
 # Classrooms poll in so many shifts: together they cost a fraction, and a hint waits for one shift at most.
 SHIFTS = 3
 READ_TIMEOUT_S = 10.0
-# Hints that come together are one poll.
-GATHER_S = 0.03
+# Hints that come meanwhile are one poll.
 REST_S = 0.1
 SOCKETS_LIMIT = 500
 FAILURES_LIMIT = 5
@@ -103,7 +102,6 @@ class _Poll:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._until_shift_s()):
                     await self.nudged.wait()
-            await asyncio.sleep(GATHER_S)
             was_nudged = self.nudged.is_set()
             self.nudged.clear()
             try:
