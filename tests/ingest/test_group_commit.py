@@ -474,6 +474,17 @@ async def test_closing_stores_what_waits_and_takes_nothing_more(stored: None) ->
     assert await count() == 5
 
 
+async def test_counts_that_are_refused_just_before_the_commit_cost_no_batch(
+    commits: buffer.GroupCommit,
+) -> None:
+    commits.count(("maths", dt.datetime(2026, 1, 12, 10, tzinfo=dt.UTC), "dead_click", "x"), 2**63)
+
+    were_known = await asyncio.gather(commits.store(batch(1, key="a")), commits.store(batch(2, key="b")))
+    commits._counts.clear()
+
+    assert (were_known, await count()) == ([False, False], 2)
+
+
 async def test_more_counts_than_a_commit_has_time_for_are_stored_in_parts(
     commits: buffer.GroupCommit,
 ) -> None:

@@ -30,6 +30,7 @@ from django.conf import settings
 from django.db import Error as DatabaseError
 from prometheus_client import Counter as Total
 from prometheus_client import Gauge, Histogram
+from psycopg.pq import TransactionStatus
 
 from gaia_site.background import in_database
 from gaia_site.database.session import SET_UP
@@ -427,10 +428,12 @@ class GroupCommit:
         try:
             stored = await self._begin(connection, group)
             await self._copy(connection, stored, COPY_STATEMENT if has_more else f"{COPY_STATEMENT}; COMMIT")
-            await self._insert_help_calls(connection, stored)
-            await self._add_counts(connection, counts)
-            # Asks nothing of the server where the COPY brought its COMMIT with it.
-            await connection.commit()
+            if connection.info.transaction_status != TransactionStatus.IDLE:
+                # In one exchange: each takes a turn of the event loop, and a request for help waits for them.
+                async with connection.pipeline():
+                    await self._insert_help_calls(connection, stored)
+                    await self._add_counts(connection, counts)
+                    await connection.execute("COMMIT")
         except (psycopg.Error, UnicodeError):
             await connection.rollback()
             raise
