@@ -475,7 +475,8 @@ def _judge(batch: _Batch, received_at: dt.datetime, rules: Rules) -> Decoded:
         metrics = batch.metrics[begin : begin + _AT_ONCE]
         at = _moments_us(metrics, received_at, received_us, skew_us)
         sittings = seen.sittings_of(metrics)
-        if not seen.are_right(metrics, sittings, at, bounds_us):
+        is_own = not rules.student_id or {one.student_id for one in metrics} == {rules.student_id}
+        if not (is_own and seen.are_right(metrics, sittings, at, bounds_us)):
             metrics, sittings, at = _judge_each(batch, begin, at, bounds_us, rules, seen)
         judged.metrics += metrics
         judged.sittings += sittings
@@ -577,9 +578,7 @@ _seen: dict[str, _Seen] = {}
 
 
 def _seen_by(rules: Rules) -> _Seen:
-    """The memory for callers of that app; one that is bound to a learner sends little, and gets an empty one."""
-    if rules.student_id:
-        return _Seen()
+    """The memory for callers of that app, its learners included: it does not say whose a sitting is to send."""
     if rules.app_name not in _seen and len(_seen) >= _APPS_SEEN_LIMIT:
         _seen.clear()
     return _seen.setdefault(rules.app_name, _Seen())
