@@ -23,7 +23,7 @@ from django.db import DatabaseError, connection, transaction
 
 from usability import partitions
 from usability.models import MetricHour, MetricHoursMark
-from usability.querysets import TIMESTAMP_AFTER_RECEIPT, TIMESTAMP_BEFORE_RECEIPT
+from usability.querysets import CLOCKS_APART, TIMESTAMP_AFTER_RECEIPT, TIMESTAMP_BEFORE_RECEIPT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -251,7 +251,7 @@ def _count_step(settled: dt.datetime) -> int:
             [
                 mark.counted_until,
                 until,
-                mark.counted_until - TIMESTAMP_BEFORE_RECEIPT,
+                mark.counted_until - TIMESTAMP_BEFORE_RECEIPT - CLOCKS_APART,
                 until + TIMESTAMP_AFTER_RECEIPT,
             ],
         )

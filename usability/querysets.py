@@ -31,7 +31,8 @@ TIMESTAMP_BEFORE_RECEIPT = dt.timedelta(days=7)
 TIMESTAMP_AFTER_RECEIPT = dt.timedelta(minutes=5)
 # Detection leaves out what was older on receipt than its profile's `late_s`: older days need no search.
 OLDEST_THAT_COUNTS = dt.timedelta(days=1)
-# A row that did not come through the door may have got its id a little apart from its receipt.
+# A row that did not come through the door may have got its id a little apart from its receipt; one that
+# waited at the door was judged as of its arrival.
 CLOCKS_APART = dt.timedelta(seconds=30)
 # The door takes any number from 0, and PostgreSQL raises where a share is too small for a double: less is left out of one.
 NEXT_TO_NOTHING = 1e-100
@@ -150,7 +151,7 @@ class UsabilityMetricQuerySet(models.QuerySet):
             id=metric_id,
             received_at__gte=received - CLOCKS_APART,
             received_at__lte=received + CLOCKS_APART,
-            timestamp__gte=received - TIMESTAMP_BEFORE_RECEIPT - dt.timedelta(seconds=1),
+            timestamp__gte=received - TIMESTAMP_BEFORE_RECEIPT - CLOCKS_APART,
             timestamp__lte=received + TIMESTAMP_AFTER_RECEIPT + dt.timedelta(seconds=1),
         )
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import struct
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from itertools import filterfalse
 
@@ -134,6 +134,11 @@ class Encoder:
     def forget(self) -> None:
         """Ask for every classroom anew."""
         self._placed = {}
+
+    def forget_learners(self, student_ids: Container[str]) -> None:
+        """Ask for the classrooms of these anew."""
+        for sitting in [sitting for sitting in self._placed if sitting[0] in student_ids]:
+            del self._placed[sitting]
 
     def unplaced(self, sittings: Iterable[Sitting]) -> dict[str, str]:
         """The learners whose classroom the next `encode` of these would ask for, each with an app."""

@@ -36,7 +36,7 @@ from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rejection, Rules, TooManyItems, decode
 from usability.ingest.stream import Streamer
 from usability.ingest.turns import Beat, Turns
-from usability.models import HelpRequest, IngestBatch
+from usability.models import HelpRequest, IngestBatch, Student
 
 JSON_TYPES = frozenset({"", "application/json", "text/plain"})
 LINES_TYPES = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
@@ -45,6 +45,10 @@ TAKE_TIMEOUT_S = 15.0
 # What one pupil sends is decoded at once. Beside threads that draw pages the event loop has fewer turns a second than
 # a school has requests.
 SHORT_BYTES = 16 * 1024
+# More than a page gathers in two seconds, less than a full batch of gaia.js: it sends what it kept without a network, and
+# so does the whole school. They have a line of their own, and wait in it for half as long as gaia.js waits for an answer.
+BACKLOG_BYTES = 6 * 1024
+BACKLOG_WAIT_S = 10.0
 # How old what is remembered of the database may be.
 OWN_TYPES_MOST_S = 5.0
 ROSTER_MOST_S = 20.0
@@ -53,22 +57,24 @@ RENEWED_MOST = 20_000
 # How long those who are new may wait for a row that somebody else is writing; less than until a deadlock is looked for.
 ROW_WAIT_MS = 250
 # Each pupil's page sends a few metrics every two seconds and is in no hurry for the answer. Taken as they come, nearly
-# every batch would have a commit of its own.
+# every batch would have a commit of its own. One that names a request for help does not wait.
 PUPILS_EVERY_S = 0.08
 
 
 def _look_up_together(asked: list[dict[str, str]]) -> list[dict[str, tuple[roster.Place, ...]]]:
     apps = {student_id: app for some in asked for student_id, app in some.items()}
+    return [roster.look_up(apps, make_rows=_make_rows_unless_locked)] * len(asked)
+
+
+def _make_rows_unless_locked(apps: Mapping[str, str]) -> None:
+    """An import may be giving some of them theirs. Who is left without one is found out by the next reading."""
     try:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute(f"SET LOCAL lock_timeout = {ROW_WAIT_MS}")
-            found = roster.look_up(apps)
+            Student.objects.ensure(apps)
     except OperationalError as error:
         if not isinstance(error.__cause__, LockNotAvailable):
             raise
-        # An import is giving some of them their rows. Who is left without one is found out by the next reading.
-        found = dict.fromkeys(apps, ()) | roster.places_of(apps)
-    return [found] * len(asked)
 
 
 _look_up = Folded(_look_up_together)
@@ -79,6 +85,7 @@ class Ingest:
 
     def __init__(self, conninfo: str, redis_url: str | None) -> None:
         self._turns = Turns()
+        self._backlogs = Turns()
         self._pupils = Beat(PUPILS_EVERY_S)
         self._streamer = Streamer(redis_url)
         self._buffer = GroupCommit(conninfo, self._streamer.hand_over)
@@ -101,19 +108,30 @@ class Ingest:
 
     async def take(self, request: HotRequest) -> HotResponse:
         """202 once the batch is durable; 200 where it was only to be judged; in bounded time, or a 503."""
-        if request.principal.is_pupil:
-            await self._pupils.next()
+        arrived_at = received_at = dt.datetime.now(tz=dt.UTC)
         try:
+            if request.principal.is_pupil or "origin" in request.headers:
+                await self._let_page_wait(request.body)
+                received_at = dt.datetime.now(tz=dt.UTC)
             async with asyncio.timeout(TAKE_TIMEOUT_S):
-                return await self._take(request)
+                return await self._take(request, arrived_at, received_at)
         except TimeoutError as error:
             raise _not_now() from error
 
-    async def _take(self, request: HotRequest) -> HotResponse:
-        received_at = dt.datetime.now(tz=dt.UTC)
+    async def _let_page_wait(self, body: bytes) -> None:
+        if len(body) > BACKLOG_BYTES:
+            async with asyncio.timeout(BACKLOG_WAIT_S):
+                await self._backlogs.next()
+        elif b'"help_request"' not in body:
+            await self._pupils.next()
+
+    async def _take(
+        self, request: HotRequest, arrived_at: dt.datetime, received_at: dt.datetime
+    ) -> HotResponse:
+        """Ages count from the arrival. The receipt is later by the wait: detection expects a row soon after that."""
         request.only("validate_only", "key")
         is_trial = asks_for_trial(request.query.get("validate_only"))
-        decoded = await self._decoded(request, received_at)
+        decoded = await self._decoded(request, arrived_at)
         verdict = Verdict.of(decoded, request.principal, received_at)
         if is_trial:
             return _answer(200, verdict, is_duplicate=False)
@@ -189,7 +207,7 @@ class Ingest:
 
     # ------------------------------------------------------------ steps
 
-    async def _decoded(self, request: HotRequest, received_at: dt.datetime) -> Decoded:
+    async def _decoded(self, request: HotRequest, arrived_at: dt.datetime) -> Decoded:
         age_s = time.monotonic() - self._own_types_read_s
         await self._readings.fresher("types", age_s, OWN_TYPES_MOST_S, self._read_own_types)
         if len(request.body) > SHORT_BYTES:
@@ -199,7 +217,7 @@ class Ingest:
         rules = Rules(
             principal.app_name, principal.student_id, lambda app_name: own_types.get(app_name, frozenset())
         )
-        return judged(request.content_type, request.body, received_at=received_at, rules=rules)
+        return judged(request.content_type, request.body, received_at=arrived_at, rules=rules)
 
     async def _learn(self, decoded: Decoded, asking: dict[str, str]) -> None:
         """Ask the roster about learners that are not remembered, and about those who ask for help."""
@@ -209,7 +227,7 @@ class Ingest:
             # In a class that the learner has just left, nobody would be told.
             found = await _look_up(asking)
             self._roster.learn(found)
-            self._encoder.forget()
+            self._encoder.forget_learners(asking)
         # Again after each answer: meanwhile another reading may have begun the memory anew.
         while unknown := self._roster.unknown(self._encoder.unplaced(decoded.sittings)):
             found = await _look_up(unknown)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import cache
 
@@ -86,12 +86,17 @@ def _place_of(classroom_id: str, app_names: str) -> Place:
     return Place(uuid.UUID(classroom_id), frozenset(json.loads(app_names)))
 
 
-def look_up(apps: Mapping[str, str], *, is_of_now: bool = True) -> dict[str, tuple[Place, ...]]:
+def look_up(
+    apps: Mapping[str, str],
+    *,
+    is_of_now: bool = True,
+    make_rows: Callable[[Mapping[str, str]], object] = Student.objects.ensure,
+) -> dict[str, tuple[Place, ...]]:
     """`places_of` these learners, each seen in that app; makes the rows that are missing."""
     found = places_of(apps.keys(), is_of_now=is_of_now)
     missing = {student_id: app_name for student_id, app_name in apps.items() if student_id not in found}
     if missing:
-        Student.objects.ensure(missing)
+        make_rows(missing)
     return found | dict.fromkeys(missing, ())
 
 
