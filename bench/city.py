@@ -11,7 +11,8 @@ static/portal/live.js does. The message then has the card that the page shows; a
 seats and counts, has arrived that is as new.
 With --in-use pupils have six classes, teachers begin lessons, and profiles are stored (`bench.school`).
 With --all-wrong the app takes no answer for right in so many classes.
-Run: python -m bench.city [--seconds 600] [--pages] [--in-use] [--all-wrong 0]
+With --returning so many classes have had no network until the run begins, and first send what they kept in five minutes.
+Run: python -m bench.city [--seconds 600] [--pages] [--in-use] [--all-wrong 0] [--returning 0]
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from bench.idle import stolen_s, used_s
 from bench.ingest import METRICS
 from bench.school import PUPILS_A_CLASS, marked_wrong, new_classes
 from bench.system import running_system
-from gaia_site.runtime import allow_all_files
+from gaia_site.runtime import allow_all_files, spare_the_collector
 from tests.running import Up
 from usability.simulator import ClassSimulator
 
@@ -52,6 +53,8 @@ LATEST_S = 30.0
 WAITS_FOR_HELP_S = 60.0
 # As in gaia.js.
 SDK_BATCH_EVERY_S = 2.0
+SDK_BATCH_ROWS = 50
+SDK_RETRY_S = (2.0, 4.0)
 # As in static/portal/live.js.
 GATHER_S = 0.02
 HINT_S = 1.0
@@ -60,13 +63,15 @@ QUIET_S = 15.0
 PATIENT_S = 30.0
 CURSOR = re.compile(r'data-cursor="(\d+)"')
 
+Metric = dict[str, Any]
+
 
 class Stopwatch:
     """From each pupil's request for help until it is told of."""
 
     def __init__(self) -> None:
         self._running: dict[str, tuple[float, asyncio.Future[None]]] = {}
-        self.took: list[float] = []
+        self.took: dict[str, float] = {}
 
     def start(self, student_id: str) -> asyncio.Future[None]:
         """Done when it is stopped."""
@@ -77,7 +82,7 @@ class Stopwatch:
     def stop(self, student_id: str) -> None:
         if student_id in self._running:
             started, stopped = self._running.pop(student_id)
-            self.took.append(time.perf_counter() - started)
+            self.took[student_id] = time.perf_counter() - started
             stopped.set_result(None)
 
 
@@ -128,9 +133,11 @@ class City:
         self._teacher = {"Authorization": f"Bearer {demo['keys']['teacher']}"}
         self._classes = classes
         self._has_pages = False
-        self.all_wrong = 0
+        self.all_wrong = self.returning = 0
+        self._kept: dict[int, list[Metric]] = {}  # by the number of a class that returns
+        self.caught_up_s = 0.0
         self.on_socket, self.in_picture = Stopwatch(), Stopwatch()
-        self.stored = self.pictures = 0
+        self.stored = self.pictures = self.put_off = 0
 
     async def sign_in(self, login: dict[str, str]) -> None:
         """From now on teachers and pupils have browsers instead of keys."""
@@ -159,33 +166,46 @@ class City:
             ClassSimulator(pupils, seed=number, start_ms=start_ms, app_name=APP, speed=SPEED)
             for number, pupils in enumerate(self._classes.values())
         ]
+        self._kept = {
+            n: one.until(round(time.time() * 1000)) for n, one in enumerate(lessons[: self.returning])
+        }
         for lesson in lessons * 2:  # what was sent before we came, and while we made that up
             lesson.until(round(time.time() * 1000))
         return lessons
 
-    async def send(self, metrics: list[dict[str, Any]]) -> bytes:
+    async def send(self, metrics: list[Metric]) -> bytes:
         """One batch, with an id as those of the SDK have; the answer."""
         secret = self._tokens.get(metrics[0]["student_id"], self._metrics_key)
         idle = self._idle.setdefault(secret, [])
         connection = idle.pop() if idle else await Connection(self._url, secret).open()
         body = msgspec.json.encode({"batch_id": uuid.uuid4().hex, "metrics": metrics})
         status, answer = await connection.post(METRICS, body)
+        while self.returning and status in (429, 503):
+            self.put_off += 1
+            await asyncio.sleep(random.uniform(*SDK_RETRY_S))
+            status, answer = await connection.post(METRICS, body)
         assert status == 202, answer
         idle.append(connection)
         self.stored += len(metrics)
         return answer
 
+    async def send_in_turn(self, metrics: list[Metric]) -> None:
+        """All of one pupil, in as many batches as it takes."""
+        for begin in range(0, len(metrics), SDK_BATCH_ROWS):
+            await self.send(metrics[begin : begin + SDK_BATCH_ROWS])
+
     async def class_at_work(self, number: int, lesson: ClassSimulator, ends: float) -> None:
         """Each pupil's app sends for itself, spread over the seconds; no two classes begin theirs together."""
         every_s = SDK_BATCH_EVERY_S if self._has_pages else BATCH_EVERY_S
         await asyncio.sleep(number * BATCH_EVERY_S / CLASSES)
+        began = time.monotonic()
+        await asyncio.gather(*map(self.send_in_turn, by_pupil(self._kept.pop(number, []))))
+        self.caught_up_s = max(self.caught_up_s, time.monotonic() - began)
         while (began := time.monotonic()) < ends:
-            batches: dict[str, list[dict[str, Any]]] = {}
-            for metric in lesson.until(round(time.time() * 1000)):
-                sent = marked_wrong(metric) if number < self.all_wrong else metric
-                batches.setdefault(metric["student_id"], []).append(sent)
+            metrics = lesson.until(round(time.time() * 1000))
+            batches = by_pupil(map(marked_wrong, metrics) if number < self.all_wrong else metrics)
             await asyncio.gather(
-                *(after(random.uniform(0, 0.9 * every_s), self.send(batch)) for batch in batches.values())
+                *(after(random.uniform(0, 0.9 * every_s), self.send_in_turn(batch)) for batch in batches)
             )
             await asyncio.sleep(began + every_s - time.monotonic())
 
@@ -279,6 +299,13 @@ class City:
         assert not missing, f"{len(missing)} requests for help were not told of"
 
 
+def by_pupil(metrics: Iterable[Metric]) -> Iterable[list[Metric]]:
+    found: dict[str, list[Metric]] = {}
+    for metric in metrics:
+        found.setdefault(metric["student_id"], []).append(metric)
+    return found.values()
+
+
 async def after(delay_s: float, sending: Awaitable[object]) -> None:
     await asyncio.sleep(delay_s)
     await sending
@@ -289,27 +316,34 @@ async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace)
     connector = aiohttp.TCPConnector(limit=0)
     jar = aiohttp.DummyCookieJar()
     async with aiohttp.ClientSession(timeout=TIMEOUT, connector=connector, cookie_jar=jar) as http:
-        city = City(
-            http, demo, new_classes(system.run_file()["database_url"], CLASSES, is_in_use=options.in_use)
-        )
-        city.all_wrong = options.all_wrong
+        classes = new_classes(system.run_file()["database_url"], CLASSES, is_in_use=options.in_use)
+        city = City(http, demo, classes)
+        city.all_wrong, city.returning = options.all_wrong, options.returning
         if has_pages:
             await city.sign_in(demo["logins"]["teacher"])
         async with city.watched():
             lessons = await asyncio.to_thread(city.lessons)
+            spare_the_collector()  # its pauses here would be counted as the system's
             before = used_and_stolen_s(system)
             began, city.pictures = time.monotonic(), 0
             await city.run(lessons, seconds)
             lasted_s = time.monotonic() - began
-    for where, took in (
-        ("card" if has_pages else "socket", city.on_socket.took),
-        ("picture", city.in_picture.took),
+    pupils = list(classes.values())
+    returned, stayed = set(chain(*pupils[: city.returning])), set(chain(*pupils[city.returning :]))
+    first = "card" if has_pages else "socket"
+    for where, stopwatch, who in (
+        (first, city.on_socket, stayed),
+        ("picture", city.in_picture, stayed),
+        (f"{first} in a class that returns", city.on_socket, returned),
     ):
-        if took:
+        if took := [took_s for student_id, took_s in stopwatch.took.items() if student_id in who]:
             about = {"asked": len(took), "worst": round(max(took), 2), "load1": round(os.getloadavg()[0], 1)}
             report("city", f"receipt to {where} p50", [percentile(took, 0.5)], "s")
             report("city", f"receipt to {where} p99", [percentile(took, 0.99)], "s", **about)
     report("city", "metrics stored", [city.stored / seconds], "1/s", pupils=CLASSES * PUPILS_A_CLASS)
+    if city.returning:
+        report("city", "until all that was kept is stored", [city.caught_up_s], "s")
+        report("city", "batches put off", [city.put_off], "batches")
     if has_pages:
         report("city", "pictures", [city.pictures / lasted_s], "1/s")
     for role, after_s in used_and_stolen_s(system).items():
@@ -326,6 +360,7 @@ def main() -> None:
     parser.add_argument("--pages", action="store_true")
     parser.add_argument("--in-use", action="store_true")
     parser.add_argument("--all-wrong", type=int, default=0)
+    parser.add_argument("--returning", type=int, default=0)
     options = parser.parse_args()
     allow_all_files()
     with running_system() as (system, demo):
