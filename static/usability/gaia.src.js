@@ -172,12 +172,12 @@
     if (typeof mine.token === "function" && (!mine.secret || isSecond || mine.isRefused)) mine.secret = await newToken(mine.token);
     const patience = new AbortController(); // Safari 15 has no AbortSignal.timeout
     setTimeout(() => patience.abort(), TIMEOUT_MS);
+    // No `cache` option, with which Chromium sends a preflight each time. The answers forbid to keep them.
     const answer = await fetch(address(path), {
       ...DISCREET,
       method: body ? "POST" : "GET",
       headers: headersOf(mine, body),
       body,
-      cache: "no-store",
       signal: patience.signal,
     });
     const isOver = answer.status === 401 && typeof mine.token === "function" && !isSecond && mine === run;

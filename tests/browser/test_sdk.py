@@ -17,6 +17,7 @@ import pytest
 import urllib3
 from playwright.sync_api import Browser, BrowserContext, Page, Request
 
+from tests.api.live import gauge
 from tests.browser.conftest import Demo
 from tests.browser.pages import APP, AppSite, click_in_time, new_key, pupil, serve, until
 from tests.polling import eventually
@@ -264,6 +265,18 @@ def test_ten_thousand_keystrokes_are_few_requests(app: AppSite, context: Browser
     comes_to(app, student, {"keypress": 10_000})
     assert len(seen) <= 8
     assert sum(len(request.post_data or "") for request in seen) < 16_000
+
+
+def test_only_the_first_batch_needs_a_preflight(app: AppSite, context: BrowserContext) -> None:
+    page = app.open(context, pupil(), auto=False)
+    preflights = set()
+
+    for _ in range(3):
+        page.evaluate("GAIA.attempt({ correct: true })")
+        settled(page)
+        preflights.add(gauge(app.demo.url, 'gaia_http_request_seconds_count{method="OPTIONS"}'))
+
+    assert len(preflights) == 1
 
 
 def test_movement_is_distance_and_scrolling_a_count(app: AppSite, context: BrowserContext) -> None:
