@@ -1,5 +1,6 @@
 """Keys: issued once, judged by hash, scope and time."""
 
+import asyncio
 from datetime import timedelta
 from unittest.mock import Mock
 
@@ -431,6 +432,17 @@ def test_the_pages_that_keys_list_are_looked_up_once_a_second_also_where_there_a
         answers = [cors.preflight_headers("https://app.example", ["POST"]) for _ in range(3)]
 
     assert answers == [{"Vary": "Origin"}] * 3
+
+
+async def test_the_preflights_of_a_whole_school_share_one_reading(monkeypatch):
+    read = Mock(return_value=frozenset({"https://app.example"}))
+    monkeypatch.setattr(cors, "_known", (float("-inf"), frozenset()))
+    monkeypatch.setattr(cors, "_read_origins", read)
+
+    asking = (cors.preflight_headers_async("https://app.example", ["POST"]) for _ in range(100))
+    allowed = {one["Access-Control-Allow-Origin"] for one in await asyncio.gather(*asking)}
+
+    assert (allowed, read.call_count) == ({"https://app.example"}, 1)
 
 
 def test_while_the_database_is_away_a_page_is_told_of_its_refusal_by_what_was_last_known(monkeypatch):
