@@ -46,6 +46,11 @@ unless told otherwise nginx does after 60 s, Traefik after 90, Caddy after 120."
 
 LAST_LOOK_S = 0.05
 
+SPARE_FOR_S = 3.0
+SPARE_KEPT = 16
+"""A proxy that keeps hundreds of connections would go on asking a process that ends, until that cuts somebody off. It takes the
+latest first: so long after the signal all idle ones but so many are closed, which no request meets."""
+
 UNREAD_TIMEOUT_S = 60.0
 """How long a connection is kept while nothing of an answer is read."""
 
@@ -471,6 +476,13 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
         for one in accepting:
             one.close()
         self._state.default_headers.append((b"connection", b"close"))
+        loop.call_later(SPARE_FOR_S, self._close_spare)
+
+    def _close_spare(self) -> None:
+        timers = {one: getattr(one, "timeout_keep_alive_task", None) for one in self._state.connections}
+        idle_until = {one: timer.when() for one, timer in timers.items() if timer is not None}
+        for connection in sorted(idle_until, key=idle_until.__getitem__)[:-SPARE_KEPT]:
+            connection.transport.close()
 
     def _tell_date(self) -> None:
         """Each answer says the time (RFC 9110, 6.6.1); it is written down once a second."""

@@ -12,7 +12,7 @@ import textwrap
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -135,6 +135,30 @@ def test_a_proxy_that_goes_on_asking_is_answered_or_not_let_in_and_never_cut_off
 
         list(asking)
     assert process.wait(5) == 0
+
+
+@pytest.mark.parametrize("web", ["our server"], indirect=True)
+def test_a_proxy_with_many_idle_connections_is_left_the_latest(
+    web: tuple[subprocess.Popen[bytes], str], tmp_path: Path
+) -> None:
+    process, url = web
+    with ExitStack() as stack:
+        held, *idle = (
+            stack.enter_context(closing(http.client.HTTPConnection(url.removeprefix("http://"), timeout=20)))
+            for _ in range(40)
+        )
+        held.request("GET", "/held")
+        eventually((tmp_path / "held").exists, "the request to be open", 20)
+        for kept in idle:
+            kept.request("GET", "/?0.002")
+            kept.getresponse().read()
+
+        process.send_signal(signal.SIGTERM)
+
+        assert idle[0].sock.recv(1) == b""
+        idle[-1].request("GET", "/")
+        (tmp_path / "held").unlink()
+        assert idle[-1].getresponse().read() == held.getresponse().read() == b"done"
 
 
 def test_with_nothing_open_it_ends_at_once(web: tuple[subprocess.Popen[bytes], str]) -> None:
