@@ -12,14 +12,12 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from itertools import accumulate
 from typing import Any
 
 import msgspec
-from django.core.exceptions import ValidationError
-from django.db import models
+from django.core.exceptions import EmptyResultSet, ValidationError
+from django.db import connection, models
 from django.db.models import F, Q, QuerySet
-from django.db.models.functions import Cast, Coalesce, Length
 from django.http import QueryDict
 from django.utils.dateparse import parse_datetime
 from django_filters import FilterSet, IsoDateTimeFilter
@@ -129,7 +127,7 @@ def page(
     order = [F(name).desc() if is_descending != is_backward else F(name).asc() for name in (field, "pk")]
     rows = rows.order_by(*order)
     if large:
-        limit = min(limit, _fitting(rows[:limit], large))
+        limit = _fitting(rows, limit, large)
     found = list(rows[: limit + 1])
     has_more, found = len(found) > limit, found[:limit]
     if is_backward:
@@ -143,11 +141,25 @@ def page(
     )
 
 
-def _fitting(rows: QuerySet[Any], large: Sequence[str]) -> int:
-    """How many of the first rows a page holds, at least one."""
-    lengths = [Coalesce(Length(Cast(name, models.TextField())), 0) for name in large]
-    total = accumulate(rows.annotate(length=sum(lengths[1:], lengths[0])).values_list("length", flat=True))
-    return max(1, sum(characters <= PAGE_CHARACTERS for characters in total))
+def _fitting(rows: QuerySet[Any], limit: int, large: Sequence[str]) -> int:
+    """How many of the first rows a page holds, from one to `limit`.
+
+    Measured outside their query, which would measure all that it sorts, and only until the page is full.
+    """
+    try:
+        first, parameters = rows.values(*large)[:limit].query.sql_with_params()
+    except EmptyResultSet:
+        return limit
+    length = " + ".join(f'coalesce(length("{name}"::text), 0)' for name in large)
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"SELECT place FROM (SELECT count(*) OVER so_far AS place, sum({length}) OVER so_far AS total"  # noqa: S608  names of ours
+            f" FROM ({first}) AS listed WINDOW so_far AS (ROWS UNBOUNDED PRECEDING)) AS measured"
+            " WHERE total > %s LIMIT 1",
+            [*parameters, PAGE_CHARACTERS],
+        )
+        beyond = cursor.fetchone()
+    return max(1, beyond[0] - 1) if beyond else limit
 
 
 def _limit(query: Mapping[str, str]) -> int:
