@@ -17,6 +17,8 @@ from gaia_site.row_page import RowPage
 
 MATCHES_MOST = 1_000
 """Related rows, such as pupils or sessions, in which a search looks on."""
+CHOICES_MOST = 200
+"""Values that a filter offers: of free text there may be as many as rows."""
 INDENTED_MOST = 64_000
 """Characters of JSON. A longer one stays in one line: deeply nested, it would grow sixty-fold."""
 
@@ -34,15 +36,19 @@ class StepFilter(admin.AllValuesFieldListFilter):
 
     def __init__(self, field: Any, *args: Any, **kwargs: Any) -> None:
         super().__init__(field, *args, **kwargs)
-        self.lookup_choices = _values_of(field.model._meta.db_table, field.column)  # noqa: SLF001  Django documents it
+        values = _values_of(field.model._meta.db_table, field.column, CHOICES_MOST + 1)  # noqa: SLF001  Django documents it
+        self.lookup_choices = values[:CHOICES_MOST]
+        if len(values) > CHOICES_MOST:
+            self.title = f"{field.verbose_name} (the first {CHOICES_MOST})"
 
 
-def _values_of(table: str, column: str) -> list[Any]:
+def _values_of(table: str, column: str, most: int) -> list[Any]:
     least = f'SELECT min("{column}") AS value FROM "{table}"'  # noqa: S608 - names of ours, here and below
     with connection.cursor() as cursor:
         cursor.execute(
             f'WITH RECURSIVE steps AS ({least} UNION ALL SELECT ({least} WHERE "{column}" > steps.value) FROM steps'  # noqa: S608
-            " WHERE steps.value IS NOT NULL) SELECT value FROM steps WHERE value IS NOT NULL"
+            " WHERE steps.value IS NOT NULL) SELECT value FROM steps WHERE value IS NOT NULL LIMIT %s",
+            [most],
         )
         return [value for (value,) in cursor.fetchall()]
 

@@ -116,10 +116,11 @@ class TaskAdmin(Window):
     list_select_related = ("claimed_by", "lesson")
     search_fields = (
         "idempotency_key__startswith",
+        "task_type__exact",
         "claimed_by__session_name__icontains",
         "lesson__title__icontains",
     )
-    search_help_text = "Beginning of the key, id, lesson, or name of the claiming session."
+    search_help_text = "Beginning of the key, id, type, lesson, or name of the claiming session."
     show_facets = admin.ShowFacets.NEVER  # each would count all tasks
     ordering = ("-created_at", "-id")
     readonly_fields = (

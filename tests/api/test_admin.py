@@ -782,6 +782,21 @@ def test_the_types_of_tasks_are_filters(client, operator, fleet):
     assert "k1</a>" not in text
 
 
+def test_of_very_many_types_the_first_are_filters_and_the_others_are_searched_for(client, operator, fleet):
+    DistributedTask.objects.bulk_create(
+        DistributedTask(idempotency_key=f"own-{number}", task_type=f"audit:{number:03}")
+        for number in range(300)
+    )
+    address = reverse("admin:coordination_distributedtask_changelist")
+
+    page = client.get(address).text
+    found = client.get(address, {"q": "audit:299"}).context["cl"].result_list
+
+    assert page.count('href="?task_type=') == 200
+    assert "task type (the first 200)" in page
+    assert [task.idempotency_key for task in found] == ["own-299"]
+
+
 def test_a_task_that_a_session_holds_is_told_how_to_get_free(client, operator, fleet):
     task = DistributedTask.objects.get()
 
