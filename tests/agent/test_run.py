@@ -281,6 +281,24 @@ def test_a_claim_that_is_shorter_than_the_pause_between_heartbeats_is_renewed(se
     assert "completed" in kinds(worker.events())
 
 
+@pytest.mark.parametrize(
+    ("line", "told"),
+    [
+        ("33.333 a third", (33, "a third")),
+        ("99,9% nearly", (99, "nearly")),
+        ("40 % of them", (40, "of them")),
+        ("40 3.5 MB left", (40, "3.5 MB left")),
+    ],
+)
+def test_no_part_of_a_percentage_becomes_its_note(tmp_path, line, told):
+    work = gaia_agent.Work(task(1), tmp_path)
+    Path(work.environment("ann", is_alone=True)["GAIA_PROGRESS_FILE"]).write_text(line, encoding="utf-8")
+
+    progress = work.progress()
+
+    assert (progress["percent"], progress["note"]) == told
+
+
 def test_it_beats_with_progress_while_a_command_works(server, agent):
     server.works(task(1))
     program = (
