@@ -304,7 +304,7 @@ async def find_tasks(
 ) -> Answer:
     """Tasks, newest first, without their data and results."""
     query = {"status": status, "task_type": task_type, "claimed_by": claimed_by, "limit": limit}
-    return _page_in_brief(await _call("GET", "tasks", query=query), TASK)
+    return _page_in_brief(await _call("GET", "tasks", query=query | {"brief": "true"}), TASK)
 
 
 async def get_task(task_id: TaskId) -> Answer:

@@ -46,6 +46,7 @@ from coordination.services.tasks import ERROR_MESSAGE_MAX, RESULT_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import (
     BoundedListField,
+    Flag,
     StrictCharField,
     StrictIntegerField,
     WholeNumberFilter,
@@ -132,6 +133,14 @@ class _BriefTaskSerializer(TaskSerializer):
 
     class Meta(TaskSerializer.Meta):
         fields = read_only_fields = tuple(name for name in TaskSerializer.Meta.fields if name not in LARGE)
+
+
+class ListedTaskSerializer(TaskSerializer):
+    """A task in a list; with `brief` it lacks `task_data`, `result` and `error_message`."""
+
+    task_data = ObjectField(bytes_most=TASK_DATA_BYTES_MAX, required=False)
+    result = AnyJSONField(bytes_most=RESULT_BYTES_MAX, required=False)
+    error_message = serializers.CharField(required=False)
 
 
 class AttemptSerializer(RowSerializer):
@@ -390,6 +399,10 @@ class TaskFilter(django_filters.FilterSet):
         field_name="priority", lookup_expr="gte", min_value=-(2**31), max_value=2**31 - 1
     )
     created_after = django_filters.IsoDateTimeFilter(field_name="created_at", lookup_expr="gt")
+    brief = Flag(
+        method=lambda rows, *_: rows,  # the same tasks: the view heeds it
+        help_text="Without task_data, result and error_message, which may be long.",
+    )
 
     class Meta:
         model = DistributedTask
@@ -404,7 +417,7 @@ class Tasks(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="List tasks",
-        answers={200: page_of(TaskSerializer)},
+        answers={200: page_of(ListedTaskSerializer)},
         parameters=list_parameters(TaskFilter, ORDERINGS),
         reads_coordination=True,
         operation_id="list_tasks",
@@ -412,6 +425,8 @@ class Tasks(CoordinationEndpoint):
     def get(self, request: Request) -> Response:
         """One page."""
         known = access.tasks(self.caller).select_related("claimed_by", "target_session")
+        if request.query_params.get("brief") in ("true", "1"):
+            return self.one_page(known.defer(*LARGE), TaskFilter, ORDERINGS, _BriefTaskSerializer)
         return self.one_page(known, TaskFilter, ORDERINGS, TaskSerializer, large=("task_data", "result"))
 
     @describes(

@@ -419,6 +419,18 @@ def test_a_call_is_given_up_whichever_web_process_is_told(site, node_process, na
         other.close()
 
 
+def test_as_many_tasks_are_found_as_are_asked_for_however_long_their_data(site):
+    kind = f"mcp-{uuid.uuid4().hex[:8]}"
+
+    async def conversation(call, _):
+        wish = {"task_type": kind, "task_data": {"text": "x" * 250_000}}
+        for number in range(35):
+            await call("add_task", idempotency_key=f"{kind}-{number}", **wish)
+        return await call("find_tasks", task_type=kind, limit=35)
+
+    assert len(converse(site, conversation)["results"]) == 35
+
+
 def test_lists_leave_out_what_may_be_long(site):
     unique = uuid.uuid4().hex[:8]
 

@@ -54,3 +54,18 @@ def test_a_task_that_is_larger_than_a_page_has_one_to_itself(listed, monkeypatch
 
     assert len(page["results"]) == 1
     assert page["next"]
+
+
+def test_a_brief_page_is_full_and_reads_no_result(listed):
+    before = results_read()
+
+    page = listed(limit=20, brief="true")
+
+    assert len(page["results"]) == 20
+    assert results_read() == before
+
+
+def test_a_brief_task_lacks_only_what_may_be_long(listed):
+    whole, brief = (listed(brief=word)["results"][0] for word in ("false", "true"))
+
+    assert whole.keys() - brief.keys() == {"task_data", "result", "error_message"}
