@@ -15,7 +15,7 @@ HTTPS_PROXY and NO_PROXY, a private authority's certificate from SSL_CERT_FILE. 
 else GAIA_SESSION, else this host's (under Codex, its conversation's). What must be known at the next call (lease
 and claim tokens) is kept in GAIA_STATE_DIR, by default ~/.local/state/gaia-agent, readable by its owner only.
 
-`run` gives CMD the task as JSON on its standard input, and in its environment GAIA_TASK_ID, GAIA_TASK_TYPE,
+`run` gives CMD the task as JSON (UTF-8) on standard input, and in its environment GAIA_TASK_ID, GAIA_TASK_TYPE,
 GAIA_TASK_ATTEMPT, GAIA_CLAIM_TOKEN, GAIA_LESSON_ID, GAIA_SESSION, GAIA_LOCK_OWNER (with --parallel one of its
 own, whose locks do not end with the session), GAIA_LOCK_SESSION (the session for which that holds) and
 GAIA_PROGRESS_FILE, to which it may write lines such as "40 half of it is done".
@@ -901,6 +901,11 @@ def text_of(written: bytes | bytearray) -> str:
     return written.decode("utf-8", "replace").replace("\0", "\ufffd")
 
 
+def legible(value: Any) -> str:
+    """JSON that a model may read: with letters and not their escapes, where UTF-8 is what is written here."""
+    return json.dumps(value, ensure_ascii=getattr(sys.stdout, "encoding", "") != "utf-8")
+
+
 def breaks_off(text: str) -> bool:
     """Whether it is JSON but for its last word, which may be cut."""
     try:
@@ -948,7 +953,7 @@ class Work:
         with self._beginning:
             if self.cancelled.is_set():
                 return None
-            self.child = Child(command, environment, json.dumps(self.task).encode(), watchdog)
+            self.child = Child(command, environment, legible(self.task).encode(), watchdog)
             return self.child
 
     def stop(self, grace_s: float) -> None:
@@ -2061,7 +2066,7 @@ def perform_claim(session: Session, arguments: argparse.Namespace, printer: Prin
         raise AgentError(STALE, "the claim was over when its answer came; claim again")
     answer["tasks"] = held
     lines = [
-        f"{task['id']} {task['task_type']} token={task['claim_token']} {json.dumps(task['task_data'])}"
+        f"{task['id']} {task['task_type']} token={task['claim_token']} {legible(task['task_data'])}"
         for task in answer["tasks"]
     ]
     printer.answer(answer, "\n".join(lines) or f"nothing: {answer.get('reason', '')}")

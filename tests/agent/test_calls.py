@@ -367,6 +367,19 @@ def test_a_task_is_printed_with_its_data_or_not_at_all(server, agent):
     assert "no claim on task t2" in agent("complete", "t2").stderr
 
 
+@pytest.mark.parametrize(("encoding", "read"), [("utf-8", "Ü 你"), ("latin-1", r"\u00dc \u4f60")])
+def test_an_assistant_reads_a_task_in_its_own_letters_where_none_is_lost(server, agent, encoding, read):
+    server.works(*(task(number, task_data={"say": "Ü 你"}) for number in (1, 2)))
+    agent.environment["PYTHONIOENCODING"] = encoding
+    agent.register()
+
+    claimed = agent("claim")
+    agent("run", "--max-tasks", "1", "--", "sh", "-c", "echo read; cat")
+
+    assert read in claimed.stdout
+    assert read in server.heard("POST tasks/t2/complete")[0].body["result"]["output"]
+
+
 def test_nothing_to_claim_has_its_own_exit_status(server, agent):
     server.works()
     agent.register()
