@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 from django.db import connection
 
+from gaia_site.database.plans import planned_anew
 from usability.xapi.references import Role, key
 
 PAGE_MOST = 500
@@ -92,7 +93,8 @@ def page(app_name: str, asked: Filter) -> Page:
     if asked.after is not None:
         conditions.append(f"(s.stored, s.id) {beyond} (%s, %s)")
         values += asked.after
-    with connection.cursor() as cursor:
+    # A kept plan takes every key for a rare one, and sorts all statements that have it.
+    with planned_anew(), connection.cursor() as cursor:
         cursor.execute(
             "SELECT id, stored, CASE WHEN is_within THEN body::text END, attachments, is_within FROM ("  # noqa: S608 - constants
             " SELECT p.id, p.stored, p.body, p.attachments, p.place,"
