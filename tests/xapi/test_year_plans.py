@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from django.db import connection
 
 from tests.plans import execute, most_read
 from tests.xapi.conftest import VERB, Store, statement
 from usability.xapi import query
+from usability.xapi.models import XapiActivity
 from usability.xapi.references import Role, key
+from usability.xapi.store import delete_student
 
 TABLE = "xapi_statement"
 COPIES = 5_000
@@ -31,3 +34,20 @@ def test_a_page_by_a_common_verb_reads_its_own_statements_however_often_it_is_as
     asked = query.Filter(keys=(key(Role.VERB, VERB + "answered"),))
 
     assert most_read(TABLE, lambda: query.page("maths", asked)) < 2 * query.PAGE_MOST
+
+
+def entries_read() -> int:
+    """Of the index of keys, by this transaction."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_stat_get_xact_tuples_returned('statement_by_key'::regclass)")
+        return cursor.fetchone()[0]
+
+
+def test_that_a_course_is_still_named_is_known_without_gathering_all_who_name_it() -> None:
+    execute("SET LOCAL enable_seqscan = off")  # as in a store of any size
+    before = entries_read()
+
+    assert delete_student("ada") == 1
+
+    assert entries_read() == before
+    assert XapiActivity.objects.get().iri == "a:course"

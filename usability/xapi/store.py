@@ -40,6 +40,10 @@ PASSED_ON_LIMIT = 100
 """What names more is not found by these through the statements that point to it: 500 of those are some hundred bytes."""
 ERASED_AT_ONCE = 500
 """Most statements that one transaction of an erasure deletes; their app's writers may wait for it."""
+NEIGHBOURS = 50
+"""Among so many statements after the deleted ones an activity is looked for first."""
+NEIGHBOUR_KEYS = 30
+"""And among so many keys of each: one may have thousands."""
 
 # Every id in a statement's body. Those of its activities are among them, wherever they stand.
 _IDS = 'strict $.**.id ? (@.type() == "string")'
@@ -445,13 +449,17 @@ def _named_only_by(ids: Sequence[int], iris: Sequence[str], app_name: str) -> li
     own_keys, naming_keys = ([key(role, iri) for iri in iris] for role in (Role.ACTIVITY, Role.ANY_ACTIVITY))
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT a.iri FROM xapi_activity a, unnest(%s::uuid[], %s::uuid[]) AS u (key, naming_key)"
+            # The index gathers all that have a key before it gives one: for a course, most of the store.
+            "WITH near AS MATERIALIZED (SELECT id, app_name, body, keys[:%s] FROM xapi_statement"
+            " WHERE id > %s ORDER BY id LIMIT %s)"
+            " SELECT a.iri FROM xapi_activity a, unnest(%s::uuid[], %s::uuid[]) AS u (key, naming_key)"
             " WHERE a.app_name = %s AND a.key = u.key AND NOT EXISTS ("
             # Materialized, or PostgreSQL would count on an early find and read the table for one that nobody names.
-            " WITH found AS MATERIALIZED (SELECT id, app_name, body FROM xapi_statement WHERE keys @> ARRAY[u.naming_key])"
+            " WITH found AS MATERIALIZED (SELECT id, app_name, body FROM near WHERE keys @> ARRAY[u.naming_key]"
+            " UNION ALL SELECT id, app_name, body FROM xapi_statement WHERE keys @> ARRAY[u.naming_key])"
             " SELECT FROM found WHERE found.app_name = a.app_name AND found.id <> ALL(%s)"
             # The key alone does not tell: a statement has those of its target as well.
             " AND jsonb_path_query_array(body, %s::jsonpath) ? a.iri)",
-            [own_keys, naming_keys, app_name, ids, _IDS],
+            [NEIGHBOUR_KEYS, max(ids), NEIGHBOURS, own_keys, naming_keys, app_name, ids, _IDS],
         )
         return [iri for (iri,) in cursor.fetchall()]
