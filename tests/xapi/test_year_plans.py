@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from django.db import connection
 
 from tests.plans import execute, most_read
 from tests.xapi.conftest import VERB, Store, statement
 from usability.xapi import query
-from usability.xapi.models import XapiActivity
+from usability.xapi.models import XapiActivity, XapiStatement
 from usability.xapi.references import Role, key
 from usability.xapi.store import delete_student
 
@@ -51,3 +53,23 @@ def test_that_a_course_is_still_named_is_known_without_gathering_all_who_name_it
 
     assert entries_read() == before
     assert XapiActivity.objects.get().iri == "a:course"
+
+
+def blocks_read(asked: query.Filter) -> int:
+    """Of the index of app and time, for this page."""
+    so_far = "SELECT pg_stat_get_xact_blocks_fetched('statement_by_time'::regclass)"
+    with connection.cursor() as cursor:
+        (before,) = cursor.execute(so_far).fetchone()
+        assert len(query.page("maths", asked).statements) == asked.limit
+        return cursor.execute(so_far).fetchone()[0] - before
+
+
+@pytest.mark.parametrize(("bound", "order"), [("since", "id"), ("until", "-id")])
+def test_a_late_page_of_a_span_of_time_does_not_pass_the_earlier_ones_again(bound: str, order: str) -> None:
+    execute("DROP INDEX statement_by_age")  # with one app it would serve as well
+    places = XapiStatement.objects.order_by(order).values_list("stored", "id")
+    asked = query.Filter(limit=1, is_ascending=bound == "since", **{bound: places[0][0]})
+
+    early, late = (blocks_read(replace(asked, after=places[at])) for at in (200, COPIES - 200))
+
+    assert 0 < late <= early + 2  # a page may lie across two blocks

@@ -91,8 +91,9 @@ def page(app_name: str, asked: Filter) -> Page:
             conditions.append(condition)
             values.append(value)
     if asked.after is not None:
-        conditions.append(f"(s.stored, s.id) {beyond} (%s, %s)")
-        values += asked.after
+        # Not as a pair: the index would be read from `since` or `until` for every page.
+        conditions.append(f"s.stored {beyond}= %s AND (s.stored {beyond} %s OR s.id {beyond} %s)")
+        values += [asked.after[0], *asked.after]
     # A kept plan takes every key for a rare one, and sorts all statements that have it.
     with planned_anew(), connection.cursor() as cursor:
         cursor.execute(
