@@ -170,15 +170,16 @@ function apply(html, card) {
 }
 
 function showEarly(message) {
+  if (isDrawn(message)) return;
   early.set(message.alert.id, message);
   const fresh = (held ?? root).cloneNode(true);
   if (addCard(message, fresh)) show(fresh, [], null);
   if (message.call) setTimeout(announce, GATHER_MS);
 }
 
-// In the place that the server will give it; not where the picture is as new, or has as grave a card of that pupil.
+// In the place that the server will give it; not where the picture has as grave a card of that pupil.
 function addCard(message, fresh) {
-  if (!message.html || isDrawn(message)) return false;
+  if (!message.html) return false;
   const card = parsed(message.html);
   const cards = [...fresh.querySelectorAll("#signals [data-card]")];
   const lesser = cards.filter((one) => Number(one.dataset.rank) > Number(card.dataset.rank));
@@ -295,7 +296,8 @@ function identity(node) {
 // What it is to interrupt: the card lights up, a screen reader says it, it chimes, and the tab counts it until it is answered.
 // Each call once: a request for help at once, others when the last one is ten seconds old.
 function announce() {
-  const all = [...calls, ...earlyCalls()];
+  const stillWaits = (call) => (early.get(call.id)?.alert.state ?? "new") === "new"; // the picture may be the older
+  const all = [...calls.filter(stillWaits), ...earlyCalls()];
   const waiting = cardsOf(all).size;
   const title = waiting > 0 ? `(${waiting}) ${TITLE}` : TITLE;
   if (document.title !== title) document.title = title;
@@ -316,7 +318,7 @@ function announce() {
 function earlyCalls() {
   if (document.getElementById("pause").dataset.why === "quiet_hours") return [];
   const isNew = (call) => calls.every((one) => one.id !== call.id);
-  return [...early.values()].flatMap((message) => (isDrawn(message) ? [] : message.call ?? [])).filter(isNew);
+  return [...early.values()].flatMap((message) => message.call ?? []).filter(isNew);
 }
 
 // A pupil who raises a hand and takes it back, again and again, has no bell to play with.

@@ -947,6 +947,21 @@ def test_a_hand_is_heard_with_its_card_and_not_again_with_its_picture(
     assert page.evaluate("[tones, lit]") == [5, 1]
 
 
+def test_a_late_picture_does_not_call_again_for_a_hand_that_is_down(teacher: Page, demo: Demo) -> None:
+    teacher.add_init_script(CALLS_ARE_COUNTED)
+    teacher.route("**/fragment/", lambda picture: picture.fulfill(status=204))
+    page, pupil = opened(teacher, demo), demo.student_ids[0]
+    asking(page, demo, pupil)
+    expect(page).to_have_title(re.compile(r"^\(1\) "))
+    late = page.request.get(f"{page.url}fragment/").text()
+    demo.asks_for_help(pupil, takes_back=True)
+    expect(page).not_to_have_title(re.compile(r"^\("))
+
+    page.evaluate("(html) => apply(html, null)", late)
+
+    assert page.evaluate("[calls.length, lit, document.title === TITLE]") == [1, 1, True]
+
+
 def test_a_hand_that_is_raised_again_and_again_is_seen_each_time_and_heard_once_a_minute(
     teacher: Page, demo: Demo
 ) -> None:
