@@ -110,6 +110,33 @@ def test_who_sends_five_minutes_of_work_batch_by_batch_was_not_idle_between_two(
     assert opened(pupil, 340) == []
 
 
+def back_after(outage_s, *, gap_s):
+    """Has typed all along in a page of gaia.js, which then sends 25 s of that every `gap_s` until it has caught up."""
+    pupil = Pupil().does(0, "keypress", 15, sdk="1.1.0")
+    for at_s in range(5, 600, 5):
+        pupil.does(at_s, "keypress", 15, delay_s=max(0, outage_s + (at_s // 25 + 1) * gap_s - at_s))
+    return pupil
+
+
+def test_a_page_that_waits_for_its_turns_behind_a_whole_school_was_not_idle_between_two():
+    assert len(opened(back_after(300, gap_s=10), 600)) == 1, "the outage itself"
+
+
+@pytest.mark.parametrize("gap_s", [0.5, 10])
+def test_a_request_for_help_that_overtakes_what_a_page_has_kept_makes_no_pause_of_that(gap_s):
+    pupil = back_after(100, gap_s=gap_s).does(97, "help_request", delay_s=3).does(100, "help_request")
+
+    for until_s in (100, 600):
+        assert [family for family, _ in opened(pupil, until_s)] == [SignalFamily.HELP]
+
+
+def test_a_request_for_help_after_which_a_page_sends_nothing_has_ended_the_pause():
+    def lesson(**metadata):
+        return Pupil().does(0, "keypress", 15, **metadata).does(100, "help_request")
+
+    assert opened(lesson(sdk="1.1.0"), 400) == opened(lesson(), 400)
+
+
 def test_who_is_not_catching_up_is_told_without_waiting_for_another_batch():
     assert [family for family, _ in opened(typing(35).answers("---"), 36.5)] == [SignalFamily.ACCURACY]
 

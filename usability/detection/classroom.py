@@ -40,6 +40,7 @@ from usability.detection.kinds import (
     ALERT_RANK,
     ALERT_SEVERITY,
     ANSWER,
+    HELP_REQUEST,
     STRUGGLE_FAMILIES,
     AlertSeverity,
     SignalFamily,
@@ -58,6 +59,8 @@ REORDER_MS = 1000
 GATHER_MS = 250
 BACKLOG_MS = 30_000  # who sends what is so old catches up after a time without network or server
 BACKLOG_GAP_MS = 5_000  # and is given so long for the next batch before the silence since counts
+PAGE_GAP_MS = 30_000  # gaia.js so long: a batch may wait 10 s behind those of its school, and then once more
+HELD_MOST = 16  # requests for help, and what is between them, that wait for the backlog they overtook
 PENDING_LIMIT = 5000  # observations of one pupil waiting for their turn
 AT_ONCE_IDS = 16
 LARGE_BYTES = 3700  # of payload and record; with the key and the objects around them that is nearly 4 KiB
@@ -176,6 +179,7 @@ class Desk(msgspec.Struct, array_like=True, gc=False):
     pending: list[Observation] = []  # by (at_ms, id)
     seen_ms: int = 0  # last receipt
     due_ms: int = 0  # clock time of what comes next
+    is_page: bool = False  # gaia.js has sent for it
 
     def packed(self, key: Key) -> "PackedDesk":
         """The desk as it is kept between steps. Its notes and record are put away for that, and stay so."""
@@ -470,6 +474,8 @@ class _Room:
         desk = self._desk(key)
         if observation.received_ms > desk.seen_ms:
             desk.seen_ms = observation.received_ms
+        if observation.sdk:
+            desk.is_page = True
         if observation.metric_type in plan.at_once:
             self._receive_at_once(desk, observation, plan)
         if self._put(desk, observation) and len(desk.pending) > PENDING_LIMIT:
@@ -523,7 +529,7 @@ class _Room:
         """Bring one desk to the clock: fold what has its turn, run its timers, or clear it away."""
         desk, plan = self._desk(key), self.plans[key[1]]
         topics_before = desk.student.topics_seen_ms
-        while desk.pending and _settles_at(desk.pending[0]) <= clock_ms:
+        while desk.pending and _settles_at(desk) <= clock_ms:
             self._fold_next(desk, plan)
         student, horizon_ms = desk.student, clock_ms - REORDER_MS
         if _timers_at(desk) <= clock_ms or student.plan is not plan:
@@ -825,7 +831,7 @@ def _due(desk: Desk) -> int:
     """The clock time at which a desk has something to do next."""
     timers_ms, forget_ms = _timers_at(desk), desk.seen_ms + engine.FORGET_MS
     due = timers_ms if timers_ms < forget_ms else forget_ms
-    if desk.pending and (settles_ms := _settles_at(desk.pending[0])) < due:
+    if desk.pending and (settles_ms := _settles_at(desk)) < due:
         return settles_ms
     return due
 
@@ -833,14 +839,26 @@ def _due(desk: Desk) -> int:
 def _timers_at(desk: Desk) -> int:
     """The clock time at which the pupil's next timer runs, unless an observation comes first."""
     due_ms = desk.student.due_ms + REORDER_MS
-    if due_ms >= desk.seen_ms + BACKLOG_GAP_MS:
+    next_batch_ms = desk.seen_ms + (PAGE_GAP_MS if desk.is_page else BACKLOG_GAP_MS)
+    if due_ms >= next_batch_ms:
         return due_ms
     latest_ms = max(desk.student.watermark_ms, desk.pending[-1].at_ms if desk.pending else 0)
-    return desk.seen_ms + BACKLOG_GAP_MS if desk.seen_ms - latest_ms > BACKLOG_MS else due_ms
+    return next_batch_ms if desk.seen_ms - latest_ms > BACKLOG_MS or _is_help_ahead(desk) else due_ms
 
 
-def _settles_at(observation: Observation) -> int:
-    """The clock time from which an observation may be folded."""
+def _is_help_ahead(desk: Desk) -> bool:
+    """Whether the latest is a request for help that may have overtaken a page's backlog, which would then be too late."""
+    if not (desk.is_page and desk.pending):
+        return False
+    latest = desk.pending[-1]
+    return latest.metric_type == HELP_REQUEST and latest.at_ms - desk.student.watermark_ms > BACKLOG_MS
+
+
+def _settles_at(desk: Desk) -> int:
+    """The clock time from which the first that waits may be folded."""
+    observation = desk.pending[0]
+    if observation.metric_type == HELP_REQUEST and len(desk.pending) <= HELD_MOST and _is_help_ahead(desk):
+        return desk.seen_ms + PAGE_GAP_MS
     ordered_ms, gathered_ms = observation.at_ms + REORDER_MS, observation.received_ms + GATHER_MS
     return ordered_ms if ordered_ms > gathered_ms else gathered_ms
 

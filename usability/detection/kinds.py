@@ -36,6 +36,7 @@ ANSWER = MetricType.ANSWER.value
 BACKSPACE = MetricType.BACKSPACE.value
 BLUR = MetricType.BLUR.value
 COMPLETION = MetricType.COMPLETION.value
+HELP_REQUEST = MetricType.HELP_REQUEST.value
 
 
 class SignalFamily(StrEnum):

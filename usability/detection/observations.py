@@ -37,10 +37,11 @@ class Observation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     late: bool = False
     # What the class has taken for the item; the fold adds it to an answer when its turn comes.
     item_usual_ms: float | None = None
+    sdk: str = ""  # the version of gaia.js, in the first metric of each of its batches
 
 
 _SHAPES: dict[str, type] = {
-    **dict.fromkeys(("item", "skill", "element"), str),
+    **dict.fromkeys(("item", "skill", "element", "sdk"), str),
     **dict.fromkeys(("correct", "similar", "is_bottom", "late"), bool),
     **dict.fromkeys(("hint_level", "attempt", "duration_ms"), int),
 }
