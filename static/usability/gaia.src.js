@@ -60,7 +60,7 @@
   function details(given) {
     const kept = {};
     for (const [name, value] of Object.entries({ ...place, ...given })) {
-      if (SHAPES[name] && SHAPES[name](value)) kept[name] = value;
+      if (SHAPES[name]?.(value)) kept[name] = value;
       else if (run.debug && value !== undefined) warn(`${name} is left out: unknown, or not of its shape`);
     }
     return kept;
@@ -220,12 +220,12 @@
 
   function finish(batch, code, said) {
     const size = batch.rows ? batch.rows.length : 1;
-    const refused = code >= 300 ? size : (said && said.rejected || []).length;
+    const refused = code >= 300 ? size : (said?.rejected || []).length;
     status.sent += size - refused;
     status.rejected += refused;
     run.isRefused = refused === size; // the token may be that of a pupil who has signed in in another tab
     if (refused && run.debug) warn(`${refused} refused (${code})`, said);
-    settle(batch, said && said.help_requests && said.help_requests[0]);
+    settle(batch, said?.help_requests?.[0]);
   }
 
   /** The page goes, or may: hand everything to the browser. It stays in the queue until an answer confirms it. */
@@ -258,6 +258,18 @@
     const tell = run.asking.get(batch.id);
     run.asking.delete(batch.id);
     if (tell) id ? follow(id, tell) : tell(null);
+  }
+
+  /**
+   * Send a request for help beside what is under way, which may hang. In its own turn it is then a repetition.
+   * Not beside the taking back of an earlier one: what hangs is dated too late, and would take back this one.
+   */
+  async function overtake(batch) {
+    if (queue.some((one) => one.rows?.some(([type, value]) => type === "help_request" && !value))) return;
+    try {
+      const answer = await call("metrics", bodyOf(batch));
+      settle(batch, (await answer.json()).help_requests[0]);
+    } catch { /* no network, or a refusal: it waits for its turn */ }
   }
 
   /** Ask how the request stands, less often the longer it takes, for half an hour at most. */
@@ -534,8 +546,7 @@
         queueMicrotask(() => tell(state)); // where it fails, the sending goes on
         if (state !== "sent") resolve(state);
       });
-      // What is under way may hang. Its own turn comes all the same, and is answered as a repetition.
-      if (run.isBusy) call("metrics", bodyOf(batch)).catch(() => {});
+      if (run.isBusy) overtake(batch);
       hurry();
     });
   }

@@ -899,28 +899,45 @@ def test_the_pupil_learns_that_the_teacher_saw_the_request(
     assert page.evaluate("told") == ["sent", "seen", "coming", "done"]
 
 
+def hang(page: Page, told: str) -> None:
+    """The batch with what is `told` is under way until the page calls `fail()`."""
+    settled(page)
+    page.evaluate(
+        f"""() => {{
+          const real = fetch;
+          window.fetch = () => {{ window.fetch = real; return new Promise((_, fail) => {{ window.fail = fail; }}); }};
+          {told};
+          GAIA.flush();
+        }}"""
+    )
+    until(page, "'fail' in window")
+
+
 def test_a_request_for_help_does_not_wait_for_a_batch_that_hangs(
     app: AppSite, context: BrowserContext
 ) -> None:
     student = pupil()
     page = app.open(context, student, auto=False)
-    settled(page)
-    page.evaluate(
-        """() => {
-          const real = fetch;
-          window.fetch = () => { window.fetch = real; return new Promise((_, fail) => { window.fail = fail; }); };
-          GAIA.attempt({ correct: true });
-          GAIA.flush();
-        }"""
-    )
-    until(page, "'fail' in window")
+    hang(page, "GAIA.attempt({ correct: true })")
 
     page.evaluate("window.told = []; void GAIA.helpPlease((state) => told.push(state))")
 
+    until(page, "told[0] === 'sent'")
     comes_to(app, student, {"help_request": 1, "answer": 0})
     page.evaluate("fail()")
-    until(page, "told[0] === 'sent'")
     comes_to(app, student, {"help_request": 1, "answer": 1})
+
+
+def test_a_request_for_help_waits_for_the_taking_back_of_an_earlier_one(
+    app: AppSite, context: BrowserContext
+) -> None:
+    page = app.open(context, pupil(), auto=False)
+    hang(page, "GAIA.track('help_request', 0)")
+    page.evaluate("() => { window.calls = 0; window.fetch = () => { calls += 1; }; }")
+
+    page.evaluate("void GAIA.helpPlease()")
+
+    assert page.evaluate("calls") == 0
 
 
 def test_help_nobody_can_answer_is_told_so(app: AppSite, context: BrowserContext) -> None:
