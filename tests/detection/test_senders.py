@@ -137,6 +137,13 @@ def test_a_request_for_help_after_which_a_page_sends_nothing_has_ended_the_pause
     assert opened(lesson(sdk="1.1.0"), 400) == opened(lesson(), 400)
 
 
+def test_a_taking_back_overtakes_nothing_so_the_next_request_is_a_new_one():
+    pupil = Pupil().does(0, "keypress", 5, sdk="1.1.0").does(10, "help_request")
+    pupil.does(100, "help_request", 0).does(120, "help_request")
+
+    assert [family for family, _ in opened(pupil, 120)].count(SignalFamily.HELP) == 2
+
+
 def test_who_is_not_catching_up_is_told_without_waiting_for_another_batch():
     assert [family for family, _ in opened(typing(35).answers("---"), 36.5)] == [SignalFamily.ACCURACY]
 

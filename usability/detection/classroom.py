@@ -5,7 +5,8 @@ its receipt, so observations up to a second late come out in order and a batch i
 later than something already folded for its pupil, is older than `late_s` on receipt, or is marked late by the
 client, is never folded: it stays in the database and signals nothing. A repeated one is recognised by its id.
 An outcome (an answer, an error, a hint, a completion) need only come in order among those of its type, for an
-app's server may send it long after the page has sent the keys. Help requests are handed over on receipt.
+app's server may send it long after the page has sent the keys. Help requests are handed over on receipt;
+as a sign of life, one that ends a silence of gaia.js waits for what it may have overtaken, and the timers with it.
 
 Time. `step` moves a clock from receipt to receipt and then to `now_ms`, and does everything at the moment it
 was due. So the decisions depend on the observations and their receipt stamps alone, not on how they were cut
@@ -851,7 +852,8 @@ def _is_help_ahead(desk: Desk) -> bool:
     if not (desk.is_page and desk.pending):
         return False
     latest = desk.pending[-1]
-    return latest.metric_type == HELP_REQUEST and latest.at_ms - desk.student.watermark_ms > BACKLOG_MS
+    is_asking = latest.metric_type == HELP_REQUEST and latest.value > 0
+    return is_asking and latest.at_ms - desk.student.watermark_ms > BACKLOG_MS
 
 
 def _settles_at(desk: Desk) -> int:
