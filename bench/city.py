@@ -54,6 +54,7 @@ WAITS_FOR_HELP_S = 60.0
 # As in gaia.js.
 SDK_BATCH_EVERY_S = 2.0
 SDK_BATCH_ROWS = 50
+SDK_VERSION = "1.1.0"
 SDK_RETRY_S = (2.0, 4.0)
 # As in static/portal/live.js.
 GATHER_S = 0.02
@@ -178,6 +179,8 @@ class City:
         secret = self._tokens.get(metrics[0]["student_id"], self._metrics_key)
         idle = self._idle.setdefault(secret, [])
         connection = idle.pop() if idle else await Connection(self._url, secret).open()
+        if self._has_pages:
+            metrics[0]["metadata"] = metrics[0].get("metadata", {}) | {"sdk": SDK_VERSION}
         body = msgspec.json.encode({"batch_id": uuid.uuid4().hex, "metrics": metrics})
         status, answer = await connection.post(METRICS, body)
         while self.returning and status in (429, 503):
