@@ -54,7 +54,7 @@ async def refusal_headers_async(origin: str | None) -> dict[str, str]:
 
 
 def preflight_headers(origin: str | None, methods: Iterable[str]) -> dict[str, str]:
-    """The answer to a preflight; asks the database at most once a second."""
+    """The answer to a preflight; what it knows of the keys is up to a second old."""
     return _preflight(origin, methods, _origins())
 
 

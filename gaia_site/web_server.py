@@ -49,7 +49,7 @@ LAST_LOOK_S = 0.05
 SPARE_FOR_S = 3.0
 SPARE_KEPT = 16
 """A proxy that keeps hundreds of connections would go on asking a process that ends, until that cuts somebody off. It takes the
-latest first: so long after the signal all idle ones but so many are closed, which no request meets."""
+latest first: so long after the signal all idle ones but so many are closed, which a request seldom meets."""
 
 UNREAD_TIMEOUT_S = 60.0
 """How long a connection is kept while nothing of an answer is read."""
