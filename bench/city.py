@@ -136,6 +136,7 @@ class City:
         self._has_pages = False
         self.all_wrong = self.returning = 0
         self._kept: dict[int, list[Metric]] = {}  # by the number of a class that returns
+        self._have_asked: set[str] = set()  # for help; simulated pupils also do so by themselves
         self.caught_up_s = 0.0
         self.on_socket, self.in_picture = Stopwatch(), Stopwatch()
         self.stored = self.pictures = self.put_off = 0
@@ -177,6 +178,7 @@ class City:
     async def send(self, metrics: list[Metric]) -> bytes:
         """One batch, with an id as those of the SDK have; the answer."""
         secret = self._tokens.get(metrics[0]["student_id"], self._metrics_key)
+        self._have_asked.update(one["student_id"] for one in metrics if one["metric_type"] == "help_request")
         idle = self._idle.setdefault(secret, [])
         connection = idle.pop() if idle else await Connection(self._url, secret).open()
         if self._has_pages:
@@ -249,6 +251,8 @@ class City:
         for student_id in pupils:
             if time.monotonic() >= ends:
                 break
+            if student_id in self._have_asked:
+                continue  # the card is on the page already, and the clock would run until its words are renewed
             heard.append(self.on_socket.start(student_id))
             if self._has_pages:
                 heard.append(self.in_picture.start(student_id))
