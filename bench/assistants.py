@@ -1,4 +1,4 @@
-"""The real Claude Code, Codex and Gemini CLI against a running system, as docs/coordination.md tells their users.
+"""The real Claude Code, Codex and Gemini CLI against a running system, as docs/assistants.md tells their users.
 
 Their model is a script, their home is thrown away, and they get nothing of this environment but PATH: no account is
 needed or used. ASSISTANTS or the first argument names a folder in which `npm install @anthropic-ai/claude-code
@@ -142,7 +142,7 @@ def token(name: str, heard: str) -> int:
 
 def it_works_off_a_task_by_tools(trial: Trial) -> None:
     name, prefix = trial.assistant.name, trial.assistant.tool_prefix
-    (line,) = re.findall(rf"\| `({name} mcp add .*?)` \|", (ROOT / "docs/coordination.md").read_text())
+    (line,) = re.findall(rf"\| `({name} mcp add .*?)` \|", (ROOT / "docs/assistants.md").read_text())
     ordered = {"wait_for_previous": True} if name == "gemini" else {}
     waiting = " -c mcp_servers.gaia.required=true" if name == "codex" else ""
 

@@ -1,4 +1,4 @@
-# What to do about each: docs/deploying.md. Their tests: promtool test rules alerts.test.yml
+# What to do about each: docs/monitoring.md. Their tests: promtool test rules alerts.test.yml
 groups:
   - name: gaia-processes
     rules:

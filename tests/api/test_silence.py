@@ -20,7 +20,7 @@ from tests.polling import eventually
 from tests.relay import Relay
 
 BOUND_S = 20
-"""docs/operating.md, "PostgreSQL stands still"."""
+"""docs/operating.md, "PostgreSQL hangs"."""
 
 
 @pytest.fixture

@@ -189,7 +189,7 @@ def test_the_alert_about_partitions_knows_how_many_there_are() -> None:
     assert rule["expr"].endswith(f"< {PARTITIONS}")
 
 
-@pytest.mark.parametrize("path", ["docs/deploying.md", "deploy/monitoring/alerts.test.yml"])
+@pytest.mark.parametrize("path", ["docs/monitoring.md", "deploy/monitoring/alerts.test.yml"])
 def test_every_alert_has_its_advice_and_its_test(path: str) -> None:
     named = set(re.findall(r"\bGaia[A-Z]\w+", (ROOT / path).read_text()))
 

@@ -117,7 +117,7 @@ def test_make_run_hands_on_no_settings_module_of_another_project(tmp_path: Path)
 
 
 def test_every_setting_is_documented_with_its_default() -> None:
-    table = (ROOT / "docs" / "operating.md").read_text()
+    table = (ROOT / "docs" / "settings.md").read_text()
 
     for declared in fields(Environment):
         variable = declared.metadata["variable"]
@@ -129,11 +129,32 @@ def test_every_setting_is_documented_with_its_default() -> None:
             ),
             None,
         )
-        assert row is not None, f"{variable.name} is not in docs/operating.md"
+        assert row is not None, f"{variable.name} is not in docs/settings.md"
         assert not variable.default or f"`{variable.default}`" in row, row
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_link_of_a_page_leads_somewhere(page: Path) -> None:
-    for target in re.findall(r"\]\(([^)#\s]+)", page.read_text()):
-        assert target.startswith("http") or (page.parent / target).exists(), f"{page.name}: {target}"
+def anchors_of(page: Path) -> set[str]:
+    """Of its headings, as GitHub makes them."""
+    prose = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
+    headings = re.findall(r"^#+ (.*)", prose, re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize(
+    "page", sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]), ids=lambda page: page.name
+)
+def test_every_link_of_a_page_leads_to_a_file_and_to_a_heading_of_it(page: Path) -> None:
+    def leads_somewhere(link: str) -> bool:
+        path, _, anchor = link.partition("#")
+        target = page.parent / (path or page.name)
+        return target.exists() and (not anchor or anchor in anchors_of(target))
+
+    links = re.findall(r"\]\((?!https?:)([^)\s]+)\)", page.read_text())
+
+    assert [link for link in links if not leads_somewhere(link)] == []
+
+
+def test_the_readme_leads_to_every_page() -> None:
+    readme = (ROOT / "README.md").read_text()
+
+    assert [page.name for page in ROOT.glob("docs/*.md") if f"(docs/{page.name})" not in readme] == []

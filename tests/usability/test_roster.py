@@ -129,7 +129,7 @@ def edited(name: str, old: str, new: str) -> dict[str, str]:
 
 @pytest.mark.parametrize("is_in_file", [True, False])
 def test_a_pupil_gets_the_pseudonym_that_an_app_sends(run: Any, admin_user: Any, *, is_in_file: bool) -> None:
-    """The two ways of docs/usability.md."""
+    """The two ways of docs/rosters.md."""
     run(zipped(BULK))
     Student.objects.ensure({"app-77": "maths"})
 

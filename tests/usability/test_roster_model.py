@@ -1,6 +1,6 @@
 """A school's information system changes and exports; after each import the database is held against its truth.
 
-The database never has more than the truth. It has less only by a `Limit` that docs/usability.md states.
+The database never has more than the truth. It has less only by a `Limit` that docs/rosters.md states.
 To search further, raise `max_examples` and drop `derandomize`.
 """
 
