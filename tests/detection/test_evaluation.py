@@ -103,6 +103,18 @@ def test_figures_can_be_had_as_json(tmp_path):
     assert (found[0]["pairs"], found[0]["spinning"]) == (7, 3)
 
 
+def test_a_figure_that_is_not_defined_is_said_to_be_so(tmp_path):
+    (tmp_path / "empty.txt").write_text("")
+    out = StringIO()
+
+    for path in (OURS, tmp_path / "empty.txt"):
+        call_command("evaluate_detectors", path, scores=tmp_path / "s.csv", resamples=0, stdout=out)
+
+    assert "nan" not in out.getvalue()
+    assert "precision not defined" in out.getvalue()
+    assert "after 4 attempts: no pair to judge" in out.getvalue()
+
+
 def test_a_figure_that_is_not_defined_is_null_in_json(tmp_path):
     nobody = tmp_path / "empty.txt"
     nobody.write_text("")

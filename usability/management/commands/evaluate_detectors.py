@@ -54,6 +54,8 @@ class Command(BaseCommand):
 
 
 def _sentence(found: Quality) -> str:
+    if not found.pairs:
+        return f"after {found.k} attempts: no pair to judge"
     return (
         f"after {found.k} attempts: AUC {_told(found.auc)}; at the operating point precision "
         f"{_told(found.precision)}, recall {_told(found.recall)}, flagged {found.flagged.value:.1%}; "
@@ -62,7 +64,11 @@ def _sentence(found: Quality) -> str:
 
 
 def _told(figure: Interval) -> str:
-    return f"{figure.value:.3f} [{figure.low:.3f}, {figure.high:.3f}]"
+    """An interval is lacking without resamples, a precision where nobody is flagged."""
+    if isnan(figure.value):
+        return "not defined"
+    interval = "" if isnan(figure.low) else f" [{figure.low:.3f}, {figure.high:.3f}]"
+    return f"{figure.value:.3f}{interval}"
 
 
 def _json(found: Quality) -> str:
