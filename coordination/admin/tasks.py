@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from typing import Any
-from uuid import UUID
 
 from django.contrib import admin, messages
 from django.db.models import QuerySet
@@ -116,6 +115,7 @@ class TaskAdmin(Window):
     list_select_related = ("claimed_by", "lesson")
     search_fields = (
         "idempotency_key__startswith",
+        "id__exact",
         "task_type__exact",
         "claimed_by__session_name__icontains",
         "lesson__title__icontains",
@@ -189,15 +189,6 @@ class TaskAdmin(Window):
             f"Why {task.get_status_display()}?", reverse("admin:coordination_task_explain", args=[task.pk])
         )
         return [*([] if task.is_final() else [why]), *way_to_history(request, task.pk)]
-
-    def get_search_results(
-        self, request: HttpRequest, queryset: QuerySet[DistributedTask], search_term: str
-    ) -> tuple[QuerySet[DistributedTask], bool]:
-        """By id only where the term is one: PostgreSQL refuses to compare a UUID with other text."""
-        try:
-            return queryset.filter(pk=UUID(search_term.strip())), False
-        except ValueError:
-            return super().get_search_results(request, queryset, search_term)
 
     @admin.display(description="type and key")
     def name(self, task: DistributedTask) -> SafeString:

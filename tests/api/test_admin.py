@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import uuid
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -795,6 +796,15 @@ def test_of_very_many_types_the_first_are_filters_and_the_others_are_searched_fo
     assert page.count('href="?task_type=') == 200
     assert "task type (the first 200)" in page
     assert [task.idempotency_key for task in found] == ["own-299"]
+
+
+@pytest.mark.parametrize("key", [str(uuid.UUID(int=7)), uuid.UUID(int=7).hex])
+def test_a_task_is_found_by_its_id_and_by_a_key_that_looks_like_one(client, operator, fleet, key):
+    task = DistributedTask.objects.create(idempotency_key=key)
+    address = reverse("admin:coordination_distributedtask_changelist")
+
+    for term in (task.pk, key):
+        assert list(client.get(address, {"q": term}).context["cl"].result_list) == [task]
 
 
 def test_a_task_that_a_session_holds_is_told_how_to_get_free(client, operator, fleet):
