@@ -147,6 +147,7 @@ class Transfer(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Hand leadership to a member",
+        about="409 where it does not vote yet, or the leader does not hear it.",
         request=TransferSerializer,
         answers={200: ClusterSerializer},
         errors=(404, 409),
@@ -158,7 +159,6 @@ class Transfer(CoordinationEndpoint):
         wish = self.body(TransferSerializer)
         seen = services.cluster_status()
         node_id = wish.get("node_id") or _best_follower(seen)
-        _check_member(node_id)
         if node_id == seen.leader:
             return _cluster(self, 200)
         services.transfer_leadership(node_id)

@@ -10,7 +10,14 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error as DatabaseError
 
-from coordination.errors import InvalidError, NotAvailable, OutcomeUnknown, after_a_change
+from coordination.errors import (
+    InvalidError,
+    NotAvailable,
+    NotFound,
+    OutcomeUnknown,
+    RejectedError,
+    after_a_change,
+)
 from coordination.log.client import node_client
 from coordination.machine.fingerprint import Fingerprint, parted
 from coordination.projection import read_watermark
@@ -139,16 +146,22 @@ def _majority_is_heard(members: tuple[ClusterMember, ...]) -> bool:
 
 
 def transfer_leadership(node_id: str) -> str:
-    """Hand leadership to a member; its id. Raises NotAvailable where it cannot take over, else OutcomeUnknown."""
+    """Hand leadership to a member; its id.
+
+    Raises NotFound, RejectedError (the leader knows that it cannot take over), NotAvailable, OutcomeUnknown.
+    """
     seen = cluster_status()
+    member = next((one for one in seen.members if one.id == node_id), None)
+    if member is None:
+        raise NotFound("member", node_id)
     try:
         node_client().transfer(node_id)
     except NotAvailable as failure:
         # A leader that was asked may hand over after its answer, or ours, has run out of time.
-        is_able = any(one.id == node_id and (one.counts or seen.role != "leader") for one in seen.members)
-        if is_able:
+        if member.counts or seen.role != "leader":
             raise OutcomeUnknown(failure.detail) from failure
-        raise
+        why = "the leader does not hear it" if member.role == "follower" else "it does not vote yet"
+        raise RejectedError("conflict", f"{node_id} cannot lead: {why}") from failure
     return node_id
 
 

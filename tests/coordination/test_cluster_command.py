@@ -299,6 +299,28 @@ def test_a_transfer_that_may_have_happened_is_not_called_a_failure(believes, mon
 
 
 @pytest.mark.parametrize(
+    ("target", "status", "reason"),
+    [
+        ("n1", 409, "n1 cannot lead: it does not vote yet"),
+        ("n2", 409, "n2 cannot lead: the leader does not hear it"),
+        ("nobody", 404, "is no member nobody"),
+    ],
+)
+def test_a_transfer_to_who_cannot_lead_is_refused_with_the_reason(
+    believes, monkeypatch, admin_client, target, status, reason
+):
+    believes("leader", ("learner", 0.1), ("follower", 600.0))
+    monkeypatch.setattr(node_client(), "transfer", Mock(side_effect=NotAvailable("what each node said")))
+
+    answer = admin_client.post("/api/v1/cluster/transfer-leadership", {"node_id": target}, "application/json")
+
+    assert answer.status_code == status
+    assert reason in answer.json()["detail"]
+    with pytest.raises(CommandError, match=reason):
+        said("transfer", target)
+
+
+@pytest.mark.parametrize(
     ("method", "path", "body", "change"),
     [
         ("POST", "members", {"id": "n2", "address": "host:1"}, "add_member"),
