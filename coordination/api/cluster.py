@@ -181,7 +181,7 @@ def _cluster(
 
 
 def _best_follower(seen: services.ClusterStatus) -> str:
-    """The member that has most of the log and does not lead."""
+    """The follower with most of the log, of those that are heard: in a quiet cluster one that is down has all of it."""
     followers = [
         member
         for member in seen.members
@@ -189,4 +189,4 @@ def _best_follower(seen: services.ClusterStatus) -> str:
     ]
     if not followers:
         raise Problem("conflict", "There is no other member to lead.")
-    return max(followers, key=lambda member: member.match_index).id
+    return max(followers, key=lambda member: (member.counts, member.match_index)).id

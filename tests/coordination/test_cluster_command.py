@@ -344,6 +344,15 @@ def test_a_change_after_which_no_node_answers_is_not_said_to_have_changed_nothin
     assert answer.json()["outcome"] == "unknown"
 
 
+def test_a_transfer_that_names_nobody_goes_to_a_member_that_is_heard(believes, monkeypatch, admin_client):
+    believes("leader", ("follower", 600.0), ("follower", 0.1))
+    monkeypatch.setattr(node_client(), "transfer", transfer := Mock())
+
+    admin_client.post("/api/v1/cluster/transfer-leadership", {}, "application/json")
+
+    transfer.assert_called_once_with("n2")
+
+
 def test_only_a_leader_tells_how_far_members_lag(believes, admin_client):
     page, zero = reverse("admin:coordination_projectionstate_changelist"), '<td class="end num">0</td>'
     believes("leader", ("follower", 0.1))
