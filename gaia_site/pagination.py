@@ -250,7 +250,7 @@ def moment(query: Mapping[str, str], name: str) -> datetime | None:
         return None
     wrong = invalid(("query", name), "Must be RFC 3339 with an offset, such as 2026-01-31T12:00:00Z.")
     try:
-        found = datetime.fromisoformat(text)
+        found = datetime.fromisoformat(text.upper())  # RFC 3339, 5.6: also t and z
     except ValueError:
         raise wrong from None
     if found.tzinfo is None:

@@ -93,7 +93,7 @@ class MomentField(serializers.DateTimeField):
         if not isinstance(data, str):
             self.fail("invalid", format="RFC 3339, such as 2026-01-31T12:00:00Z")
         try:
-            moment = _with_offset(datetime.fromisoformat(data))
+            moment = _with_offset(datetime.fromisoformat(data.upper()))  # RFC 3339, 5.6: also t and z
         except (ValueError, OverflowError):
             self.fail("invalid", format="RFC 3339 with an offset, such as 2026-01-31T12:00:00Z")
         if not 1970 <= moment.year <= 2999:

@@ -677,6 +677,15 @@ def test_a_filter_by_time_takes_every_offset(site, name):
         assert task["id"] in {one["id"] for one in answer.json()["results"]}, answer.body
 
 
+def test_the_letters_of_a_time_may_be_small(site, name):
+    task = site.task(name("t"), run_after="2026-01-01t00:00:00z")
+
+    listed = site.agent("GET", f"tasks?task_type={task['task_type']}&created_after=2026-01-01t00:00:00z")
+
+    assert task["run_after"] == "2026-01-01T00:00:00Z"
+    assert [one["id"] for one in listed.json()["results"]] == [task["id"]]
+
+
 # Locks
 
 
