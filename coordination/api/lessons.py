@@ -121,7 +121,9 @@ class LessonFilter(django_filters.FilterSet):
     """Which lessons."""
 
     status = choices_filter(LessonStatus)
-    project = django_filters.CharFilter(field_name="project__name", help_text="The project's name.")
+    project = django_filters.CharFilter(
+        field_name="project__name", strip=False, help_text="The project's name."
+    )
 
     class Meta:
         model = Lesson

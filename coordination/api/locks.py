@@ -108,7 +108,7 @@ class ReleasedLockSerializer(serializers.Serializer):
 class LockFilter(django_filters.FilterSet):
     """Which locks."""
 
-    owner_id = django_filters.CharFilter()
+    owner_id = django_filters.CharFilter(strip=False)
 
     class Meta:
         model = DistributedLock

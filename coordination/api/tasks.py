@@ -389,7 +389,7 @@ class TaskFilter(django_filters.FilterSet):
     """Which tasks."""
 
     status = choices_filter(TaskStatus)
-    task_type = django_filters.CharFilter()
+    task_type = django_filters.CharFilter(strip=False)
     lesson_id = django_filters.UUIDFilter(field_name="lesson_id")
     claimed_by = django_filters.CharFilter(
         field_name="claimed_by__session_name",

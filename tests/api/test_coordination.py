@@ -686,6 +686,18 @@ def test_the_letters_of_a_time_may_be_small(site, name):
     assert [one["id"] for one in listed.json()["results"]] == [task["id"]]
 
 
+def test_a_filter_keeps_the_spaces_that_a_name_was_given(site, name):
+    word = name("w")
+    for one in (word, f"{word} "):
+        site.task(one)
+        site.agent("POST", f"locks/{name('l')}/acquire", {"owner_id": one, "ttl_s": 600})
+        site.agent("POST", "lessons", {"project": one, "title": "t"})
+
+    for noun, field in (("tasks", "task_type"), ("locks", "owner_id"), ("lessons", "project")):
+        found = site.agent("GET", f"{noun}?{field}={word}%20&consistency=linearizable").json()["results"]
+        assert [row[field] for row in found] == [f"{word} "]
+
+
 # Locks
 
 
