@@ -985,7 +985,7 @@ class Work:
         with contextlib.suppress(OSError):
             lines = self._progress_path.read_bytes().splitlines()
             last = next((line for line in reversed(lines) if line.strip()), b"")
-            matched = re.match(r"\s*(\d{1,3})(?:[.,]\d+)? ?%?\s*(.*)", text_of(last))
+            matched = re.match(r"\s*(\d{1,3})(?!\d)(?:[.,]\d+)? ?%?\s*(.*)", text_of(last))
             if matched:
                 found["percent"] = min(100, int(matched.group(1)))
                 found["note"] = matched.group(2).strip()[:255]

@@ -299,6 +299,14 @@ def test_no_part_of_a_percentage_becomes_its_note(tmp_path, line, told):
     assert (progress["percent"], progress["note"]) == told
 
 
+@pytest.mark.parametrize("line", ["1234 rows read", "2026-01-31 begun"])
+def test_a_longer_number_is_no_percentage(tmp_path, line):
+    work = gaia_agent.Work(task(1), tmp_path)
+    Path(work.environment("ann", is_alone=True)["GAIA_PROGRESS_FILE"]).write_text(line, encoding="utf-8")
+
+    assert work.progress() == {"task_id": "t1", "claim_token": 101}
+
+
 def test_it_beats_with_progress_while_a_command_works(server, agent):
     server.works(task(1))
     program = (
