@@ -969,7 +969,7 @@ class Work:
         lock_owner = session_name if is_alone else f"{session_name}/{self.id}/{self.task['attempt']}"
         return {
             "GAIA_TASK_ID": self.id,
-            "GAIA_TASK_TYPE": str(self.task["task_type"]),
+            "GAIA_TASK_TYPE": os.fsdecode(self.task["task_type"].encode()),  # UTF-8 in every locale
             "GAIA_TASK_ATTEMPT": str(self.task["attempt"]),
             "GAIA_CLAIM_TOKEN": str(self.token),
             "GAIA_LESSON_ID": str(self.task.get("lesson_id") or ""),

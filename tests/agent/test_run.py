@@ -66,6 +66,15 @@ def test_it_works_off_tasks_and_leaves(server, agent):
     assert server.heard("DELETE sessions/ann")[0].body == {"lease_token": 7}
 
 
+def test_a_command_is_told_a_type_that_the_locale_cannot_spell(server, agent):
+    server.works(task(1, task_type="обзор"))
+    agent.environment |= {"LC_ALL": "C", "PYTHONUTF8": "0"}
+
+    agent.begin("run", "--json", "--max-tasks", "1", "--", "printenv", "GAIA_TASK_TYPE").events()
+
+    assert server.heard("POST tasks/t1/complete")[0].body["result"] == {"output": "обзор\n"}
+
+
 def test_a_task_that_came_without_its_data_waits_for_it(server, agent):
     server.works(task(1, task_data=None)).on("GET tasks/t1", problem(503, "overloaded"), task(1))
 
