@@ -13,11 +13,13 @@ from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
 from django.utils import timezone
+from django.utils.formats import localize
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import selectors, services
 from coordination.admin.window import Window, as_seen, badge, way_to_history
+from coordination.api.fields import TimeWindowSerializer
 from coordination.errors import NotAvailable
 from coordination.models import ClaudeSession, SessionAffinity, SessionStatus, TaskAttempt
 from gaia_site.row_page import Way
@@ -60,6 +62,14 @@ def session_counts(by_status: Mapping[str, int], status: str | None) -> list[Cou
         )
         for word in SessionStatus.values
     ]
+
+
+def _in_words(window: Mapping[str, Any]) -> str:
+    """Of a time window as the API shows it."""
+    days = ", ".join(window["days"]) or "every day"
+    bounds = {"from": window["start"], "until": window["end"]}
+    span = "".join(f" {word} {localize(moment)}" for word, moment in bounds.items() if moment)
+    return f"{days} {window['from_time']}–{window['to_time']}{span}"
 
 
 class AffinityInline(admin.TabularInline):
@@ -127,7 +137,7 @@ class SessionAdmin(Window):
     list_select_related = ("lesson",)
     search_fields = ("session_name__icontains", "lesson__title__icontains")
     search_help_text = "Name of the session or title of its lesson."
-    readonly_fields = ("state", "health", "average")
+    readonly_fields = ("state", "health", "average", "windows")
     fieldsets = (
         ("Now", {"fields": ("state", "health", "lesson", "last_heartbeat", "lease_expires_at")}),
         (
@@ -146,8 +156,7 @@ class SessionAdmin(Window):
                 "fields": (
                     ("tier", "provider"),
                     "capabilities",
-                    "time_windows",
-                    ("time_window_start", "time_window_end"),
+                    "windows",
                     "accepts_push",
                 )
             },
@@ -246,6 +255,13 @@ class SessionAdmin(Window):
     def average(self, session: ClaudeSession) -> str:
         """How long one takes."""
         return "–" if session.avg_task_s is None else f"{session.avg_task_s:.1f} s"
+
+    @admin.display(description="time windows")
+    def windows(self, session: ClaudeSession) -> str:
+        """When it takes tasks."""
+        return (
+            "; ".join(map(_in_words, TimeWindowSerializer(session.time_windows, many=True).data)) or "always"
+        )
 
     @admin.display(description="done / failed", ordering="tasks_completed")
     def done(self, session: ClaudeSession) -> str:

@@ -132,6 +132,25 @@ def test_a_list_asks_the_database_the_same_number_of_times_however_long_it_is(
         page(client, f"coordination_{model}_changelist")
 
 
+@pytest.mark.parametrize(
+    ("windows", "words"),
+    [
+        ([], "always"),
+        (
+            [{"days": 5, "from_minute": 570}, {"to_minute": 360}],
+            "mon, wed 09:30–24:00; every day 00:00–06:00",
+        ),
+        ([{"start_ms": 86_400_000}], "every day 00:00–24:00 from 2 Jan 1970 00:00:00"),
+        ([{"end_ms": 86_400_000}], "every day 00:00–24:00 until 2 Jan 1970 00:00:00"),
+    ],
+)
+def test_a_sessions_time_windows_are_told_in_words(client, operator, fleet, windows, words):
+    always = {"start_ms": 0, "end_ms": 0, "days": 0, "from_minute": 0, "to_minute": 1440}
+    ClaudeSession.objects.update(time_windows=[always | window for window in windows])
+
+    assert f">{words}<" in page(client, "coordination_claudesession_change", fleet[0].pk)
+
+
 def test_the_fleet_counts_its_tasks_once(client, operator):
     with CaptureQueriesContext(connection) as asked:
         client.get(reverse("admin:coordination_claudesession_changelist"))
