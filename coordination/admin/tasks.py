@@ -345,7 +345,8 @@ def _candidates(explained: dict[str, Any]) -> list[tuple[str, str, dict[str, str
 
 
 def _words(reason: str) -> str:
-    return reason.replace("_", " ")
+    """A code such as no_room; what is in words already may name a session or a capability."""
+    return reason if " " in reason else reason.replace("_", " ")
 
 
 @admin.register(TaskAttempt)

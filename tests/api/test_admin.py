@@ -895,6 +895,8 @@ def judged(name, *reasons):
             [judged("a", "no_room"), judged("b", "failed", "lacks gpu"), judged("c", "lacks gpu")],
             "No session can take it: lacks gpu, 2 of 3.",
         ),
+        ("", [], [judged("a", "no_room")], "No session can take it: no room, 1 of 1."),
+        ("", [], [judged("a", "lacks cuda_12")], "No session can take it: lacks cuda_12, 1 of 1."),
     ],
 )
 def test_why_a_task_is_where_it_is_takes_one_sentence(holder, obstacles, candidates, sentence):
