@@ -133,7 +133,7 @@ class SessionAdmin(Window):
         "lesson",
         "done",
     )
-    list_filter = ("status", "health_status", "tier", "provider", "user")
+    list_filter = ("status", "health_status", "tier", "provider", ("user", admin.RelatedOnlyFieldListFilter))
     list_select_related = ("lesson",)
     search_fields = ("session_name__icontains", "lesson__title__icontains")
     search_help_text = "Name of the session or title of its lesson."

@@ -111,7 +111,7 @@ class TaskAdmin(Window):
         "lesson",
         "created_at",
     )
-    list_filter = ("status", WaitingFilter, ("task_type", StepFilter), "created_at", "lesson__project")
+    list_filter = ("status", WaitingFilter, "created_at", "lesson__project", ("task_type", StepFilter))
     list_select_related = ("claimed_by", "lesson")
     search_fields = (
         "idempotency_key__startswith",

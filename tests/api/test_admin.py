@@ -826,6 +826,22 @@ def test_a_task_is_found_by_its_id_and_by_a_key_that_looks_like_one(client, oper
         assert list(client.get(address, {"q": term}).context["cl"].result_list) == [task]
 
 
+def test_the_types_stand_below_the_other_filters(client, operator, fleet):
+    text = page(client, "coordination_distributedtask_changelist")
+
+    assert text.index("By task type") > max(text.index("By created at"), text.index("By project"))
+
+
+def test_the_fleet_is_filtered_by_those_who_own_a_session(client, operator, fleet):
+    owner, teacher = (get_user_model().objects.create_user(name) for name in ("owner", "teacher"))
+    ClaudeSession.objects.filter(pk=fleet[0].pk).update(user=owner)
+
+    text = page(client, "coordination_claudesession_changelist")
+
+    assert f'user__id__exact={owner.pk}"' in text
+    assert f'user__id__exact={teacher.pk}"' not in text
+
+
 def test_a_task_that_a_session_holds_is_told_how_to_get_free(client, operator, fleet):
     task = DistributedTask.objects.get()
 
