@@ -216,6 +216,21 @@ def test_no_cell_of_the_fleet_writes_over_the_next(desk: Page, demo: Demo) -> No
     assert cell.evaluate("cell => cell.scrollWidth <= cell.clientWidth")
 
 
+def test_long_words_push_no_column_of_a_task_out_of_sight(desk: Page, demo: Demo) -> None:
+    key = a_name()
+    demo.post("sessions", {"session_name": key * 20, "tier": "worker", "provider": "claude"}, key="agent")
+    wish = {"task_type": key * 8, "idempotency_key": key, "required_capabilities": ["nobody"]}
+    task = demo.post("tasks", wish, key="agent")
+    fits = "table => table.scrollWidth <= table.clientWidth"
+
+    desk.goto(f"{ADMIN}distributedtask/{task['id']}/explain/")
+    assert desk.locator(".table-wrap").evaluate(fits)
+
+    demo.post(f"tasks/{task['id']}/cancel", {"reason": key * 8}, key="admin")
+    eventually(lambda: is_listed(desk, "distributedtask", f"{key}&status__exact=cancelled"))
+    assert desk.locator(".results").evaluate(fits)
+
+
 def test_on_a_phone_a_list_stands_above_the_fold_and_its_filters_are_unfolded_by_a_tap(phone: Page) -> None:
     phone.goto(f"{ADMIN}distributedtask/?status__exact=pending")
     chosen = phone.get_by_role("link", name="pending", exact=True)
