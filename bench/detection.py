@@ -1,8 +1,8 @@
 """Detection on the simulated class: speed, size of state, alerts a class-hour, struggles found in time, ranking.
 
 Beside the defaults run the thresholds of the reference engine and the rules about clicks alone, on the same lessons;
-any word of theirs about the pupil in that time counts as found. The ranking by open episodes is compared with a
-ranking by idleness alone on pupils who struggle and keep working.
+any word of theirs about the pupil in that time counts as found, and they are told a wrong answer as an error.
+The ranking by open episodes is compared with a ranking by idleness alone on pupils who struggle and keep working.
 
 Prints one JSON line a figure; speeds are medians of the runs, with the lowest and the highest.
 Run: python bench/detection.py [--lessons 6] [--runs 3]
@@ -67,6 +67,7 @@ ONSET_S: dict[str, tuple[float, SignalFamily]] = {
     "help": (8.0, SignalFamily.HELP),
 }
 ONLY_CLICKS = only("clicks", "rage_click", "dead_click", "error_click")
+PEERS = {"reference_thresholds": REFERENCE, "click_rules": ONLY_CLICKS}
 NO_LULL = from_dict({"episodes": {"lull_minimum": 10_000}})
 # Struggles in which the pupil goes on working: a ranking by idleness does not see them.
 QUIET = frozenset({"stuck", "guessing", "wheel", "corrections", "hints"})
@@ -97,6 +98,17 @@ def lesson(seed: int, struggles: int) -> tuple[list[Observation], tuple[Struggle
 
 def judged(observations: list[Observation], profile: Profile = DEFAULT) -> list[Decision]:
     return classroom.rebuild("bench", observations, now_ms=START_MS + LESSON_MS, profile=profile)[1]
+
+
+def judged_by_peer(observations: list[Observation], profile: Profile) -> list[Decision]:
+    """The reference engine knows no answers: an app that was made for it would report the wrong ones as errors."""
+    as_errors = [
+        replace(each, metric_type="error", value=1.0)
+        if each.metric_type == "answer" and not each.correct
+        else each
+        for each in observations
+    ]
+    return judged(as_errors, profile)
 
 
 def report(name: str, value: float, unit: str, **more: object) -> None:
@@ -244,8 +256,8 @@ def volume(seeds: range) -> None:
                 by_detector[name] = by_detector.get(name, 0) + 1
     opened = sum(by_detector.values())
     report("calm_in_the_list", opened / hours, "1/class-hour", lessons=len(seeds), by_detector=by_detector)
-    for name, profile in (("reference_thresholds", REFERENCE), ("click_rules", ONLY_CLICKS)):
-        above = sum(above_info(judged(each, profile)) for each in calm)
+    for name, profile in PEERS.items():
+        above = sum(above_info(judged_by_peer(each, profile)) for each in calm)
         report(f"calm_above_info_{name}", above / hours, "1/class-hour", lessons=len(seeds))
 
 
@@ -305,15 +317,14 @@ def spoke_in_time(struggle: Struggle, decisions: list[Decision]) -> bool:
 def recall(seeds: range) -> None:
     """Injected struggles found within 60 s of the onset of their kind, and how long it took."""
     delays: dict[str, list[float | None]] = {kind: [] for kind in KINDS}
-    peers = {"reference_thresholds": REFERENCE, "click_rules": ONLY_CLICKS}
-    spoke: dict[str, dict[str, int]] = {name: dict.fromkeys(KINDS, 0) for name in peers}
+    spoke: dict[str, dict[str, int]] = {name: dict.fromkeys(KINDS, 0) for name in PEERS}
     for seed in seeds:
         observations, struggles = lesson(seed, struggles=len(KINDS))
         decisions = judged(observations)
         for struggle in struggles:
             delays[struggle.kind].append(found(struggle, decisions))
-        for name, profile in peers.items():
-            theirs = judged(observations, profile)
+        for name, profile in PEERS.items():
+            theirs = judged_by_peer(observations, profile)
             for struggle in struggles:
                 spoke[name][struggle.kind] += spoke_in_time(struggle, theirs)
     for kind, of_kind in delays.items():
