@@ -1,42 +1,8 @@
 #!/usr/bin/env python3
-"""gaia-agent: an agent's side of GAIA in one file; Python 3.9 or newer on Linux or macOS, standard library only.
+"""gaia-agent: GAIA's agent client in one file. Python 3.9 or newer on Linux or macOS, standard library only.
 
-    gaia-agent register                       get a lease on a session name, or resume it
-    gaia-agent run -- CMD [ARG…]              work: claim, run CMD for each task, report, again
-    gaia-agent claim | complete | fail        the same steps by hand
-    gaia-agent lock KEY -- CMD [ARG…]         run CMD while holding a lock
-    gaia-agent lock acquire|renew|release KEY
-    gaia-agent heartbeat [--while PID] | status | goodbye
-    gaia-agent hook settings | EVENT          hooks of a coding assistant
-    gaia-agent mcp                            GAIA's tools for an assistant that starts its MCP servers itself
-
-Where and who: GAIA_URL and GAIA_KEY (a key with the scope agent), or --url and --key; a proxy is taken from
-HTTPS_PROXY and NO_PROXY, a private authority's certificate from SSL_CERT_FILE. The session's name is --name,
-else GAIA_SESSION, else this host's (under Codex, its conversation's). What must be known at the next call (lease
-and claim tokens) is kept in GAIA_STATE_DIR, by default ~/.local/state/gaia-agent, readable by its owner only.
-
-`run` gives CMD the task as JSON (UTF-8) on standard input, and in its environment GAIA_TASK_ID, GAIA_TASK_TYPE,
-GAIA_TASK_ATTEMPT, GAIA_CLAIM_TOKEN, GAIA_LESSON_ID, GAIA_SESSION, GAIA_LOCK_OWNER (with --parallel one of its
-own, whose locks do not end with the session), GAIA_LOCK_SESSION (the session for which that holds) and
-GAIA_PROGRESS_FILE, to which it may write lines such as "40 half of it is done".
-
-Exit status 0 completes the task: what CMD wrote to standard output is the result, as JSON if it parses, else as
-{"output": its last 64,000 characters}. JSON is never cut: more than a result holds (1 MiB, written compactly)
-fails the task for good, as exit status 100 does. 75 says "not now", as in a rate limit or an outage: the claim is
-kept and CMD runs again after a pause, for --outage-s seconds. Any other fails it with a retry. On SIGTERM,
-SIGINT, or when its terminal closes (without nohup), `run` claims no more, lets running tasks finish for --drain-s
-seconds, stops what is left, hands it back, and says goodbye; a second signal does not wait. Where `run` or `lock`
-is killed, CMD's process group is killed with it. Both ignore Ctrl-Z, for CMD would work on while its claim or
-lock runs out.
-
-Calls are repeated with the same Idempotency-Key while the server cannot be reached or says "later", for --retry-s
-seconds; after a 500 or a refusal that is not GAIA's own, such as a firewall's, three times at most. With --json
-every command prints JSON (`run`: one object a line). Seconds may be `inf`, for no limit, but for those of --ttl.
-
-Exit status: 0 done · 1 something unexpected · 2 wrong usage · 3 nothing to claim · 4 refused: name or lock is
-taken, or the state forbids it · 5 lease or token is no longer valid · 6 key missing, wrong or without the scope ·
-7 server not reached in time · 8 no such thing · 9 the server finds the values invalid. `lock KEY -- CMD` exits
-with CMD's status, or 5 if the lock was lost while it ran; CMD's grace ends when the lock does.
+It claims tasks and runs a command for each, runs a command under a lock, and connects coding assistants to GAIA.
+`--help` lists the commands, environment variables and exit statuses; `COMMAND --help` has the details of each.
 """
 
 from __future__ import annotations
@@ -99,8 +65,8 @@ MCP_CALLS_MOST = 16  # at once
 MCP_TIMEOUT_S = 60.0  # a tool may wait for half of it
 HOOK_PAUSE_S = 60.0  # before a server that was not reached is tried at a tool again
 WAY_BACK = (
-    "this session gets no more tasks: too many in a row failed or ran out, or an operator stopped it. "
-    "Once the cause is mended, have it resumed, or begin anew with `goodbye` and `register`"
+    "this session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. "
+    "Fix the cause, then have the session resumed, or start a new one with `goodbye` and `register`"
 )
 SANDBOXED = (
     "Codex's sandbox has no network: use GAIA's tools by MCP, or ask the user for "
@@ -1761,134 +1727,397 @@ def _parsed_json(text: str, what: str) -> Any:
         raise AgentError(USAGE, f"{what} must be JSON: {error}") from error
 
 
-WINDOWS_HELP = 'when it takes tasks, in UTC; nights are [{"from_time": "22:00"}, {"to_time": "06:00"}]'
-WHILE_HELP = "go on until this process ends, then say goodbye; in a script: heartbeat --while $$ &"
+# argparse prints these texts as they stand, so they are wrapped for a terminal of 80 columns.
+MAIN_ABOUT = """\
+GAIA's agent client: claim and run tasks, hold locks, and connect coding
+assistants. It needs Python 3.9 or newer on Linux or macOS, and no packages.
+"""
+MAIN_NOTES = """\
+examples:
+  gaia-agent run -- CMD [ARG…]        run CMD for each task
+  gaia-agent lock KEY -- CMD [ARG…]   run CMD while holding the lock KEY
+  gaia-agent run --help               show the options and details of `run`
+
+environment variables:
+  GAIA_URL        the site's address (or --url)
+  GAIA_KEY        an API key with the scope agent (or --key)
+  GAIA_SESSION    the session name (or --name); default: the host name, which
+                  under Codex is followed by the conversation's id
+  GAIA_STATE_DIR  where lease and claim tokens are kept between commands,
+                  readable only by you; default: $XDG_STATE_HOME/gaia-agent,
+                  or ~/.local/state/gaia-agent
+  HTTPS_PROXY, HTTP_PROXY, NO_PROXY
+                  the proxy to use, and the hosts to reach without it
+  SSL_CERT_FILE   the certificate of a private certificate authority
+
+retries:
+  While the server is unreachable or asks the client to try later, a request
+  is retried with the same Idempotency-Key for up to --retry-s seconds. After
+  a 500, or a rejection by something other than GAIA (such as a firewall), it
+  is retried at most three times.
+
+durations:
+  Durations are in seconds. All but --ttl accept `inf` for no limit.
+
+exit status:
+  0  success
+  1  unexpected error
+  2  incorrect usage
+  3  no task to claim
+  4  conflict: the session name or lock is taken, or the current state does
+     not allow the operation
+  5  the lease or token is no longer valid
+  6  the API key is missing, is invalid or lacks the required scope
+  7  the server could not be reached in time
+  8  not found
+  9  the server rejected the values as invalid
+  `lock KEY -- CMD` exits with CMD's status, or with 5 if the lock was lost.
+"""
+REGISTER_ABOUT = """\
+Register the session and get a lease on its name, or resume the lease that
+this machine remembers. Send heartbeats to keep the lease.
+
+In a coding assistant's conversation, `register` reuses the session options of
+the hooks unless you give any.
+"""
+RUN_ABOUT = """\
+Run a worker: register a session, claim tasks, run CMD for each one and report
+the result. The worker sends heartbeats and renews its claims while CMD runs.
+CMD receives the task as JSON (UTF-8) on standard input.
+"""
+RUN_NOTES = """\
+environment variables set for CMD:
+  GAIA_TASK_ID        the task's id
+  GAIA_TASK_TYPE      the task's type
+  GAIA_TASK_ATTEMPT   the number of this attempt
+  GAIA_CLAIM_TOKEN    the claim token
+  GAIA_LESSON_ID      the id of the task's lesson; empty if it has none
+  GAIA_SESSION        the session name
+  GAIA_LOCK_OWNER     the owner that `lock acquire` uses: the session name or,
+                      with --parallel above 1, a name unique to this attempt,
+                      whose locks do not end with the session
+  GAIA_LOCK_SESSION   the session to which GAIA_LOCK_OWNER applies
+  GAIA_PROGRESS_FILE  a file to which CMD may write its progress, as lines of
+                      a percentage and a note, such as "40 tests written"
+
+what CMD's exit status means:
+  0      The task is completed. CMD's standard output is the result: as JSON
+         if it parses, otherwise its last 64,000 characters as {"output": …}.
+         JSON is never truncated: a result of more than 1 MiB (as compact
+         JSON) fails the task without a retry.
+  75     Temporary failure, such as a rate limit or an outage. The worker
+         keeps the claim and runs CMD again after a pause. After --outage-s
+         seconds, 75 counts as an ordinary failure.
+  100    The task fails, without a retry.
+  other  The task fails, and is retried if it has retries left.
+
+signals:
+  SIGTERM, SIGINT, or SIGHUP when the terminal closes (except under nohup)
+      The worker stops claiming and gives running tasks --drain-s seconds to
+      finish. It then stops the rest, returns them to the queue and ends the
+      session. A second signal skips the wait.
+  SIGKILL
+      CMD's process group is killed with the worker.
+  Ctrl-Z
+      Ignored, because CMD would keep running while its claim expired.
+
+With --json, `run` prints one JSON object per line, one for each event.
+"""
+LOCK_ABOUT = """\
+Run a command under a lock, or manage a lock step by step.
+
+  KEY -- CMD   acquire the lock, renew it while CMD runs, then release it
+  acquire KEY  acquire the lock and print its fencing token
+  renew KEY    extend the lock; needs --token
+  release KEY  release the lock; needs --token
+"""
+LOCK_NOTES = """\
+environment variables set for CMD:
+  GAIA_LOCK_KEY       the lock's key
+  GAIA_FENCING_TOKEN  the lock's fencing token
+
+`lock KEY -- CMD` exits with CMD's status, or with 5 if the lock was lost while
+CMD ran. CMD is stopped if the lock cannot be renewed.
+
+If `lock` is killed, CMD's process group is killed with it. Ctrl-Z is ignored,
+because CMD would keep running while its lock expired.
+"""
+HOOK_ABOUT = """\
+Make each conversation of Claude Code or Codex a GAIA session.
+
+`hook settings` prints the hook configuration, including any session options
+you give. Put it into .claude/settings.json or, with --provider codex, into
+.codex/hooks.json. The assistant then calls `hook EVENT` itself, with the event
+as JSON on standard input.
+"""
+HOOK_NOTES = """\
+events:
+  SessionStart  register the conversation as a session
+  PostToolUse, PostToolUseFailure
+                renew its claims, and tell the assistant if one has ended
+  Stop          complete the tasks that it still holds, unless the assistant
+                has background work running or has scheduled a wake-up
+  SessionEnd    end the session, and return its tasks to the queue
+"""
+TASK_TYPE_HELP = "claim only tasks of this type; repeatable (default: any type)"
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """The command line, as the module's text describes it."""
-    shared = argparse.ArgumentParser(add_help=False)
-    shared.add_argument("--url", default=os.environ.get("GAIA_URL", ""), help="default: GAIA_URL")
-    shared.add_argument(
-        "--key", default=os.environ.get("GAIA_KEY", ""), help="default: GAIA_KEY (safer: not in ps)"
-    )
-    shared.add_argument(
-        "--name",
-        default=os.environ.get("GAIA_SESSION") or None,
-        help="default: GAIA_SESSION, else this host's",
-    )
-    shared.add_argument("--json", action="store_true", help="print JSON")
-    shared.add_argument(
-        "--retry-s", type=_duration, default=60.0, help="how long to repeat a call (default 60)"
-    )
-
-    profile = argparse.ArgumentParser(add_help=False)
-    profile.add_argument("--tier", choices=["high_level", "manager", "worker"])
-    profile.add_argument("--provider", choices=["claude", "codex", "ollama", "openai", "gemini"])
-    profile.add_argument("--capability", action="append", default=[], help="may be repeated")
-    profile.add_argument(
-        "--lesson", default="", help="the id of a lesson whose tasks it prefers; it takes others too"
-    )
-    profile.add_argument("--metadata", default="", help="a JSON object")
-    profile.add_argument("--time-windows", default="", metavar="JSON", help=WINDOWS_HELP)
-
-    text = __doc__ or ""
+    """The command line and its help."""
+    layout = argparse.RawDescriptionHelpFormatter
+    shared, profile = _shared_options(), _profile_options()
     parser = argparse.ArgumentParser(
-        prog="gaia-agent", description=text, formatter_class=argparse.RawDescriptionHelpFormatter
+        prog="gaia-agent", description=MAIN_ABOUT, epilog=MAIN_NOTES, formatter_class=layout
     )
     parser.add_argument("--version", action="version", version=f"gaia-agent {VERSION}")
-    verbs = parser.add_subparsers(dest="verb", required=True, metavar="COMMAND")
+    verbs = parser.add_subparsers(title="commands", dest="verb", required=True, metavar="COMMAND")
 
     def verb(
-        name: str, about: str, *parents: argparse.ArgumentParser, usage: str | None = None
+        name: str, summary: str, about: str, *parents: argparse.ArgumentParser, **more: str
     ) -> argparse.ArgumentParser:
-        return verbs.add_parser(name, help=about, description=about, parents=[shared, *parents], usage=usage)
-
-    about = "get a lease on the session's name, or resume it; without options, with those of its hooks"
-    register = verb("register", about, profile)
-    usage = "gaia-agent run [OPTION…] -- CMD [ARG…]"
-    _add_run_options(verb("run", "claim tasks and run a command for each", profile, usage=usage))
-    claim = verb("claim", "claim tasks and print them")
-    claim.add_argument("--max", type=_positive, default=1)
-    claim.add_argument(
-        "--wait", type=_duration, default=0.0, metavar="S", help="wait up to S seconds for a task"
-    )
-    claim.add_argument("--task-type", action="append", default=[], help="only these; may be repeated")
-    for name, about in (("complete", "report a task as done"), ("fail", "report a task as failed")):
-        finish = verb(name, about)
-        finish.add_argument("task_id")
-        finish.add_argument(
-            "--token", type=_positive, default=None, help="the claim token; default: the remembered one"
+        return verbs.add_parser(
+            name, help=summary, description=about, parents=[*parents, shared], formatter_class=layout, **more
         )
-        if name == "complete":
-            finish.add_argument("--result", default="null", help="JSON, or - to read it from standard input")
-        else:
-            finish.add_argument("--error", default="", help="why")
-            finish.add_argument("--final", action="store_true", help="do not retry")
+
+    register = verb("register", "register a session, or resume its lease", REGISTER_ABOUT, profile)
+    summary = "run a worker: claim tasks and run a command for each"
+    usage = "gaia-agent run [OPTION…] -- CMD [ARG…]"
+    _add_run_options(verb("run", summary, RUN_ABOUT, profile, usage=usage, epilog=RUN_NOTES))
+    about = (
+        "Claim tasks for a registered session, and print the id, type, claim token and\n"
+        "data of each. Exits with 3 if there is nothing to claim."
+    )
+    _add_claim_options(verb("claim", "claim tasks and print them", about))
+    complete = verb("complete", "report a task as completed", "Report a claimed task as completed.")
+    about = "Report a claimed task as failed. It is retried if it has retries left."
+    _add_report_options(complete, verb("fail", "report a task as failed", about))
+    summary = "run a command under a lock, or acquire, renew or release one"
     usage = (
         "gaia-agent lock [OPTION…] KEY -- CMD [ARG…]\n"
         "       gaia-agent lock [OPTION…] acquire|renew|release KEY"
     )
-    _add_lock_options(
-        verb("lock", "acquire, renew or release a lock, or run a command under one", usage=usage)
+    _add_lock_options(verb("lock", summary, LOCK_ABOUT, usage=usage, epilog=LOCK_NOTES))
+    about = (
+        "Renew the session's lease. Prints the session's status and any directives from\n"
+        "the server, such as cancel_task."
     )
-    beat = verb("heartbeat", "renew the lease; prints what the session is told")
-    beat.add_argument("--progress", action="append", default=[], metavar="TASK:PERCENT[:NOTE]")
-    beat.add_argument(
-        "--while", type=_process_id, default=0, metavar="PID", dest="while_pid", help=WHILE_HELP
+    _add_heartbeat_options(verb("heartbeat", "renew the session's lease", about))
+    verb("status", "show the session's status", "Show the session's status, health and number of tasks.")
+    about = "End the session: give up its lease, and return its claimed tasks to the queue."
+    verb("goodbye", "end the session and return its tasks to the queue", about)
+    summary = "print a coding assistant's hook settings, or handle a hook event"
+    hook = verb("hook", summary, HOOK_ABOUT, profile, epilog=HOOK_NOTES)
+    hook.add_argument(
+        "event",
+        choices=["settings", *HOOK_EVENTS],
+        metavar="settings|EVENT",
+        help="the events are listed below",
     )
-    verb("status", "the session as the cluster sees it")
-    verb("goodbye", "leave: claims go back to the queue")
-    hook = verb("hook", "print hook settings, or handle one event (its JSON on standard input)", profile)
-    hook.add_argument("event", choices=["settings", *HOOK_EVENTS])
-    verb("mcp", "speak the Model Context Protocol on standard input and output, as the server does at /mcp")
+    about = (
+        "Serve GAIA's tools over the Model Context Protocol (MCP) on standard input and\n"
+        "output, for an assistant that starts its own MCP servers. Messages are relayed\n"
+        "to the site's /mcp."
+    )
+    verb("mcp", "serve GAIA's MCP tools on standard input and output", about)
     for profiled in (register, hook):
-        profiled.add_argument("--max-concurrent", type=_positive, help="tasks at once (default 5)")
+        profiled.add_argument(
+            "--max-concurrent",
+            type=_positive,
+            metavar="N",
+            help="how many tasks the session may hold at once (default: 5)",
+        )
     return parser
+
+
+def _shared_options() -> argparse.ArgumentParser:
+    shared = argparse.ArgumentParser(add_help=False)
+    add = shared.add_argument_group("common options").add_argument
+    add("--url", default=os.environ.get("GAIA_URL", ""), help="the site's address (default: $GAIA_URL)")
+    add(
+        "--key",
+        default=os.environ.get("GAIA_KEY", ""),
+        help="an API key with the scope agent (default: $GAIA_KEY, which is safer: options are visible in ps)",
+    )
+    add(
+        "--name",
+        default=os.environ.get("GAIA_SESSION") or None,
+        help="the session name (default: $GAIA_SESSION, or else the host name)",
+    )
+    add("--json", action="store_true", help="print results and errors as JSON")
+    add(
+        "--retry-s",
+        type=_duration,
+        default=60.0,
+        metavar="SECONDS",
+        help="how long to retry a request while the server is unavailable (default: 60)",
+    )
+    return shared
+
+
+def _profile_options() -> argparse.ArgumentParser:
+    profile = argparse.ArgumentParser(add_help=False)
+    add = profile.add_argument_group("session options").add_argument
+    add(
+        "--tier",
+        choices=["high_level", "manager", "worker"],
+        help="the session's tier, for tasks that require one (default: worker)",
+    )
+    add(
+        "--provider",
+        choices=["claude", "codex", "ollama", "openai", "gemini"],
+        help="the agent's model provider; does not affect scheduling (default: claude)",
+    )
+    add(
+        "--capability",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="a capability of the session, for tasks that require it; repeatable",
+    )
+    add("--lesson", default="", metavar="ID", help="prefer this lesson's tasks; others are still claimed")
+    add("--metadata", default="", metavar="JSON", help="a JSON object to store with the session")
+    add(
+        "--time-windows",
+        default="",
+        metavar="JSON",
+        help="when the session takes tasks, in UTC (default: always); for nights only:"
+        ' [{"from_time": "22:00"}, {"to_time": "06:00"}]',
+    )
+    return profile
 
 
 def _add_run_options(run: argparse.ArgumentParser) -> None:
     run.add_argument(
-        "--parallel", type=_positive, default=1, dest="max_concurrent", help="tasks at once (default 1)"
+        "--parallel",
+        type=_positive,
+        default=1,
+        dest="max_concurrent",
+        metavar="N",
+        help="how many tasks to run at once (default: 1)",
     )
-    run.add_argument("--task-type", action="append", default=[], help="only these; may be repeated")
+    run.add_argument("--task-type", action="append", default=[], metavar="TYPE", help=TASK_TYPE_HELP)
     run.add_argument(
-        "--max-tasks", type=_positive, help="end after so many claims, however they end (default: never)"
+        "--max-tasks",
+        type=_positive,
+        metavar="N",
+        help="exit after N claims, whatever their outcome (default: no limit)",
     )
     run.add_argument(
-        "--idle-exit", type=_duration, default=None, metavar="S", help="end after S seconds without a task"
+        "--idle-exit",
+        type=_duration,
+        default=None,
+        metavar="SECONDS",
+        help="exit after this long without a task (default: never)",
     )
-    run.add_argument("--grace-s", type=_duration, default=10.0, help="from SIGTERM to SIGKILL (default 10)")
     run.add_argument(
-        "--drain-s", type=_duration, default=30.0, help="how long tasks may finish on SIGTERM (default 30)"
+        "--grace-s",
+        type=_duration,
+        default=10.0,
+        metavar="SECONDS",
+        help="when stopping CMD, how long to wait between SIGTERM and SIGKILL (default: 10)",
+    )
+    run.add_argument(
+        "--drain-s",
+        type=_duration,
+        default=30.0,
+        metavar="SECONDS",
+        help="how long running tasks have to finish after a signal to stop the worker (default: 30)",
     )
     run.add_argument(
         "--outage-s",
         type=_duration,
         default=3600.0,
-        help="how long exit status 75 is no failure (default 3600)",
+        metavar="SECONDS",
+        help="how long to keep rerunning a CMD that exits with 75 before the task fails (default: 3600)",
     )
+
+
+def _add_claim_options(claim: argparse.ArgumentParser) -> None:
+    claim.add_argument(
+        "--max", type=_positive, default=1, metavar="N", help="claim up to N tasks (default: 1)"
+    )
+    claim.add_argument(
+        "--wait",
+        type=_duration,
+        default=0.0,
+        metavar="SECONDS",
+        help="how long to wait for a task (default: 0)",
+    )
+    claim.add_argument("--task-type", action="append", default=[], metavar="TYPE", help=TASK_TYPE_HELP)
+
+
+def _add_report_options(complete: argparse.ArgumentParser, fail: argparse.ArgumentParser) -> None:
+    for report in (complete, fail):
+        report.add_argument("task_id", metavar="TASK_ID", help="the task's id, as printed by `claim`")
+        report.add_argument(
+            "--token",
+            type=_positive,
+            default=None,
+            help="the claim token (default: the one saved by `claim`)",
+        )
+    complete.add_argument(
+        "--result",
+        default="null",
+        metavar="JSON",
+        help="the task's result, or - to read it from standard input (default: null)",
+    )
+    fail.add_argument("--error", default="", metavar="MESSAGE", help="why the task failed")
+    fail.add_argument("--final", action="store_true", help="fail the task without a retry")
 
 
 def _add_lock_options(lock: argparse.ArgumentParser) -> None:
-    lock.add_argument("words", nargs="+", metavar="[acquire|renew|release] KEY")
+    lock.add_argument("words", nargs="+", metavar="[acquire|renew|release] KEY", help="KEY names the lock")
     lock.add_argument(
         "--ttl",
         type=_lifetime,
-        metavar="S",
-        help=f"how long it holds (default {LOCK_TTL_S:g}; renewed, as long as before)",
+        metavar="SECONDS",
+        help=f"how long the lock lasts unless it is renewed (default: {LOCK_TTL_S:g}; for `renew`, the lock's"
+        " previous duration)",
     )
-    lock.add_argument("--wait", type=_duration, default=0.0, metavar="S", help="queue up to S seconds for it")
+    lock.add_argument(
+        "--wait",
+        type=_duration,
+        default=0.0,
+        metavar="SECONDS",
+        help="how long to queue for the lock if it is taken (default: 0)",
+    )
     lock.add_argument(
         "--owner",
-        help="default: the session's name, or its GAIA_LOCK_OWNER; with CMD one of its own",
+        help="the lock's owner (default: the session name, or that session's $GAIA_LOCK_OWNER; with CMD, a name"
+        " unique to this invocation)",
     )
-    lock.add_argument("--token", type=_positive, default=0, help="the fencing token")
+    lock.add_argument(
+        "--token",
+        type=_positive,
+        default=0,
+        help="the fencing token printed by `acquire`, for `renew` and `release`",
+    )
     lock.add_argument(
         "--grace-s",
         type=_duration,
         default=10.0,
-        help="from SIGTERM to SIGKILL, while the lock holds (default 10)",
+        metavar="SECONDS",
+        help="when stopping CMD, how long to wait between SIGTERM and SIGKILL; cut short if the lock is about to"
+        " expire (default: 10)",
+    )
+
+
+def _add_heartbeat_options(beat: argparse.ArgumentParser) -> None:
+    beat.add_argument(
+        "--progress",
+        action="append",
+        default=[],
+        metavar="TASK:PERCENT[:NOTE]",
+        help="report progress on the task with the id TASK, and renew its claim; repeatable",
+    )
+    beat.add_argument(
+        "--while",
+        type=_process_id,
+        default=0,
+        metavar="PID",
+        dest="while_pid",
+        help="keep renewing the lease (not the claims) until process PID exits, then end the session; in a script:"
+        " heartbeat --while $$ &",
     )
 
 
@@ -1921,7 +2150,7 @@ def _lifetime(text: str) -> float:
     with contextlib.suppress(ValueError):
         if 0 < float(text) < math.inf:
             return float(text)
-    raise argparse.ArgumentTypeError(f"must be seconds, more than 0 and with an end, not {text!r}")
+    raise argparse.ArgumentTypeError(f"must be a finite number of seconds above 0, not {text!r}")
 
 
 def split_command(words: list[str]) -> tuple[list[str], list[str]]:
@@ -2195,7 +2424,9 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         plain = build_parser().parse_args(["hook", "settings"])
         for option, variable in (("url", "GAIA_URL"), ("key", "GAIA_KEY"), ("name", "GAIA_SESSION")):
             if getattr(arguments, option) != getattr(plain, option):  # the assistant's commands need it too
-                printer.remark(f"--{option} is left out: set {variable} where the assistant is started")
+                printer.remark(
+                    f"--{option} is not written into the hooks: set {variable} where the assistant is started"
+                )
         command = f"python3 {shlex.quote(str(Path(__file__).resolve()))}"
         sys.stdout.write(json.dumps(hook_settings(command, arguments), indent=2) + "\n")
         return DONE
@@ -2254,7 +2485,7 @@ def main(words: list[str] | None = None) -> int:
     parser = build_parser()
     arguments, unknown = parser.parse_known_args(ours)
     if unknown:
-        parser.error(f"unknown here: {' '.join(unknown)}; a command to run stands after --")
+        parser.error(f"unrecognised arguments: {' '.join(unknown)}; put the command to run after --")
     arguments.command = command
     printer = Printer(as_json=arguments.json)
     try:

@@ -464,7 +464,7 @@ def test_a_goodbye_that_fails_keeps_only_tokens_that_may_still_hold(server, agen
     [
         (["heartbeat"], "run `gaia-agent register` first"),
         (["run"], "give the command to run after --"),
-        (["run", "wc", "-l"], "unknown here: wc -l; a command to run stands after --"),
+        (["run", "wc", "-l"], "unrecognised arguments: wc -l; put the command to run after --"),
         (["lock", "k"], "give acquire, renew or release"),
         (["lock", "renew", "k"], "needs the fencing --token"),
         (["lock", "", "--", "true"], "KEY of a lock is empty"),
