@@ -156,7 +156,7 @@ tests:
         eval_time: 200m
         exp_alerts:
           - exp_labels: {severity: warning, job: gaia-worker, instance: d, duty: upkeep}
-            exp_annotations: {summary: The worker at d keeps failing at upkeep.}
+            exp_annotations: {summary: The background job upkeep keeps failing on the worker at d.}
 
   - name: one worker is gone; the other has lost Redis, left out an observation, and hangs
     interval: 1m

@@ -16,7 +16,7 @@ groups:
       - alert: GaiaDatabaseFull
         expr: sum(increase(gaia_database_disk_full_total{job=~"gaia-.+"}[10m])) > 0
         labels: {severity: critical}
-        annotations: {summary: PostgreSQL has no room on its disk.}
+        annotations: {summary: PostgreSQL has run out of disk space.}
 
   - name: gaia-web
     rules:
@@ -31,17 +31,17 @@ groups:
           / sum(rate(gaia_http_requests_total{job="gaia-web"}[5m])) > 0.05
         for: 5m
         labels: {severity: critical}
-        annotations: {summary: More than 5 % of the answers are server errors.}
+        annotations: {summary: More than 5 % of HTTP responses are server errors (5xx).}
       - alert: GaiaIngestFails
         expr: sum(rate(gaia_ingest_failures_total{job="gaia-web"}[2m])) > 0
         for: 3m
         labels: {severity: critical}
-        annotations: {summary: Metrics of apps cannot be stored.}
+        annotations: {summary: Pupil metrics sent by apps cannot be stored.}
       - alert: GaiaPagesRefused
         expr: sum(rate(gaia_portal_pictures_total{job="gaia-web", outcome="refused"}[2m])) > 0
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: Web cannot keep up with the open pages of teachers.}
+        annotations: {summary: Web is overloaded and is refusing to refresh teachers' live pages.}
 
   - name: gaia-coordination
     rules:
@@ -49,7 +49,7 @@ groups:
         expr: absent(gaia_raft_is_leader{job="gaia-node"} == 1)
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: "No node leads: agents can neither claim nor lock."}
+        annotations: {summary: "The cluster has no leader: agents cannot claim tasks or acquire locks."}
       # A container that has ended leaves DNS and is no target any more, so the members are counted.
       - alert: GaiaNodeMissing
         expr: sum(up{job="gaia-node"}) < max(count by (instance) (gaia_raft_member_lag{job="gaia-node"}))
@@ -60,7 +60,7 @@ groups:
         expr: max by (member) (gaia_raft_member_lag{job="gaia-node"}) > 1000
         for: 5m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.member }} is more than 1,000 entries behind the leader."}
+        annotations: {summary: "{{ $labels.member }} is more than 1,000 log entries behind the leader."}
       # Only those that have come to the newest fingerprint are compared; in the moment of a new one that is nobody.
       - alert: GaiaStatesDiffer
         expr: >-
@@ -70,11 +70,11 @@ groups:
             == scalar(max(gaia_machine_fingerprint_time_seconds{job="gaia-node"}))
           ))[5m:1m]) > 1
         labels: {severity: critical}
-        annotations: {summary: The nodes have made different states of the same log.}
+        annotations: {summary: Nodes have computed different states from the same Raft log.}
       - alert: GaiaLeaderChangesOften
         expr: max(changes(gaia_raft_term{job="gaia-node"}[15m])) > 5
         labels: {severity: warning}
-        annotations: {summary: More than five elections in a quarter of an hour.}
+        annotations: {summary: There were more than five leader elections in 15 minutes.}
       # In time, not in revisions: how many are many depends on the load.
       - alert: GaiaProjectionBehind
         expr: >-
@@ -103,7 +103,7 @@ groups:
         expr: (sum(gaia_detection_partitions{job="gaia-worker"}) or vector(0)) < 16
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: No worker detects in some classes.}
+        annotations: {summary: Some classes have no detection worker and get no alerts.}
       - alert: GaiaDetectionBehind
         expr: gaia_detection_backlog_seconds{job="gaia-worker"} > 2
         for: 2m
@@ -120,16 +120,16 @@ groups:
         expr: gaia_detection_stream_up{job="gaia-worker"} == 0 and gaia_detection_partitions{job="gaia-worker"} > 0
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "The worker at {{ $labels.instance }} reaches no Redis that takes writes."}
+        annotations: {summary: "The worker at {{ $labels.instance }} cannot reach a writable Redis."}
       - alert: GaiaDetectionFails
         expr: >-
           sum(increase(gaia_detection_left_out_total{job="gaia-worker"}[15m]))
           + sum(increase(gaia_detection_broken_rooms_total{job="gaia-worker"}[15m]))
           + sum(increase(gaia_detection_refused_total{job="gaia-worker"}[15m])) > 0
         labels: {severity: warning}
-        annotations: {summary: "Detection left out an observation, a class or a decision."}
+        annotations: {summary: "Detection skipped an observation, a class or a decision because of an error."}
       - alert: GaiaDutyFails
         expr: gaia_detection_duty_failing{job="gaia-worker"} == 1
         for: 75m # the rarest has its turn once an hour
         labels: {severity: warning}
-        annotations: {summary: "The worker at {{ $labels.instance }} keeps failing at {{ $labels.duty }}."}
+        annotations: {summary: "The background job {{ $labels.duty }} keeps failing on the worker at {{ $labels.instance }}."}
