@@ -239,7 +239,7 @@ def journal_in(folder, *, changed_vote):
 def test_a_damaged_journal_is_listed_and_fails(tmp_path):
     out = StringIO()
 
-    with pytest.raises(CommandError, match="does not start"):
+    with pytest.raises(CommandError, match="will refuse to start"):
         call_command("cluster", "inspect-journal", journal_in(tmp_path, changed_vote=2), stdout=out)
 
     assert "kind=damaged" in out.getvalue()

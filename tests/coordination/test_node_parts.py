@@ -1526,7 +1526,7 @@ def test_a_backup_is_of_the_node_that_knows_most(live_node, scripted, settings, 
 def test_a_node_that_has_nothing_gives_no_backup(scripted, settings, tmp_path):
     wiped = scripted((200, {"node_id": "wiped", "revision": 0, "stale": "no leader is known"}))
 
-    with pytest.raises(CommandError, match="no node that has a state answers"):
+    with pytest.raises(CommandError, match="no node that holds any state responded"):
         back_up(settings, tmp_path / "backup", wiped.url)
 
     assert not (tmp_path / "backup").exists()

@@ -112,7 +112,7 @@ def test_a_figure_that_is_not_defined_is_said_to_be_so(tmp_path):
 
     assert "nan" not in out.getvalue()
     assert "precision not defined" in out.getvalue()
-    assert "after 4 attempts: no pair to judge" in out.getvalue()
+    assert "after 4 attempts: no pupil-skill pair to evaluate" in out.getvalue()
 
 
 def test_a_figure_that_is_not_defined_is_null_in_json(tmp_path):
@@ -130,7 +130,7 @@ def test_a_figure_that_is_not_defined_is_null_in_json(tmp_path):
 
 @pytest.mark.parametrize("resamples", [-1, 100_001])
 def test_resamples_are_bounded(tmp_path, resamples):
-    with pytest.raises(CommandError, match="--resamples: from 0 to"):
+    with pytest.raises(CommandError, match="--resamples: must be from 0 to"):
         call_command("evaluate_detectors", OURS, scores=tmp_path / "s.csv", resamples=resamples)
 
 

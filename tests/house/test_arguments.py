@@ -1,4 +1,4 @@
-"""An option that is empty, as from a variable that a script has not set, is not one that was left out."""
+"""An option that is empty, as from a variable that a script has not set, is not one that was left out. Help is printed."""
 
 from __future__ import annotations
 
@@ -24,3 +24,20 @@ def test_an_empty_option_is_refused_where_leaving_it_out_does_something_else(lin
     parser.parse_args([*words, "something"])
     with pytest.raises(CommandError, match=f"{words[-1]}: is empty"):
         parser.parse_args([*words, ""])
+
+
+@pytest.mark.parametrize(
+    "name",
+    sorted(name for name, app in get_commands().items() if app in ("gaia_site", "coordination", "usability")),
+)
+def test_the_help_of_a_command_can_be_printed(name: str) -> None:
+    """argparse reads a % in it as a format, and only when the help is asked for."""
+    parser = load_command_class(get_commands()[name], name).create_parser("manage.py", name)
+
+    assert f"manage.py {name}" in parser.format_help()
+
+
+def test_a_list_in_the_help_keeps_its_lines() -> None:
+    parser = load_command_class("coordination", "verify").create_parser("manage.py", "verify")
+
+    assert "\nexit status:\n  0 " in parser.format_help()

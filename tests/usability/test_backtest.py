@@ -468,15 +468,15 @@ def test_the_command_tells_a_person(room, lesson):
 
     assert "alerts a class-hour" in said
     assert "44 metrics of 1 classes" in said
-    assert "snoozes of then are not replayed" in said
+    assert "pauses and snoozes are not replayed" in said
 
 
 def test_the_command_names_an_app_whose_own_profile_the_candidate_does_not_reach(room, alice, lesson):
     save_version(who=alice, classroom=room, app_name=APP, changes={})
     asked = ("--classroom", "all", "--since", lesson.begin.isoformat(), "--set", "episodes.hold_s=120")
 
-    assert f"Not reached, where they have a profile of their own: {APP}." in command(*asked)
-    assert "Not reached" not in command(*asked, "--app", APP)
+    assert f"does not apply where these apps have their own profile: {APP}." in command(*asked)
+    assert "does not apply" not in command(*asked, "--app", APP)
 
 
 def test_the_command_names_the_option_that_is_wrong(room):

@@ -1077,7 +1077,9 @@ def test_a_delta_names_the_first_day_to_come_for_which_a_bulk_file_is_needed(run
     )
     assert run(delta)["bulk_needed_on"] == "2099-02-01"
     call_command("import_roster", str(written(delta)), stdout=out)
-    assert "ends on 2099-02-01, which is not kept: import a bulk file then." in out.getvalue()
+    assert (
+        "ends on 2099-02-01. Future dates are not stored: import a bulk file on that day." in out.getvalue()
+    )
 
 
 def test_the_first_day_of_school_is_the_school_s(run: Any, written: Any) -> None:

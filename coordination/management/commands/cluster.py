@@ -32,48 +32,133 @@ from coordination.services import (
     take_snapshot,
     transfer_leadership,
 )
-from gaia_site.arguments import not_empty
+from gaia_site.arguments import add_notes, not_empty
 
 OF_FILES = (BackupDamaged, NotEmpty, DirectoryInUse, DiskFull, DiskFailed, OSError)
+
+# Of each subcommand: its line in the list, and what its own help says.
+HELP = {
+    "status": (
+        "show the cluster's leader, term and health",
+        "Show the cluster's status as the leader reports it. If no leader responds, the most up-to-date node reports.",
+    ),
+    "members": (
+        "list the members with their roles and lag",
+        (
+            "List the members with their roles and lag: the number of log entries by which each is behind the leader."
+            " The lag is unknown (None) if no leader responds."
+        ),
+    ),
+    "add": (
+        "add a node to the cluster",
+        (
+            "Add a node to the cluster. It joins as a learner, and becomes a voter automatically once it has caught up."
+            " Start it first, with an empty data directory and CLUSTER_BOOTSTRAP=false, and afterwards add it to"
+            " CLUSTER_NODE_URLS. See docs/cluster.md."
+        ),
+    ),
+    "remove": (
+        "remove a member from the cluster",
+        (
+            "Remove a member from the cluster. If it is the leader, it hands over first. The request is rejected if the"
+            " member is the last voter, or if too few of the remaining voters are reachable."
+        ),
+    ),
+    "snapshot": (
+        "take a snapshot on every reachable node",
+        "Make every reachable node take a snapshot now. Exits with 1 if any member does not confirm it.",
+    ),
+    "transfer": ("transfer leadership to another member", "Transfer leadership to another member."),
+    "backup": (
+        "save the cluster's state to a file",
+        (
+            "Save the cluster's whole state to a new file. It comes from the most up-to-date node that responds. If"
+            " `stale` in the output is not empty, it says why that state may be out of date."
+        ),
+    ),
+    "restore": (
+        "restore a backup into this node's empty data directory",
+        "Restore a backup into this node's data directory, which must be empty.",
+    ),
+    "inspect-journal": (
+        "list the records in a node's journal",
+        (
+            "List the records in a node's journal. This changes nothing, and is safe while the node is running. Exits"
+            " with 1 if the journal is damaged or part of it is missing, so that the node would refuse to start."
+        ),
+    ),
+}
+NOTES = """\
+environment variables (see docs/settings.md):
+  CLUSTER_NODE_URLS  the HTTP addresses of the nodes
+  CLUSTER_SECRET     the secret shared with the nodes
+  CLUSTER_DATA_DIR   this node's data directory, for restore and
+                     inspect-journal
+
+Run `manage.py cluster COMMAND --help` for the details of a command.
+"""
+RESTORE_NOTES = """\
+A restore creates a new cluster, so it involves every node:
+  1. Stop all nodes.
+  2. Give every node CLUSTER_BOOTSTRAP=true and the same
+     CLUSTER_DISCOVERY_NODES, listing all members.
+  3. Run this command on every node, with the same FILE and --name.
+  4. Start the nodes.
+
+Never restore just one member of several. To replace one lost disk, start that
+node with an empty data directory instead. See docs/cluster.md.
+"""
 
 
 class Command(BaseCommand):
     """One subcommand a task; each prints what it found or did, or fails with the reason."""
 
-    help = "Look at the coordination cluster and operate it."
+    help = "Inspect and manage the coordination cluster: its Raft nodes, members and backups."
     requires_system_checks = ()
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         """Declare the subcommands."""
-        about = "print JSON, one object a line"
+        add_notes(parser, NOTES)
+        about = "print JSON, one object per line"
         parser.add_argument("--json", action="store_true", help=about)
         # A subcommand's default would take back what was said before it.
         json_flag = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
         json_flag.add_argument("--json", action="store_true", help=about)
-        parts = parser.add_subparsers(dest="part", required=True)
-        parts.add_parser("status", parents=[json_flag], help="what the leader believes")
-        parts.add_parser("members", parents=[json_flag], help="each member, its role and lag")
-        add = parts.add_parser("add", parents=[json_flag], help="take a member in; it learns before it votes")
-        add.add_argument("node_id")
-        add.add_argument("address", help="HOST:PORT at which it listens for the other members")
-        remove = parts.add_parser("remove", parents=[json_flag], help="send a member away")
-        remove.add_argument("node_id")
-        parts.add_parser("snapshot", parents=[json_flag], help="each node that answers takes a snapshot")
-        transfer = parts.add_parser("transfer", parents=[json_flag], help="hand leadership to a member")
-        transfer.add_argument("node_id")
-        backup = parts.add_parser("backup", parents=[json_flag], help="write the whole state to a file")
-        backup.add_argument("file", type=Path)
-        back = parts.add_parser(
-            "restore", parents=[json_flag], help="fill this node's empty data directory from a backup"
+        parts = parser.add_subparsers(title="commands", dest="part", required=True, metavar="COMMAND")
+
+        def part(name: str) -> argparse.ArgumentParser:
+            summary, description = HELP[name]
+            return parts.add_parser(name, parents=[json_flag], help=summary, description=description)
+
+        part("status")
+        part("members")
+        add = part("add")
+        add.add_argument("node_id", metavar="NODE_ID", help="the new node's CLUSTER_NODE_ID")
+        add.add_argument(
+            "address", metavar="HOST:PORT", help="the address at which the other members reach it"
         )
-        back.add_argument("file", type=Path)
+        part("remove").add_argument("node_id", metavar="NODE_ID", help="the member to remove")
+        part("snapshot")
+        part("transfer").add_argument("node_id", metavar="NODE_ID", help="the voting member to make leader")
+        part("backup").add_argument(
+            "file", type=Path, metavar="FILE", help="the file to create; it must not exist"
+        )
+        back = part("restore")
+        add_notes(back, RESTORE_NOTES)
+        back.add_argument("file", type=Path, metavar="FILE", help="a file written by `cluster backup`")
         back.add_argument(
             "--name",
             type=not_empty,
-            help="the same on every node, and a new one each time this file is restored",
+            help="a name for this restore, from which the new cluster's id is derived; use the same name on every"
+            " node, and a new one each time you restore the same file",
         )
-        inspect = parts.add_parser("inspect-journal", parents=[json_flag], help="list a journal's records")
-        inspect.add_argument("data_dir", type=Path, nargs="?")
+        part("inspect-journal").add_argument(
+            "data_dir",
+            type=Path,
+            nargs="?",
+            metavar="DATA_DIR",
+            help="a node's data directory (default: this node's)",
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Do it."""
@@ -141,7 +226,7 @@ def _backup(options: dict[str, Any]) -> list[dict[str, Any]]:
     each = node_client().statuses(ATTEMPT_TIMEOUT_S)
     seen = {url: status for url, status in each.items() if status["revision"]}
     if not seen:
-        raise NotAvailable("no node that has a state answers")
+        raise NotAvailable("nothing to back up: no node that holds any state responded")
     best = max(seen, key=lambda url: (seen[url]["revision"], not seen[url]["stale"]))
     content = packed(NodeClient([best], settings.GAIA.cluster_secret).state())
     path: Path = options["file"]
@@ -153,9 +238,9 @@ def _backup(options: dict[str, Any]) -> list[dict[str, Any]]:
 def _restore(options: dict[str, Any]) -> list[dict[str, Any]]:
     if not settings.GAIA.cluster_bootstrap:
         raise CommandError(
-            "a restore begins a new cluster, which CLUSTER_BOOTSTRAP=false forbids. Give every node the same "
-            "CLUSTER_DISCOVERY_NODES, with all members, and CLUSTER_BOOTSTRAP=true. Where the others still run, "
-            "restore nothing: start this one empty"
+            "a restore creates a new cluster, which CLUSTER_BOOTSTRAP=false forbids. Give every node "
+            "CLUSTER_BOOTSTRAP=true and the same CLUSTER_DISCOVERY_NODES, listing all members. If the other nodes "
+            "are still running, do not restore: start this node with an empty data directory"
         )
     data_dir = settings.GAIA.cluster_data_dir
     name = options["name"] or ""
@@ -182,4 +267,4 @@ def _inspect(options: dict[str, Any]) -> Iterable[dict[str, Any]]:
         kinds.add(line.kind)
         yield asdict(line)
     if kinds & {DAMAGED, MISSING}:
-        raise CommandError(f"the journal in {data_dir} is damaged: a node does not start on it")
+        raise CommandError(f"the journal in {data_dir} is damaged: the node will refuse to start")

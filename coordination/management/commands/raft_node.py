@@ -21,7 +21,11 @@ way round. Python's own 5 ms are longer than a claim takes."""
 class Command(BaseCommand):
     """Runs until SIGTERM; exits non-zero if a part of it fails."""
 
-    help = "Run one coordination node: its seat in the replicated log, the state machine, the projection."
+    help = (
+        "Run one Raft node of the coordination cluster until SIGTERM. The node replicates the log and applies it to"
+        " the state machine; the leader also projects the state into PostgreSQL. Configure it with the CLUSTER_* and"
+        " RAFT_* environment variables (see docs/settings.md)."
+    )
     requires_system_checks = ()
 
     def handle(self, *args: Any, **options: Any) -> None:

@@ -6,6 +6,7 @@ import random
 import signal
 import sys
 from pathlib import Path
+from textwrap import fill
 from typing import Any
 
 from django.conf import settings
@@ -17,52 +18,95 @@ from coordination.verify.faults import KINDS
 from coordination.verify.history import HistoryDamaged
 from coordination.verify.network import NetworkFailed, enter_namespaces
 from coordination.verify.traffic import Refused
-from gaia_site.arguments import not_empty
+from gaia_site.arguments import HELP_COLUMNS, add_notes, not_empty
 from gaia_site.embedded.binaries import EmbeddedServerError
 
 NODES_MOST = 9
 MINUTES_MOST = 24 * 60.0
 
+NOTES = f"""\
+kinds of fault:
+{fill(", ".join(KINDS), HELP_COLUMNS, initial_indent="  ", subsequent_indent="  ", break_on_hyphens=False)}
+
+exit status:
+  0    every check passed (the verdict is HELD)
+  1    a check failed (the verdict is BROKEN), or the test could not be run
+  2    incorrect usage
+  130  interrupted, without a verdict
+
+Each run is recorded in GAIA_DATA_DIR/verify/RUN/. docs/verify.md describes
+the faults and the checks.
+"""
+
 
 class Command(BaseCommand):
     """Exits 0 only if every check held."""
 
-    help = "Put a cluster under traffic and faults, and check its answers."
+    help = (
+        "Test the cluster's guarantees: start a throw-away system, send traffic through its API, inject faults, and"
+        " check every response. With --against, check a running system instead, without faults."
+    )
     requires_system_checks = ()
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         """What a run is told."""
-        parser.add_argument("--nodes", type=int, default=3, help="nodes of the throw-away cluster (3)")
-        parser.add_argument("--minutes", type=float, default=1.0, help="length of the traffic (1)")
+        add_notes(parser, NOTES)
         parser.add_argument(
-            "--seed", type=int, help="draws traffic and faults; one is chosen where none is given"
+            "--nodes",
+            type=int,
+            default=3,
+            metavar="N",
+            help=f"number of nodes in the throw-away cluster, from 1 to {NODES_MOST} (default: 3)",
+        )
+        parser.add_argument(
+            "--minutes",
+            type=float,
+            default=1.0,
+            help="how long the traffic lasts, not counting start-up and the final checks (default: 1)",
+        )
+        parser.add_argument(
+            "--seed", type=int, help="seed for the traffic and the faults, to repeat a run (default: random)"
         )
         parser.add_argument(
             "--faults",
             default=",".join(KINDS),
-            help="kinds of faults, separated by commas; empty for none",
+            metavar="KIND,...",
+            help="kinds of fault to inject, separated by commas, or '' for none (default: all, as listed below)",
         )
         parser.add_argument(
             "--network",
             choices=("auto", "namespaces", "proxies"),
             default="auto",
-            help="how directions are cut: namespaces need root",
+            help="how to partition the network: with network namespaces (needs root and iproute2) or with local"
+            " proxies (default: auto, which uses namespaces where permitted)",
         )
         parser.add_argument(
             "--upgrade-from",
             metavar="CHECKOUT",
             type=Path,
-            help="begin as that version, upgrade under traffic",
+            help="rehearse an upgrade: start on the version in this directory, which needs its own .venv, and"
+            " upgrade to this version under traffic",
         )
-        parser.add_argument("--keep", action="store_true", help="keep the data of a run that held")
         parser.add_argument(
-            "--against", metavar="URL", type=not_empty, help="beside a running system: no faults, own names"
+            "--keep",
+            action="store_true",
+            help="keep the throw-away system's data even if every check passes (default: only if one fails)",
         )
-        parser.add_argument("--key", help="API key for --against, with the scope agent")
         parser.add_argument(
-            "--check", metavar="FOLDER", type=Path, help="judge an earlier run's record again"
+            "--against",
+            metavar="URL",
+            type=not_empty,
+            help="check the running system at this address; injects no faults, and uses only its own sessions, tasks"
+            " and locks; needs --key",
         )
-        parser.add_argument("--json", action="store_true", help="print the verdict as one JSON object")
+        parser.add_argument("--key", help="an API key with the scope agent, for --against")
+        parser.add_argument(
+            "--check",
+            metavar="FOLDER",
+            type=Path,
+            help="check the record of an earlier run again, without starting a new run",
+        )
+        parser.add_argument("--json", action="store_true", help="print only the verdict, as one JSON object")
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Run, print, and exit with the verdict."""
@@ -104,7 +148,9 @@ class Command(BaseCommand):
         seed = options["seed"] if options["seed"] is not None else random.randrange(1_000_000)
         is_inside = not options["against"] and options["network"] != "proxies" and enter_namespaces()
         if options["network"] == "namespaces" and not is_inside:
-            raise CommandError("--network namespaces: this account may not make them, or iproute2 is missing")
+            raise CommandError(
+                "--network namespaces: this account may not create network namespaces, or iproute2 is missing"
+            )
         return run.Options(
             base=Path(settings.GAIA.data_dir) / "verify",
             seed=seed,
@@ -121,7 +167,9 @@ def _version_in(checkout: Path) -> Version:
     checkout = checkout.resolve()
     python = checkout / ".venv" / "bin" / "python"
     if not python.exists() or not (checkout / "manage.py").exists():
-        raise CommandError(f"--upgrade-from: {checkout} is no checkout of GAIA in which `make venv` has run")
+        raise CommandError(
+            f"--upgrade-from: {checkout} is not a checkout of GAIA in which `make venv` has been run"
+        )
     return Version(str(checkout), str(python))
 
 

@@ -12,19 +12,22 @@ from django.core.exceptions import ValidationError
 from django.core.management.base import BaseCommand, CommandError
 from django.utils import timezone
 
-from gaia_site.arguments import not_empty
+from gaia_site.arguments import add_notes, not_empty
 from gaia_site.keys import issue_key
 from gaia_site.models import Scope
+
+NOTES = "scopes:\n" + "\n".join(f"  {scope.value:15}{scope.label}" for scope in Scope)
 
 
 class Command(BaseCommand):
     """Makes a key, prints its secret and keeps only the hash."""
 
-    help = "Create an API key and print it. It cannot be shown again."
+    help = "Create an API key and print it. Only its hash is stored, so it cannot be shown again."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """The fields of a key."""
-        parser.add_argument("--name", required=True, help="what or who uses it")
+        add_notes(parser, NOTES)
+        parser.add_argument("--name", required=True, help="a name that says who or what uses the key")
         parser.add_argument(
             "--scope",
             required=True,
@@ -32,22 +35,32 @@ class Command(BaseCommand):
             nargs="+",
             choices=Scope.values,
             metavar="SCOPE",
-            help=f"one or more of {', '.join(Scope.values)}",
+            help="what the key may do: one or more of the scopes listed below",
         )
-        parser.add_argument("--owner", help="user name it acts for; default: the first superuser")
         parser.add_argument(
-            "--app", type=not_empty, help="the app a metrics:write key writes for; default: every app"
+            "--owner",
+            metavar="USERNAME",
+            help="the user for whom the key acts (default: the first active superuser)",
+        )
+        parser.add_argument(
+            "--app",
+            type=not_empty,
+            help="the only app for which a metrics:write key may write (default: every app)",
         )
         parser.add_argument(
             "--origin",
             action="extend",
             nargs="*",
             default=[],
-            help="origins of pages that may use it, such as https://app.example, or *",
+            help="origins of web pages that may use the key from a browser, such as https://app.example, or * for any (default: none)",
         )
-        parser.add_argument("--days", type=int, help="days until it expires; default: never")
         parser.add_argument(
-            "--json", action="store_true", help="print one JSON object instead of the key alone"
+            "--days", type=int, help="days until the key expires, from 1 to 36500 (default: it never expires)"
+        )
+        parser.add_argument(
+            "--json",
+            action="store_true",
+            help="print the key with its id, name and scopes as one JSON object",
         )
 
     def handle(self, **options: Any) -> None:
@@ -71,7 +84,7 @@ class Command(BaseCommand):
             self.stdout.write(json.dumps(described))
         else:
             self.stdout.write(secret)
-            self.stderr.write("This key is shown once. Keep it now.")
+            self.stderr.write("Save this key now: it cannot be shown again.")
 
 
 def _owner(username: str | None) -> Any:
@@ -79,7 +92,9 @@ def _owner(username: str | None) -> Any:
     if username is None:
         owner = users.filter(is_superuser=True, is_active=True).order_by("pk").first()
         if owner is None:
-            raise CommandError("There is no superuser yet: name one with --owner, or run createsuperuser.")
+            raise CommandError(
+                "There is no superuser to own the key: name a user with --owner, or run createsuperuser."
+            )
         return owner
     owner = users.filter(username=username).first()
     if owner is None:

@@ -34,7 +34,10 @@ class _WithoutRoutine(Console):
 class Command(BaseCommand):
     """Eight agents on real errands over this checkout, and a simulated class, both through the public API."""
 
-    help = "Run the demonstration's agents and its simulated class against the running site."
+    help = (
+        "Run the demo's agents and simulated class against the running site, until Ctrl-C. Run `manage.py demo_setup`"
+        " first. By default, `manage.py up` runs both for you."
+    )
     requires_system_checks: list[str] = []
 
     def handle(self, *args: Any, **options: Any) -> None:

@@ -15,12 +15,16 @@ class Command(BaseCommand):
     """Makes what is missing and keeps what is there: running it twice changes nothing."""
 
     help = (
-        "Make the demonstration's logins, class and keys; they are written to demo.json in the data folder."
+        "Create the demo's users, classes and API keys, and write their details to demo.json and demo.env in"
+        " GAIA_DATA_DIR. Safe to run again: only what is missing is created."
     )
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--url", help="where the site is (default: where it runs, else by PORT)")
+        parser.add_argument(
+            "--url",
+            help="the site's address (default: that of the system started by `up`, or else http://127.0.0.1:PORT)",
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         folder = DataFolder(settings.GAIA.data_dir)

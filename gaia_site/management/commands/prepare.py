@@ -15,12 +15,15 @@ class Command(BaseCommand):
     """Makes what is missing: running it twice changes nothing."""
 
     help = (
-        "Bring the tables up to date; with --demo-url also the people, classes and keys of the demonstration."
+        "Prepare the database: apply the migrations and create the daily partitions for metrics. Safe to run again."
+        " `manage.py up` runs this for you."
     )
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--demo-url", default="", help="where the site will be")
+        parser.add_argument(
+            "--demo-url", default="", metavar="URL", help="also run demo_setup, for a site at this address"
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         call_command("migrate", interactive=False, verbosity=0)

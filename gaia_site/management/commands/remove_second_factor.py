@@ -12,10 +12,13 @@ from gaia_site.account.factors import remove_factor
 
 
 class Command(BaseCommand):
-    help = "Remove a person's second factor and end their logins. Their password alone signs them in again."
+    help = (
+        "Remove a user's second factor and sign them out everywhere. They can then sign in with their password alone."
+        " Use this when they have lost both their device and their recovery codes, and no other admin can help."
+    )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("username")
+        parser.add_argument("username", metavar="USERNAME", help="the name with which the user signs in")
 
     def handle(self, *, username: str, **options: Any) -> None:
         user = User.objects.filter(username=username).first()

@@ -26,16 +26,28 @@ BEAT_S = 5.0
 class Command(BaseCommand):
     """Serves until SIGTERM, then answers what is open and ends."""
 
-    help = "Serve the API, the pages and the WebSockets."
+    help = "Run a web process, which serves the API, the pages and the WebSockets, until SIGTERM."
     requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         """Where to listen."""
         parser.add_argument(
-            "--host", type=not_empty, default=settings.GAIA.host, help="address to listen at (default: HOST)"
+            "--host",
+            type=not_empty,
+            default=settings.GAIA.host,
+            help="the address to listen on (default: $HOST, or else 127.0.0.1)",
         )
-        parser.add_argument("--port", default=settings.GAIA.port, type=int, help="port (default: PORT)")
-        parser.add_argument("--fd", type=int, help="descriptor of a socket that listens already, instead")
+        parser.add_argument(
+            "--port",
+            default=settings.GAIA.port,
+            type=int,
+            help="the port to listen on (default: $PORT, or else 8000)",
+        )
+        parser.add_argument(
+            "--fd",
+            type=int,
+            help="use the listening socket with this file descriptor, instead of --host and --port",
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         """Serve."""

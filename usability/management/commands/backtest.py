@@ -12,33 +12,67 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils import timezone
 from django.utils.dateparse import parse_date, parse_datetime
 
-from gaia_site.arguments import not_empty
+from gaia_site.arguments import add_notes, not_empty
 from usability.backtest import queue, shadow
 from usability.backtest.run import CANDIDATE, LIMIT_S, PRESENT, TooLongError, run
-from usability.backtest.wish import Wish, WishError, make_wish
+from usability.backtest.wish import LONGEST, Wish, WishError, make_wish
 from usability.errors import UsabilityError
 from usability.services.profiles import save_candidate
 
 PROCESSES_MOST = 32
 
+NOTES = """\
+reading the result (see docs/profiles.md):
+  present, candidate     the current settings, and those with your changes
+  class-hour             twelve five-minute periods in which a class sent
+                         any metric
+  a problem to teachers  alerts that teachers treated as a real problem, out
+                         of those they acted on or dismissed
+  new, lost, moved       alerts that only the candidate raises, that it does
+                         not raise, or that it raises at a different time
+
+example:
+  manage.py backtest --classroom all --set error_streak.warn=4
+"""
+
 
 class Command(BaseCommand):
     help = (
-        "Replays stored metrics through other detector parameters and compares the alerts with those of the"
-        " parameters that hold. Nobody is alerted; nothing is changed unless --save asks for it."
+        "Replay stored metrics through the detectors twice, with the current settings and with a candidate, and"
+        " compare the alerts. Nobody is alerted, and no setting changes unless you pass --save."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
+        add_notes(parser, NOTES)
         parser.add_argument(
-            "--classroom", action="append", default=[], help="id of a class, may be repeated; or all"
+            "--classroom",
+            action="append",
+            default=[],
+            metavar="ID",
+            help="the id of a class (repeatable), or `all` for every class that is not archived; required except"
+            " with --work",
         )
-        parser.add_argument("--app", type=not_empty, help="only metrics of this app")
         parser.add_argument(
-            "--since", type=not_empty, help="RFC 3339 or a date (UTC); default: a week before --until"
+            "--app", type=not_empty, help="replay only this app's metrics (default: every app's)"
         )
-        parser.add_argument("--until", type=not_empty, help="RFC 3339 or a date (UTC); default: now")
         parser.add_argument(
-            "--profile", type=not_empty, help="id of a stored profile, or balanced, later, earlier"
+            "--since",
+            type=not_empty,
+            metavar="TIME",
+            help=f"start of the period, at most {LONGEST.days} days before its end: an RFC 3339 time, or a date for"
+            " 00:00 UTC on that day (default: a week before --until)",
+        )
+        parser.add_argument(
+            "--until",
+            type=not_empty,
+            metavar="TIME",
+            help="end of the period, in the same form (default: now)",
+        )
+        parser.add_argument(
+            "--profile",
+            type=not_empty,
+            help="base the candidate on a stored profile, given by its id, or on a preset: balanced, later or earlier"
+            " (default: the current settings)",
         )
         parser.add_argument(
             "--set",
@@ -47,21 +81,41 @@ class Command(BaseCommand):
             default=[],
             dest="changes",
             metavar="NAME=VALUE",
-            help="a parameter, such as error_streak.warn=4 or episodes.hold_s=40; may be repeated",
+            help="change a parameter of the candidate, such as error_streak.warn=4 or episodes.hold_s=40; repeatable",
         )
-        parser.add_argument("--processes", type=int, default=min(4, os.cpu_count() or 1))
-        parser.add_argument("--limit", type=float, default=LIMIT_S, help="seconds after which it gives up")
-        parser.add_argument("--save", choices=["draft", "shadow", "active"], help="as a new profile version")
-        parser.add_argument("--json", action="store_true", help="the whole result as one JSON object")
         parser.add_argument(
-            "--work", action="store_true", help="run what was asked for in the admin, count shadows, and end"
+            "--processes",
+            type=int,
+            default=min(4, os.cpu_count() or 1),
+            metavar="N",
+            help=f"how many processes to use at most, from 1 to {PROCESSES_MOST} (default: one per CPU, up to 4)",
+        )
+        parser.add_argument(
+            "--limit",
+            type=float,
+            default=LIMIT_S,
+            metavar="SECONDS",
+            help=f"give up after this long (default: {LIMIT_S:g})",
+        )
+        parser.add_argument(
+            "--save",
+            choices=["draft", "shadow", "active"],
+            help="save the candidate as a new profile version in this state: draft has no effect, shadow counts alerts"
+            " without raising them, and active is used by detection within seconds",
+        )
+        parser.add_argument("--json", action="store_true", help="print the whole result as one JSON object")
+        parser.add_argument(
+            "--work",
+            action="store_true",
+            help="run the back-tests queued in the admin, update the counts of profiles in shadow, and exit; a"
+            " detection worker does this automatically",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
         if not 1 <= options["processes"] <= PROCESSES_MOST:
-            raise CommandError(f"--processes: from 1 to {PROCESSES_MOST}, not {options['processes']}")
+            raise CommandError(f"--processes: must be from 1 to {PROCESSES_MOST}, not {options['processes']}")
         if not options["limit"] > 0:
-            raise CommandError(f"--limit: more than 0, not {options['limit']:g}")
+            raise CommandError(f"--limit: must be more than 0, not {options['limit']:g}")
         if options["work"]:
             self._work(options["processes"])
             return
@@ -70,7 +124,7 @@ class Command(BaseCommand):
             result = run(wish, processes=options["processes"], limit_s=options["limit"])
         except TooLongError as late:
             raise CommandError(
-                f"--limit: it took more than {options['limit']:g} s; choose a shorter stretch or fewer classes"
+                f"--limit: it took more than {options['limit']:g} s; choose a shorter period or fewer classes"
             ) from late
         except WishError as wrong:
             raise CommandError(str(wrong)) from wrong
@@ -160,9 +214,9 @@ def in_words(result: dict[str, Any]) -> str:
     lines += [
         f"{found['kept']} kept, {found['moved']} moved, {found['new']} new, {found['lost']} lost",
         f"{found['starts_interrupting']} start interrupting, {found['stops_interrupting']} stop",
-        f"{labels['problems_missed']} that teachers took for a problem would be missed",
-        f"{labels['dismissals_spared']} that teachers dismissed would be spared",
-        "Pauses and snoozes of then are not replayed.",
+        f"{labels['problems_missed']} that teachers treated as a problem would be missed",
+        f"{labels['dismissals_spared']} that teachers dismissed would not be raised",
+        "Teachers' pauses and snoozes are not replayed.",
     ]
     for kind in ("new", "lost", "moved"):
         lines += [
@@ -170,7 +224,9 @@ def in_words(result: dict[str, Any]) -> str:
             for one in result["examples"][kind][:5]
         ]
     if apps := ", ".join(result["apps_not_reached"]):
-        lines.append(f"Not reached, where they have a profile of their own: {apps}. Try each with --app.")
+        lines.append(
+            f"The candidate does not apply where these apps have their own profile: {apps}. Test each with --app."
+        )
     if "saved" in result:
         lines.append(f"saved as profile {', '.join(result['saved'])}")
     return "\n".join(lines)

@@ -17,21 +17,41 @@ RESAMPLES_MOST = 100_000
 
 
 class Command(BaseCommand):
-    help = "Runs the wheel-spinning score over attempt sequences; writes a row after each attempt; prints quality."
+    help = (
+        "Measure how well the production wheel-spinning score predicts which pupils will not master a skill within"
+        " ten tries. Writes the score after each attempt to a CSV file, and prints the AUC, precision and recall"
+        " after 4, 5 and 6 attempts. See docs/profiles.md for the input format."
+    )
     requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("path", type=Path, help="attempt sequences, plain or .gz")
-        parser.add_argument("--scores", type=Path, required=True, help="the CSV file to write")
-        parser.add_argument("--resamples", type=int, default=200, help="bootstrap resamples by student")
-        parser.add_argument("--seed", type=int, default=7, help="of the resampling")
-        parser.add_argument("--json", action="store_true", help="one JSON line a figure")
+        parser.add_argument(
+            "path", type=Path, metavar="PATH", help="a file of attempt sequences, plain or .gz"
+        )
+        parser.add_argument(
+            "--scores",
+            type=Path,
+            required=True,
+            metavar="FILE",
+            help="the CSV file to write the scores to; overwritten if it exists",
+        )
+        parser.add_argument(
+            "--resamples",
+            type=int,
+            default=200,
+            metavar="N",
+            help="number of bootstrap resamples, by pupil, for the 95 %% intervals; 0 for no intervals (default: 200)",
+        )
+        parser.add_argument("--seed", type=int, default=7, help="seed for the resampling (default: 7)")
+        parser.add_argument(
+            "--json", action="store_true", help="print JSON, one object per number of attempts"
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         if not 0 <= options["resamples"] <= RESAMPLES_MOST:
-            raise CommandError(f"--resamples: from 0 to {RESAMPLES_MOST}, not {options['resamples']}")
+            raise CommandError(f"--resamples: must be from 0 to {RESAMPLES_MOST}, not {options['resamples']}")
         if options["scores"].resolve() == options["path"].resolve():
-            raise CommandError(f"--scores: {options['scores']} holds the sequences; name another file")
+            raise CommandError(f"--scores: {options['scores']} is the input file; name another file")
         collector = Collector()
         try:
             # Aside at first: a path that is mistyped, or swapped with the other, must not empty a file.
@@ -55,7 +75,7 @@ class Command(BaseCommand):
 
 def _sentence(found: Quality) -> str:
     if not found.pairs:
-        return f"after {found.k} attempts: no pair to judge"
+        return f"after {found.k} attempts: no pupil-skill pair to evaluate"
     return (
         f"after {found.k} attempts: AUC {_told(found.auc)}; at the operating point precision "
         f"{_told(found.precision)}, recall {_told(found.recall)}, flagged {found.flagged.value:.1%}; "

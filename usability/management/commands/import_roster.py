@@ -18,14 +18,16 @@ LINES_SHOWN = 20
 
 class Command(BaseCommand):
     help = (
-        "Imports schools, classes, pupils and teachers from a OneRoster CSV zip and prints what changes."
-        " Nothing is written with --dry-run, or when anything in the file is wrong."
+        "Import schools, classes, pupils and teachers from a OneRoster CSV zip, and print the changes. If the file is"
+        " invalid, nothing is imported. See docs/rosters.md."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("file", type=Path, help="a OneRoster 1.2 or 1.1 CSV zip, bulk or delta")
-        parser.add_argument("--dry-run", action="store_true", help="print the diff and write nothing")
-        parser.add_argument("--json", action="store_true", help="print the diff as one JSON object")
+        parser.add_argument(
+            "file", type=Path, metavar="FILE", help="a OneRoster 1.2 or 1.1 CSV zip, bulk or delta"
+        )
+        parser.add_argument("--dry-run", action="store_true", help="print the changes without applying them")
+        parser.add_argument("--json", action="store_true", help="print all the changes as one JSON object")
 
     def handle(self, *args: Any, **options: Any) -> None:
         path, is_dry_run = options["file"], options["dry_run"]
@@ -65,13 +67,15 @@ def _as_text(plan: Plan, *, is_dry_run: bool) -> list[str]:
     for table, diff in plan.tables().items():
         lines += _shown([f"  {verb} {table}: {what}" for verb, what in _told(diff)])
     lines += _shown([f"  orphan {row}" for row in plan.orphans])
-    lines += _shown([f"  passed over {row}" for row in plan.skipped])
+    lines += _shown([f"  skipped {row}" for row in plan.skipped])
     if plan.schools.added:
         lines.append("A roster names no time zone: new schools have UTC until it is set in the admin.")
     if plan.accounts.added:
         lines.append("New accounts have no password: select them under Users in the admin, and Invite.")
     if day := plan.bulk_needed_on:
-        lines.append(f"An enrollment begins or ends on {day}, which is not kept: import a bulk file then.")
+        lines.append(
+            f"An enrolment starts or ends on {day}. Future dates are not stored: import a bulk file on that day."
+        )
     if plan.is_empty:
         return [*lines, "Nothing to change."]
     return [*lines, "Dry run: nothing was written." if is_dry_run else "Applied."]

@@ -15,20 +15,33 @@ from usability.errors import NotFound
 
 class Command(BaseCommand):
     help = (
-        "export: every row about one pupil as JSON lines, each saying what it records. erase: all of it for good, in short"
-        " steps; stopped anywhere, the same command goes on. Both are recorded among the looks at pupils."
+        "Export or erase all the data stored about one pupil. Both are recorded in the access log."
+        " See docs/privacy.md."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        verbs = parser.add_subparsers(dest="verb", required=True)
-        export = verbs.add_parser("export", help="write what is kept")
-        export.add_argument("student_id")
-        export.add_argument(
-            "--output", type=Path, help="a new file, readable to you alone; standard output without"
+        verbs = parser.add_subparsers(title="commands", dest="verb", required=True, metavar="COMMAND")
+        export = verbs.add_parser(
+            "export",
+            help="export a pupil's data as JSON lines",
+            description="Export all the data stored about a pupil as JSON lines. The `record` field of each line"
+            " names its kind.",
         )
-        erase = verbs.add_parser("erase", help="erase what is kept")
-        erase.add_argument("student_id")
-        erase.add_argument("--yes", action="store_true", help="erase without asking")
+        erase = verbs.add_parser(
+            "erase",
+            help="permanently erase a pupil's data",
+            description="Permanently erase the data stored about a pupil, in short transactions. If the command is"
+            " interrupted, run it again and it continues. docs/privacy.md says what to do first, and what remains.",
+        )
+        for verb in (export, erase):
+            verb.add_argument("student_id", metavar="STUDENT_ID", help="the pupil's id, as apps report it")
+        export.add_argument(
+            "--output",
+            type=Path,
+            metavar="FILE",
+            help="write to this new file, readable only by you (default: standard output)",
+        )
+        erase.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
     def handle(self, *args: Any, **options: Any) -> None:
         try:
@@ -64,9 +77,11 @@ class Command(BaseCommand):
     def _erase(self, student_id: str, *, is_sure: bool) -> None:
         if not is_sure:
             if not sys.stdin.isatty():
-                raise CommandError("Say --yes to erase without being asked. Nothing was changed.")
+                raise CommandError(
+                    "Cannot ask for confirmation without a terminal: pass --yes. Nothing was changed."
+                )
             if input(f"Type {student_id} to erase all that is kept about this pupil: ") != student_id:
-                raise CommandError("Nothing was changed.")
+                raise CommandError("That is not the pupil's id. Nothing was changed.")
         erased: Counter[str] = Counter()
         for kind, count in services.erase_pupil(student_id, who=None):
             erased[kind] += count

@@ -37,28 +37,59 @@ TIMEOUT_S = 15.0
 
 class Command(BaseCommand):
     help = (
-        "Plays recorded metrics (NDJSON) or attempt sequences through the API, intervals divided by --speed and"
-        " their first moment moved to now; --import stores them at their original times and alerts nobody."
+        "Send a recording of metrics through the API as if it began now. Teachers get the alerts that it raises. With"
+        " --import, store the metrics at their original times instead, and alert nobody. See docs/profiles.md for"
+        " the file formats."
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("file", type=Path, help="NDJSON metrics or attempt sequences, plain or .gz")
-        parser.add_argument("--speed", type=float, default=1.0, help="how many recorded seconds pass in one")
-        parser.add_argument("--import", action="store_true", dest="is_import", help="store, do not play")
         parser.add_argument(
-            "--url", type=not_empty, help="of the site; default: the running system of this checkout"
+            "file",
+            type=Path,
+            metavar="FILE",
+            help="metrics (one JSON object per line) or attempt sequences, plain or .gz",
         )
         parser.add_argument(
-            "--key", type=not_empty, help="an API key with metrics:write; default: the demonstration's"
+            "--speed",
+            type=float,
+            default=1.0,
+            metavar="FACTOR",
+            help="playback speed; 10 is ten times as fast as recorded (default: 1)",
         )
         parser.add_argument(
-            "--class", type=not_empty, dest="classroom", help="id of a class whose pupils play the recording"
+            "--import",
+            action="store_true",
+            dest="is_import",
+            help="store the metrics directly in the database instead of playing them; attempt sequences have no"
+            " times, so they are placed to end with yesterday (UTC)",
         )
-        parser.add_argument("--app", default="replay", help="app name of attempt sequences")
         parser.add_argument(
-            "--every", type=float, default=20.0, help="seconds between attempts of a sequence"
+            "--url",
+            type=not_empty,
+            help="the site's address (default: the system started by `make run` in this checkout)",
         )
-        parser.add_argument("--students", type=int, help="only the first so many students of a sequence file")
+        parser.add_argument(
+            "--key", type=not_empty, help="an API key with the scope metrics:write (default: the demo's key)"
+        )
+        parser.add_argument(
+            "--class",
+            type=not_empty,
+            dest="classroom",
+            metavar="ID",
+            help="replace the recorded pupils with those of this class; if it has too few, the rest are omitted",
+        )
+        sequences = parser.add_argument_group("options for attempt sequences")
+        sequences.add_argument("--app", default="replay", help="the app name to report (default: replay)")
+        sequences.add_argument(
+            "--every",
+            type=float,
+            default=20.0,
+            metavar="SECONDS",
+            help="time between a pupil's attempts, before --speed is applied (default: 20)",
+        )
+        sequences.add_argument(
+            "--students", type=int, metavar="N", help="use only the first N pupils (default: all)"
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         if not 0.001 < options["speed"] <= 10_000:
@@ -90,7 +121,7 @@ class Command(BaseCommand):
             raise RecordingError(f"expected a timestamp between 1970 and now, found {wrong['timestamp']}")
         for commits, imported in enumerate(import_metrics(timed), start=1):
             if commits % 5 == 0:
-                self.stdout.write(f"{imported.stored + imported.known} of {len(timed)} metrics are there")
+                self.stdout.write(f"{imported.stored + imported.known} of {len(timed)} metrics stored so far")
         self.stdout.write(
             f"{imported.stored} metrics stored at their original times, {imported.rejected} rejected,"
             f" {imported.known} there already"

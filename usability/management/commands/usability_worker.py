@@ -36,17 +36,23 @@ DUTIES_HANG_AFTER_S = 900.0
 
 
 class Command(BaseCommand):
-    help = "Runs one detection worker: reads what apps report, raises signals, keeps snapshots and effects."
+    help = (
+        "Run one detection worker until SIGTERM or Ctrl-C. It reads the metrics that apps report, raises signals and"
+        " alerts, takes snapshots, measures the effects of help and deletes expired data."
+    )
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
-            "--name", default="", help="unique among live workers; host and process by default"
+            "--name",
+            default="",
+            help="the worker's name, unique among running workers (default: HOSTNAME-PID)",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
         if not settings.GAIA.frustration_detection_enabled:
             self.stdout.write(
-                "FRUSTRATION_DETECTION_ENABLED is off: nothing is detected, the days are kept up."
+                "FRUSTRATION_DETECTION_ENABLED is off: nothing is detected. This worker only maintains the daily"
+                " partitions and cleans up old data."
             )
             monitor.serve(settings.GAIA.metrics_addr)
             asyncio.run(_side_by_side(_keep_up_days))
