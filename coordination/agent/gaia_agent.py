@@ -2103,14 +2103,15 @@ def _add_lock_options(lock: argparse.ArgumentParser) -> None:
 
 
 def _add_heartbeat_options(beat: argparse.ArgumentParser) -> None:
-    beat.add_argument(
+    either = beat.add_mutually_exclusive_group()
+    either.add_argument(
         "--progress",
         action="append",
         default=[],
         metavar="TASK:PERCENT[:NOTE]",
         help="report progress on the task with the id TASK, and renew its claim; repeatable",
     )
-    beat.add_argument(
+    either.add_argument(
         "--while",
         type=_process_id,
         default=0,

@@ -488,6 +488,7 @@ def test_a_goodbye_that_fails_keeps_only_tokens_that_may_still_hold(server, agen
         (["complete", "t1", "--token", "0"], "--token: must be at least 1"),
         (["claim", "--max", "inf"], "--max: must be a whole number"),
         *((["heartbeat", "--while", pid], "--while: must be") for pid in ("-1", "0", str(2**31))),
+        (["heartbeat", "--while", "1", "--progress", "t1:50"], "--progress: not allowed with"),
         (["goodbye", "--name", ""], "--name is empty"),
         (["lock", "acquire", "k", "--owner", ""], "--owner is empty"),
     ],
