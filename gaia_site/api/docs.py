@@ -17,6 +17,8 @@ from drf_spectacular.generators import SchemaGenerator
 from gaia_site.schema import DESCRIPTION, NOUNS
 
 VERBS = ("get", "post", "put", "patch", "delete")
+ALTERNATIVES = ("oneOf", "anyOf", "allOf")
+INTEGER_COLUMN_MOST = 2**31 - 1
 
 
 @cache
@@ -47,12 +49,23 @@ class SchemaView(View):
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """One line of a body, an answer or a list of parameters."""
+    """One line of a body, an answer or a list of parameters; `objects` are the names of those that it may hold."""
 
     name: str
     kind: str
     is_required: bool
     about: str
+    default: str
+    objects: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Shape:
+    """An object that fields hold."""
+
+    name: str
+    about: str
+    fields: tuple[Field, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +75,7 @@ class Answer:
     status: str
     about: str
     fields: tuple[Field, ...] = ()
+    objects: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +90,8 @@ class Operation:
     parameters: tuple[Field, ...] = ()
     body: tuple[Field, ...] = ()
     answers: tuple[Answer, ...] = ()
+    errors: tuple[Answer, ...] = ()
+    body_objects: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -97,8 +113,26 @@ def sections(document: Mapping[str, Any]) -> list[Section]:
     return list(found.values())
 
 
+def shapes(document: Mapping[str, Any], shown: list[Section]) -> list[Shape]:
+    """The objects that these sections link to, and those that they link to in turn, by name."""
+    calls = [call for section in shown for call in section.operations]
+    wanted = [name for call in calls for name in call.body_objects]
+    for call in calls:
+        answers = (*call.answers, *call.errors)
+        holders = (*answers, *call.body, *(one for answer in answers for one in answer.fields))
+        wanted += [name for holder in holders for name in holder.objects]
+    found: dict[str, Shape] = {}
+    while wanted:
+        if (name := wanted.pop()) not in found:
+            said = document["components"]["schemas"][name]
+            found[name] = Shape(name, said.get("description", ""), tuple(_fields(document, said)))
+            wanted += [inner for one in found[name].fields for inner in one.objects]
+    return [found[name] for name in sorted(found)]
+
+
 def _operation(document: Mapping[str, Any], path: str, verb: str, said: Mapping[str, Any]) -> Operation:
-    body = next(iter((said.get("requestBody") or {}).get("content", {}).values()), {})
+    body = _content(said.get("requestBody") or {})
+    answers = [_answer(document, status, answer) for status, answer in sorted(said["responses"].items())]
     return Operation(
         anchor=said["operationId"],
         verb=verb.upper(),
@@ -106,28 +140,60 @@ def _operation(document: Mapping[str, Any], path: str, verb: str, said: Mapping[
         summary=said.get("summary", ""),
         about=said.get("description", ""),
         parameters=tuple(
-            Field(one["name"], _kind(one["schema"]), one.get("required", False), one.get("description", ""))
+            _field(document, one["name"], one["schema"] | one, is_required=one.get("required", False))
             for one in said.get("parameters", [])
         ),
-        body=tuple(_fields(document, body.get("schema", {}))),
-        answers=tuple(
-            Answer(
-                status,
-                answer.get("description", ""),
-                tuple(
-                    _fields(document, next(iter(answer.get("content", {}).values()), {}).get("schema", {}))
-                ),
-            )
-            for status, answer in said.get("responses", {}).items()
-        ),
+        body=tuple(_fields(document, body)),
+        body_objects=_objects(document, body)[1:],
+        answers=tuple(answer for answer in answers if answer.status.startswith("2")),
+        errors=tuple(answer for answer in answers if not answer.status.startswith("2")),
     )
+
+
+def _content(said: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The shape of a body or an answer in its first media type."""
+    return next(iter(said.get("content", {}).values()), {}).get("schema", {})
+
+
+def _answer(document: Mapping[str, Any], status: str, said: Mapping[str, Any]) -> Answer:
+    """A success shows the fields of its first form and names the others; an error only names its object."""
+    shape = _content(said)
+    about = said.get("description") or _resolved(document, shape).get("description", "")
+    if not status.startswith("2"):
+        return Answer(status, about, objects=_objects(document, shape))
+    if shape.get("type") == "array":
+        about = f"A list. {about}"
+    return Answer(status, about, tuple(_fields(document, shape)), _objects(document, shape)[1:])
 
 
 def _fields(document: Mapping[str, Any], shape: Mapping[str, Any]) -> Iterator[Field]:
     """The top fields of an object, of a list's items, or of the first alternative."""
     shape = _resolved(document, shape)
     for name, inner in shape.get("properties", {}).items():
-        yield Field(name, _kind(inner), name in shape.get("required", []), inner.get("description", ""))
+        yield _field(document, name, inner, is_required=name in shape.get("required", []))
+
+
+def _field(document: Mapping[str, Any], name: str, shape: Mapping[str, Any], *, is_required: bool) -> Field:
+    """Without a description of its own it has that of its enumeration or object."""
+    return Field(
+        name,
+        _kind(document, shape),
+        is_required,
+        about=shape.get("description") or _resolved(document, shape).get("description", ""),
+        default=msgspec.json.encode(shape["default"]).decode() if "default" in shape else "",
+        objects=_objects(document, shape),
+    )
+
+
+def _objects(document: Mapping[str, Any], shape: Mapping[str, Any]) -> tuple[str, ...]:
+    """The names of the objects that a value may be, or be a list or a map of."""
+    if "$ref" in shape:
+        name = shape["$ref"].rpartition("/")[2]
+        named = document["components"]["schemas"][name]
+        return (name,) if "properties" in named else _objects(document, named)
+    inner = [one for how in ALTERNATIVES for one in shape.get(how, ())]
+    inner += [shape[part] for part in ("items", "additionalProperties") if isinstance(shape.get(part), dict)]
+    return tuple(dict.fromkeys(name for one in inner for name in _objects(document, one)))
 
 
 def _resolved(document: Mapping[str, Any], shape: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -143,25 +209,37 @@ def _resolved(document: Mapping[str, Any], shape: Mapping[str, Any]) -> Mapping[
     return shape
 
 
-def _kind(shape: Mapping[str, Any]) -> str:
+def _kind(document: Mapping[str, Any], shape: Mapping[str, Any]) -> str:
     """A type in a word or two."""
     if "$ref" in shape:
-        return shape["$ref"].rpartition("/")[2]
+        return _kind(document, document["components"]["schemas"][shape["$ref"].rpartition("/")[2]])
     if "enum" in shape:
-        return " · ".join(str(value) for value in shape["enum"] if value not in (None, ""))
-    for how in ("oneOf", "anyOf", "allOf"):
+        return " · ".join(str(value) or '""' for value in shape["enum"])
+    for how in ALTERNATIVES:
         if how in shape:
-            return " or ".join(dict.fromkeys(_kind(inner) for inner in shape[how]))
+            return " or ".join(dict.fromkeys(_kind(document, inner) for inner in shape[how]))
     kinds = shape.get("type", "any")
     names = kinds if isinstance(kinds, list) else [kinds]
-    named = [f"list of {_kind(shape.get('items', {}))}" if name == "array" else name for name in names]
-    return " or ".join(named) + (f" ({shape['format']})" if "format" in shape else "")
+    named = [
+        f"list of {_kind(document, shape.get('items', {}))}" if name == "array" else name for name in names
+    ]
+    return " or ".join(named) + (f" ({shape['format']})" if "format" in shape else "") + _bounds(shape)
+
+
+def _bounds(shape: Mapping[str, Any]) -> str:
+    """The range of a number or the length of a text; nothing of what only a column's width limits."""
+    if "minimum" in shape and shape.get("maximum", INTEGER_COLUMN_MOST) < INTEGER_COLUMN_MOST:
+        return f", {shape['minimum']:,.10g} to {shape['maximum']:,.10g}"
+    return f", up to {shape['maxLength']:,} characters" if "maxLength" in shape else ""
 
 
 @cache
 def _page() -> str:
     document = schema()
-    return render_to_string("api/docs.html", {"info": document["info"], "sections": sections(document)})
+    shown = sections(document)
+    return render_to_string(
+        "api/docs.html", {"info": document["info"], "sections": shown, "shapes": shapes(document, shown)}
+    )
 
 
 class DocumentationView(View):

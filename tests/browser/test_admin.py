@@ -33,7 +33,7 @@ PAGES = [
 ONE_CALL_OPEN = """document.querySelectorAll("main details").forEach((call, at) => {
   if (at) call.replaceChildren(call.querySelector("summary")); else call.open = true;
 })"""
-"""What the other calls hide looks the same, and axe-core would walk for minutes through its 37,000 elements."""
+"""What the other calls hide looks the same, and axe-core would walk for minutes through its 19,000 elements."""
 
 
 @pytest.fixture(scope="module")
