@@ -6,7 +6,7 @@ authenticate, the problem body, the parameters and headers of lists, reads and r
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import django_filters
@@ -30,58 +30,155 @@ from gaia_site.pagination import LIMIT_DEFAULT, LIMIT_MOST
 from gaia_site.problems import KINDS, MEDIA_TYPE
 
 DESCRIPTION = """\
-Sessions, tasks, locks and lessons of agents (coordination), and metrics, signals and alerts of classrooms
-(usability).
+GAIA's API has two halves. Coordination is a task queue and a lock service for fleets of agents: register a
+session, then enqueue, claim and complete tasks. Usability, under `/api/v1/usability/`, takes metrics from
+education apps and turns them into alerts for teachers.
 
-Send `Authorization: Bearer <api key>`. Times are RFC 3339 in UTC, durations end in `_s`, sizes in `_bytes`.
-Bodies are JSON of at most 5 MiB and 5,000 items, gzip or not; of two equal names in an object the last
-counts. Unknown fields and filters are refused.
+Authenticate with `Authorization: Bearer KEY`. Each operation names the scopes that it accepts. A signed-in
+browser can use its session cookie instead, with a CSRF token for writes.
 
-Errors are `application/problem+json` with a stable `type`. 409 and 412 are never worth a retry as they are;
-429 and 503 always are, after `Retry-After`. What changes something may carry an `Idempotency-Key`, new for each
-call, and then be repeated for 24 hours: the answer is the first one, marked `Idempotent-Replayed: true`.
+Request bodies are JSON of up to 5 MiB and 5,000 items, optionally with `Content-Encoding: gzip`. Unknown fields
+and query parameters are rejected. If an object repeats a key, the last value counts. Times are RFC 3339: send
+them with an offset, and they are returned in UTC. Durations that end in `_s` are in seconds.
 
-Lists answer `{"next", "previous", "results"}`; follow `next` until it is null.
+Errors are `application/problem+json` documents (RFC 9457) with a stable `type`. After 429 or 503, retry once
+`Retry-After` has passed. After any other 4xx, repeating the same request does not help until its cause is gone.
+
+To make a write safe to retry, give it a new `Idempotency-Key` header, and send the same value with each retry.
+For 24 hours, a retry returns the first response, even a rejection, with `Idempotent-Replayed: true`.
+
+Lists return `{"next", "previous", "results"}`. Follow the URL in `next` until it is null.
+
+Coordination reads can lag slightly behind writes. To read your own write, pass its `X-Raft-Index` response
+header as `min_index`.
 """
 
 NOUNS = {
-    "sessions": "An agent registers, keeps its lease with heartbeats, and says goodbye. Its claims and locks end with its lease.",
-    "tasks": "Enqueue, claim, then complete or fail with the `claim_token`. A task is with one session at a time.",
-    "locks": "Held for a time, waited for in order. Each grant has a `fencing_token` greater than all before it.",
-    "lessons": "Tasks that belong together, and how far they are.",
-    "affinities": "How well a session suits a lesson. Its tasks go to that session sooner.",
-    "events": "What has happened to sessions, tasks, locks and lessons, in the order of the log.",
-    "cluster": "The Raft nodes, and changes to them.",
-    "metrics": "What learners do in an app. The answer comes once it is stored.",
-    "apps": "What else an app needs: tokens for its pages, the answer to a raised hand, and what it has sent wrong.",
-    "ratings": "How learners liked a sitting.",
-    "alerts": "What a teacher is told, and does about it.",
-    "frustration-events": "Episodes of struggle as detection found them, with their evidence.",
-    "classrooms": "A teacher's classes, now and over time.",
-    "students": "One learner over time.",
+    "sessions": (
+        "A session is one running agent. It registers to get a lease, keeps the lease alive with "
+        "heartbeats, and deregisters when it stops. If the lease expires, its tasks return to the queue."
+    ),
+    "tasks": (
+        "A task is a unit of work. A producer enqueues it, and a session claims it, then completes or "
+        "fails it with the `claim_token`. One session holds a task at a time, and delivery is at least "
+        "once."
+    ),
+    "locks": (
+        "A lock gives one owner the use of a named resource for a limited time. Locks are cooperative. "
+        "Each new holder gets a greater `fencing_token`."
+    ),
+    "lessons": "A lesson is a group of tasks with one objective, whose progress you can track.",
+    "affinities": (
+        "An affinity is a score for how well a session suits a lesson. The session gets that lesson's "
+        "tasks sooner."
+    ),
+    "events": "The ordered history of changes to sessions, tasks, locks and lessons.",
+    "cluster": "The status and membership of the Raft cluster behind coordination.",
+    "metrics": (
+        "A metric is one thing that a pupil did in an app, such as an answer, a hint or a pause. Send "
+        "metrics directly, or as xAPI statements or Caliper events."
+    ),
+    "apps": "Session tokens for pupils' browsers, the state of help requests, and an app's health report.",
+    "ratings": "A rating is a pupil's score, from 1 to 5, for one session in an app.",
+    "alerts": (
+        "An alert is what a teacher sees about an episode of struggle or a help request. Teachers see the "
+        "alerts of their own classes."
+    ),
+    "frustration-events": "A frustration event is the stored record of an episode of struggle, with its evidence.",
+    "classrooms": "The live state and statistics of a class. Teachers see their own classes, and admins see all.",
+    "students": (
+        "One pupil's records. Teachers see the pupils of their classes, and an app's key sees that app's "
+        "data. Requests are recorded in the access log."
+    ),
 }
 """The document's tags, in the order in which a newcomer needs them."""
 
+ENUMS = {
+    "AlertSeverityEnum": "How urgent the alert is.",
+    "AlertStateEnum": (
+        "An alert is open while it is `new`, `acknowledged` or `helping` (a teacher is on the way). The "
+        "other states are closed."
+    ),
+    "AttemptOutcome": (
+        "How the attempt ended. `expired`: the claim ran out. `session_lost`: the session failed or its "
+        "lease expired. `handed_back`: the session signed off."
+    ),
+    "DataVersionEnum": "The Caliper version of the events.",
+    "FrustrationEventSeverityEnum": "How severe the episode is.",
+    "Health": (
+        "A session becomes `degraded` and then `unhealthy` as it misses heartbeats. Only a `healthy` "
+        "session gets tasks, and a heartbeat restores its health."
+    ),
+    "HelpStateStateEnum": (
+        "`sent`: no teacher has responded yet. `seen`: a teacher has acknowledged it. `coming`: a teacher "
+        "is on the way. `done`: the request is closed."
+    ),
+    "HowEnum": (
+        "What the registration did. `new`: created the session. `resumed`: continued a live lease. "
+        "`takeover`: granted a new lease on a name whose lease had ended."
+    ),
+    "KindEnum": (
+        "`pause` and `drain`: stop claiming tasks. `resume`: claim tasks again. `cancel_task`: stop "
+        "working on `task_id`. `assigned`: a task was pushed to the session."
+    ),
+    "LessonStatus": "A lesson is `completed` once none of its tasks is left to do, even if some failed.",
+    "OnDependencyFailureEnum": (
+        "What happens if a dependency fails or is cancelled: `fail` fails the task too, and `release` "
+        "stops it waiting for that dependency."
+    ),
+    "Provider": "The model provider behind the agent. It has no effect on scheduling.",
+    "ReleasedStatusEnum": "The session's new status.",
+    "SessionStatus": (
+        "Only `idle` and `busy` (holding tasks) sessions get tasks. `paused`, `draining` and `failed` "
+        "sessions must be resumed first, and `offline` ones must register again."
+    ),
+    "TaskStatus": (
+        "A task is `pending` in the queue, `assigned` once claimed and `in_progress` once started. It "
+        "finishes as `completed`, `failed` (no more retries) or `cancelled`."
+    ),
+    "Tier": "The session's tier, which a task can require.",
+    "TypeEnum": "The stable code of the error. Branch on this, not on `title` or `detail`.",
+}
+"""What the values of each enumeration mean, by its name in the document: said once for all fields that have it."""
+
+PATH_PARAMETERS = {
+    "affinity_id": "The id of the affinity.",
+    "alert_id": "The id of the alert.",
+    "app_name": "The name of the app, as in its metrics.",
+    "classroom_id": "The id of the class.",
+    "event_id": "The id of the frustration event.",
+    "lesson_id": "The id of the lesson.",
+    "name": "The name of the session. It may contain slashes.",
+    "node_id": "The id of the member.",
+    "request_id": "The id of the help request.",
+    "student_id": "The pupil's pseudonym. It may contain slashes.",
+    "task_id": "The id of the task.",
+}
+ABOUT_NEXT = "The URL of the next page, or null on the last page."
+ABOUT_PREVIOUS = "The URL of the previous page, or null on the first page."
+NOT_FOUND = "`not-found`: the object does not exist, or your key may not see it."
+
 
 class ProblemSerializer(serializers.Serializer):
-    """RFC 9457."""
+    """An error, in the format of RFC 9457. Some errors have further members."""
 
     type = serializers.ChoiceField(choices=sorted(KINDS))
-    title = serializers.CharField()
-    status = serializers.IntegerField()
-    detail = serializers.CharField()
-    instance = serializers.CharField(required=False)
+    title = serializers.CharField(help_text="A short summary, the same for every error of this type.")
+    status = serializers.IntegerField(help_text="The HTTP status.")
+    detail = serializers.CharField(help_text="What went wrong in this request, for people to read.")
+    instance = serializers.CharField(required=False, help_text="The path of the request.")
     errors = inline_serializer(
         "ProblemError",
         {
             "loc": serializers.ListField(
                 child=serializers.JSONField(),
-                help_text="Where: body, query, path or header, then names and indexes.",
+                help_text="The path to the error: `body`, `query`, `path` or `header`, then names and indexes.",
             ),
-            "msg": serializers.CharField(),
+            "msg": serializers.CharField(help_text="What is wrong."),
         },
         many=True,
         required=False,
+        help_text="The invalid parts of the request, for a `validation-error`.",
     )
 
 
@@ -89,68 +186,90 @@ IDEMPOTENCY_KEY = OpenApiParameter(
     "Idempotency-Key",
     {"type": "string", "minLength": 1, "maxLength": 255, "pattern": "^[!-~]+$"},
     OpenApiParameter.HEADER,
-    description="Makes the call safe to repeat for 24 hours; another body with the same key is 422.",
+    description=(
+        "A unique value, such as a UUID, that makes the request safe to retry for 24 hours. Send "
+        "the same value and body with each retry."
+    ),
 )
 LIST_PARAMETERS = (
     OpenApiParameter(
         "limit",
         {"type": "integer", "minimum": 1, "maximum": LIMIT_MOST, "default": LIMIT_DEFAULT},
-        description="Most results of a page.",
+        description="The maximum number of results in a page.",
     ),
-    OpenApiParameter("cursor", OpenApiTypes.STR, description="From `next` or `previous`."),
+    OpenApiParameter(
+        "cursor",
+        OpenApiTypes.STR,
+        description="The position of a page, as it appears in the `next` or `previous` URL.",
+    ),
 )
 READ_PARAMETERS = (
     OpenApiParameter(
         "consistency",
         OpenApiTypes.STR,
         enum=["replica", "linearizable"],
-        description="`linearizable`: not older than any answer given before this call.",
+        description=(
+            "`replica`, the default, may lag slightly. `linearizable` waits until the response "
+            "reflects every write acknowledged before this request."
+        ),
     ),
     OpenApiParameter(
         "min_index",
         {"type": "integer", "minimum": 0},
-        description="Wait until this X-Raft-Index is applied here: read your own writes.",
+        description=(
+            "Waits until the response reflects this revision, or returns 503 after five seconds. Pass "
+            "the `X-Raft-Index` of a write to read your own write."
+        ),
     ),
 )
-MEANINGS = {
-    400: "The request is not valid; `errors` says where.",
-    401: "No valid credentials.",
-    403: "A scope is missing.",
-    404: "No such object, or somebody else's.",
-    409: "Conflict with the present state; repeating changes nothing.",
-    412: "The token is no longer the current one; nothing was changed.",
-    413: "More than 5 MiB or 5,000 items.",
-    415: "Not JSON, or an unknown Content-Encoding.",
-    422: "The Idempotency-Key came before with another body.",
-    429: "Too many requests; wait for Retry-After.",
-    503: "Overloaded or without a leader; nothing is lost by trying again after Retry-After.",
+RATE_HEADERS = {
+    "RateLimit": "The requests remaining (`r`), and the seconds until the limit resets (`t`).",
+    "RateLimit-Policy": "The limit: `q` requests in `w` seconds.",
 }
+MEANINGS = {
+    400: "`validation-error`: the request is invalid. Correct what `errors` lists.",
+    401: "`not-authenticated`: the key is missing, invalid, expired or revoked.",
+    403: "`permission-denied`: the key lacks the required scope, or may not make this request.",
+    413: "`payload-too-large`: the body is over 5 MiB or has too many items. Split it up.",
+    415: "`unsupported-media-type`: the `Content-Type` or `Content-Encoding` is not supported.",
+    422: "`idempotency-mismatch`: the `Idempotency-Key` was used with a different body. Use a new key.",
+    429: "`rate-limited`: too many requests. Retry after `Retry-After`.",
+    503: (
+        "`no-leader` or `overloaded`: retry after `Retry-After`. A write may have taken effect, so send "
+        "the same `Idempotency-Key`."
+    ),
+}
+"""The errors that operations share. An operation describes its 404, 409 and 412 itself."""
 
 
 def describes(
     *,
     tag: str,
     summary: str,
+    about: str,
     request: Any = None,
     answers: dict[Any, Any] | None = None,
     parameters: Iterable[OpenApiParameter] = (),
-    errors: Sequence[int] = (),
-    about: str | None = None,
+    errors: Mapping[int, str] | None = None,
     operation_id: str | None = None,
     reads_coordination: bool = False,
     **more: Any,
 ) -> Any:
     """The decorator of one method of an endpoint: what it takes and answers, errors included.
 
-    401, 403, 429 and 503 are added to all, 400 too; 413, 415 and 422 to what has a body.
+    401, 403, 429 and 503 are added to all, 400 too; 413, 415 and 422 to what has a body. `errors` adds others, or says
+    more about these: by status, the cause and what a client should do about it.
     """
-    statuses = {400, 401, 403, 429, 503, *errors} | ({413, 415, 422} if request is not None else set())
+    shared = {400, 401, 403, 429, 503} | ({413, 415, 422} if request is not None else set())
+    meanings = {status: MEANINGS[status] for status in shared} | dict(errors or {})
     responses: dict[Any, Any] = {
-        status: answer if answer is not None else OpenApiResponse(description="Done; no body.")
+        status: answer
+        if answer is not None
+        else OpenApiResponse(description="Success. The response has no body.")
         for status, answer in (answers or {}).items()
     }
-    for status in sorted(statuses):
-        responses[(status, MEDIA_TYPE)] = OpenApiResponse(ProblemSerializer, description=MEANINGS[status])
+    for status, meaning in sorted(meanings.items()):
+        responses[(status, MEDIA_TYPE)] = OpenApiResponse(ProblemSerializer, description=meaning)
     extra = READ_PARAMETERS if reads_coordination else ()
     return extend_schema(
         tags=[tag],
@@ -184,9 +303,14 @@ def list_parameters(filterset: type[FilterSet], orderings: Sequence[str]) -> lis
             "enum": [sign + name for name in names for sign in ("", "-")],
             "default": orderings[0],
         },
-        description="A minus in front: descending.",
+        description="The field to sort by. Prefix it with `-` for descending order.",
     )
     return [*filter_parameters(filterset), *LIST_PARAMETERS, ordering]
+
+
+def help_texts(**texts: str) -> dict[str, dict[str, str]]:
+    """The `extra_kwargs` of a serializer of rows that describe the fields it takes from its model."""
+    return {name: {"help_text": text} for name, text in texts.items()}
 
 
 def page_of(serializer: type[serializers.Serializer]) -> Any:
@@ -195,8 +319,8 @@ def page_of(serializer: type[serializers.Serializer]) -> Any:
     return inline_serializer(
         f"{name}Page",
         {
-            "next": serializers.URLField(allow_null=True),
-            "previous": serializers.URLField(allow_null=True),
+            "next": serializers.URLField(allow_null=True, help_text=ABOUT_NEXT),
+            "previous": serializers.URLField(allow_null=True, help_text=ABOUT_PREVIOUS),
             "results": serializer(many=True),
         },
     )
@@ -218,17 +342,18 @@ def lines_of(answer: type[serializers.Serializer]) -> serializers.BaseSerializer
 
     def get_fields(self: serializers.Serializer) -> dict[str, serializers.Field]:
         fields = (
-            {"state": serializers.CharField()} | answer.get_fields(self) | ProblemSerializer().get_fields()
+            {"state": serializers.CharField(help_text="The status of the task or session.")}
+            | answer.get_fields(self)
+            | ProblemSerializer().get_fields()
         )
         del fields["instance"]
         for field in fields.values():
             field.required = field.read_only = False
-        return fields | {"status": serializers.IntegerField()}
+        return fields | {"status": serializers.IntegerField(help_text="The HTTP status of this item.")}
 
-    doc = """The code this item alone would have got, and that answer's members: what became of it, or a problem.
-
-    An object with a status of its own shows it as `state`.
-    """
+    doc = (
+        "The result for one item of a batch: the fields of the object if it succeeded, or else of the error."
+    )
     name = answer.__name__.removesuffix("Serializer")
     line = type(f"{name}LineSerializer", (answer,), {"__doc__": doc, "get_fields": get_fields})
     return line(many=True)
@@ -268,7 +393,15 @@ def _filter_values(one: django_filters.Filter) -> list[str] | None:
 
 
 class EndpointSchema(AutoSchema):
-    """Adds what every call that changes something has."""
+    """Adds what an endpoint's class says of its calls."""
+
+    def get_operation(self, *args: Any, **kwargs: Any) -> dict[str, Any] | None:
+        """The operation, whose description ends with the scopes that the endpoint enforces."""
+        operation = super().get_operation(*args, **kwargs)
+        if operation is not None:
+            scopes = " or ".join(f"`{scope}`" for scope in self.view.scopes[self.method])
+            operation["description"] += f"\n\nRequires the scope {scopes}."
+        return operation
 
     def get_override_parameters(self) -> list[OpenApiParameter]:
         """The Idempotency-Key of what creates, changes or deletes."""
@@ -311,8 +444,10 @@ class BrowserScheme(OpenApiAuthenticationExtension):
 
 
 def complete(result: dict[str, Any], generator: Any, request: Any, public: Any) -> dict[str, Any]:
-    """drf-spectacular's last hook: headers that every answer of an operation carries, and fields of any value."""
-    for shape in result.get("components", {}).get("schemas", {}).values():
+    """drf-spectacular's last hook: headers, texts of enumerations and path parameters, and fields of any value."""
+    for name, shape in result.get("components", {}).get("schemas", {}).items():
+        if name in ENUMS:
+            shape["description"] = ENUMS[name]
         for said in shape.get("properties", {}).values():
             # Null is a value like any other, and matches both of these: a validator refuses it as ambiguous.
             if said.get("oneOf") == [{}, {"type": "null"}]:
@@ -321,6 +456,7 @@ def complete(result: dict[str, Any], generator: Any, request: Any, public: Any) 
         for verb, operation in item.items():
             if isinstance(operation, dict) and "responses" in operation:
                 _require_body(operation)
+                _describe_path(operation)
                 _add_headers(path, verb, operation)
     return result
 
@@ -333,21 +469,30 @@ def _require_body(operation: dict[str, Any]) -> None:
         body["required"] = True
 
 
+def _describe_path(operation: dict[str, Any]) -> None:
+    for parameter in operation.get("parameters", ()):
+        if parameter["in"] == "path" and parameter["name"] in PATH_PARAMETERS:
+            parameter.setdefault("description", PATH_PARAMETERS[parameter["name"]])
+
+
 def _add_headers(path: str, verb: str, operation: dict[str, Any]) -> None:
     for status, answer in operation["responses"].items():
         headers = answer.setdefault("headers", {})
         if status in ("429", "503"):
-            headers["Retry-After"] = {"description": "Seconds to wait.", "schema": {"type": "integer"}}
+            headers["Retry-After"] = {
+                "description": "Seconds to wait before retrying.",
+                "schema": {"type": "integer"},
+            }
         if status not in ("401", "413", "415"):
-            for name in ("RateLimit", "RateLimit-Policy"):
-                headers[name] = {"schema": {"type": "string"}}
+            for name, about in RATE_HEADERS.items():
+                headers[name] = {"description": about, "schema": {"type": "string"}}
         if verb.upper() in UNSAFE and status.startswith("2"):
             headers["Idempotent-Replayed"] = {
-                "description": "true where this is a repetition.",
+                "description": "`true` if this is the stored response to an earlier request.",
                 "schema": {"type": "string"},
             }
         if not path.startswith("/api/v1/usability") and status.startswith("2"):
             headers["X-Raft-Index"] = {
-                "description": "The state this answer is about.",
+                "description": "The revision that this response reflects. Pass it as `min_index`.",
                 "schema": {"type": "integer"},
             }

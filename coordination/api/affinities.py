@@ -16,17 +16,17 @@ from coordination.api.sessions import check_lesson
 from coordination.models import SessionAffinity
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.rows import RowSerializer
-from gaia_site.schema import describes, list_parameters, page_of
+from gaia_site.schema import NOT_FOUND, describes, help_texts, list_parameters, page_of
 
 TAG = "affinities"
 ORDERINGS = ("-affinity_score", "created_at", "updated_at")
 
 
 class AffinitySerializer(RowSerializer):
-    """How well a session suits a lesson, within a time window if it has one."""
+    """A score for how well a session suits a lesson."""
 
     session_name = serializers.CharField(source="session.session_name")
-    lesson_id = serializers.UUIDField(allow_null=True)
+    lesson_id = serializers.UUIDField(allow_null=True, help_text="Null if the affinity is for any work.")
 
     class Meta:
         model = SessionAffinity
@@ -42,45 +42,73 @@ class AffinitySerializer(RowSerializer):
             "updated_at",
         )
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            time_window_start="The affinity has no effect before this time. Null for no limit.",
+            time_window_end="The affinity has no effect from this time on. Null for no limit.",
+            affinity_score="From 0 to 1, as of `last_used`. The effective score halves every hour after that.",
+            last_used="When the affinity was last set or used.",
+        )
 
 
 class ChangedAffinitySerializer(StrictSerializer):
-    """What may be changed."""
+    """Changes to an affinity. Omitted fields keep their values."""
 
-    time_window_start = MomentField(required=False, allow_null=True)
-    time_window_end = MomentField(required=False, allow_null=True)
+    time_window_start = MomentField(
+        required=False,
+        allow_null=True,
+        help_text="The affinity has no effect before this time. Null for no limit.",
+    )
+    time_window_end = MomentField(
+        required=False,
+        allow_null=True,
+        help_text="The affinity has no effect from this time on. Null for no limit.",
+    )
     affinity_score = StrictFloatField(
         min_value=0,
         max_value=1,
         required=False,
-        help_text="1 is the best, and what a new one has; kept to 0.001. What counts halves with every hour since "
-        "last_used, but not before its time window opens; results in the lesson move it.",
+        help_text=(
+            "From 0 to 1, rounded to 0.001. Defaults to 1 when you set an affinity. The effective "
+            "score halves every hour after it was last set or used, but not before its time window "
+            "opens. Completed tasks of the lesson raise it, and failed ones lower it."
+        ),
     )
 
 
 class NewAffinitySerializer(ChangedAffinitySerializer):
-    """Which session, which lesson, how well."""
+    """An affinity to create or replace."""
 
-    session_name = SessionNameField()
-    lesson_id = StrictUUIDField(required=False, allow_null=True)
+    session_name = SessionNameField(help_text="The name of a registered session.")
+    lesson_id = StrictUUIDField(
+        required=False,
+        allow_null=True,
+        help_text=(
+            "The lesson. If omitted, the affinity is for any work: it counts only for pushed tasks, "
+            "and only if the session has no affinity for the task's lesson."
+        ),
+    )
 
 
 class SavedAffinitySerializer(serializers.Serializer):
-    """The affinity as it is now."""
+    """The affinity as it was set."""
 
     id = serializers.UUIDField()
     session_name = serializers.CharField()
-    lesson_id = serializers.UUIDField(allow_null=True)
+    lesson_id = serializers.UUIDField(allow_null=True, help_text="Null if the affinity is for any work.")
     time_window_start = serializers.DateTimeField(allow_null=True)
     time_window_end = serializers.DateTimeField(allow_null=True)
-    affinity_score = serializers.FloatField()
+    affinity_score = serializers.FloatField(help_text="From 0 to 1.")
 
 
 class AffinityFilter(django_filters.FilterSet):
     """Which affinities."""
 
-    session_name = django_filters.CharFilter(field_name="session__session_name")
-    lesson_id = django_filters.UUIDFilter(field_name="lesson_id")
+    session_name = django_filters.CharFilter(
+        field_name="session__session_name", help_text="Only affinities of this session."
+    )
+    lesson_id = django_filters.UUIDFilter(
+        field_name="lesson_id", help_text="Only affinities for this lesson."
+    )
 
     class Meta:
         model = SessionAffinity
@@ -95,6 +123,10 @@ class Affinities(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="List affinities",
+        about=(
+            "Returns a page of affinities, highest score first by default. It includes those that the "
+            "cluster created when a session got a lesson's task."
+        ),
         answers={200: page_of(AffinitySerializer)},
         parameters=list_parameters(AffinityFilter, ORDERINGS),
         reads_coordination=True,
@@ -107,13 +139,17 @@ class Affinities(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Set the affinity of a session for a lesson",
-        about="A pair that has one already is changed. Without a lesson it is for any work, and counts where the"
-        " session has no affinity for the task's lesson: for pushed tasks alone. An affinity is a preference, and keeps"
-        " no session from a task.",
+        summary="Set an affinity",
+        about=(
+            "Creates the affinity of a session for a lesson, or replaces the one that the pair has. "
+            "An affinity is only a preference, and never keeps a session from a task."
+        ),
         request=NewAffinitySerializer,
         answers={201: SavedAffinitySerializer},
-        errors=(404, 409),
+        errors={
+            404: "`not-found`: no session has this name. Register it first.",
+            409: "`conflict`: the session already has the maximum of 32 affinities. Delete one first.",
+        },
         operation_id="set_affinity",
     )
     def post(self, request: Request) -> Response:
@@ -150,9 +186,10 @@ class Affinity(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="One affinity",
+        summary="Retrieve an affinity",
+        about="Returns an affinity with its stored score, before any decay.",
         answers={200: AffinitySerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         reads_coordination=True,
         operation_id="get_affinity",
     )
@@ -164,10 +201,19 @@ class Affinity(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Change an affinity",
+        summary="Update an affinity",
+        about=(
+            "Changes an affinity's score or time window. Every update, even an empty one, sets "
+            "`last_used` and so restores the full score."
+        ),
         request=ChangedAffinitySerializer,
         answers={200: AffinitySerializer},
-        errors=(404,),
+        errors={
+            404: (
+                "`not-found`: the affinity does not exist, or the cluster has forgotten its session. "
+                "Set it again."
+            )
+        },
         operation_id="update_affinity",
     )
     def patch(self, request: Request, affinity_id: uuid.UUID) -> Response:
@@ -181,8 +227,12 @@ class Affinity(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Delete an affinity",
+        about=(
+            "Deletes an affinity. The cluster creates a new one if the session gets another task of "
+            "the lesson."
+        ),
         answers={204: None},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="delete_affinity",
     )
     def delete(self, request: Request, affinity_id: uuid.UUID) -> Response:

@@ -15,60 +15,99 @@ from coordination.api.refusals import STALE_HEADER
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField
 from gaia_site.problems import Problem
-from gaia_site.schema import describes
+from gaia_site.schema import NOT_FOUND, describes
 
 TAG = "cluster"
 _NODE_ID = RegexValidator(r"\A[A-Za-z0-9._-]+\Z", "Only letters, digits and . _ - are allowed.")
 
 
 class MemberSerializer(serializers.Serializer):
-    """One seat in the cluster."""
+    """A node of the cluster."""
 
     id = serializers.CharField()
-    address = serializers.CharField()
+    address = serializers.CharField(help_text="The node's Raft address, as `HOST:PORT`.")
     role = serializers.CharField(
-        help_text="leader, follower, candidate; learner: not a voter yet; joining: being admitted again; removed."
+        help_text=(
+            "`leader`, `follower`, `candidate`, `learner` (not a voter yet), `joining` (being "
+            "readmitted) or `removed`. A node that is down keeps its role, so check `last_seen_s`."
+        )
     )
-    match_index = serializers.IntegerField()
-    lag = serializers.IntegerField(help_text="Known to a leader alone, as match_index is: another says 0.")
-    last_seen_s = serializers.FloatField(allow_null=True)
+    match_index = serializers.IntegerField(
+        help_text=(
+            "The last Raft log entry that the member is known to have. 0 unless the leader reports it."
+        )
+    )
+    lag = serializers.IntegerField(
+        help_text="How many log entries the member is behind. 0 unless the leader reports it."
+    )
+    last_seen_s = serializers.FloatField(
+        allow_null=True,
+        help_text="Seconds since the leader last heard from the member. Null if unknown.",
+    )
 
 
 class ClusterSerializer(serializers.Serializer):
-    """What the leader believes, or the node that answers where it does not."""
+    """The state of the cluster as its leader reports it, or another node if no leader responds."""
 
-    node_id = serializers.CharField()
-    role = serializers.CharField()
-    leader = serializers.CharField(allow_blank=True, allow_null=True)
-    term = serializers.IntegerField()
-    commit_index = serializers.IntegerField()
-    applied_index = serializers.IntegerField()
-    revision = serializers.IntegerField(
-        help_text="Applied commands, without holes: what X-Raft-Index counts."
+    node_id = serializers.CharField(help_text="The node that reported this state.")
+    role = serializers.CharField(help_text="The Raft role of the reporting node.")
+    leader = serializers.CharField(
+        allow_blank=True, allow_null=True, help_text="The id of the leader. Empty or null if none is known."
     )
-    projected_index = serializers.IntegerField(help_text="The revision that reads cover.")
+    term = serializers.IntegerField(help_text="The current Raft term.")
+    commit_index = serializers.IntegerField(help_text="The last Raft log entry that is committed.")
+    applied_index = serializers.IntegerField(
+        help_text="The last Raft log entry that the reporting node has applied."
+    )
+    revision = serializers.IntegerField(
+        help_text="The count of applied commands, without gaps. `X-Raft-Index` uses the same numbers."
+    )
+    projected_index = serializers.IntegerField(
+        help_text="The last revision written to PostgreSQL, which serves reads."
+    )
     members = MemberSerializer(many=True)
-    healthy = serializers.BooleanField()
-    trouble = serializers.CharField(allow_blank=True, help_text="Why it is not healthy. Empty where it is.")
+    healthy = serializers.BooleanField(
+        help_text=(
+            "True if a leader is known, a majority is reachable, the nodes' states agree and the "
+            "projection is keeping up."
+        )
+    )
+    trouble = serializers.CharField(
+        allow_blank=True, help_text="Why the cluster is not healthy. Empty if it is."
+    )
     stale = serializers.CharField(
         allow_blank=True,
-        help_text="Why this may be old; X-Raft-Stale: true then. Empty where it is not.",
+        help_text=(
+            "Why this state may be out of date, or empty. If set, the response has `X-Raft-Stale: true`."
+        ),
     )
 
 
 class NewMemberSerializer(StrictSerializer):
-    """Who joins."""
+    """A node to add to the cluster."""
 
-    id = StrictCharField(max_length=255, validators=[_NODE_ID])
+    id = StrictCharField(
+        max_length=255,
+        validators=[_NODE_ID],
+        help_text="The node's id: up to 64 letters, digits and `. _ -`.",
+    )
     address = StrictCharField(
-        max_length=255, validators=[RegexValidator(r"\A[A-Za-z0-9.\[\]:_-]+:\d{1,5}\Z", "Must be HOST:PORT.")]
+        max_length=255,
+        validators=[RegexValidator(r"\A[A-Za-z0-9.\[\]:_-]+:\d{1,5}\Z", "Must be HOST:PORT.")],
+        help_text="The node's Raft address, as `HOST:PORT`. Put an IPv6 host in brackets.",
     )
 
 
 class TransferSerializer(StrictSerializer):
-    """Who shall lead; the best follower where nobody is named."""
+    """The body is optional."""
 
-    node_id = StrictCharField(max_length=255, validators=[_NODE_ID], required=False, allow_null=True)
+    node_id = StrictCharField(
+        max_length=255,
+        validators=[_NODE_ID],
+        required=False,
+        allow_null=True,
+        help_text="The member that should lead. Defaults to the most up-to-date follower that is reachable.",
+    )
 
 
 class Cluster(CoordinationEndpoint):
@@ -78,7 +117,10 @@ class Cluster(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="The cluster",
+        summary="Retrieve the cluster's status",
+        about=(
+            "Returns the leader, the members with their roles and lag, and whether the cluster is healthy."
+        ),
         answers={200: ClusterSerializer},
         reads_coordination=True,
         operation_id="get_cluster",
@@ -99,12 +141,17 @@ class Members(CoordinationEndpoint):
         tag=TAG,
         summary="Add a member",
         about=(
-            "It joins as a learner, which counts in nothing, and becomes a voter by itself once it keeps up. Repeating "
-            "it is harmless: 200 where it is a member at this address already."
+            "Adds a node as a learner, which does not vote. It becomes a voter automatically once it "
+            "has caught up. Returns 201, or 200 if the node is already a member at this address."
         ),
         request=NewMemberSerializer,
         answers={201: ClusterSerializer, 200: ClusterSerializer},
-        errors=(409,),
+        errors={
+            409: (
+                "`conflict`: the id is a member at another address, or the address belongs to another "
+                "member. Correct the request, or remove that member first."
+            )
+        },
         operation_id="add_cluster_member",
     )
     def post(self, request: Request) -> Response:
@@ -124,12 +171,15 @@ class Member(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Remove a member",
-        about=(
-            "A leader hands over first. 409 where it is the only voter or where without it too few of the others can "
-            "be reached."
-        ),
+        about="Removes a node from the cluster. If it is the leader, it transfers leadership first.",
         answers={200: ClusterSerializer},
-        errors=(404, 409),
+        errors={
+            404: NOT_FOUND,
+            409: (
+                "`conflict`: the node is the only voter, or too few of the others are reachable to "
+                "form a majority. Add or restore other members first."
+            ),
+        },
         operation_id="remove_cluster_member",
     )
     def delete(self, request: Request, node_id: str) -> Response:
@@ -146,11 +196,20 @@ class Transfer(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Hand leadership to a member",
-        about="409 where it does not vote yet, or the leader does not hear it.",
+        summary="Transfer leadership",
+        about=(
+            "Makes another member the leader, for example before you restart the current one. Naming "
+            "the current leader changes nothing."
+        ),
         request=TransferSerializer,
         answers={200: ClusterSerializer},
-        errors=(404, 409),
+        errors={
+            404: NOT_FOUND,
+            409: (
+                "`conflict`: the member is not a voter yet or is unreachable, or there is no other "
+                "voter. Wait for it to catch up, or choose another."
+            ),
+        },
         operation_id="transfer_leadership",
     )
     def post(self, request: Request) -> Response:

@@ -32,19 +32,26 @@ PROOFS = frozenset({"lease_token", "claim_token"})
 
 
 class EventSerializer(serializers.Serializer):
-    """One fact."""
+    """An entry in the history of coordination events."""
 
-    index = serializers.IntegerField(source="raft_index")
-    sequence = serializers.IntegerField(help_text="Order among the events of one index.")
-    kind = serializers.CharField()
-    subject = serializers.CharField(
-        help_text="A session's name, the id of a task or lesson, a lock's key, or cluster."
+    index = serializers.IntegerField(
+        source="raft_index",
+        help_text="The revision at which the event happened. Several events can share one.",
     )
-    actor = serializers.CharField()
-    at = serializers.DateTimeField(source="occurred_at")
+    sequence = serializers.IntegerField(help_text="The event's position among those with the same `index`.")
+    kind = serializers.CharField(help_text="What happened, such as `lock_acquired`.")
+    subject = serializers.CharField(
+        help_text=(
+            "What the event is about: a session's name, a task's or lesson's id, a lock's key, or `cluster`."
+        )
+    )
+    actor = serializers.CharField(help_text="The key, user or part of the system that caused the event.")
+    at = serializers.DateTimeField(source="occurred_at", help_text="When the event happened.")
     data = serializers.DictField(
-        help_text="What the event says, as the log has it: moments there are milliseconds of the cluster's own clock. "
-        "Lease and claim tokens, which prove who one is, to keys with admin alone."
+        help_text=(
+            "Details that depend on `kind`. Deadlines in it are milliseconds on the cluster's logical "
+            "clock. Only keys with `admin` see lease and claim tokens."
+        )
     )
 
 
@@ -59,12 +66,14 @@ def _without_proofs(line: dict[str, Any]) -> dict[str, Any]:
 
 
 class EventPageSerializer(serializers.Serializer):
-    """Events of whole indexes: an index is never cut in two."""
+    """A page of events. The events of one index are never split between pages."""
 
-    next = serializers.URLField(allow_null=True)
-    previous = serializers.URLField(allow_null=True)
+    next = serializers.URLField(
+        allow_null=True, help_text="The URL of the next page, or null if there are no more events yet."
+    )
+    previous = serializers.URLField(allow_null=True, help_text="Always null.")
     results = EventSerializer(many=True)
-    last_index = serializers.IntegerField(help_text="Send it as after_index to go on.")
+    last_index = serializers.IntegerField(help_text="Send this as `after_index` to continue.")
 
 
 def events_after(index: int, limit: int) -> tuple[list[CoordinationEvent], bool]:
@@ -160,24 +169,35 @@ class Events(CoordinationEndpoint):
 
     @describes(
         tag="events",
-        summary="Events after an index, or live",
-        about="With `Accept: text/event-stream` the answer goes on: each event with `event` = its kind, `data` = "
-        "the event, and an `id` that resumes after it as `Last-Event-ID`; a reader cut off between the events of one index "
-        "is told all of them again. Without an index it begins now; its first `id` comes alone, and says where. "
-        "`ws /ws/coordination/` sends the same. Where events after the index "
-        "are no longer kept, the first is one of the kind `events_forgotten`.",
+        summary="List or stream events",
+        about=(
+            "Returns the coordination events after an index, in order. If some are no longer "
+            "retained, the first event has the kind `events_forgotten`.\n\n"
+            "To follow events live, send `Accept: text/event-stream`. Each server-sent event has the "
+            "kind as `event`, the event as `data`, and an `id`. Without `after_index`, the stream "
+            "starts now and first sends an `id` on its own. A WebSocket at `/ws/coordination/` "
+            "delivers the same events.\n\n"
+            "A stream ends after an hour at most. Reconnect with the last `id` as `Last-Event-ID`. If "
+            "you were cut off between events with the same index, you receive all events of that "
+            "index again."
+        ),
         answers={
             200: EventPageSerializer,
-            (200, EVENT_STREAM): OpenApiResponse(str, description="Events as they happen."),
+            (200, EVENT_STREAM): OpenApiResponse(str, description="A page of events, or a stream of them."),
         },
         parameters=[
             OpenApiParameter(
                 "after_index",
                 {"type": "integer", "minimum": 0, "default": 0},
-                description="Only what came after this X-Raft-Index.",
+                description="Only events after this revision, such as a `last_index` or an `X-Raft-Index`.",
             ),
             OpenApiParameter(
-                "limit", {"type": "integer", "minimum": 1, "maximum": LIMIT_MOST, "default": LIMIT_DEFAULT}
+                "limit",
+                {"type": "integer", "minimum": 1, "maximum": LIMIT_MOST, "default": LIMIT_DEFAULT},
+                description=(
+                    "The maximum number of events in a page, unless a single index has more. It does not "
+                    "apply to streams."
+                ),
             ),
         ],
         reads_coordination=True,

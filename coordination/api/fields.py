@@ -176,21 +176,36 @@ def priority(**options: Any) -> StrictIntegerField:
 
 
 class TimeWindowSerializer(StrictSerializer):
-    """When a session works: an absolute span, a weekly recurrence, or both. All times are UTC."""
+    """A time in which a session gets tasks: a fixed period, a weekly schedule, or both. Times are in UTC."""
 
-    start = MomentField(required=False, allow_null=True, help_text="Not before this moment.")
-    end = MomentField(required=False, allow_null=True, help_text="Not from this moment on.")
+    start = MomentField(
+        required=False,
+        allow_null=True,
+        help_text="The window is closed before this time. Defaults to no limit.",
+    )
+    end = MomentField(
+        required=False,
+        allow_null=True,
+        help_text="The window is closed from this time on. Defaults to no limit.",
+    )
     days = BoundedListField(
         child=OneOfField(choices=DAYS),
         required=False,
         max_length=7,
-        help_text="Empty: every day.",
+        help_text="The days of the week on which the window opens. Empty or omitted for every day.",
     )
-    from_time = serializers.RegexField(r"\A([01]\d|2[0-3]):[0-5]\d\Z", required=False, help_text="HH:MM")
+    from_time = serializers.RegexField(
+        r"\A([01]\d|2[0-3]):[0-5]\d\Z",
+        required=False,
+        help_text="The time of day at which the window opens, as `HH:MM`. Defaults to `00:00`.",
+    )
     to_time = serializers.RegexField(
         r"\A(([01]\d|2[0-3]):[0-5]\d|24:00)\Z",
         required=False,
-        help_text="HH:MM, 24:00 for the end of the day.",
+        help_text=(
+            "The time of day at which the window closes, as `HH:MM`. Defaults to `24:00`. It must be "
+            "after `from_time`, so use two windows for a night."
+        ),
     )
 
     def validate(self, attrs: dict[str, Any]) -> TimeWindow:

@@ -21,22 +21,33 @@ from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField, StrictIntegerField, choices_filter
 from gaia_site.api.rows import RowSerializer
 from gaia_site.problems import invalid
-from gaia_site.schema import describes, list_parameters, page_of
+from gaia_site.schema import NOT_FOUND, describes, help_texts, list_parameters, page_of
 
 TAG = "lessons"
 ORDERINGS = ("-created_at", "priority", "updated_at")
 DESCRIPTION_MOST = 20_000
 MINUTES_MOST = 1_000_000
-ABOUT_PRIORITY = "Only orders lists of lessons. To have its tasks done sooner, give them priority."
-ABOUT_ESTIMATE = "A label: eta_s comes from the tasks that were completed."
+ABOUT_PRIORITY = (
+    "From -1,000 to 1,000. It only orders lists of lessons. To run tasks sooner, raise their own `priority`."
+)
+ABOUT_ESTIMATE = "Your own estimate, in minutes. It affects neither scheduling nor `eta_s`."
 
 
 class LessonSerializer(RowSerializer):
-    """A group of tasks. Counters and status follow its tasks."""
+    """A group of tasks with one objective. Its counters and status follow its tasks."""
 
-    project = serializers.SlugRelatedField(slug_field="name", read_only=True, allow_null=True)
+    project = serializers.SlugRelatedField(
+        slug_field="name",
+        read_only=True,
+        allow_null=True,
+        help_text="The name of the project that the lesson belongs to, or null.",
+    )
     project_id = serializers.UUIDField(allow_null=True, read_only=True)
-    percent = serializers.FloatField(source="progress_percentage", read_only=True)
+    percent = serializers.FloatField(
+        source="progress_percentage",
+        read_only=True,
+        help_text="Completed tasks as a percentage of `tasks_total`.",
+    )
     metadata = serializers.DictField()
 
     class Meta:
@@ -59,10 +70,15 @@ class LessonSerializer(RowSerializer):
             "updated_at",
         )
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            priority="Only orders lists of lessons.",
+            tasks_total="The number of tasks, not counting cancelled ones.",
+            estimated_duration_minutes="Your own estimate. It has no effect on scheduling.",
+        )
 
 
 class NewLessonSerializer(StrictSerializer):
-    """What a lesson is."""
+    """A lesson to create."""
 
     project = StrictCharField(
         max_length=255,
@@ -70,10 +86,15 @@ class NewLessonSerializer(StrictSerializer):
         allow_null=True,
         allow_blank=True,
         default=None,
-        help_text="Name of the grouping, made if new, or its id.",
+        help_text="The project to group the lesson under: its id, or a name, which is created if it is new.",
     )
-    title = StrictCharField(max_length=255)
-    description = StrictCharField(max_length=DESCRIPTION_MOST, allow_blank=True, default="")
+    title = StrictCharField(max_length=255, help_text="A short name for the lesson.")
+    description = StrictCharField(
+        max_length=DESCRIPTION_MOST,
+        allow_blank=True,
+        default="",
+        help_text="The lesson's objective, in up to 20,000 characters.",
+    )
     priority = priority(default=0, help_text=ABOUT_PRIORITY)
     estimated_duration_minutes = StrictIntegerField(
         min_value=0,
@@ -83,46 +104,74 @@ class NewLessonSerializer(StrictSerializer):
         default=None,
         help_text=ABOUT_ESTIMATE,
     )
-    metadata = ObjectField(bytes_most=METADATA_BYTES_MAX, default=dict)
+    metadata = ObjectField(
+        bytes_most=METADATA_BYTES_MAX,
+        default=dict,
+        help_text="Any JSON object of up to 16 KiB, for your own use.",
+    )
 
 
 class ChangedLessonSerializer(StrictSerializer):
-    """What may be changed."""
+    """Changes to a lesson. Omitted fields keep their values."""
 
-    project = StrictCharField(max_length=255, required=False, allow_null=True, allow_blank=True)
-    title = StrictCharField(max_length=255, required=False)
-    description = StrictCharField(max_length=DESCRIPTION_MOST, allow_blank=True, required=False)
+    project = StrictCharField(
+        max_length=255,
+        required=False,
+        allow_null=True,
+        allow_blank=True,
+        help_text="A project's id, or a name, which is created if it is new. Null or empty for no project.",
+    )
+    title = StrictCharField(max_length=255, required=False, help_text="A short name for the lesson.")
+    description = StrictCharField(
+        max_length=DESCRIPTION_MOST,
+        allow_blank=True,
+        required=False,
+        help_text="The lesson's objective, in up to 20,000 characters.",
+    )
     priority = priority(required=False, help_text=ABOUT_PRIORITY)
     estimated_duration_minutes = StrictIntegerField(
         min_value=0, max_value=MINUTES_MOST, required=False, allow_null=True, help_text=ABOUT_ESTIMATE
     )
-    metadata = ObjectField(bytes_most=METADATA_BYTES_MAX, required=False)
+    metadata = ObjectField(
+        bytes_most=METADATA_BYTES_MAX,
+        required=False,
+        help_text="Any JSON object of up to 16 KiB. It replaces the previous one.",
+    )
     archived = StrictBooleanField(
         required=False,
-        help_text="true archives it, false opens it again. A label: its tasks go on, and more may be added.",
+        help_text=(
+            "`true` archives the lesson and `false` reopens it. An archived lesson's tasks still run, "
+            "and you can add more."
+        ),
     )
 
 
 class ProgressSerializer(serializers.Serializer):
-    """How far a lesson is."""
+    """The progress of a lesson."""
 
-    tasks_total = serializers.IntegerField()
+    tasks_total = serializers.IntegerField(help_text="The number of tasks, not counting cancelled ones.")
     tasks_completed = serializers.IntegerField()
     tasks_failed = serializers.IntegerField()
     tasks_pending = serializers.IntegerField()
-    tasks_running = serializers.IntegerField()
-    percent = serializers.FloatField()
+    tasks_running = serializers.IntegerField(
+        help_text="The number of tasks that are `assigned` or `in_progress`."
+    )
+    percent = serializers.FloatField(help_text="Completed tasks as a percentage of `tasks_total`.")
     eta_s = serializers.FloatField(
-        allow_null=True, help_text="0 where no task is left; else null before the first completion."
+        allow_null=True,
+        help_text=(
+            "The estimated seconds until all tasks are finished, from the mean time of completed "
+            "attempts. 0 if no task is left; otherwise null until the first completion."
+        ),
     )
 
 
 class LessonFilter(django_filters.FilterSet):
     """Which lessons."""
 
-    status = choices_filter(LessonStatus)
+    status = choices_filter(LessonStatus, help_text="Only lessons with this status.")
     project = django_filters.CharFilter(
-        field_name="project__name", strip=False, help_text="The project's name."
+        field_name="project__name", strip=False, help_text="Only lessons of the project with this name."
     )
 
     class Meta:
@@ -139,6 +188,7 @@ class Lessons(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="List lessons",
+        about="Returns a page of lessons, newest first by default.",
         answers={200: page_of(LessonSerializer)},
         parameters=list_parameters(LessonFilter, ORDERINGS),
         reads_coordination=True,
@@ -152,6 +202,7 @@ class Lessons(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Create a lesson",
+        about="Creates an empty lesson. To add tasks, enqueue them with its id as `lesson_id`.",
         request=NewLessonSerializer,
         answers={201: LessonSerializer},
         operation_id="create_lesson",
@@ -171,9 +222,10 @@ class OneLesson(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="One lesson",
+        summary="Retrieve a lesson",
+        about="Returns a lesson with its status and task counters.",
         answers={200: LessonSerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         reads_coordination=True,
         operation_id="get_lesson",
     )
@@ -185,10 +237,11 @@ class OneLesson(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Change a lesson",
+        summary="Update a lesson",
+        about="Changes a lesson's details, or archives or reopens it.",
         request=ChangedLessonSerializer,
         answers={200: LessonSerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="update_lesson",
     )
     def patch(self, request: Request, lesson_id: uuid.UUID) -> Response:
@@ -209,9 +262,9 @@ class OneLesson(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Delete a lesson",
-        about="Its tasks stay, without lesson.",
+        about="Deletes a lesson. Its tasks are kept and still run, without a lesson.",
         answers={204: None},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="delete_lesson",
     )
     def delete(self, request: Request, lesson_id: uuid.UUID) -> Response:
@@ -228,9 +281,10 @@ class Progress(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Progress of a lesson",
+        summary="Retrieve a lesson's progress",
+        about="Returns the lesson's task counts by status, and an estimate of the time left.",
         answers={200: ProgressSerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         reads_coordination=True,
         operation_id="get_lesson_progress",
     )

@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 import django_filters
-from drf_spectacular.utils import OpenApiParameter
+from drf_spectacular.utils import OpenApiParameter, OpenApiResponse
 from rest_framework import serializers
 from rest_framework.request import Request
 from rest_framework.response import Response
@@ -20,12 +20,20 @@ from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField, StrictIntegerField
 from gaia_site.api.rows import RowSerializer
 from gaia_site.problems import MEDIA_TYPE, invalid
-from gaia_site.schema import ProblemSerializer, describes, list_parameters, page_of
+from gaia_site.schema import ProblemSerializer, describes, help_texts, list_parameters, page_of
 
 TAG = "locks"
 ORDERINGS = ("lock_key", "expires_at", "acquired_at")
 TTL_MOST_S = 86_400
 WAIT_MOST_S = 30
+HELD_BY_ANOTHER = (
+    "`conflict`: another owner still holds the lock after `wait_s`. Try again later, with a new "
+    "`Idempotency-Key` if you sent one."
+)
+NOT_THE_HOLDER = (
+    "`stale-token`: the lock has expired or was released, or has another owner or token. Stop using the "
+    "resource, and acquire the lock again if you still need it."
+)
 
 KEY_TEXT = re.compile(r"[^\x00-\x1f\x7f-\x9f\ufffd]+")
 """Whatever a file may be called. The server reads bytes that are no UTF-8 as U+FFFD: two such keys would be one."""
@@ -34,14 +42,17 @@ KEY = OpenApiParameter(
     "key",
     {"type": "string", "maxLength": 255, "pattern": f"^{KEY_TEXT.pattern}$"},
     OpenApiParameter.PATH,
-    description="The lock's name, such as a file's path. Percent-encoded UTF-8; slashes may stay.",
+    description=(
+        "The lock's name, such as a file path: up to 255 characters, compared exactly. "
+        "Percent-encode it as UTF-8; slashes can stay as they are."
+    ),
 )
 
 
 class LockSerializer(RowSerializer):
     """A held lock."""
 
-    metadata = serializers.DictField()
+    metadata = serializers.DictField(help_text="The object that the holder attached.")
 
     class Meta:
         model = DistributedLock
@@ -55,60 +66,105 @@ class LockSerializer(RowSerializer):
             "metadata",
         )
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            owner_id="The name under which the lock is held.",
+            fencing_token="Identifies this holder's grant. Each new holder gets a greater token.",  # noqa: S106  its description
+            expires_at="When the lock expires, unless it is renewed.",
+            renewed_count="How many times this holder has renewed the lock.",
+        )
 
 
 class AcquireSerializer(StrictSerializer):
-    """Who wants it, for how long, and how long they wait for it."""
+    """A request for a lock."""
 
-    owner_id = StrictCharField(max_length=255)
-    ttl_s = StrictFloatField(min_value=0.001, max_value=TTL_MOST_S)
-    wait_s = StrictFloatField(min_value=0, max_value=WAIT_MOST_S, default=0)
+    owner_id = StrictCharField(
+        max_length=255,
+        help_text=(
+            "The name to hold the lock under. It is not a secret. Use a session's name to have the "
+            "lock released when that session ends or fails."
+        ),
+    )
+    ttl_s = StrictFloatField(
+        min_value=0.001,
+        max_value=TTL_MOST_S,
+        help_text="How long to hold the lock without a renewal, in seconds, up to a day.",
+    )
+    wait_s = StrictFloatField(
+        min_value=0,
+        max_value=WAIT_MOST_S,
+        default=0,
+        help_text="How long to wait if another owner holds the lock, in seconds.",
+    )
     metadata = ObjectField(
-        bytes_most=METADATA_BYTES_MAX, required=False, help_text="Left out by its holder, it stays."
+        bytes_most=METADATA_BYTES_MAX,
+        required=False,
+        help_text=(
+            "Any JSON object of up to 16 KiB, shown with the lock. If the holder omits it, the "
+            "previous one is kept."
+        ),
     )
 
 
 class HolderSerializer(StrictSerializer):
-    """Who holds it, and the proof."""
+    """Identifies the holder of a lock."""
 
-    owner_id = StrictCharField(max_length=255)
-    fencing_token = StrictIntegerField(min_value=1, max_value=INTEGER_MOST)
+    owner_id = StrictCharField(max_length=255, help_text="The name that the lock was acquired under.")
+    fencing_token = StrictIntegerField(
+        min_value=1,
+        max_value=INTEGER_MOST,
+        help_text="The token that you received when you acquired the lock.",
+    )
 
 
 class RenewLockSerializer(HolderSerializer):
-    """The holder, and for how long more."""
+    """A lock to renew."""
 
-    ttl_s = StrictFloatField(min_value=0.001, max_value=TTL_MOST_S, required=False, allow_null=True)
+    ttl_s = StrictFloatField(
+        min_value=0.001,
+        max_value=TTL_MOST_S,
+        required=False,
+        allow_null=True,
+        help_text=(
+            "How long to hold the lock from now, in seconds. Defaults to the last `ttl_s` that you sent."
+        ),
+    )
 
 
 class LockRefusalSerializer(ProblemSerializer):
-    """RFC 9457, and who holds the lock until when."""
+    """An error (RFC 9457) that names the lock's holder."""
 
-    owner_id = serializers.CharField(required=False)
-    expires_at = serializers.DateTimeField(required=False)
+    owner_id = serializers.CharField(required=False, help_text="The current holder.")
+    expires_at = serializers.DateTimeField(
+        required=False, help_text="When the lock expires, unless its holder renews it."
+    )
 
 
 class HeldLockSerializer(serializers.Serializer):
-    """A lock as its holder knows it."""
+    """A lock that you hold."""
 
     lock_key = serializers.CharField()
     owner_id = serializers.CharField()
-    fencing_token = serializers.IntegerField(help_text="Grows with every change of holder.")
-    expires_at = serializers.DateTimeField()
-    renewed_count = serializers.IntegerField()
+    fencing_token = serializers.IntegerField(
+        help_text=(
+            "Send this token to renew or release the lock, and with every write to the resource that "
+            "it protects. Each new holder gets a greater token."
+        )
+    )
+    expires_at = serializers.DateTimeField(help_text="When the lock expires, unless you renew it.")
+    renewed_count = serializers.IntegerField(help_text="How many times you have renewed the lock.")
 
 
 class ReleasedLockSerializer(serializers.Serializer):
-    """A lock given back."""
+    """A lock that was released."""
 
     lock_key = serializers.CharField()
-    released = serializers.BooleanField()
+    released = serializers.BooleanField(help_text="Always true.")
 
 
 class LockFilter(django_filters.FilterSet):
     """Which locks."""
 
-    owner_id = django_filters.CharFilter(strip=False)
+    owner_id = django_filters.CharFilter(strip=False, help_text="Only locks held under this name.")
 
     class Meta:
         model = DistributedLock
@@ -122,7 +178,8 @@ class Locks(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="List held locks",
+        summary="List locks",
+        about="Returns a page of the locks that are held, sorted by key by default.",
         answers={200: page_of(LockSerializer)},
         parameters=list_parameters(LockFilter, ORDERINGS),
         reads_coordination=True,
@@ -140,10 +197,10 @@ class Lock(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="One held lock",
-        about="404 where nobody holds it.",
+        summary="Retrieve a lock",
+        about="Returns a lock's holder, fencing token and expiry.",
         answers={200: LockSerializer},
-        errors=(404,),
+        errors={404: "`not-found`: nobody holds this lock."},
         reads_coordination=True,
         parameters=[KEY],
         operation_id="get_lock",
@@ -164,10 +221,19 @@ class Acquire(Step):
 
     @describes(
         tag=TAG,
-        summary="Take, renew or wait for a lock",
-        about="Held by another: 409 with `owner_id` and `expires_at`, after `wait_s` in the queue. The same owner again renews.",
+        summary="Acquire a lock",
+        about=(
+            "Acquires the lock for `ttl_s` seconds. If another owner holds it, the request queues for "
+            "up to `wait_s`, and waiters are served in order. Acquiring under the holder's `owner_id` "
+            "renews the lock and returns the same token.\n\n"
+            "Send the `fencing_token` with every write to the protected resource, which should reject "
+            "a token older than the newest it has seen."
+        ),
         request=AcquireSerializer,
-        answers={200: HeldLockSerializer, (409, MEDIA_TYPE): LockRefusalSerializer},
+        answers={
+            200: HeldLockSerializer,
+            (409, MEDIA_TYPE): OpenApiResponse(LockRefusalSerializer, HELD_BY_ANOTHER),
+        },
         parameters=[KEY],
         operation_id="acquire_lock",
     )
@@ -195,10 +261,13 @@ class Renew(Step):
 
     @describes(
         tag=TAG,
-        summary="Prolong a lock",
+        summary="Renew a lock",
+        about=(
+            "Sets a lock that you hold to expire `ttl_s` seconds from now. Its fencing token stays the same."
+        ),
         request=RenewLockSerializer,
         answers={200: HeldLockSerializer},
-        errors=(412,),
+        errors={412: NOT_THE_HOLDER},
         parameters=[KEY],
         operation_id="renew_lock",
     )
@@ -221,10 +290,11 @@ class Release(Step):
 
     @describes(
         tag=TAG,
-        summary="Give a lock back",
+        summary="Release a lock",
+        about="Releases a lock that you hold. If others are waiting, it passes to the first of them.",
         request=HolderSerializer,
         answers={200: ReleasedLockSerializer},
-        errors=(412,),
+        errors={412: NOT_THE_HOLDER},
         parameters=[KEY],
         operation_id="release_lock",
     )

@@ -36,21 +36,36 @@ from gaia_site.api.rows import RowSerializer
 from gaia_site.bodies import check_batch
 from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
-from gaia_site.schema import describes, lines_of, list_parameters, one_or_many, page_of
+from gaia_site.schema import NOT_FOUND, describes, help_texts, lines_of, list_parameters, one_or_many, page_of
 
 TAG = "sessions"
 ORDERINGS = ("created_at", "session_name", "updated_at")
 TASKS_MOST = 1_000
 LEASE_LEAST_S = 5
 LEASE_MOST_S = 3_600
-ABOUT_LESSON = "It prefers this lesson's tasks, and takes others too."
+ABOUT_LESSON = "A lesson whose tasks the session prefers, or null for none. It still gets other tasks."
+ABOUT_WINDOWS = (
+    "Up to 20 windows. The session gets tasks only while one is open, or always if there are none."
+)
+ABOUT_CAPABILITIES = (
+    "What the agent can do, such as `python`. Matched against a task's `required_capabilities`."
+)
+ABOUT_OPTIONAL_LEASE = (
+    "The session's lease token. Optional with a key of the session's owner, or one with `admin`."
+)
+NOT_THE_OWNER = (
+    "`permission-denied`: use a key of the session's owner with the scope `agent`, or a key with `admin`."
+)
+WRONG_LEASE = "`lease-expired`: the `lease_token` is not the session's current one, or is not yours."
 
 
 class SessionSerializer(RowSerializer):
-    """One worker known to the cluster."""
+    """A running agent known to the cluster."""
 
-    lesson_id = serializers.UUIDField(allow_null=True)
-    time_windows = TimeWindowSerializer(many=True)
+    lesson_id = serializers.UUIDField(
+        allow_null=True, help_text="The lesson whose tasks the session prefers."
+    )
+    time_windows = TimeWindowSerializer(many=True, help_text="When the session gets tasks. Empty for always.")
     capabilities = serializers.ListField(child=serializers.CharField())
     metadata = serializers.DictField()
 
@@ -82,6 +97,16 @@ class SessionSerializer(RowSerializer):
             "updated_at",
         )
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            lease_expires_at="When the lease expires, unless a heartbeat renews it.",
+            current_task_count="The number of tasks that the session holds now.",
+            consecutive_failures="Task failures in a row. At three, the session becomes `failed`.",
+            time_window_start="The earliest `start` of `time_windows`. Null if there are none, or one has no start.",
+            time_window_end="The latest `end` of `time_windows`. Null if there are none, or one has no end.",
+            load="The load reported in the last heartbeat. It has no effect on scheduling.",
+            tasks_failed="The number of attempts that the session failed or let expire.",
+            avg_task_s="The mean time from claim to completion, in seconds.",
+        )
 
 
 class NewSessionNameField(SessionNameField):
@@ -95,40 +120,67 @@ class NewSessionNameField(SessionNameField):
 
 
 class NewSessionSerializer(StrictSerializer):
-    """What a session says of itself."""
+    """A session to register."""
 
-    session_name = NewSessionNameField(help_text="Without a slash at its end, and neither `.` nor `..`.")
-    tier = OneOfField(choices=Tier.choices, help_text="For a task's required_tier; it gives no rights.")
-    provider = OneOfField(choices=Provider.choices, help_text="A label: no task can ask for it.")
-    max_concurrent_tasks = StrictIntegerField(min_value=1, max_value=TASKS_MOST, default=5)
+    session_name = NewSessionNameField(
+        help_text=(
+            "A unique name of letters, digits and `. _ : / -`. It must not end with a slash, or be "
+            "`.` or `..`."
+        )
+    )
+    tier = OneOfField(
+        choices=Tier.choices, help_text="Matched against a task's `required_tier`. It grants no permissions."
+    )
+    provider = OneOfField(
+        choices=Provider.choices,
+        help_text="The model provider behind the agent. It has no effect on scheduling.",
+    )
+    max_concurrent_tasks = StrictIntegerField(
+        min_value=1,
+        max_value=TASKS_MOST,
+        default=5,
+        help_text="The maximum number of tasks that the session can hold at once.",
+    )
     lesson_id = StrictUUIDField(required=False, allow_null=True, help_text=ABOUT_LESSON)
-    time_windows = TimeWindowSerializer(many=True, required=False, max_length=20)
-    capabilities = capabilities(required=False)
-    metadata = ObjectField(bytes_most=METADATA_BYTES_MAX, required=False)
+    time_windows = TimeWindowSerializer(many=True, required=False, max_length=20, help_text=ABOUT_WINDOWS)
+    capabilities = capabilities(required=False, help_text=ABOUT_CAPABILITIES)
+    metadata = ObjectField(
+        bytes_most=METADATA_BYTES_MAX,
+        required=False,
+        help_text="Any JSON object of up to 16 KiB, for your own use.",
+    )
     accepts_push = StrictBooleanField(
         default=False,
-        help_text="Take tasks handed over with a heartbeat: of every type, whatever task_types its claims name. "
-        "Their task_data comes with the next claim, or by GET tasks/{id}.",
+        help_text=(
+            "If true, the cluster may assign tasks of any type to the session without a claim "
+            "request. Each arrives as an `assigned` directive in a heartbeat response. Get its "
+            "`task_data` from the next claim, or by retrieving the task."
+        ),
     )
     lease_token = StrictIntegerField(
         required=False,
         allow_null=True,
         min_value=1,
         max_value=INTEGER_MOST,
-        help_text="Resumes a live lease. All other fields are told anew: what is left out has its default again.",
+        help_text=(
+            "Send the current token to resume a live session and keep its claims. The request "
+            "replaces all settings, so omitted fields return to their defaults."
+        ),
     )
     lease_ttl_s = StrictFloatField(
         required=False,
         allow_null=True,
         min_value=LEASE_LEAST_S,
         max_value=LEASE_MOST_S,
-        help_text="How long the lease lasts without a heartbeat, for a session that is seldom heard; a third of it "
-        "is then its heartbeat_interval_s. Left out: as the site is set, 30 unless it says otherwise.",
+        help_text=(
+            "How long the lease lasts after each heartbeat, in seconds. If you set it, "
+            "`heartbeat_interval_s` is a third of it. Defaults to the server's setting, normally 30."
+        ),
     )
 
 
 class GrantedSessionSerializer(serializers.Serializer):
-    """A granted lease."""
+    """A registered session with its lease."""
 
     id = serializers.UUIDField()
     session_name = serializers.CharField()
@@ -136,12 +188,18 @@ class GrantedSessionSerializer(serializers.Serializer):
     provider = serializers.ChoiceField(choices=Provider.choices)
     status = serializers.ChoiceField(choices=SessionStatus.choices)
     health_status = serializers.ChoiceField(choices=Health.choices)
-    lease_token = serializers.IntegerField(help_text="Proof of the lease; grows with every grant.")
-    lease_expires_at = serializers.DateTimeField()
-    heartbeat_interval_s = serializers.FloatField()
-    current_task_count = serializers.IntegerField()
+    lease_token = serializers.IntegerField(
+        help_text="Send this token with heartbeats and claims. Each new lease has a greater one."
+    )
+    lease_expires_at = serializers.DateTimeField(
+        help_text="When the lease expires, unless a heartbeat renews it."
+    )
+    heartbeat_interval_s = serializers.FloatField(help_text="How often to send a heartbeat, in seconds.")
+    current_task_count = serializers.IntegerField(help_text="The number of tasks that the session holds now.")
     max_concurrent_tasks = serializers.IntegerField()
-    lesson_id = serializers.UUIDField(allow_null=True)
+    lesson_id = serializers.UUIDField(
+        allow_null=True, help_text="The lesson whose tasks the session prefers."
+    )
     time_windows = TimeWindowSerializer(many=True)
     capabilities = serializers.ListField(child=serializers.CharField())
     metadata = ObjectField(bytes_most=METADATA_BYTES_MAX)
@@ -149,71 +207,125 @@ class GrantedSessionSerializer(serializers.Serializer):
 
 
 class ChangedSessionSerializer(StrictSerializer):
-    """What may be changed of a session; what is not named stays."""
+    """Changes to a session. Omitted fields keep their values."""
 
-    max_concurrent_tasks = StrictIntegerField(required=False, min_value=1, max_value=TASKS_MOST)
+    max_concurrent_tasks = StrictIntegerField(
+        required=False,
+        min_value=1,
+        max_value=TASKS_MOST,
+        help_text="The maximum number of tasks that the session can hold at once.",
+    )
     lesson_id = StrictUUIDField(required=False, allow_null=True, help_text=ABOUT_LESSON)
-    time_windows = TimeWindowSerializer(many=True, required=False, max_length=20)
-    capabilities = capabilities(required=False)
-    metadata = ObjectField(bytes_most=METADATA_BYTES_MAX, required=False)
-    lease_token = StrictIntegerField(required=False, allow_null=True, min_value=1, max_value=INTEGER_MOST)
+    time_windows = TimeWindowSerializer(many=True, required=False, max_length=20, help_text=ABOUT_WINDOWS)
+    capabilities = capabilities(required=False, help_text=ABOUT_CAPABILITIES)
+    metadata = ObjectField(
+        bytes_most=METADATA_BYTES_MAX,
+        required=False,
+        help_text="Any JSON object of up to 16 KiB. It replaces the previous one.",
+    )
+    lease_token = StrictIntegerField(
+        required=False, allow_null=True, min_value=1, max_value=INTEGER_MOST, help_text=ABOUT_OPTIONAL_LEASE
+    )
 
 
 class ProgressSerializer(StrictSerializer):
-    """Progress of one claimed task."""
+    """A progress report for one claimed task. It also renews the claim."""
 
-    task_id = StrictUUIDField()
-    claim_token = StrictIntegerField(min_value=1, max_value=INTEGER_MOST)
-    percent = PercentField(
-        required=False, allow_null=True, default=None, help_text="Left out, it stays; the claim is renewed."
+    task_id = StrictUUIDField(help_text="The id of the task.")
+    claim_token = StrictIntegerField(
+        min_value=1,
+        max_value=INTEGER_MOST,
+        help_text="The task's claim token. If it is stale, the response has a `cancel_task` directive.",
     )
-    note = StrictCharField(max_length=255, allow_blank=True, default="")
+    percent = PercentField(
+        required=False,
+        allow_null=True,
+        default=None,
+        help_text="How much of the task is done, from 0 to 100. If omitted, the previous value is kept.",
+    )
+    note = StrictCharField(
+        max_length=255,
+        allow_blank=True,
+        default="",
+        help_text=(
+            "A short description of the current step. A `percent` without a note clears the previous note."
+        ),
+    )
 
 
 class HeartbeatSerializer(StrictSerializer):
-    """Renews a lease."""
+    """A heartbeat of one session."""
 
-    lease_token = StrictIntegerField(min_value=1, max_value=INTEGER_MOST)
+    lease_token = StrictIntegerField(
+        min_value=1,
+        max_value=INTEGER_MOST,
+        help_text="The token that the session received when it registered.",
+    )
     load = StrictFloatField(
         required=False,
         allow_null=True,
         min_value=0,
         max_value=1_000,
-        help_text="Only shown, until the next heartbeat: it gets no fewer tasks for it.",
+        help_text=(
+            "The agent's load, on a scale of your choice from 0 to 1,000. It is shown until the next "
+            "heartbeat and has no effect on scheduling."
+        ),
     )
     status = OneOfField(
         choices=SessionStatus.choices,
         required=False,
         allow_null=True,
-        help_text="paused and draining are heeded; the others change nothing, and do not resume.",
+        help_text=(
+            "Send `paused` or `draining` to stop getting tasks. Other values are ignored, and do not "
+            "resume the session."
+        ),
     )
-    progress = ProgressSerializer(many=True, required=False, max_length=TASKS_MOST)
+    progress = ProgressSerializer(
+        many=True,
+        required=False,
+        max_length=TASKS_MOST,
+        help_text="Progress reports for claimed tasks. Each renews that task's claim.",
+    )
 
 
 class NamedHeartbeatSerializer(HeartbeatSerializer):
-    """A heartbeat of one of many sessions."""
+    """One heartbeat in a batch."""
 
-    session_name = SessionNameField()
+    session_name = SessionNameField(help_text="The name of the session.")
 
 
 class DirectiveSerializer(serializers.Serializer):
-    """What a session is told to do."""
+    """An instruction to the session."""
 
     kind = serializers.ChoiceField(choices=["drain", "pause", "resume", "cancel_task", "assigned"])
-    task_id = serializers.UUIDField(required=False)
-    claim_token = serializers.IntegerField(required=False)
-    reason = serializers.CharField(required=False)
-    task_type = serializers.CharField(required=False)
-    attempt = serializers.IntegerField(required=False)
-    claim_expires_at = serializers.DateTimeField(required=False)
+    task_id = serializers.UUIDField(required=False, help_text="The task, for `cancel_task` and `assigned`.")
+    claim_token = serializers.IntegerField(
+        required=False,
+        help_text="The token of the claim that has ended (`cancel_task`) or begun (`assigned`).",
+    )
+    reason = serializers.CharField(
+        required=False,
+        help_text="Why the directive was issued. `failed` on a `pause` means that the session has failed.",
+    )
+    task_type = serializers.CharField(required=False, help_text="Only for `assigned`.")
+    attempt = serializers.IntegerField(
+        required=False, help_text="The number of the attempt, counting from 1. Only for `assigned`."
+    )
+    claim_expires_at = serializers.DateTimeField(
+        required=False, help_text="When the claim expires. Only for `assigned`."
+    )
 
 
 class HeartbeatAnswerSerializer(serializers.Serializer):
     """The renewed lease."""
 
-    lease_expires_at = serializers.DateTimeField()
+    lease_expires_at = serializers.DateTimeField(
+        help_text="When the lease expires, unless another heartbeat renews it."
+    )
     status = serializers.ChoiceField(choices=SessionStatus.choices)
-    directives = DirectiveSerializer(many=True)
+    directives = DirectiveSerializer(
+        many=True, help_text="Instructions for the session to follow. Usually empty."
+    )
 
 
 @extend_schema_field(NamedHeartbeatSerializer(many=True))
@@ -222,62 +334,77 @@ class HeartbeatsField(serializers.ListField):
 
 
 class HeartbeatsSerializer(StrictSerializer):
-    """Heartbeats of many sessions at once."""
+    """A batch of heartbeats."""
 
-    heartbeats = HeartbeatsField(child=serializers.JSONField(allow_null=True), allow_empty=True)
+    heartbeats = HeartbeatsField(
+        child=serializers.JSONField(allow_null=True), allow_empty=True, help_text="Up to 5,000 heartbeats."
+    )
 
 
 class RefusedHeartbeatSerializer(serializers.Serializer):
-    """Why one was not accepted."""
+    """A heartbeat that was rejected."""
 
-    session_name = serializers.CharField(allow_null=True)
-    type = serializers.CharField()
-    detail = serializers.CharField()
+    session_name = serializers.CharField(
+        allow_null=True, help_text="Null if the heartbeat did not name a session."
+    )
+    type = serializers.CharField(
+        help_text="The error type, such as `lease-expired`, `not-found` or `validation-error`."
+    )
+    detail = serializers.CharField(help_text="An explanation for people.")
 
 
 class HeartbeatsAnswerSerializer(serializers.Serializer):
-    """How many leases were renewed, and which were not."""
+    """The outcome of a batch of heartbeats."""
 
-    accepted = serializers.IntegerField()
+    accepted = serializers.IntegerField(help_text="The number of heartbeats that renewed a lease.")
     rejected = RefusedHeartbeatSerializer(many=True)
     directives = serializers.DictField(
         child=DirectiveSerializer(many=True),
         required=False,
-        help_text="By session name; left out where none has any.",
+        help_text="Lists of directives by session name. Omitted if there are none.",
     )
 
 
 class ReasonSerializer(StrictSerializer):
-    """Why; and, from the session itself, its lease."""
+    """The body is optional."""
 
     reason = StrictCharField(
         required=False,
         allow_blank=True,
         max_length=500,
         default="",
-        help_text="Kept in the history, GET events.",
+        help_text="Why the change is made. It is recorded in the event history.",
     )
-    lease_token = StrictIntegerField(required=False, allow_null=True, min_value=1, max_value=INTEGER_MOST)
+    lease_token = StrictIntegerField(
+        required=False, allow_null=True, min_value=1, max_value=INTEGER_MOST, help_text=ABOUT_OPTIONAL_LEASE
+    )
 
 
 class ReleasedSerializer(serializers.Serializer):
-    """A session that failed or left, and what became of its tasks."""
+    """A session that has failed or signed off, and what happened to its tasks."""
 
     session_name = serializers.CharField()
     status = serializers.ChoiceField(choices=["failed", "offline"])
-    requeued = serializers.IntegerField(help_text="Tasks back in the queue.")
-    failed = serializers.IntegerField(help_text="Tasks that had no retries left.")
+    requeued = serializers.IntegerField(help_text="The number of its tasks that returned to the queue.")
+    failed = serializers.IntegerField(
+        help_text="The number of its tasks that failed because they had no retries left."
+    )
 
 
 class SessionFilter(django_filters.FilterSet):
     """Which sessions."""
 
-    status = choices_filter(SessionStatus)
-    health_status = choices_filter(Health)
-    tier = choices_filter(Tier)
-    provider = choices_filter(Provider)
-    lesson_id = django_filters.UUIDFilter(field_name="lesson_id")
-    available = Flag(method="filter_available", help_text="Can take a task now.")
+    status = choices_filter(SessionStatus, help_text="Only sessions with this status.")
+    health_status = choices_filter(Health, help_text="Only sessions with this health.")
+    tier = choices_filter(Tier, help_text="Only sessions of this tier.")
+    provider = choices_filter(Provider, help_text="Only sessions with this provider.")
+    lesson_id = django_filters.UUIDFilter(
+        field_name="lesson_id", help_text="Only sessions that prefer this lesson."
+    )
+    available = Flag(
+        method="filter_available",
+        help_text="If true, only sessions that can take a task now. If false, only those that cannot.",
+    )
 
     class Meta:
         model = ClaudeSession
@@ -303,6 +430,7 @@ class Sessions(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="List sessions",
+        about="Returns a page of sessions, including offline ones, oldest first by default.",
         answers={200: page_of(SessionSerializer)},
         parameters=list_parameters(SessionFilter, ORDERINGS),
         reads_coordination=True,
@@ -314,12 +442,24 @@ class Sessions(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Register a session, or a list of them",
-        about="A live name is 409, unless its lease_token is sent (resume) or its lease is over (takeover: a new token, "
-        "old claims released). A list answers 200 with one `{status, …}` each, in order; there `state` is the session's status.",
+        summary="Register sessions",
+        about=(
+            "Registers a session and grants it a lease. Keep the `lease_token`, and send a heartbeat "
+            "every `heartbeat_interval_s` seconds.\n\n"
+            "To resume a live session, send its `lease_token`. If the name's previous lease has "
+            "ended, you take the name over with a new token and none of its old claims.\n\n"
+            "To register a batch, send a list. The response is 200 with one result per session, in "
+            "order: `status` is that item's HTTP status, and `state` is the session's status."
+        ),
         request=one_or_many(NewSessionSerializer),
         answers={201: GrantedSessionSerializer, 200: lines_of(GrantedSessionSerializer)},
-        errors=(409,),
+        errors={
+            409: (
+                "`conflict`: the name belongs to a live session. Send its `lease_token` with a key of "
+                "its owner, wait for the lease to expire, or choose another name. Also returned if a "
+                "resumed session holds more tasks than the new `max_concurrent_tasks`."
+            )
+        },
         operation_id="register_session",
     )
     def post(self, request: Request) -> Response:
@@ -380,9 +520,10 @@ class Session(OneSession):
 
     @describes(
         tag=TAG,
-        summary="One session",
+        summary="Retrieve a session",
+        about="Returns a session's settings, status and counters.",
         answers={200: SessionSerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         reads_coordination=True,
         operation_id="get_session",
     )
@@ -395,10 +536,21 @@ class Session(OneSession):
 
     @describes(
         tag=TAG,
-        summary="Change a session",
+        summary="Update a session",
+        about=(
+            "Changes a session's settings. The changes last until it next registers, which replaces "
+            "all settings."
+        ),
         request=ChangedSessionSerializer,
         answers={200: SessionSerializer},
-        errors=(404, 409),
+        errors={
+            403: NOT_THE_OWNER,
+            404: NOT_FOUND,
+            409: (
+                "`conflict`: the session holds more tasks than the new `max_concurrent_tasks`. Wait "
+                f"for some to finish. {WRONG_LEASE}"
+            ),
+        },
         operation_id="update_session",
     )
     def patch(self, request: Request, name: str) -> Response:
@@ -430,11 +582,16 @@ class Session(OneSession):
 
     @describes(
         tag=TAG,
-        summary="Say goodbye",
-        about="Its claims go back to the queue at once and its locks are freed. A JSON body may have a `reason` and "
-        "the `lease_token`: without that, whoever has taken the name over is sent away.",
+        summary="Deregister a session",
+        about=(
+            "Signs the session off. Its tasks return to the queue at once, and locks whose `owner_id` "
+            "is its name are released. A task's first three hand-backs do not use up a retry.\n\n"
+            "You can send a JSON body with a `reason` and the `lease_token`. Without the token, the "
+            "request ends whichever lease the name has now, even if another agent has taken the name "
+            "over."
+        ),
         answers={200: ReleasedSerializer},
-        errors=(404, 409),
+        errors={403: NOT_THE_OWNER, 404: NOT_FOUND, 409: WRONG_LEASE},
         operation_id="deregister_session",
     )
     def delete(self, request: Request, name: str) -> Response:
@@ -456,11 +613,20 @@ class Heartbeat(Step):
 
     @describes(
         tag=TAG,
-        summary="Renew a lease",
-        about="An expired or foreign token is 409 lease-expired. `directives` say what to do.",
+        summary="Send a heartbeat",
+        about=(
+            "Renews the session's lease and returns any `directives` for it to follow. Claims expire "
+            "separately: a heartbeat renews only those listed in `progress`."
+        ),
         request=HeartbeatSerializer,
         answers={200: HeartbeatAnswerSerializer},
-        errors=(404, 409),
+        errors={
+            404: "`not-found`: no session has this name. Register it first.",
+            409: (
+                "`lease-expired`: the lease has expired, or the token is not yours. Stop work on the "
+                "session's tasks and register again."
+            ),
+        },
         operation_id="send_heartbeat",
     )
     def post(self, request: Request, name: str) -> Response:
@@ -478,7 +644,12 @@ class Heartbeats(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Renew many leases",
+        summary="Send heartbeats in a batch",
+        about=(
+            "Renews the leases of many sessions in one request. The response is 200 even if some "
+            "heartbeats are rejected, so check `rejected` and register any session with "
+            "`lease-expired` again."
+        ),
         request=HeartbeatsSerializer,
         answers={200: HeartbeatsAnswerSerializer},
         operation_id="send_heartbeats",
@@ -525,14 +696,14 @@ class _Transition(OneSession, Step):
         return self.answer(shown, revision=grant.revision)
 
 
-def _describes_transition(verb: str, about: str) -> Any:
+def _describes_transition(verb: str, about: str, *, conflict: str) -> Any:
     return describes(
         tag=TAG,
         summary=f"{verb.capitalize()} a session",
         about=about,
         request=ReasonSerializer,
         answers={200: SessionSerializer},
-        errors=(404, 409),
+        errors={403: NOT_THE_OWNER, 404: NOT_FOUND, 409: f"`conflict`: {conflict} {WRONG_LEASE}"},
         operation_id=f"{verb}_session",
     )
 
@@ -540,7 +711,14 @@ def _describes_transition(verb: str, about: str) -> Any:
 class Pause(_Transition):
     """Pause."""
 
-    @_describes_transition("pause", "It keeps its tasks and takes no more until resumed.")
+    @_describes_transition(
+        "pause",
+        (
+            "Stops the session getting new tasks until it is resumed. It keeps the tasks that it "
+            "holds, and receives a `pause` directive with each heartbeat."
+        ),
+        conflict="the session is draining, failed or offline.",
+    )
     def post(self, request: Request, name: str) -> Response:
         """The session."""
         return self.changed(name, SessionStatus.PAUSED.value)
@@ -549,7 +727,14 @@ class Pause(_Transition):
 class Resume(_Transition):
     """Resume."""
 
-    @_describes_transition("resume", "It takes tasks again, also after it was failed.")
+    @_describes_transition(
+        "resume",
+        (
+            "Lets a paused, draining or failed session get tasks again, and resets its count of "
+            "consecutive failures. It receives a `resume` directive with its next heartbeat."
+        ),
+        conflict="the session is offline. Register it again.",
+    )
     def post(self, request: Request, name: str) -> Response:
         """The session."""
         return self.changed(name, SessionStatus.IDLE.value)
@@ -558,7 +743,14 @@ class Resume(_Transition):
 class Drain(_Transition):
     """Drain."""
 
-    @_describes_transition("drain", "It finishes what it has and takes no more.")
+    @_describes_transition(
+        "drain",
+        (
+            "Lets the session finish the tasks that it holds, but gives it no new ones. It receives a "
+            "`drain` directive with each heartbeat. Use this before you shut an agent down."
+        ),
+        conflict="the session is failed or offline.",
+    )
     def post(self, request: Request, name: str) -> Response:
         """The session."""
         return self.changed(name, SessionStatus.DRAINING.value)
@@ -570,10 +762,18 @@ class Fail(_Transition):
     @describes(
         tag=TAG,
         summary="Fail a session",
-        about="Its tasks go back to the queue with the retry counted, or fail where none is left; its locks are freed.",
+        about=(
+            "Marks the session as `failed`, so that it gets no tasks until it is resumed. Each of its "
+            "tasks returns to the queue and uses up a retry, or fails if it has none left. Locks "
+            "whose `owner_id` is its name are released."
+        ),
         request=ReasonSerializer,
         answers={200: ReleasedSerializer},
-        errors=(404, 409),
+        errors={
+            403: NOT_THE_OWNER,
+            404: NOT_FOUND,
+            409: f"`conflict`: the session is offline. {WRONG_LEASE}",
+        },
         operation_id="fail_session",
     )
     def post(self, request: Request, name: str) -> Response:

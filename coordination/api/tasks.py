@@ -56,7 +56,9 @@ from gaia_site.api.rows import RowSerializer
 from gaia_site.bodies import check_batch
 from gaia_site.problems import invalid
 from gaia_site.schema import (
+    NOT_FOUND,
     describes,
+    help_texts,
     lines_of,
     list_parameters,
     one_or_lines,
@@ -73,6 +75,10 @@ DEPENDENCIES_MOST = 100
 CLAIM_TTL_MOST_S = 86_400
 TIMEOUT_MOST_S = 30 * 86_400
 RUN_AFTER_MOST = timedelta(days=3_650)
+STALE_CLAIM = (
+    "`stale-token`: the claim has expired or ended, or is not yours. Nothing was changed. Stop working on "
+    "the task."
+)
 
 _REFERENCES = {"lesson": "lesson_id", "session": "target_session", "task": "depends_on"}
 
@@ -84,15 +90,35 @@ def soon_enough(run_after: datetime) -> None:
 
 
 class TaskSerializer(RowSerializer):
-    """One unit of work."""
+    """A unit of work."""
 
     lesson_id = serializers.UUIDField(allow_null=True)
-    target_session = serializers.SlugRelatedField(slug_field="session_name", read_only=True, allow_null=True)
-    claimed_by = serializers.SlugRelatedField(slug_field="session_name", read_only=True, allow_null=True)
-    required_capabilities = serializers.ListField(child=serializers.CharField())
-    required_tier = serializers.ChoiceField(choices=Tier.choices, allow_blank=True)
-    result = AnyJSONField(bytes_most=RESULT_BYTES_MAX, read_only=True)
-    task_data = ObjectField(bytes_most=TASK_DATA_BYTES_MAX, read_only=True)
+    target_session = serializers.SlugRelatedField(
+        slug_field="session_name",
+        read_only=True,
+        allow_null=True,
+        help_text="The name of the only session that may get the task, or null for any.",
+    )
+    claimed_by = serializers.SlugRelatedField(
+        slug_field="session_name",
+        read_only=True,
+        allow_null=True,
+        help_text="The name of the session that holds the claim. Null if the task is pending or finished.",
+    )
+    required_capabilities = serializers.ListField(
+        child=serializers.CharField(), help_text="The capabilities that a session needs to get the task."
+    )
+    required_tier = serializers.ChoiceField(
+        choices=Tier.choices,
+        allow_blank=True,
+        help_text="The tier that a session must have to get the task. Empty for any.",
+    )
+    result = AnyJSONField(
+        bytes_most=RESULT_BYTES_MAX,
+        read_only=True,
+        help_text="The result that the task was completed with, or null.",
+    )
+    task_data = ObjectField(bytes_most=TASK_DATA_BYTES_MAX, read_only=True, help_text="The task's input.")
 
     class Meta:
         model = DistributedTask
@@ -126,6 +152,20 @@ class TaskSerializer(RowSerializer):
             "updated_at",
         )
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            idempotency_key="The key that the task was enqueued with.",
+            priority="Each point counts as one minute of waiting in the queue.",
+            claim_expires_at="When the current claim expires, unless it is renewed.",
+            claim_ttl_s="How long a claim lasts without a renewal, in seconds. Null for the server's default.",
+            run_after="The task cannot be claimed before this time. Also set during a retry's back-off.",
+            retry_count="The number of retries used so far.",
+            timeout_s="The time limit of each attempt, in seconds. Null for no limit.",
+            progress="The last reported progress of the current attempt, in percent. 100 once completed.",
+            progress_note="The note sent with the last progress report.",
+            error_message="Why the task is `failed` or `cancelled`. Each attempt has its own `error`.",
+            completed_at="When the task finished, whether it was completed, failed or cancelled.",
+            created_by="The key or user that enqueued the task.",
+        )
 
 
 class _BriefTaskSerializer(TaskSerializer):
@@ -136,19 +176,30 @@ class _BriefTaskSerializer(TaskSerializer):
 
 
 class ListedTaskSerializer(TaskSerializer):
-    """A task in a list; with `brief` it lacks `task_data`, `result` and `error_message`."""
+    """A task in a list."""
 
-    task_data = ObjectField(bytes_most=TASK_DATA_BYTES_MAX, required=False)
-    result = AnyJSONField(bytes_most=RESULT_BYTES_MAX, required=False)
-    error_message = serializers.CharField(required=False)
+    task_data = ObjectField(
+        bytes_most=TASK_DATA_BYTES_MAX,
+        required=False,
+        help_text="The task's input. Omitted with `brief=true`.",
+    )
+    result = AnyJSONField(
+        bytes_most=RESULT_BYTES_MAX,
+        required=False,
+        help_text="The task's result, or null. Omitted with `brief=true`.",
+    )
+    error_message = serializers.CharField(
+        required=False, help_text="Why the task failed or was cancelled. Omitted with `brief=true`."
+    )
 
 
 class AttemptSerializer(RowSerializer):
-    """One claim of a task and how it ended."""
+    """One claim of a task, and how it ended."""
 
     session_name = serializers.CharField(source="session.session_name", allow_null=True, default=None)
     claim_token = serializers.IntegerField(
-        required=False, help_text="Of a running attempt, whose holder it proves, to keys with admin alone."
+        required=False,
+        help_text="The attempt's claim token. While the attempt is running, only keys with `admin` see it.",
     )
     outcome = serializers.ChoiceField(choices=AttemptOutcome.choices)
 
@@ -164,13 +215,20 @@ class AttemptSerializer(RowSerializer):
             "error",
         )
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            attempt_number="Counts from 1.",
+            ended_at="Null while the attempt is running.",
+            error="Why the attempt did not complete the task.",
+        )
 
 
 class TaskWithHistorySerializer(TaskSerializer):
-    """A task with every attempt at it."""
+    """A task with its dependencies and all its attempts."""
 
     attempts = AttemptSerializer(many=True)
-    depends_on = serializers.PrimaryKeyRelatedField(many=True, read_only=True)
+    depends_on = serializers.PrimaryKeyRelatedField(
+        many=True, read_only=True, help_text="The ids of the tasks that this task depends on."
+    )
 
     class Meta(TaskSerializer.Meta):
         fields = (*TaskSerializer.Meta.fields, "depends_on", "attempts")
@@ -178,38 +236,83 @@ class TaskWithHistorySerializer(TaskSerializer):
 
 
 class NewTaskSerializer(StrictSerializer):
-    """What shall be done."""
+    """A task to enqueue."""
 
     idempotency_key = StrictCharField(
-        max_length=255, help_text="Names the task: the same key with the same body is the same task."
+        max_length=255,
+        help_text=(
+            "Your unique name for the task. It identifies the task for as long as the task is "
+            "retained, and is separate from the `Idempotency-Key` header."
+        ),
     )
-    task_type = StrictCharField(max_length=100)
-    task_data = ObjectField(bytes_most=TASK_DATA_BYTES_MAX, default=dict)
-    priority = priority(default=0, help_text="The oldest goes first; a point counts as a minute of age.")
-    lesson_id = StrictUUIDField(required=False, allow_null=True, default=None)
-    target_session = SessionNameField(required=False, allow_null=True, default=None)
-    required_capabilities = capabilities(required=False, default=list)
+    task_type = StrictCharField(
+        max_length=100,
+        help_text=(
+            "The kind of work, such as `docs.translate`. Agents can restrict their claims to certain types."
+        ),
+    )
+    task_data = ObjectField(
+        bytes_most=TASK_DATA_BYTES_MAX,
+        default=dict,
+        help_text="The task's input: any JSON object of up to 256 KiB. Defaults to `{}`.",
+    )
+    priority = priority(
+        default=0,
+        help_text=(
+            "From -1,000 to 1,000. The oldest task goes first, and each point counts as one minute of age."
+        ),
+    )
+    lesson_id = StrictUUIDField(
+        required=False, allow_null=True, default=None, help_text="The lesson that the task belongs to."
+    )
+    target_session = SessionNameField(
+        required=False,
+        allow_null=True,
+        default=None,
+        help_text="The name of a registered session. Only that session can get the task.",
+    )
+    required_capabilities = capabilities(
+        required=False,
+        default=list,
+        help_text="Only a session with all of these capabilities can get the task.",
+    )
     required_tier = OneOfField(
         choices=Tier.choices,
         required=False,
         allow_null=True,
         default=None,
-        help_text="This very tier, no higher one.",
+        help_text="Only a session of exactly this tier can get the task. A higher tier does not qualify.",
     )
     depends_on = BoundedListField(
-        child=StrictUUIDField(), max_length=DEPENDENCIES_MOST, required=False, default=list
+        child=StrictUUIDField(),
+        max_length=DEPENDENCIES_MOST,
+        required=False,
+        default=list,
+        help_text="The ids of up to 100 existing tasks that must complete before this one can be claimed.",
     )
     on_dependency_failure = OneOfField(
         choices=[policy.value for policy in DependencyPolicy],
         default="fail",
-        help_text="What a failed dependency does: fail this task too, or release it.",
+        help_text=(
+            "What happens if a dependency fails or is cancelled: `fail` fails this task too, and "
+            "`release` stops it waiting for that dependency."
+        ),
     )
-    run_after = MomentField(required=False, allow_null=True, default=None, validators=[soon_enough])
+    run_after = MomentField(
+        required=False,
+        allow_null=True,
+        default=None,
+        validators=[soon_enough],
+        help_text="The task cannot be claimed before this time, which may be up to ten years ahead.",
+    )
     max_retries = StrictIntegerField(
         min_value=0,
         max_value=RETRIES_MOST,
         required=False,
-        help_text="Left out: as the site is set, 3 unless it says otherwise.",
+        help_text=(
+            "How many times the task is retried after its first attempt. Defaults to the server's "
+            "setting, normally 3."
+        ),
     )
     claim_ttl_s = StrictFloatField(
         min_value=0.1,
@@ -217,7 +320,10 @@ class NewTaskSerializer(StrictSerializer):
         required=False,
         allow_null=True,
         default=None,
-        help_text="How long a claim lasts unless it is renewed. Left out: as the site is set, 600 unless it says otherwise.",
+        help_text=(
+            "How long a claim lasts without a renewal, in seconds. Defaults to the server's setting, "
+            "normally 600."
+        ),
     )
     timeout_s = StrictFloatField(
         min_value=0.1,
@@ -225,85 +331,157 @@ class NewTaskSerializer(StrictSerializer):
         required=False,
         allow_null=True,
         default=None,
-        help_text="The longest time of each attempt, from its claim, however that is renewed; it then ends with "
-        "`claim expired`. It does not prolong claim_ttl_s, nor limit the wait in the queue.",
+        help_text=(
+            "The time limit of each attempt, in seconds from its claim. No renewal extends a claim "
+            "beyond it. It does not lengthen `claim_ttl_s` or limit the wait in the queue. Defaults "
+            "to no limit."
+        ),
     )
 
 
 class ChangedTaskSerializer(StrictSerializer):
-    """What may be changed while a task is pending."""
+    """Changes to a pending task. Omitted fields keep their values."""
 
-    priority = priority(required=False)
-    target_session = SessionNameField(required=False, allow_null=True)
-    max_retries = StrictIntegerField(min_value=0, max_value=RETRIES_MOST, required=False)
-    run_after = MomentField(required=False, validators=[soon_enough])
+    priority = priority(
+        required=False,
+        help_text="From -1,000 to 1,000. Each point counts as one minute of waiting in the queue.",
+    )
+    target_session = SessionNameField(
+        required=False,
+        allow_null=True,
+        help_text="The name of the only session that may get the task, or null for any.",
+    )
+    max_retries = StrictIntegerField(
+        min_value=0,
+        max_value=RETRIES_MOST,
+        required=False,
+        help_text="The new limit on retries. It must not be less than the task's `retry_count`.",
+    )
+    run_after = MomentField(
+        required=False,
+        validators=[soon_enough],
+        help_text="The task cannot be claimed before this time. Send a past time to end a delay.",
+    )
 
 
 class ClaimSerializer(StrictSerializer):
-    """Which session wants how many tasks."""
+    """A session's request for tasks."""
 
-    session_name = SessionNameField()
-    lease_token = StrictIntegerField(min_value=1, max_value=INTEGER_MOST)
-    max = StrictIntegerField(min_value=1, max_value=CLAIM_MOST, default=1)
-    wait_s = StrictFloatField(min_value=0, max_value=CLAIM_WAIT_MOST_S, default=0)
-    task_types = BoundedListField(child=StrictCharField(max_length=100), max_length=100, default=list)
+    session_name = SessionNameField(help_text="The name of the session that will do the work.")
+    lease_token = StrictIntegerField(
+        min_value=1,
+        max_value=INTEGER_MOST,
+        help_text="The token that the session received when it registered.",
+    )
+    max = StrictIntegerField(
+        min_value=1,
+        max_value=CLAIM_MOST,
+        default=1,
+        help_text="The maximum number of tasks to claim. The session's `max_concurrent_tasks` also applies.",
+    )
+    wait_s = StrictFloatField(
+        min_value=0,
+        max_value=CLAIM_WAIT_MOST_S,
+        default=0,
+        help_text="How long to wait if no task is available, in seconds.",
+    )
+    task_types = BoundedListField(
+        child=StrictCharField(max_length=100),
+        max_length=100,
+        default=list,
+        help_text="Claim only tasks of these types. Defaults to all types.",
+    )
 
 
 class ClaimedTaskSerializer(serializers.Serializer):
-    """A granted claim. `claim_token` only grows; whoever holds a newer one wins."""
+    """A task that the session has claimed."""
 
     id = serializers.UUIDField()
     task_type = serializers.CharField()
     task_data = ObjectField(
         bytes_most=TASK_DATA_BYTES_MAX,
         allow_null=True,
-        help_text="Null where the database was away: read the task before working on it.",
+        help_text=(
+            "The task's input. Null only if the database was unavailable: retrieve the task before "
+            "you start work."
+        ),
     )
-    attempt = serializers.IntegerField()
-    claim_token = serializers.IntegerField()
-    claim_expires_at = serializers.DateTimeField()
-    claim_expires_in_s = serializers.FloatField(help_text="The same for who has another clock.")
+    attempt = serializers.IntegerField(help_text="The number of this attempt, counting from 1.")
+    claim_token = serializers.IntegerField(
+        help_text="Send this token to start, renew, complete or fail the task."
+    )
+    claim_expires_at = serializers.DateTimeField(help_text="When the claim expires, unless you renew it.")
+    claim_expires_in_s = serializers.FloatField(
+        help_text="Seconds until the claim expires. Use this if your clock may differ from the server's."
+    )
     lesson_id = serializers.UUIDField(allow_null=True)
-    timeout_s = serializers.FloatField(allow_null=True)
-    retry_count = serializers.IntegerField()
+    timeout_s = serializers.FloatField(
+        allow_null=True, help_text="The time limit of this attempt, in seconds. Null for no limit."
+    )
+    retry_count = serializers.IntegerField(help_text="The number of retries used so far.")
 
 
 class ClaimAnswerSerializer(serializers.Serializer):
-    """The granted claims; an empty list comes with the reason."""
+    """The tasks that were claimed."""
 
     tasks = ClaimedTaskSerializer(many=True)
-    reason = serializers.CharField(required=False)
+    reason = serializers.CharField(
+        required=False,
+        help_text=(
+            "Why `tasks` is empty: `nothing_pending`, `no_room` (the session is at its "
+            "`max_concurrent_tasks`), `outside_window`, `unhealthy`, `paused`, `draining` or "
+            "`failed`."
+        ),
+    )
 
 
 class TokenSerializer(StrictSerializer):
-    """The claim."""
+    """Identifies a claim."""
 
-    claim_token = StrictIntegerField(min_value=1, max_value=INTEGER_MOST)
+    claim_token = StrictIntegerField(
+        min_value=1,
+        max_value=INTEGER_MOST,
+        help_text="The token that you received when you claimed the task.",
+    )
 
 
 class TaskProgressSerializer(StrictSerializer):
-    """How far it is."""
+    """A progress report. It replaces the previous one; without a report, the previous one is kept."""
 
-    percent = PercentField()
-    note = StrictCharField(max_length=255, allow_blank=True, default="")
+    percent = PercentField(
+        help_text="How much of the task is done, from 0 to 100. Fractions are rounded down."
+    )
+    note = StrictCharField(
+        max_length=255, allow_blank=True, default="", help_text="A short description of the current step."
+    )
 
 
 class RenewTaskSerializer(TokenSerializer):
-    """The claim, and how far it is."""
+    """A claim to renew."""
 
-    progress = TaskProgressSerializer(required=False, allow_null=True)
+    progress = TaskProgressSerializer(
+        required=False,
+        allow_null=True,
+        help_text="A progress report, which replaces the previous one. Omit it to keep the previous one.",
+    )
 
 
 class CompleteSerializer(TokenSerializer):
-    """The claim and the result."""
+    """A claim and the task's result."""
 
-    result = AnyJSONField(bytes_most=RESULT_BYTES_MAX, required=False, allow_null=True, default=None)
+    result = AnyJSONField(
+        bytes_most=RESULT_BYTES_MAX,
+        required=False,
+        allow_null=True,
+        default=None,
+        help_text="The task's output: any JSON value of up to 1 MiB.",
+    )
 
 
 class CompletionSerializer(CompleteSerializer):
-    """One of many completions."""
+    """One completion in a batch."""
 
-    id = StrictUUIDField()
+    id = StrictUUIDField(help_text="The id of the task.")
 
 
 @extend_schema_field(CompletionSerializer(many=True))
@@ -312,62 +490,90 @@ class CompletionsField(serializers.ListField):
 
 
 class CompletionsSerializer(StrictSerializer):
-    """Many completions."""
+    """A batch of completions."""
 
-    completions = CompletionsField(child=serializers.JSONField(allow_null=True), allow_empty=True)
+    completions = CompletionsField(
+        child=serializers.JSONField(allow_null=True), allow_empty=True, help_text="Up to 5,000 completions."
+    )
 
 
 class FailSerializer(TokenSerializer):
-    """The claim and what went wrong."""
+    """A claim and the reason why the attempt failed."""
 
-    error_message = StrictCharField(max_length=ERROR_MESSAGE_MAX, allow_blank=True)
-    retryable = StrictBooleanField(default=True)
+    error_message = StrictCharField(
+        max_length=ERROR_MESSAGE_MAX,
+        allow_blank=True,
+        help_text="What went wrong, in up to 4,000 characters.",
+    )
+    retryable = StrictBooleanField(
+        default=True, help_text="Set to `false` to fail the task for good, even if it has retries left."
+    )
 
 
 class TaskReasonSerializer(StrictSerializer):
-    """Why."""
-
-    reason = StrictCharField(required=False, allow_blank=True, max_length=500, default="")
-
-
-class RetrySerializer(StrictSerializer):
-    """Nothing is needed."""
+    """The reason for a cancellation."""
 
     reason = StrictCharField(
         required=False,
         allow_blank=True,
         max_length=500,
-        help_text="Not kept: the history tells who and when.",
+        default="",
+        help_text="Becomes the task's `error_message`, and is passed to the session that holds the task.",
+    )
+
+
+class RetrySerializer(StrictSerializer):
+    """The body is optional."""
+
+    reason = StrictCharField(
+        required=False,
+        allow_blank=True,
+        max_length=500,
+        help_text="Accepted but not stored.",
     )
 
 
 class TaskChangeSerializer(serializers.Serializer):
-    """A task after a command."""
+    """The state of a task after a change."""
 
     id = serializers.UUIDField()
     status = serializers.ChoiceField(choices=TaskStatus.choices)
-    retry_count = serializers.IntegerField()
-    claim_token = serializers.IntegerField()
-    claim_expires_at = serializers.DateTimeField(allow_null=True)
-    run_after = serializers.DateTimeField(allow_null=True)
+    retry_count = serializers.IntegerField(help_text="The number of retries used so far.")
+    claim_token = serializers.IntegerField(
+        help_text="The token of the current claim, or of the claim that finished the task. Otherwise 0."
+    )
+    claim_expires_at = serializers.DateTimeField(
+        allow_null=True, help_text="When the current claim expires. Null if there is none."
+    )
+    run_after = serializers.DateTimeField(
+        allow_null=True, help_text="When a delayed task can next be claimed. Null if it is not delayed."
+    )
 
 
 class ScoreSerializer(serializers.Serializer):
-    """How well a session suits a task, each part in thousandths of its best."""
+    """How well a session suits a task. Each value is from 0 to 1,000, and higher is better."""
 
-    total = serializers.IntegerField()
-    affinity = serializers.IntegerField()
-    same_lesson = serializers.IntegerField()
-    capacity = serializers.IntegerField()
-    reliability = serializers.IntegerField()
+    total = serializers.IntegerField(help_text="The weighted mean of the other four values.")
+    affinity = serializers.IntegerField(help_text="The session's effective affinity for the task's lesson.")
+    same_lesson = serializers.IntegerField(
+        help_text="1,000 if the session's `lesson_id` is the task's lesson, otherwise 0."
+    )
+    capacity = serializers.IntegerField(
+        help_text="The share of the session's `max_concurrent_tasks` that is free."
+    )
+    reliability = serializers.IntegerField(
+        help_text="The session's success rate, reduced for each consecutive failure."
+    )
 
 
 class CandidateSerializer(serializers.Serializer):
-    """One session judged for the task: reasons against it, or its score."""
+    """A session, assessed for one task."""
 
     session_name = serializers.CharField()
-    reasons = serializers.ListField(child=serializers.CharField())
-    score = ScoreSerializer(allow_null=True)
+    reasons = serializers.ListField(
+        child=serializers.CharField(), help_text="Why the session cannot get the task. Empty if it can."
+    )
+    score = ScoreSerializer(allow_null=True, help_text="Null if the session cannot get the task.")
 
 
 class ExplanationSerializer(serializers.Serializer):
@@ -376,32 +582,48 @@ class ExplanationSerializer(serializers.Serializer):
     task_id = serializers.UUIDField()
     status = serializers.ChoiceField(choices=TaskStatus.choices)
     obstacles = serializers.ListField(
-        child=serializers.CharField(), help_text="Why nobody may take it now; empty also for a finished task."
+        child=serializers.CharField(),
+        help_text=(
+            "Why no session can claim the task now, such as a dependency or a delay. Empty for a "
+            "finished task."
+        ),
     )
-    session_name = serializers.CharField(help_text="Who has it; empty where nobody does.")
-    waited_s = serializers.FloatField(allow_null=True, help_text="Since it came; null for a finished task.")
+    session_name = serializers.CharField(
+        help_text="The session that holds the claim. Empty if there is none."
+    )
+    waited_s = serializers.FloatField(
+        allow_null=True,
+        help_text="Seconds since the task was queued. Null if it is finished or not queued yet.",
+    )
     candidates = CandidateSerializer(
-        many=True, help_text=f"The sessions that are there, best first; at most {MAX_CANDIDATES}."
+        many=True,
+        help_text=f"Up to {MAX_CANDIDATES} sessions that are online: the task's target first, then the best.",
     )
 
 
 class TaskFilter(django_filters.FilterSet):
     """Which tasks."""
 
-    status = choices_filter(TaskStatus)
-    task_type = django_filters.CharFilter(strip=False)
-    lesson_id = django_filters.UUIDFilter(field_name="lesson_id")
+    status = choices_filter(TaskStatus, help_text="Only tasks with this status.")
+    task_type = django_filters.CharFilter(strip=False, help_text="Only tasks of this type.")
+    lesson_id = django_filters.UUIDFilter(field_name="lesson_id", help_text="Only tasks of this lesson.")
     claimed_by = django_filters.CharFilter(
         field_name="claimed_by__session_name",
-        help_text="The name of the session that has it now; a finished task has none.",
+        help_text="Only tasks that the session with this name holds now. Finished tasks never match.",
     )
     priority_min = WholeNumberFilter(
-        field_name="priority", lookup_expr="gte", min_value=-(2**31), max_value=2**31 - 1
+        field_name="priority",
+        lookup_expr="gte",
+        min_value=-(2**31),
+        max_value=2**31 - 1,
+        help_text="Only tasks with at least this priority.",
     )
-    created_after = django_filters.IsoDateTimeFilter(field_name="created_at", lookup_expr="gt")
+    created_after = django_filters.IsoDateTimeFilter(
+        field_name="created_at", lookup_expr="gt", help_text="Only tasks created after this time."
+    )
     brief = Flag(
         method=lambda rows, *_: rows,  # the same tasks: the view heeds it
-        help_text="Without task_data, result and error_message, which may be long.",
+        help_text="If true, omits `task_data`, `result` and `error_message`, which can be large.",
     )
 
     class Meta:
@@ -417,6 +639,10 @@ class Tasks(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="List tasks",
+        about=(
+            "Returns a page of tasks, newest first by default. A page ends early at about 8 MiB of "
+            "data and results; use `brief=true` to check on many tasks quickly."
+        ),
         answers={200: page_of(ListedTaskSerializer)},
         parameters=list_parameters(TaskFilter, ORDERINGS),
         reads_coordination=True,
@@ -431,13 +657,32 @@ class Tasks(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Enqueue a task, or a list of them",
-        about="A known idempotency_key with the same body answers 200 and the task there is, also a failed one; with another body 409. "
-        "A list answers 200 with one `{status, …}` each, in order; there `state` is the task's status. Where its known "
-        "tasks have more than 32 MiB of `task_data`, `result` and `error_message` together, their lines lack these three.",
+        summary="Enqueue tasks",
+        about=(
+            "Adds a task to the queue and returns it with 201. If a task with the same "
+            "`idempotency_key` and body exists, returns that task with 200, even if it has failed.\n\n"
+            "To enqueue a batch, send a list. The response is 200 with one result per task, in order: "
+            "`status` is that item's HTTP status, and `state` is the task's status. Tasks that "
+            "already exist are returned without `task_data`, `result` and `error_message` if those "
+            "add up to more than 32 MiB."
+        ),
         request=one_or_many(NewTaskSerializer),
         answers={201: TaskSerializer, 200: one_or_lines(TaskSerializer)},
-        errors=(409,),
+        errors={
+            400: (
+                "`validation-error`: a field is invalid, or `lesson_id`, `target_session` or "
+                "`depends_on` names something that does not exist. See `errors`."
+            ),
+            409: (
+                "`conflict`: a task with this `idempotency_key` exists with a different body. Use a "
+                "new key for a new task."
+            ),
+            503: (
+                '`no-leader` or `overloaded`. If the body has `"outcome": "stored"`, the tasks in '
+                "`task_ids` are stored and the next leader will queue them. In any case it is safe to "
+                "repeat the request with the same `idempotency_key`."
+            ),
+        },
         operation_id="enqueue_task",
     )
     def post(self, request: Request) -> Response:
@@ -473,9 +718,10 @@ class Task(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="One task with its attempts",
+        summary="Retrieve a task",
+        about="Returns a task with its result, dependencies and attempts.",
         answers={200: TaskWithHistorySerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         reads_coordination=True,
         operation_id="get_task",
     )
@@ -492,10 +738,19 @@ class Task(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Change a pending task",
+        summary="Update a pending task",
+        about=(
+            "Changes the priority, target session, retry limit or start time of a task that is `pending`."
+        ),
         request=ChangedTaskSerializer,
         answers={200: TaskChangeSerializer},
-        errors=(404, 409),
+        errors={
+            404: NOT_FOUND,
+            409: (
+                "`conflict`: the task is claimed or finished, or is stored but not queued yet. "
+                "Retrieve it to see its status."
+            ),
+        },
         operation_id="update_task",
     )
     def patch(self, request: Request, task_id: uuid.UUID) -> Response:
@@ -513,9 +768,19 @@ class Task(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Delete a pending or final task",
+        summary="Delete a task",
+        about=(
+            "Deletes a pending or finished task. Deleting a task that is not completed counts as a "
+            "failure for the tasks that depend on it."
+        ),
         answers={204: None},
-        errors=(404, 409),
+        errors={
+            404: NOT_FOUND,
+            409: (
+                "`conflict`: the task is claimed, so cancel it first. Also returned if deleting it "
+                "would fail a dependent task that is not queued yet; try again shortly."
+            ),
+        },
         operation_id="delete_task",
     )
     def delete(self, request: Request, task_id: uuid.UUID) -> Response:
@@ -534,10 +799,24 @@ class Claim(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Claim tasks",
-        about="The best tasks for this session, each given to exactly one; waits up to `wait_s` for the first.",
+        about=(
+            "Claims up to `max` tasks that suit the session. No other session gets a task while its "
+            "claim lasts. Renew each claim before it expires, and finish by completing or failing the "
+            "task.\n\n"
+            "With `wait_s` this is a long poll, which returns as soon as a task is available. If "
+            "there is none, the response is 200 with an empty list and a `reason`.\n\n"
+            "Tasks that were pushed to the session and not yet collected come first, whatever "
+            "`task_types` says."
+        ),
         request=ClaimSerializer,
         answers={200: ClaimAnswerSerializer},
-        errors=(404, 409),
+        errors={
+            404: "`not-found`: no session has this name. Register it first.",
+            409: (
+                "`lease-expired`: the lease has expired, or the token is not yours. Register the "
+                "session again."
+            ),
+        },
         operation_id="claim_tasks",
     )
     def post(self, request: Request) -> Response:
@@ -562,10 +841,14 @@ class Start(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Say that work has begun",
+        summary="Start a task",
+        about=(
+            "Moves a claimed task from `assigned` to `in_progress`. This step is optional, is safe to "
+            "repeat, and does not renew the claim."
+        ),
         request=TokenSerializer,
         answers={200: TaskChangeSerializer},
-        errors=(404, 412),
+        errors={404: NOT_FOUND, 412: STALE_CLAIM},
         operation_id="start_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
@@ -583,10 +866,15 @@ class Renew(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Prolong a claim",
+        summary="Renew a claim",
+        about=(
+            "Extends the claim to the task's `claim_ttl_s` from now, but never beyond its "
+            "`timeout_s`, and optionally reports progress. A heartbeat renews only the claims that it "
+            "reports progress for."
+        ),
         request=RenewTaskSerializer,
         answers={200: TaskChangeSerializer},
-        errors=(404, 412),
+        errors={404: NOT_FOUND, 412: STALE_CLAIM},
         operation_id="renew_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
@@ -611,11 +899,14 @@ class Complete(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Hand in a result",
-        about="A token that is no longer the current one is 412 and changes nothing; the same completion again is 200.",
+        summary="Complete a task",
+        about=(
+            "Marks a claimed task as `completed` and stores its result. Repeating the request with "
+            "the same token returns 200 and keeps the first result."
+        ),
         request=CompleteSerializer,
         answers={200: TaskChangeSerializer},
-        errors=(404, 412),
+        errors={404: NOT_FOUND, 412: STALE_CLAIM},
         operation_id="complete_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
@@ -633,7 +924,14 @@ class Completions(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Hand in many results",
+        summary="Complete tasks in a batch",
+        about=(
+            "Completes many claimed tasks in one request. A rejected completion does not affect the "
+            "others.\n\n"
+            "The response is 200 with one result per completion, in order. Check each `status`: it is "
+            "the HTTP status that completing that task alone would have returned, such as 412 for a "
+            "stale token."
+        ),
         request=CompletionsSerializer,
         answers={200: lines_of(TaskChangeSerializer)},
         operation_id="complete_tasks",
@@ -660,11 +958,17 @@ class Fail(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Report a failure",
-        about="Pending again after a back-off, or failed for good after the last retry or where it is not retryable.",
+        summary="Fail a task",
+        about=(
+            "Reports that the attempt failed. The task returns to `pending` and can be claimed again "
+            "after a back-off. It becomes `failed` instead if it has no retries left or `retryable` "
+            "is false.\n\n"
+            "After three task failures in a row, the session itself becomes `failed` and gets no "
+            "tasks until it is resumed."
+        ),
         request=FailSerializer,
         answers={200: TaskChangeSerializer},
-        errors=(404, 412),
+        errors={404: NOT_FOUND, 412: STALE_CLAIM},
         operation_id="fail_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
@@ -685,10 +989,20 @@ class Cancel(CoordinationEndpoint):
     @describes(
         tag=TAG,
         summary="Cancel a task",
-        about="Its holder is told with the next heartbeat; its token is void.",
+        about=(
+            "Cancels a pending or claimed task. Its claim token stops working, and its session "
+            "receives a `cancel_task` directive with the next heartbeat. Tasks that depend on it "
+            "follow their `on_dependency_failure`."
+        ),
         request=TaskReasonSerializer,
         answers={200: TaskChangeSerializer},
-        errors=(404, 409),
+        errors={
+            404: NOT_FOUND,
+            409: (
+                "`conflict`: the task has already completed or failed, or is stored but not queued "
+                "yet. Retrieve it to see its status."
+            ),
+        },
         operation_id="cancel_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
@@ -706,12 +1020,22 @@ class Retry(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Queue a failed or cancelled task again",
-        about="Its retries are counted anew, and it waits for what it depends on, but not for a run_after it had. "
-        "409 while a dependency that would fail it is failed or cancelled: retry that first.",
+        summary="Retry a task",
+        about=(
+            "Returns a failed or cancelled task to the queue. Its `retry_count` and `run_after` are "
+            "reset, and it waits for its dependencies again. Tasks that failed because of it are not "
+            "retried."
+        ),
         request=RetrySerializer,
         answers={200: TaskChangeSerializer},
-        errors=(404, 409),
+        errors={
+            404: NOT_FOUND,
+            409: (
+                "`conflict`: the task is not failed or cancelled, or a dependency that would fail it "
+                "is itself failed or cancelled. In that case, retry the task named in `depends_on` "
+                "first."
+            ),
+        },
         operation_id="retry_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
@@ -729,9 +1053,13 @@ class Explain(CoordinationEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Why a task is (not) assigned",
+        summary="Explain a task's scheduling",
+        about=(
+            "Shows why a task is or is not assigned: what holds it back, which sessions could get it, "
+            "and why the others cannot."
+        ),
         answers={200: ExplanationSerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="explain_task",
     )
     def get(self, request: Request, task_id: uuid.UUID) -> Response:

@@ -14,7 +14,7 @@ from rest_framework.response import Response
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import Flag, StrictIntegerField, WholeNumberFilter, choices_filter
 from gaia_site.pagination import filtered, page
-from gaia_site.schema import LIST_PARAMETERS, describes, list_parameters, page_of
+from gaia_site.schema import LIST_PARAMETERS, NOT_FOUND, describes, list_parameters, page_of
 from usability import access, services
 from usability.api.endpoint import EmptySerializer, UsabilityEndpoint
 from usability.api.fields import NoteField, SlugField
@@ -27,27 +27,49 @@ TAG = "alerts"
 TEACHERS = ("teacher", "admin")
 ORDERINGS = ("-created_at", "seq", "updated_at")
 NOTE_MOST = 1_000
+ALREADY_CLOSED = (
+    "`conflict`: the alert is already resolved, dismissed or expired. Retrieve it to see its state."
+)
 
 
 class AlertFilter(django_filters.FilterSet):
     """Which alerts."""
 
-    state = choices_filter(AlertState, method="in_state")
-    severity = choices_filter(AlertSeverity)
-    app_name = django_filters.CharFilter(max_length=100)
-    student_id = django_filters.CharFilter(field_name="student_id", max_length=100)
-    alert_type = django_filters.CharFilter(max_length=100)
-    classroom_id = django_filters.UUIDFilter(field_name="classroom_id")
-    unacknowledged = Flag(method="unnoticed", help_text="Nobody has taken notice, or not since it came back.")
+    state = choices_filter(AlertState, method="in_state", help_text="Only alerts in this state.")
+    severity = choices_filter(AlertSeverity, help_text="Only alerts of this severity.")
+    app_name = django_filters.CharFilter(max_length=100, help_text="Only alerts about this app.")
+    student_id = django_filters.CharFilter(
+        field_name="student_id", max_length=100, help_text="Only alerts about the pupil with this pseudonym."
+    )
+    alert_type = django_filters.CharFilter(
+        max_length=100, help_text="Only alerts of this type, such as `help` or `accuracy`."
+    )
+    classroom_id = django_filters.UUIDFilter(
+        field_name="classroom_id", help_text="Only alerts of this class."
+    )
+    unacknowledged = Flag(
+        method="unnoticed",
+        help_text=(
+            "If true, only alerts that nobody has acknowledged since they were raised or came back. "
+            "If false, only the others."
+        ),
+    )
     open = Flag(
-        field_name="closed_at", lookup_expr="isnull", help_text="Neither resolved, dismissed nor expired."
+        field_name="closed_at",
+        lookup_expr="isnull",
+        help_text=(
+            "If true, only alerts that are not resolved, dismissed or expired. If false, only those that are."
+        ),
     )
     after_seq = WholeNumberFilter(
         field_name="seq",
         lookup_expr="gt",
         min_value=0,
         max_value=2**63 - 1,
-        help_text="Changed after this cursor. Each class counts its own: name it by `classroom_id`.",
+        help_text=(
+            "Only alerts whose `seq` is greater than this. Each class has its own sequence, so send "
+            "`classroom_id` too."
+        ),
     )
 
     class Meta:
@@ -71,24 +93,42 @@ class AlertFilter(django_filters.FilterSet):
 
 
 class RemarkSerializer(StrictSerializer):
-    """What the teacher remarks, if anything."""
+    """The body is optional."""
 
-    note = NoteField(max_length=NOTE_MOST, required=False, default="")
+    note = NoteField(
+        max_length=NOTE_MOST,
+        required=False,
+        default="",
+        help_text=(
+            "The teacher's note, in up to 1,000 characters. Unless it is empty, it replaces the alert's note."
+        ),
+    )
 
 
 class SnoozeSerializer(StrictSerializer):
-    """For how long."""
+    """The body is optional."""
 
-    minutes = StrictIntegerField(min_value=1, max_value=1_440, default=10)
+    minutes = StrictIntegerField(
+        min_value=1, max_value=1_440, default=10, help_text="How long to snooze, in minutes, up to a day."
+    )
 
 
 class NewInterventionSerializer(StrictSerializer):
-    """What the teacher did."""
+    """Help that a teacher has given."""
 
-    intervention_note = NoteField(max_length=NOTE_MOST, required=False, default="")
+    intervention_note = NoteField(
+        max_length=NOTE_MOST,
+        required=False,
+        default="",
+        help_text="What the teacher did, in up to 1,000 characters.",
+    )
     kind = SlugField(
         default="other",
-        help_text="Such as talked, explained, hinted, encouraged, paired, technical, other.",
+        help_text=(
+            "The kind of help. The portal uses `talked`, `explained`, `hinted`, `encouraged`, "
+            "`paired`, `technical` and `other`. You can use any name of up to 50 lower-case letters, "
+            "digits, `_` and `-`."
+        ),
     )
 
 
@@ -100,6 +140,7 @@ class Alerts(UsabilityEndpoint):
     @describes(
         tag=TAG,
         summary="List alerts",
+        about="Returns a page of the alerts of your classes, newest first by default.",
         answers={200: page_of(AlertSerializer)},
         parameters=list_parameters(AlertFilter, ORDERINGS),
         operation_id="list_alerts",
@@ -118,7 +159,12 @@ class Alert(UsabilityEndpoint):
     scopes = {"GET": TEACHERS}
 
     @describes(
-        tag=TAG, summary="One alert", answers={200: AlertSerializer}, errors=(404,), operation_id="get_alert"
+        tag=TAG,
+        summary="Retrieve an alert",
+        about="Returns an alert with its interventions.",
+        answers={200: AlertSerializer},
+        errors={404: NOT_FOUND},
+        operation_id="get_alert",
     )
     def get(self, request: Request, alert_id: uuid.UUID) -> Response:
         """The alert with its interventions."""
@@ -143,7 +189,7 @@ class AlertStep(UsabilityEndpoint):
 
 
 def _describes_step(
-    summary: str, name: str, request: Any = RemarkSerializer, about: str | None = None
+    summary: str, name: str, request: Any = RemarkSerializer, *, about: str, conflict: str = ALREADY_CLOSED
 ) -> Any:
     return describes(
         tag=TAG,
@@ -151,7 +197,7 @@ def _describes_step(
         about=about,
         request=request,
         answers={200: AlertSerializer},
-        errors=(404, 409),
+        errors={404: NOT_FOUND, 409: conflict},
         operation_id=name,
     )
 
@@ -159,7 +205,14 @@ def _describes_step(
 class AcknowledgeAlert(AlertStep):
     """Seen."""
 
-    @_describes_step("Acknowledge an alert", "acknowledge_alert", about="The first one stays.")
+    @_describes_step(
+        "Acknowledge an alert",
+        "acknowledge_alert",
+        about=(
+            "Records that a teacher has seen the alert and its frustration event. The alert stays "
+            "open. Only the first acknowledgement is kept, so it is safe to repeat."
+        ),
+    )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """The alert as it is now."""
         return self.done(services.acknowledge_alert, alert_id)
@@ -168,7 +221,14 @@ class AcknowledgeAlert(AlertStep):
 class ResolveAlert(AlertStep):
     """Dealt with."""
 
-    @_describes_step("Resolve an alert", "resolve_alert")
+    @_describes_step(
+        "Resolve an alert",
+        "resolve_alert",
+        about=(
+            "Closes the alert as dealt with. This does not end the pupil's episode. To say what help "
+            "was given, record an intervention."
+        ),
+    )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """The alert as it is now."""
         return self.done(services.resolve_alert, alert_id)
@@ -178,7 +238,12 @@ class DismissAlert(AlertStep):
     """Not a problem."""
 
     @_describes_step(
-        "Dismiss an alert", "dismiss_alert", about="It was not a problem; back-tests learn from it."
+        "Dismiss an alert",
+        "dismiss_alert",
+        about=(
+            "Closes the alert as not a problem, and labels it so for back-tests. This does not end "
+            "the pupil's episode."
+        ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """The alert as it is now."""
@@ -190,7 +255,16 @@ class OnMyWay(AlertStep):
 
     remark = EmptySerializer
 
-    @_describes_step("Say that you are on your way", "help_alert", EmptySerializer)
+    @_describes_step(
+        "Mark an alert as being helped",
+        "help_alert",
+        EmptySerializer,
+        about=(
+            "Records that you are on your way to the pupil. The alert becomes `helping`, which "
+            "co-teachers see, and a help request becomes `coming`. The first teacher to do this stays "
+            "the helper."
+        ),
+    )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """The alert as it is now."""
         return self.done(services.on_my_way, alert_id)
@@ -202,10 +276,18 @@ class UndoAlert(AlertStep):
     remark = EmptySerializer
 
     @_describes_step(
-        "Undo your last step",
+        "Undo an action on an alert",
         "undo_alert",
         EmptySerializer,
-        about="Within ten seconds; else your `on-my-way`, until you note help or a person closes the alert.",
+        about=(
+            "Reverses your last action on the alert, within ten seconds of it. After that, it can "
+            "still withdraw your `on-my-way`, until you record an intervention or someone closes the "
+            "alert."
+        ),
+        conflict=(
+            "`conflict`: you have no action to undo, it is too old, or someone else has acted since. "
+            "Retrieve the alert to see its state."
+        ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """The alert as it was."""
@@ -217,7 +299,15 @@ class SnoozeAlert(AlertStep):
 
     remark = SnoozeSerializer
 
-    @_describes_step("Snooze an alert", "snooze_alert", SnoozeSerializer)
+    @_describes_step(
+        "Snooze an alert",
+        "snooze_alert",
+        SnoozeSerializer,
+        about=(
+            "Stops alerts about this pupil from interrupting in this class for `minutes`. Help "
+            "requests still interrupt, and the alert stays open."
+        ),
+    )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """The alert as it is now."""
         return self.done(services.snooze_alert, alert_id)
@@ -230,10 +320,11 @@ class Interventions(UsabilityEndpoint):
 
     @describes(
         tag=TAG,
-        summary="List interventions",
+        summary="List an alert's interventions",
+        about="Returns a page of the help recorded for an alert, newest first.",
         answers={200: page_of(InterventionSerializer)},
         parameters=LIST_PARAMETERS,
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="list_interventions",
     )
     def get(self, request: Request, alert_id: uuid.UUID) -> Response:
@@ -249,10 +340,14 @@ class Interventions(UsabilityEndpoint):
     @describes(
         tag=TAG,
         summary="Record an intervention",
-        about="Its effect, what was before and after it, is measured some minutes later.",
+        about=(
+            "Records help that a teacher gave for an alert, whether it is open or closed. The alert's "
+            "state does not change, so resolve it separately. The intervention gets its `effect` "
+            "about ten and a half minutes later."
+        ),
         request=NewInterventionSerializer,
         answers={201: InterventionSerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="record_intervention",
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:

@@ -11,10 +11,10 @@ from rest_framework.response import Response
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictIntegerField
 from gaia_site.keys import TOKEN_TTL_LIMIT_S
-from gaia_site.schema import describes
+from gaia_site.schema import NOT_FOUND, describes
 from usability import selectors, services
 from usability.api.endpoint import SINCE, UNTIL, UsabilityEndpoint
-from usability.api.fields import IdField, PseudonymField, described
+from usability.api.fields import ABOUT_APP_NAME, IdField, PseudonymField, described
 from usability.selectors.shapes import AppHealth
 
 TAG = "apps"
@@ -23,26 +23,37 @@ AppHealthSerializer = described(AppHealth)
 
 
 class NewSessionTokenSerializer(StrictSerializer):
-    """For whom, and for how long."""
+    """The pupil and app that a token is for."""
 
     student_id = PseudonymField()
-    app_name = IdField(max_length=50)
-    ttl_s = StrictIntegerField(min_value=1, max_value=TOKEN_TTL_LIMIT_S, default=3600)
+    app_name = IdField(max_length=50, help_text=ABOUT_APP_NAME)
+    ttl_s = StrictIntegerField(
+        min_value=1,
+        max_value=TOKEN_TTL_LIMIT_S,
+        default=3600,
+        help_text="How long the token is valid, in seconds, up to a day.",
+    )
 
 
 class SessionTokenSerializer(serializers.Serializer):
-    """A token the learner's browser may hold."""
+    """A token that is safe to give to a pupil's browser."""
 
-    token = serializers.CharField()
+    token = serializers.CharField(
+        help_text="Send it as `Authorization: Bearer TOKEN`, in place of an API key."
+    )
     expires_at = serializers.DateTimeField()
 
 
 class HelpStateSerializer(serializers.Serializer):
-    """How a request for help stands."""
+    """The state of a help request."""
 
     state = serializers.ChoiceField(choices=["sent", "seen", "coming", "done"])
     unanswered = serializers.BooleanField(
-        required=False, help_text="Nobody came and nobody will: it reaches no teacher, or it ended by itself."
+        required=False,
+        help_text=(
+            "Present, and true, if no teacher has come and none will: the request reaches no teacher, "
+            "or it ended without a response. Tell the pupil to ask in another way."
+        ),
     )
 
 
@@ -53,11 +64,22 @@ class SessionTokens(UsabilityEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Make a token for a learner's browser",
-        about="It writes metrics and ratings of that student in that app, reads its own requests for help, and "
-        "at /xapi/ sends that student's statements and keeps their documents; nothing else. For the app's own server, with its key.",
+        summary="Create a session token",
+        about=(
+            "Creates a short-lived token for one pupil in one app. Call this from your app's server "
+            "and pass the token to the pupil's browser, so that your API key stays secret.\n\n"
+            "The token can send that pupil's metrics and ratings and read the state of their help "
+            "requests. At `/xapi/` it can send their statements and store their documents. It can do "
+            "nothing else."
+        ),
         request=NewSessionTokenSerializer,
         answers={201: SessionTokenSerializer},
+        errors={
+            403: (
+                "`permission-denied`: use an API key that has `metrics:write` and is not tied to "
+                "another app. A login or a session token cannot create tokens."
+            )
+        },
         operation_id="create_session_token",
     )
     def post(self, request: Request) -> Response:
@@ -76,10 +98,14 @@ class HelpRequestState(UsabilityEndpoint):
 
     @describes(
         tag=TAG,
-        summary="How a request for help stands",
-        about="The id is the one that storing the `help_request` metric answered.",
+        summary="Retrieve a help request",
+        about=(
+            "Returns the state of a pupil's help request, for their page to poll. The id is in "
+            "`help_requests` in the response to sending the `help_request` metric. A session token "
+            "can read its own pupil's requests."
+        ),
         answers={200: HelpStateSerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="get_help_request",
     )
     def get(self, request: Request, request_id: uuid.UUID) -> Response:
@@ -95,12 +121,15 @@ class AppHealthView(UsabilityEndpoint):
 
     @describes(
         tag=TAG,
-        summary="The health of an app",
-        about="Counted by the hour: refused metrics by reason, dead, rage and error clicks by item, share of late "
-        "metrics, versions of the SDK.",
+        summary="Retrieve an app's health",
+        about=(
+            "Returns figures that show problems in the app itself: rejected metrics, late metrics, "
+            "dead, rage and error clicks, and SDK versions. They are counted by the hour, so the "
+            "whole hour that contains `since` is included."
+        ),
         answers={200: AppHealthSerializer},
         parameters=[SINCE, UNTIL],
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="get_app_health",
     )
     def get(self, request: Request, app_name: str) -> Response:

@@ -11,7 +11,7 @@ from rest_framework.response import Response
 
 from gaia_site.api.rows import RowSerializer
 from gaia_site.pagination import page
-from gaia_site.schema import LIST_PARAMETERS, describes, page_of
+from gaia_site.schema import LIST_PARAMETERS, NOT_FOUND, describes, help_texts, page_of
 from usability import access, selectors
 from usability.api.endpoint import APP_NAME, SINCE, UNTIL, UsabilityEndpoint, results
 from usability.api.fields import described
@@ -29,7 +29,7 @@ StrugglingSerializer = described(Struggling)
 
 
 class SnapshotSerializer(RowSerializer):
-    """One class and app in one window of time; a rate of nothing is null."""
+    """A summary of what one class did in one app in five minutes. A rate with nothing to count is null."""
 
     classroom_id = serializers.UUIDField()
 
@@ -53,6 +53,25 @@ class SnapshotSerializer(RowSerializer):
             "snapshot_data",
         )
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            student_count="The number of pupils enrolled.",
+            active_count="The number of pupils who sent a metric in the window.",
+            struggling_student_count="The number of pupils with an episode that was open in the window.",
+            average_frustration_level=(
+                "The mean of each pupil's highest severity, from 0 (no signal) to 4 (critical), over the "
+                "pupils who were active or had a signal."
+            ),
+            average_satisfaction_rating="The mean of the ratings given in the window, from 1 to 5.",
+            error_rate="Wrong answers as a share of all answers, from 0 to 1.",
+            correction_rate="Backspaces as a share of key presses plus backspaces, from 0 to 1.",
+            hint_rate="Hints per answer.",
+            completion_rate="Completions per active pupil per minute.",
+            snapshot_data=(
+                "The underlying totals: `counts` by metric type, `attempts`, `right`, "
+                "`average_hesitation_s` and `interventions`. Has `is_imported` if the metrics were "
+                "imported, so that no detector saw them."
+            ),
+        )
 
 
 class ClassroomEndpoint(UsabilityEndpoint):
@@ -66,7 +85,11 @@ class Classrooms(ClassroomEndpoint):
 
     @describes(
         tag=TAG,
-        summary="My classrooms",
+        summary="List classes",
+        about=(
+            "Returns a page of your classes that are not archived, by name, each with the number of "
+            "pupils who need attention now."
+        ),
         answers={200: page_of(ClassroomSerializer)},
         parameters=LIST_PARAMETERS,
         operation_id="list_classrooms",
@@ -85,12 +108,14 @@ class ClassroomMetricsView(ClassroomEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Counts and rates of a class",
-        about="Of the pupils now enrolled, without what counted in another class; the last hour where no "
-        "span is given. `struggling_student_count` is of now, whatever the span.",
+        summary="Retrieve a class's statistics",
+        about=(
+            "Returns totals and rates for the pupils who are enrolled now, by default over the last "
+            "hour. Activity that counted in another class is left out."
+        ),
         answers={200: ClassroomMetricsSerializer},
         parameters=[SINCE, UNTIL, APP_NAME],
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="get_classroom_metrics",
     )
     def get(self, request: Request, classroom_id: uuid.UUID) -> Response:
@@ -108,10 +133,14 @@ class ClassroomLive(ClassroomEndpoint):
 
     @describes(
         tag=TAG,
-        summary="A class as it is now",
-        about="`cursor` continues at the socket /ws/classrooms/{id}/?after=.",
+        summary="Retrieve a class's live state",
+        about=(
+            "Returns what the teacher's live page shows: the open alerts, the state of each pupil and "
+            "how fresh the data is. To follow changes from there, connect a WebSocket to "
+            "`/ws/classrooms/{id}/?after=CURSOR` with the response's `cursor`."
+        ),
         answers={200: LiveClassSerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="get_classroom_live",
     )
     def get(self, request: Request, classroom_id: uuid.UUID) -> Response:
@@ -125,10 +154,14 @@ class ClassroomSnapshots(ClassroomEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Snapshots of a class",
+        summary="List a class's snapshots",
+        about=(
+            "Returns a page of five-minute summaries, one per app in use, oldest first. It covers the "
+            "windows that start between `since` and `until`."
+        ),
         answers={200: page_of(SnapshotSerializer)},
         parameters=[SINCE, UNTIL, APP_NAME, *LIST_PARAMETERS],
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="list_classroom_snapshots",
     )
     def get(self, request: Request, classroom_id: uuid.UUID) -> Response:
@@ -147,11 +180,14 @@ class ClassroomStruggling(ClassroomEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Pupils with an open signal",
-        about="The gravest first, among equals the longest.",
+        summary="List struggling pupils",
+        about=(
+            "Returns the pupils of a class who have an open alert, once per app: the most severe "
+            "first, then the longest-lasting. The list is always a single page."
+        ),
         answers={200: page_of(StrugglingSerializer)},
         parameters=[APP_NAME],
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="list_classroom_struggling",
     )
     def get(self, request: Request, classroom_id: uuid.UUID) -> Response:

@@ -22,18 +22,21 @@ TEXT_MOST = 100
 SINCE = OpenApiParameter(
     "since",
     OpenApiTypes.DATETIME,
-    description="From this moment; a day before `until` where left out and nothing else is said.",
+    description=(
+        "The start of the period, inclusive. Unless the operation says otherwise, it defaults to "
+        "a day before `until`, and can be at most 400 days before it."
+    ),
 )
 UNTIL = OpenApiParameter(
-    "until", OpenApiTypes.DATETIME, description="Before this moment; now where left out."
+    "until", OpenApiTypes.DATETIME, description="The end of the period, exclusive. Defaults to now."
 )
 TEXT = {"type": "string", "minLength": 1, "maxLength": TEXT_MOST}
-APP_NAME = OpenApiParameter("app_name", TEXT, description="Of this app alone.")
-METRIC_TYPE = OpenApiParameter("metric_type", TEXT, description="Of this type alone.")
+APP_NAME = OpenApiParameter("app_name", TEXT, description="Only data from this app.")
+METRIC_TYPE = OpenApiParameter("metric_type", TEXT, description="Only metrics of this type.")
 BUCKET_S = OpenApiParameter(
     "bucket_s",
     {"type": "integer", "minimum": 1, "maximum": 86_400},
-    description="Count by stretches of so many seconds.",
+    description="The length of each time bucket, in seconds. The period can span at most 10,000 buckets.",
 )
 
 

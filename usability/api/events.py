@@ -11,7 +11,7 @@ from rest_framework.response import Response
 
 from gaia_site.api.fields import Flag, choices_filter
 from gaia_site.pagination import filtered, page
-from gaia_site.schema import describes, list_parameters, page_of
+from gaia_site.schema import NOT_FOUND, describes, list_parameters, page_of
 from usability import access, services
 from usability.api.endpoint import EmptySerializer, UsabilityEndpoint
 from usability.api.rows import FrustrationEventSerializer
@@ -26,16 +26,29 @@ ORDERINGS = ("-detected_at", "created_at")
 class EventFilter(django_filters.FilterSet):
     """Which events."""
 
-    severity = choices_filter(EventSeverity)
-    app_name = django_filters.CharFilter(max_length=100)
-    student_id = django_filters.CharFilter(field_name="student_id", max_length=100)
-    event_type = django_filters.CharFilter(max_length=100)
-    classroom_id = django_filters.UUIDFilter(field_name="classroom_id")
-    unresolved = Flag(
-        method="going_on", help_text="Resolved neither by a person nor by the end of its episode."
+    severity = choices_filter(EventSeverity, help_text="Only events of this severity.")
+    app_name = django_filters.CharFilter(max_length=100, help_text="Only events in this app.")
+    student_id = django_filters.CharFilter(
+        field_name="student_id", max_length=100, help_text="Only events of the pupil with this pseudonym."
     )
-    since = django_filters.IsoDateTimeFilter(field_name="detected_at", lookup_expr="gte")
-    until = django_filters.IsoDateTimeFilter(field_name="detected_at", lookup_expr="lt")
+    event_type = django_filters.CharFilter(
+        max_length=100, help_text="Only events of this signal family, such as `accuracy` or `pause`."
+    )
+    classroom_id = django_filters.UUIDFilter(
+        field_name="classroom_id", help_text="Only events in this class."
+    )
+    unresolved = Flag(
+        method="going_on",
+        help_text=(
+            "If true, only events that have neither ended nor been resolved. If false, only the others."
+        ),
+    )
+    since = django_filters.IsoDateTimeFilter(
+        field_name="detected_at", lookup_expr="gte", help_text="Only events detected at or after this time."
+    )
+    until = django_filters.IsoDateTimeFilter(
+        field_name="detected_at", lookup_expr="lt", help_text="Only events detected before this time."
+    )
 
     class Meta:
         model = FrustrationEvent
@@ -54,6 +67,7 @@ class FrustrationEvents(UsabilityEndpoint):
     @describes(
         tag=TAG,
         summary="List frustration events",
+        about="Returns a page of the frustration events that your key may see, newest first by default.",
         answers={200: page_of(FrustrationEventSerializer)},
         parameters=list_parameters(EventFilter, ORDERINGS),
         operation_id="list_frustration_events",
@@ -75,11 +89,14 @@ class AcknowledgeEvent(UsabilityEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Acknowledge an event",
-        about="The first one stays.",
+        summary="Acknowledge a frustration event",
+        about=(
+            "Records that a teacher has seen the event. Only the first acknowledgement is kept, so it "
+            "is safe to repeat."
+        ),
         request=EmptySerializer,
         answers={200: FrustrationEventSerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="acknowledge_frustration_event",
     )
     def post(self, request: Request, event_id: uuid.UUID) -> Response:
@@ -98,10 +115,14 @@ class ResolveEvent(UsabilityEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Resolve an event",
+        summary="Resolve a frustration event",
+        about=(
+            "Marks the event as resolved, and as acknowledged if it was not already. It is safe to "
+            "repeat. This request does not close the event's alert; resolve that separately."
+        ),
         request=EmptySerializer,
         answers={200: FrustrationEventSerializer},
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="resolve_frustration_event",
     )
     def post(self, request: Request, event_id: uuid.UUID) -> Response:

@@ -13,10 +13,19 @@ from django.core.validators import RegexValidator
 from rest_framework import serializers
 
 from gaia_site.api.fields import StrictCharField
+from usability.api.shape_texts import SHAPE_TEXTS
 from usability.ingest.decode import LINK_RULE, STUDENT_ID_LIMIT, can_be_linked
 from usability.models import valid_id
 
 SLUG_PATTERN = r"\A[a-z0-9_-]{1,50}\Z"
+ABOUT_APP_NAME = (
+    "The app's name: up to 50 ASCII letters, digits and `. _ : / -`. If your key belongs to an app, it "
+    "must be that app."
+)
+ABOUT_PSEUDONYM = (
+    "The pupil's pseudonym, never a real name: up to 50 ASCII letters, digits and `. _ : / -`. It must "
+    "not be `.` or `..`, or contain either between slashes."
+)
 
 
 class IdField(StrictCharField):
@@ -30,7 +39,7 @@ class PseudonymField(IdField):
     """The id of a pupil, whose page has an address."""
 
     def __init__(self) -> None:
-        super().__init__(max_length=STUDENT_ID_LIMIT)
+        super().__init__(max_length=STUDENT_ID_LIMIT, help_text=ABOUT_PSEUDONYM)
 
     def to_internal_value(self, data: Any) -> str:
         """As a metric may have it."""
@@ -75,8 +84,12 @@ _PLAIN: dict[Any, type[serializers.Field]] = {
 def described(shape: type, *, name: str | None = None) -> type[serializers.Serializer]:
     """The serializer that describes a frozen dataclass in the schema; the data itself is encoded as it is."""
     hints = typing.get_type_hints(shape, localns=_NAMES)
-    fields = {one.name: _field(hints[one.name]) for one in dataclasses.fields(shape)}
-    doc = {"__doc__": (shape.__doc__ or "").strip()}
+    about, texts = SHAPE_TEXTS[shape.__name__]
+    assert texts.keys() <= hints.keys(), f"{shape.__name__} has no {texts.keys() - hints.keys()}"
+    fields = {
+        one.name: _field(hints[one.name], help_text=texts.get(one.name)) for one in dataclasses.fields(shape)
+    }
+    doc = {"__doc__": about}
     return type(f"{name or shape.__name__}Serializer", (serializers.Serializer,), doc | fields)
 
 
@@ -84,7 +97,7 @@ def _field(hint: Any, **options: Any) -> serializers.Field:
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin in (types.UnionType, typing.Union):
         inner = next(one for one in arguments if one is not type(None))
-        return _field(inner, allow_null=True)
+        return _field(inner, allow_null=True, **options)
     if origin in (tuple, list):
         if typing.get_origin(arguments[0]) is tuple:
             return serializers.ListField(child=serializers.ListField(), **options)

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import IO, Any, ClassVar
 
 from drf_spectacular.types import OpenApiTypes
-from drf_spectacular.utils import OpenApiParameter
+from drf_spectacular.utils import OpenApiParameter, OpenApiResponse
 from rest_framework import serializers
 from rest_framework.parsers import BaseParser
 from rest_framework.request import Request, is_form_media_type
@@ -20,7 +20,7 @@ from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.parsers import JSONWhateverIsAccepted, read
 from gaia_site.schema import describes, one_or_many
 from usability.api.endpoint import UsabilityEndpoint
-from usability.api.fields import IdField, PseudonymField
+from usability.api.fields import ABOUT_APP_NAME, IdField, PseudonymField
 from usability.ingest import direct, health
 from usability.ingest.decode import BATCH_ID_LIMIT, METRIC_TYPES, Rules
 from usability.ingest.endpoint import asks_for_trial, calls_for_help, judged, owner_of, who_asks
@@ -28,70 +28,146 @@ from usability.services.metrics import own_types
 
 
 class MetadataSerializer(StrictSerializer):
-    """All that may stand beside a metric; nothing of it is free text."""
+    """Optional details of a metric. No other keys are accepted, and none takes free text."""
 
-    item = IdField(max_length=100, required=False)
-    skill = IdField(max_length=100, required=False)
-    element = IdField(max_length=100, required=False)
-    correct = serializers.BooleanField(required=False)
-    similar = serializers.BooleanField(required=False)
-    is_bottom = serializers.BooleanField(required=False)
-    late = serializers.BooleanField(required=False)
-    hint_level = serializers.FloatField(min_value=0, required=False)
-    attempt = serializers.FloatField(min_value=0, required=False)
-    duration_ms = serializers.FloatField(min_value=0, required=False)
-    bucket_ms = serializers.FloatField(min_value=0, required=False)
-    age_ms = serializers.FloatField(min_value=0, required=False)
-    seq = serializers.FloatField(min_value=0, required=False)
-    sdk = serializers.CharField(max_length=32, required=False, help_text="A version, such as 1.4.2.")
+    item = IdField(max_length=100, required=False, help_text="The id of the exercise or question.")
+    skill = IdField(max_length=100, required=False, help_text="The id of the skill that the item practises.")
+    element = IdField(max_length=100, required=False, help_text="The id of the control that was clicked.")
+    correct = serializers.BooleanField(
+        required=False,
+        help_text=(
+            "Whether an `answer` or a `completion` was right. For an answer, it overrides `metric_value`."
+        ),
+    )
+    similar = serializers.BooleanField(
+        required=False, help_text="Whether an `answer` is nearly the same as the previous one."
+    )
+    is_bottom = serializers.BooleanField(
+        required=False, help_text="Whether a `hint` is the last one for its item."
+    )
+    late = serializers.BooleanField(
+        required=False, help_text="Marks a metric that is sent late. It is stored but raises no signals."
+    )
+    hint_level = serializers.FloatField(
+        min_value=0, required=False, help_text="The level of a hint. Stored, but not used by detection."
+    )
+    attempt = serializers.FloatField(
+        min_value=0,
+        required=False,
+        help_text="The number of this attempt at the item. Stored, but not used by detection.",
+    )
+    duration_ms = serializers.FloatField(
+        min_value=0,
+        required=False,
+        help_text="How long the pupil spent on the answer or hint, in milliseconds.",
+    )
+    bucket_ms = serializers.FloatField(
+        min_value=0,
+        required=False,
+        help_text="The period that a count covers, in milliseconds. Stored, but not used by detection.",
+    )
+    age_ms = serializers.FloatField(
+        min_value=0,
+        required=False,
+        help_text=(
+            "How long before sending it happened, in milliseconds. It dates a metric without a `timestamp`."
+        ),
+    )
+    seq = serializers.FloatField(
+        min_value=0,
+        required=False,
+        help_text="A sequence number of your own. Stored, but not used by detection.",
+    )
+    sdk = serializers.CharField(
+        max_length=32, required=False, help_text="The version of the sending library, such as `1.4.2`."
+    )
 
 
 class NewMetricSerializer(StrictSerializer):
-    """One metric."""
+    """One thing that a pupil did in an app. An id consists of ASCII letters, digits and `. _ : / -`."""
 
     student_id = PseudonymField()
-    app_name = IdField(max_length=50)
+    app_name = IdField(max_length=50, help_text=ABOUT_APP_NAME)
     metric_type = IdField(
         max_length=100,
-        help_text=f"{', '.join(sorted(METRIC_TYPES))}, or a type the app has registered.",
+        help_text=f"One of {', '.join(f'`{name}`' for name in sorted(METRIC_TYPES))}, or a type registered for the app.",
     )
-    metric_value = serializers.FloatField()
-    timestamp = serializers.DateTimeField(required=False, allow_null=True, help_text="With an offset.")
-    session_id = IdField(max_length=100, required=False, allow_null=True)
-    metadata = MetadataSerializer(required=False, allow_null=True)
+    metric_value = serializers.FloatField(
+        help_text=(
+            "Depends on the type. `answer`: 1 for right, 0 for wrong. `hint`: its level. "
+            "`help_request`: 1 to ask, 0 to withdraw. `hesitation` and `pause`: seconds. "
+            "`completion`, `focus`, `blur` and `navigation`: 1. `mouse_movement`: pixels since the "
+            "last report. Other built-in types: the count since the last report."
+        )
+    )
+    timestamp = serializers.DateTimeField(
+        required=False,
+        allow_null=True,
+        help_text=(
+            "When it happened, with a UTC offset, from 7 days before receipt to 5 minutes after. "
+            "Defaults to the time of receipt, less `metadata.age_ms`. A metric that arrives more than "
+            "ten minutes late is stored but raises no signals."
+        ),
+    )
+    session_id = IdField(
+        max_length=100,
+        required=False,
+        allow_null=True,
+        help_text="Your id for the pupil's session in the app, of up to 100 characters.",
+    )
+    metadata = MetadataSerializer(
+        required=False, allow_null=True, help_text="Details such as the item and skill."
+    )
 
 
 class BatchSerializer(StrictSerializer):
-    """Metrics with the name of their batch and the sender's clock."""
+    """An envelope of metrics, which makes retries safe and corrects for the sender's clock."""
 
     batch_id = IdField(
         max_length=BATCH_ID_LIMIT,
         required=False,
         allow_null=True,
-        help_text="New for each batch, the same where it is sent again.",
+        help_text=(
+            "A new id for each batch. Send the same one when you retry. It is remembered for at least "
+            "24 hours."
+        ),
     )
     sent_at = serializers.DateTimeField(
-        required=False, allow_null=True, help_text="The sender's clock at the moment of sending."
+        required=False,
+        allow_null=True,
+        help_text=(
+            "The time on the sender's clock when this request is sent, used to correct the "
+            "timestamps. Set it afresh for each retry."
+        ),
     )
-    metrics = NewMetricSerializer(many=True)
+    metrics = NewMetricSerializer(many=True, help_text="Up to 5,000 metrics.")
 
 
 class RejectedMetricSerializer(serializers.Serializer):
-    """A metric that was refused, and why."""
+    """A metric or event that was rejected."""
 
-    index = serializers.IntegerField()
-    loc = serializers.ListField(child=serializers.JSONField())
-    msg = serializers.CharField()
+    index = serializers.IntegerField(help_text="Its position in the batch, counting from 0.")
+    loc = serializers.ListField(
+        child=serializers.JSONField(),
+        help_text='The path to the error, such as `["body", 1, "metric_value"]`.',
+    )
+    msg = serializers.CharField(help_text="What is wrong.")
 
 
 class StoredSerializer(serializers.Serializer):
-    """What became of a batch."""
+    """The outcome of a batch of metrics."""
 
-    accepted = serializers.IntegerField()
-    rejected = RejectedMetricSerializer(many=True)
-    duplicate = serializers.BooleanField(help_text="The batch_id was known; nothing was stored again.")
+    accepted = serializers.IntegerField(help_text="The number of valid metrics.")
+    rejected = RejectedMetricSerializer(many=True, help_text="The invalid metrics, which were not stored.")
+    duplicate = serializers.BooleanField(
+        help_text="True if this `batch_id` was already received, so nothing was stored again."
+    )
     help_requests = serializers.ListField(
-        child=serializers.UUIDField(), required=False, help_text="Ids of the help_request metrics among them."
+        child=serializers.UUIDField(),
+        required=False,
+        help_text=(
+            "The ids of the help requests in the batch, for polling their state. Omitted if there are none."
+        ),
     )
 
 
@@ -128,23 +204,46 @@ class Metrics(UsabilityEndpoint):
     @describes(
         tag="metrics",
         summary="Send metrics",
-        about="One metric, a JSON list, an envelope `{batch_id, sent_at, metrics}`, or lines of JSON "
-        "(application/x-ndjson); text/plain with `?key=` for sendBeacon. Good ones of a mixed batch are kept; each "
-        "refused one is named. 202 means durable. A `batch_id` seen before is acknowledged and not stored again.",
+        about=(
+            "Stores up to 5,000 metrics and passes them to detection. The response is 202 once they "
+            "are committed to the database. An invalid metric does not fail its batch: it is listed "
+            "in `rejected`, and the others are stored.\n\n"
+            "The body is one metric, a list, an envelope `{batch_id, sent_at, metrics}`, or NDJSON "
+            "(`application/x-ndjson`). For `navigator.sendBeacon`, send JSON as `text/plain` and the "
+            "key as `?key=`.\n\n"
+            "To make retries safe, use the envelope, and retry with the same `batch_id` and a new "
+            "`sent_at`. Do not add an `Idempotency-Key`: the changed body would return 422."
+        ),
         request={
             "application/json": one_or_many(NewMetricSerializer, BatchSerializer),
             "application/x-ndjson": OpenApiTypes.STR,
             "text/plain": OpenApiTypes.STR,
         },
-        answers={202: StoredSerializer, 200: StoredSerializer},
+        answers={
+            202: StoredSerializer,
+            200: OpenApiResponse(StoredSerializer, "With `validate_only`: nothing was stored."),
+        },
+        errors={
+            503: (
+                "`overloaded`: the buffer is full or the database is unavailable. Retry with the same "
+                "`batch_id` after `Retry-After`."
+            )
+        },
         parameters=[
             OpenApiParameter(
                 "validate_only",
                 OpenApiTypes.STR,
                 enum=["1", "true", "0", "false"],
-                description="Judge and store nothing; answers 200.",
+                description="If true, validates the batch without storing it, and returns 200.",
             ),
-            OpenApiParameter("key", OpenApiTypes.STR, description="The key, where a header cannot be set."),
+            OpenApiParameter(
+                "key",
+                OpenApiTypes.STR,
+                description=(
+                    "A session token, or an API key whose only scope is `metrics:write`, for clients that "
+                    "cannot set the `Authorization` header."
+                ),
+            ),
         ],
         operation_id="send_metrics",
     )

@@ -14,7 +14,7 @@ from gaia_site.problems import Problem
 from gaia_site.schema import describes, list_parameters
 from usability import access, selectors, services
 from usability.api.endpoint import APP_NAME, SINCE, UsabilityEndpoint
-from usability.api.fields import IdField, NoteField, PseudonymField, described
+from usability.api.fields import ABOUT_APP_NAME, IdField, NoteField, PseudonymField, described
 from usability.api.rows import RatingPage, RatingSerializer
 from usability.models import SatisfactionRating
 from usability.selectors import RatingsSummary
@@ -28,24 +28,39 @@ RatingsSummarySerializer = described(RatingsSummary)
 
 
 class NewRatingSerializer(StrictSerializer):
-    """A rating of one sitting; a second one of the same sitting replaces the first."""
+    """A pupil's rating of one session in an app."""
 
     student_id = PseudonymField()
-    app_name = IdField(max_length=50)
-    session_id = IdField(max_length=100)
-    rating = StrictIntegerField(min_value=1, max_value=5)
-    feedback_text = NoteField(max_length=FEEDBACK_MOST, required=False, default="")
+    app_name = IdField(max_length=50, help_text=ABOUT_APP_NAME)
+    session_id = IdField(
+        max_length=100, help_text="Your id for the pupil's session in the app, of up to 100 characters."
+    )
+    rating = StrictIntegerField(min_value=1, max_value=5, help_text="From 1 (worst) to 5 (best).")
+    feedback_text = NoteField(
+        max_length=FEEDBACK_MOST,
+        required=False,
+        default="",
+        help_text="The pupil's comment, in up to 1,000 characters of free text.",
+    )
 
 
 class RatingFilter(django_filters.FilterSet):
     """Which ratings."""
 
-    student_id = django_filters.CharFilter(field_name="student_id", max_length=100)
-    app_name = django_filters.CharFilter(max_length=100)
-    session_id = django_filters.CharFilter(max_length=100)
-    rating = WholeNumberFilter(min_value=1, max_value=5)
-    since = django_filters.IsoDateTimeFilter(field_name="created_at", lookup_expr="gte")
-    until = django_filters.IsoDateTimeFilter(field_name="created_at", lookup_expr="lt")
+    student_id = django_filters.CharFilter(
+        field_name="student_id", max_length=100, help_text="Only ratings by the pupil with this pseudonym."
+    )
+    app_name = django_filters.CharFilter(max_length=100, help_text="Only ratings of this app.")
+    session_id = django_filters.CharFilter(
+        max_length=100, help_text="Only ratings of this session in the app."
+    )
+    rating = WholeNumberFilter(min_value=1, max_value=5, help_text="Only ratings with this value.")
+    since = django_filters.IsoDateTimeFilter(
+        field_name="created_at", lookup_expr="gte", help_text="Only ratings given at or after this time."
+    )
+    until = django_filters.IsoDateTimeFilter(
+        field_name="created_at", lookup_expr="lt", help_text="Only ratings given before this time."
+    )
 
     class Meta:
         model = SatisfactionRating
@@ -61,6 +76,7 @@ class Ratings(UsabilityEndpoint):
     @describes(
         tag=TAG,
         summary="List ratings",
+        about="Returns a page of the ratings that your key may see, newest first by default.",
         answers={200: RatingPage},
         parameters=list_parameters(RatingFilter, ORDERINGS),
         operation_id="list_ratings",
@@ -74,9 +90,19 @@ class Ratings(UsabilityEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Rate a sitting",
+        summary="Send a rating",
+        about=(
+            "Stores a pupil's rating of a session in an app. A second rating with the same pupil, app "
+            "and `session_id` replaces the first."
+        ),
         request=NewRatingSerializer,
         answers={201: RatingSerializer},
+        errors={
+            403: (
+                "`permission-denied`: the key lacks `metrics:write` or belongs to another app, or the "
+                "session token belongs to another pupil."
+            )
+        },
         operation_id="record_rating",
     )
     def post(self, request: Request) -> Response:
@@ -104,8 +130,11 @@ class RatingsSummaryView(UsabilityEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Mean and spread of ratings",
-        about="Of all that are kept where `since` is left out. `average` is null where there is no rating: 0 is not one.",
+        summary="Summarise ratings",
+        about=(
+            "Returns the mean and distribution of the ratings that your key may see. Without `since`, "
+            "it covers all retained ratings."
+        ),
         answers={200: RatingsSummarySerializer},
         parameters=[APP_NAME, SINCE],
         operation_id="get_ratings_summary",

@@ -7,7 +7,7 @@ from typing import Any
 from rest_framework import serializers
 
 from gaia_site.api.rows import RowSerializer
-from gaia_site.schema import page_of
+from gaia_site.schema import help_texts, page_of
 from usability.models import (
     FrustrationEvent,
     Intervention,
@@ -18,10 +18,14 @@ from usability.models import (
 
 
 class MetricSerializer(RowSerializer):
-    """One stored metric."""
+    """A stored metric."""
 
-    classroom_id = serializers.UUIDField(allow_null=True)
-    metadata = serializers.SerializerMethodField()
+    classroom_id = serializers.UUIDField(
+        allow_null=True, help_text="The class in which the metric counted, or null."
+    )
+    metadata = serializers.SerializerMethodField(
+        help_text="The details sent with the metric, such as `item` and `skill`."
+    )
 
     class Meta:
         model = UsabilityMetric
@@ -38,6 +42,12 @@ class MetricSerializer(RowSerializer):
             "metadata",
         )
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            student_id="The pupil's pseudonym.",
+            metric_value="Its meaning depends on `metric_type`, as it does when the metric is sent.",
+            timestamp="When it happened, corrected for the sender's clock.",
+            session_id="The app's id for the pupil's session.",
+        )
 
     def get_metadata(self, metric: UsabilityMetric) -> dict[str, Any]:
         """Stored as null where there is none, which takes no room."""
@@ -45,11 +55,13 @@ class MetricSerializer(RowSerializer):
 
 
 class FrustrationEventSerializer(RowSerializer):
-    """The record of an episode: observed behaviour and its evidence, no claim about a feeling."""
+    """An episode: a continuous stretch of one family of signals, for one pupil in one app. It records
+    observed behaviour, not a feeling.
+    """
 
-    student_id = serializers.CharField()
+    student_id = serializers.CharField(help_text="The pupil's pseudonym.")
     classroom_id = serializers.UUIDField(allow_null=True)
-    is_open = serializers.BooleanField()
+    is_open = serializers.BooleanField(help_text="True if the episode has neither ended nor been resolved.")
 
     class Meta:
         model = FrustrationEvent
@@ -72,27 +84,52 @@ class FrustrationEventSerializer(RowSerializer):
             "updated_at",
         )
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            event_type="The signal family, such as `accuracy` or `pause`.",
+            details="The evidence, such as the measured numbers and the thresholds that they crossed.",
+            detected_at="When the episode began, by the metrics' timestamps.",
+            ended_at="When detection ended the episode, or null.",
+            resolved_at="When a person resolved the event, or detection saw the episode end.",
+            detector="The detection rule that raised the signal.",
+            params_version="The version of the detection parameters in use at the time.",
+        )
 
 
 class InterventionSerializer(RowSerializer):
-    """What a teacher did; `effect` is empty until enough time has passed to tell."""
+    """Help that a teacher has recorded."""
 
     alert_id = serializers.UUIDField()
     intervention_note = serializers.CharField(source="note")
-    effect = serializers.JSONField(allow_null=True, help_text="{before, after, verdict}")
+    effect = serializers.JSONField(
+        allow_null=True,
+        help_text=(
+            "Compares the ten minutes before the help with the ten minutes after. Null until it is "
+            "measured. `before` and `after` are `{share, n, low, high}` of the `measure`, and "
+            "`verdict` is `better`, `worse`, `unclear` or `insufficient_data`. `compared` relates the "
+            "change to similar moments without help."
+        ),
+    )
 
     class Meta:
         model = Intervention
         fields = ("id", "alert_id", "kind", "intervention_note", "at", "effect")
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            kind="The kind of help, such as `talked` or `explained`.",
+            at="When the help was recorded.",
+        )
 
 
 class AlertSerializer(RowSerializer):
-    """What a teacher sees about an episode. `seq` is the classroom's number of its latest change."""
+    """What a teacher sees about an episode."""
 
     classroom_id = serializers.UUIDField()
-    student_id = serializers.CharField(allow_null=True, help_text="Null: about the whole class.")
-    event_id = serializers.UUIDField(allow_null=True)
+    student_id = serializers.CharField(
+        allow_null=True, help_text="The pupil's pseudonym. Null if the alert is about the whole class."
+    )
+    event_id = serializers.UUIDField(
+        allow_null=True, help_text="The frustration event behind the alert, or null."
+    )
     interventions = InterventionSerializer(many=True)
 
     class Meta:
@@ -120,12 +157,22 @@ class AlertSerializer(RowSerializer):
             "updated_at",
         )
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            alert_type="What the alert is about: usually a signal family, such as `help` or `accuracy`.",
+            details="The `reason` in words, and the evidence for it.",
+            seq="The class's sequence number for the latest change to this alert. Use it as `after_seq`.",
+            is_interrupting="True if the alert interrupted the teacher, false if it only appeared in the list.",
+            detected_at="When the behaviour began, by the metrics' timestamps.",
+            helping_at="When a teacher said that they were on their way.",
+            closed_at="When the alert was resolved, dismissed or expired. Null while it is open.",
+            note="The latest note from a teacher.",
+        )
 
 
 class RatingSerializer(RowSerializer):
-    """A learner's rating of one sitting in an app."""
+    """A pupil's rating of one session in an app."""
 
-    student_id = serializers.CharField()
+    student_id = serializers.CharField(help_text="The pupil's pseudonym.")
 
     class Meta:
         model = SatisfactionRating
@@ -140,6 +187,11 @@ class RatingSerializer(RowSerializer):
             "updated_at",
         )
         read_only_fields = fields
+        extra_kwargs = help_texts(
+            session_id="The app's id for the pupil's session.",
+            rating="From 1 (worst) to 5 (best).",
+            created_at="When the current rating was given.",
+        )
 
 
 RatingPage = page_of(RatingSerializer)

@@ -9,7 +9,7 @@ from django.conf import settings
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 from drf_spectacular.types import OpenApiTypes
-from drf_spectacular.utils import OpenApiParameter
+from drf_spectacular.utils import OpenApiParameter, OpenApiResponse
 from rest_framework import serializers
 from rest_framework.parsers import BaseParser
 from rest_framework.request import Request
@@ -30,20 +30,26 @@ from usability.xapi.versions import Version
 class EnvelopeSerializer(serializers.Serializer):
     """A Caliper 1.2 envelope."""
 
-    sensor = serializers.CharField(help_text="The IRI of what sends.")
+    sensor = serializers.CharField(help_text="The IRI of the sending sensor.")
     sendTime = serializers.DateTimeField(  # noqa: N815
-        help_text="The sender's clock at the moment of sending; corrects eventTime."
+        help_text=(
+            "The time on the sender's clock when the envelope is sent, used to correct each `eventTime`."
+        )
     )
     dataVersion = serializers.ChoiceField(choices=VERSIONS)  # noqa: N815
-    data = serializers.ListField(child=serializers.JSONField(), help_text="Events, at most 5,000.")
+    data = serializers.ListField(child=serializers.JSONField(), help_text="Up to 5,000 Caliper events.")
 
 
 class TakenEventsSerializer(serializers.Serializer):
-    """What became of an envelope."""
+    """The outcome of a Caliper envelope."""
 
-    accepted = serializers.IntegerField(help_text="Events that became a metric or a rating.")
-    rejected = RejectedMetricSerializer(many=True)
-    duplicate = serializers.BooleanField(help_text="The same events were known; nothing was stored again.")
+    accepted = serializers.IntegerField(help_text="The number of events that became a metric or a rating.")
+    rejected = RejectedMetricSerializer(
+        many=True, help_text="The events that were not stored, each with the reason."
+    )
+    duplicate = serializers.BooleanField(
+        help_text="True if the same events were already received, so nothing was stored again."
+    )
 
 
 class XapiStatements(UsabilityEndpoint):
@@ -63,22 +69,36 @@ class XapiStatements(UsabilityEndpoint):
     @describes(
         tag="metrics",
         summary="Send xAPI statements",
-        about="One statement or a list of at most 500, of xAPI 1.0.3 or 2.0, with attachments as multipart/mixed. All are "
-        "stored or none; the same statement again is acknowledged. The answer is their ids; `X-Gaia-Metrics` says how "
-        "many metrics were made of them and why others were not. The whole record store is at /xapi/; its GET and PUT of "
-        "statements, and HTTP Basic, work at this address too.",
+        about=(
+            "Stores one xAPI 1.0.3 or 2.0 statement, or a list of up to 500, and returns their ids. "
+            "Either all are stored or none. Sending the same statement again is safe. Send "
+            "attachments as `multipart/mixed`.\n\n"
+            "The `X-Gaia-Metrics` response header says how many statements became metrics, and why "
+            "any others did not.\n\n"
+            "The full learning record store is at `/xapi/`. Its `GET` and `PUT` of statements, and "
+            "HTTP Basic authentication, also work at this path."
+        ),
         request={"application/json": OpenApiTypes.ANY, "multipart/mixed": OpenApiTypes.BINARY},
-        answers={200: serializers.ListSerializer(child=serializers.UUIDField())},
+        answers={
+            200: OpenApiResponse(
+                serializers.ListSerializer(child=serializers.UUIDField()), "The ids of the statements."
+            )
+        },
         parameters=[
             OpenApiParameter(
                 versions.HEADER,
                 OpenApiTypes.STR,
                 OpenApiParameter.HEADER,
                 enum=versions.SPOKEN,
-                description="The version of the statements; 2.0.0 where it is left out.",
+                description="The xAPI version of the statements. Defaults to 2.0.0.",
             ),
         ],
-        errors=(409,),
+        errors={
+            409: (
+                "`conflict`: a statement's id is already taken by a different statement. Nothing was "
+                "stored. Use a new id."
+            )
+        },
         operation_id="send_xapi_statements",
     )
     def post(self, request: Request) -> Response:
@@ -109,9 +129,11 @@ class CaliperEvents(UsabilityEndpoint):
     @describes(
         tag="metrics",
         summary="Send Caliper events",
-        about="An envelope of Caliper 1.2. Events that mean something for detection become metrics, a ranking becomes a "
-        "rating; every other event is named in `rejected` with its reason and is not kept. The same events again are "
-        "acknowledged and not stored again.",
+        about=(
+            "Converts the events in a Caliper 1.2 envelope. Those that detection can use become "
+            "metrics, and a ranking becomes a rating. All others are listed in `rejected` and are not "
+            "stored. Sending the same events again stores nothing new."
+        ),
         request=EnvelopeSerializer,
         answers={202: TakenEventsSerializer},
         operation_id="send_caliper_events",

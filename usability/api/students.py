@@ -15,7 +15,7 @@ from rest_framework.response import Response
 
 from gaia_site.pagination import page
 from gaia_site.problems import invalid
-from gaia_site.schema import LIST_PARAMETERS, describes
+from gaia_site.schema import ABOUT_NEXT, ABOUT_PREVIOUS, LIST_PARAMETERS, NOT_FOUND, describes
 from usability import access, selectors
 from usability.api.endpoint import (
     APP_NAME,
@@ -41,10 +41,10 @@ ExplainedSerializer = described(StudentWhy, name="Explained")
 
 
 class StudentMetricsSerializer(serializers.Serializer):
-    """A page of a learner's metrics, or all counts where `bucket_s` asks for them."""
+    """A page of a pupil's metrics or, with `bucket_s`, all the buckets."""
 
-    next = serializers.URLField(allow_null=True)
-    previous = serializers.URLField(allow_null=True)
+    next = serializers.URLField(allow_null=True, help_text=ABOUT_NEXT)
+    previous = serializers.URLField(allow_null=True, help_text=ABOUT_PREVIOUS)
     results = PolymorphicProxySerializer(
         component_name="MetricOrBucket",
         serializers=[MetricSerializer, BucketSerializer],
@@ -54,12 +54,20 @@ class StudentMetricsSerializer(serializers.Serializer):
 
 
 class StudentFrustrationSerializer(serializers.Serializer):
-    """A page of a learner's episodes; `last_metric_at` tells silence from calm."""
+    """A page of a pupil's frustration events."""
 
-    next = serializers.URLField(allow_null=True)
-    previous = serializers.URLField(allow_null=True)
-    last_metric_at = serializers.DateTimeField(allow_null=True)
-    open_count = serializers.IntegerField()
+    next = serializers.URLField(allow_null=True, help_text=ABOUT_NEXT)
+    previous = serializers.URLField(allow_null=True, help_text=ABOUT_PREVIOUS)
+    last_metric_at = serializers.DateTimeField(
+        allow_null=True,
+        help_text=(
+            "The timestamp of the pupil's latest metric that your key may see, or null. Use it to "
+            "tell a pupil without signals from one without data."
+        ),
+    )
+    open_count = serializers.IntegerField(
+        help_text="The number of matching events that are still open, on all pages."
+    )
     results = FrustrationEventSerializer(many=True)
 
 
@@ -79,11 +87,14 @@ class StudentMetrics(StudentEndpoint):
 
     @describes(
         tag=TAG,
-        summary="A learner's metrics",
-        about="The stored metrics, oldest first; with `bucket_s`, counts by stretches of time instead.",
+        summary="List a pupil's metrics",
+        about=(
+            "Returns a page of the pupil's metrics, oldest first. With `bucket_s`, it returns totals "
+            "per time bucket instead, in a single page and without empty buckets."
+        ),
         answers={200: StudentMetricsSerializer},
         parameters=[SINCE, UNTIL, APP_NAME, METRIC_TYPE, BUCKET_S, *LIST_PARAMETERS],
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="list_student_metrics",
     )
     def get(self, request: Request, student_id: str) -> Response:
@@ -121,13 +132,14 @@ class StudentFrustration(StudentEndpoint):
 
     @describes(
         tag=TAG,
-        summary="A learner's struggle signals",
-        about="Newest first, of the last year where no span is given. `last_metric_at` is when the learner was last "
-        "heard of, by what the caller may see. `metric_type` and `bucket_s` are the same as on the learner's other pages and narrow nothing "
-        "here.",
+        summary="List a pupil's frustration events",
+        about=(
+            "Returns a page of the pupil's frustration events, newest first, by default from the last "
+            "365 days. `metric_type` and `bucket_s` are accepted but have no effect."
+        ),
         answers={200: StudentFrustrationSerializer},
         parameters=[SINCE, UNTIL, APP_NAME, METRIC_TYPE, BUCKET_S, *LIST_PARAMETERS],
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="list_student_frustration",
     )
     def get(self, request: Request, student_id: str) -> Response:
@@ -157,12 +169,14 @@ class StudentRatings(StudentEndpoint):
 
     @describes(
         tag=TAG,
-        summary="A learner's ratings",
-        about="Newest first, of the last year where no span is given. `metric_type` and `bucket_s` are the same as on "
-        "the learner's other pages and narrow nothing here.",
+        summary="List a pupil's ratings",
+        about=(
+            "Returns a page of the pupil's ratings, newest first, by default from the last 365 days. "
+            "`metric_type` and `bucket_s` are accepted but have no effect."
+        ),
         answers={200: RatingPage},
         parameters=[SINCE, UNTIL, APP_NAME, METRIC_TYPE, BUCKET_S, *LIST_PARAMETERS],
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="list_student_ratings",
     )
     def get(self, request: Request, student_id: str) -> Response:
@@ -185,12 +199,17 @@ class StudentTimeline(StudentEndpoint):
 
     @describes(
         tag=TAG,
-        summary="A learner's timeline",
-        about="Counts by stretches, episodes, interventions and ratings between `since` and `until`; with `app_name` "
-        "those of that app, and with `metric_type` the counts of that type alone.",
+        summary="Retrieve a pupil's timeline",
+        about=(
+            "Returns the pupil's activity in time buckets, with their episodes, interventions and "
+            "ratings between `since` and `until`. `metric_type` filters only the buckets. Without "
+            "`bucket_s`, a length is chosen that gives about 60 buckets or fewer.\n\n"
+            "Keys without `teacher` or `admin` get the pseudonym in place of the name, and no alerts "
+            "or interventions."
+        ),
         answers={200: TimelineSerializer},
         parameters=[SINCE, UNTIL, APP_NAME, METRIC_TYPE, BUCKET_S],
-        errors=(404,),
+        errors={404: NOT_FOUND},
         operation_id="get_student_timeline",
     )
     def get(self, request: Request, student_id: str) -> Response:
@@ -226,22 +245,30 @@ class StudentExplain(StudentEndpoint):
 
     @describes(
         tag=TAG,
-        summary="Why a learner was, or was not, alerted about",
-        about="The class's stored metrics of the two hours up to `at` are judged once more, and stored alerts go before "
-        "what that comes to. By class, each explanation has a `status`: `interrupted`; `listed` (`held_back` says by "
-        "what: info, budget, quiet_hours, snoozed, paused, class_card, dismissed, already_told, comparison); "
-        "`held` and `cooldown` (until `until`); `closing`; `lull` (most of the class had stopped too); "
-        "`elsewhere` (in another class's lesson); "
-        "`below` (`numbers` against `thresholds`); "
-        "`gone`; `unknown` (nothing of those hours counts there). `not_known` names what of that moment is not stored: `pauses` of the class, the `profile` where it has "
-        "been changed since (today's is used), `earlier_rows` where there were too many, `deleted_rows` where they are "
-        "no longer kept. A pupil who was in no class then has no answers.",
+        summary="Explain a pupil's alerts",
+        about=(
+            "Explains why a teacher was or was not alerted about the pupil at a given time. GAIA "
+            "replays the class's metrics from the two hours before `at` through the detectors, with "
+            "today's settings. A stored alert takes precedence over the replay.\n\n"
+            "The response has an entry for each of the pupil's classes that you may see, up to four. "
+            "It has none if the pupil was in no class."
+        ),
         answers={200: ExplainedSerializer},
         parameters=[
-            OpenApiParameter("at", OpenApiTypes.DATETIME, description="The moment; now where left out."),
+            OpenApiParameter(
+                "at",
+                OpenApiTypes.DATETIME,
+                description="The time to explain. It must not be in the future, and defaults to now.",
+            ),
             APP_NAME,
         ],
-        errors=(404, 503),
+        errors={
+            404: NOT_FOUND,
+            503: (
+                "`overloaded`: the metrics could not be read or replayed in time, or other "
+                "explanations are running. Retry after `Retry-After`."
+            ),
+        },
         operation_id="explain_student",
     )
     def get(self, request: Request, student_id: str) -> Response:
