@@ -79,6 +79,29 @@ def test_every_call_has_a_name_of_its_own_a_summary_and_its_errors():
             assert {"400", "413", "415"} <= set(operation["responses"]), where
 
 
+def test_every_operation_parameter_and_request_field_has_a_description():
+    shapes = schema()["components"]["schemas"]
+
+    def description(field):
+        """Its own, or that of the enumeration or object that it is."""
+        return shapes.get(field.get("$ref", "").rpartition("/")[2], field).get("description")
+
+    missing = [
+        f"{name}.{field_name}"
+        for name, shape in shapes.items()
+        for field_name, field in shape.get("properties", {}).items()
+        if name.endswith("Request") and not description(field)
+    ]
+    for where, _, operation in operations():
+        if not operation["description"].partition("Requires the scope")[0].strip():
+            missing.append(where)
+        missing += [
+            f"{where} {one['name']}" for one in operation.get("parameters", ()) if not one.get("description")
+        ]
+
+    assert missing == []
+
+
 def test_references_resolve():
     document = schema()
 
