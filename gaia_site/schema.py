@@ -408,6 +408,16 @@ class EndpointSchema(AutoSchema):
         is_keyed = self.method in UNSAFE and getattr(self.view, "is_idempotent", False)
         return [IDEMPOTENCY_KEY] if is_keyed else []
 
+    def _get_request_body(self, direction: Direction = "request") -> dict[str, Any] | None:
+        """Also that of a DELETE, which OpenAPI 3.1 allows and drf-spectacular leaves out."""
+        if self.method != "DELETE":
+            return super()._get_request_body(direction)
+        self.method = "POST"
+        try:
+            return super()._get_request_body(direction)
+        finally:
+            self.method = "DELETE"
+
 
 class StrictBody(OpenApiSerializerExtension):
     """Bodies whose unknown fields are refused say so."""

@@ -590,6 +590,7 @@ class Session(OneSession):
             "request ends whichever lease the name has now, even if another agent has taken the name "
             "over."
         ),
+        request=ReasonSerializer,
         answers={200: ReleasedSerializer},
         errors={403: NOT_THE_OWNER, 404: NOT_FOUND, 409: WRONG_LEASE},
         operation_id="deregister_session",

@@ -211,6 +211,36 @@ def test_the_goodbye_of_a_session_tells_of_its_lease_token():
     assert "`lease_token`" in schema()["paths"]["/api/v1/sessions/{name}"]["delete"]["description"]
 
 
+def calls():
+    """Every operation with its verb and an address of it, at which nothing is."""
+    return [
+        (verb.upper(), re.sub(r"\{\w+\}", str(uuid.UUID(int=1)), where.split()[1]), operation)
+        for where, verb, operation in operations()
+    ]
+
+
+def known_here(answer):
+    """The names that a refusal offers in place of `colour`; None where that was not refused."""
+    errors = answer.json()["errors"] if answer.status == 400 else []
+    for error in errors:
+        if error["loc"][-1] == "colour":
+            return set(error["msg"].partition("Known here: ")[2].removesuffix(".").split(", ")) - {"none"}
+    return None
+
+
+def test_a_delete_has_a_body_in_the_document_where_the_site_reads_one(site):
+    for verb, path, operation in calls():
+        if verb == "DELETE":
+            known = known_here(site.admin(verb, path, {"colour": "red"}))
+
+            assert (known is not None) == ("requestBody" in operation), path
+
+
+def test_the_goodbye_of_a_session_may_have_a_body_and_need_not():
+    assert undescribed_body("DELETE", "sessions/s", {"lease_token": 1, "reason": "done"}) == []
+    assert "required" not in schema()["paths"]["/api/v1/sessions/{name}"]["delete"]["requestBody"]
+
+
 def test_the_document_says_where_it_is_served():
     assert schema()["servers"] == [{"url": "/"}]
 
