@@ -294,7 +294,12 @@ def filter_parameters(filterset: type[FilterSet]) -> list[OpenApiParameter]:
 
 
 def list_parameters(filterset: type[FilterSet], orderings: Sequence[str]) -> list[OpenApiParameter]:
-    """Filters, order and page of a list; the first of `orderings` is its default."""
+    """Filters, order and page of a list."""
+    return [*filter_parameters(filterset), *page_parameters(orderings)]
+
+
+def page_parameters(orderings: Sequence[str]) -> list[OpenApiParameter]:
+    """What `pagination.page` reads; the first of `orderings` is its default."""
     names = sorted({name.lstrip("-") for name in orderings})
     ordering = OpenApiParameter(
         "ordering",
@@ -305,7 +310,7 @@ def list_parameters(filterset: type[FilterSet], orderings: Sequence[str]) -> lis
         },
         description="The field to sort by. Prefix it with `-` for descending order.",
     )
-    return [*filter_parameters(filterset), *LIST_PARAMETERS, ordering]
+    return [*LIST_PARAMETERS, ordering]
 
 
 def help_texts(**texts: str) -> dict[str, dict[str, str]]:

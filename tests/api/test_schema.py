@@ -241,6 +241,18 @@ def test_the_goodbye_of_a_session_may_have_a_body_and_need_not():
     assert "required" not in schema()["paths"]["/api/v1/sessions/{name}"]["delete"]["requestBody"]
 
 
+def test_the_query_parameters_in_the_document_are_those_that_the_site_knows(site):
+    differing = {}
+    for verb, path, operation in calls():
+        caller = site.metrics if "`admin`" not in operation["description"].rpartition("\n")[2] else site.admin
+        known = known_here(caller(verb, f"{path}?colour=red", None if verb == "GET" else {}))
+        declared = {one["name"] for one in operation.get("parameters", ()) if one["in"] == "query"}
+        if known != declared:
+            differing[operation["operationId"]] = (known, declared)
+
+    assert differing == {}
+
+
 def test_the_document_says_where_it_is_served():
     assert schema()["servers"] == [{"url": "/"}]
 

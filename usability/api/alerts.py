@@ -14,7 +14,7 @@ from rest_framework.response import Response
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import Flag, StrictIntegerField, WholeNumberFilter, choices_filter
 from gaia_site.pagination import filtered, page
-from gaia_site.schema import LIST_PARAMETERS, NOT_FOUND, describes, list_parameters, page_of
+from gaia_site.schema import NOT_FOUND, describes, list_parameters, page_of, page_parameters
 from usability import access, services
 from usability.api.endpoint import EmptySerializer, UsabilityEndpoint
 from usability.api.fields import NoteField, SlugField
@@ -26,6 +26,7 @@ from usability.querysets import UNACKNOWLEDGED, TeacherDashboardAlertQuerySet
 TAG = "alerts"
 TEACHERS = ("teacher", "admin")
 ORDERINGS = ("-created_at", "seq", "updated_at")
+INTERVENTION_ORDERINGS = ("-at",)
 NOTE_MOST = 1_000
 ALREADY_CLOSED = (
     "`conflict`: the alert is already resolved, dismissed or expired. Retrieve it to see its state."
@@ -323,7 +324,7 @@ class Interventions(UsabilityEndpoint):
         summary="List an alert's interventions",
         about="Returns a page of the help recorded for an alert, newest first.",
         answers={200: page_of(InterventionSerializer)},
-        parameters=LIST_PARAMETERS,
+        parameters=page_parameters(INTERVENTION_ORDERINGS),
         errors={404: NOT_FOUND},
         operation_id="list_interventions",
     )
@@ -334,7 +335,7 @@ class Interventions(UsabilityEndpoint):
         if alert.student_id:
             self.looked_at("list_interventions", alert.student_id)
         rows = access.visible_interventions(self.caller).filter(alert=alert)
-        found = page(request, rows, orderings=("-at",))
+        found = page(request, rows, orderings=INTERVENTION_ORDERINGS)
         return Response(found.as_json(InterventionSerializer(found.rows, many=True).data))
 
     @describes(

@@ -11,7 +11,7 @@ from rest_framework.response import Response
 
 from gaia_site.api.rows import RowSerializer
 from gaia_site.pagination import page
-from gaia_site.schema import LIST_PARAMETERS, NOT_FOUND, describes, help_texts, page_of
+from gaia_site.schema import NOT_FOUND, describes, help_texts, page_of, page_parameters
 from usability import access, selectors
 from usability.api.endpoint import APP_NAME, SINCE, UNTIL, UsabilityEndpoint, results
 from usability.api.fields import described
@@ -19,6 +19,8 @@ from usability.models import ClassroomMetricsSnapshot
 from usability.selectors.shapes import ClassCard, ClassroomMetrics, LiveClass, Struggling
 
 TAG = "classrooms"
+ORDERINGS = ("name",)
+SNAPSHOT_ORDERINGS = ("window_start",)
 READERS = ("teacher", "admin")
 METRICS_SPAN = dt.timedelta(hours=1)
 
@@ -91,14 +93,14 @@ class Classrooms(ClassroomEndpoint):
             "pupils who need attention now."
         ),
         answers={200: page_of(ClassroomSerializer)},
-        parameters=LIST_PARAMETERS,
+        parameters=page_parameters(ORDERINGS),
         operation_id="list_classrooms",
     )
     def get(self, request: Request) -> Response:
         """One page by name, each with what needs attention now."""
         self.only("limit", "cursor", "ordering")
         mine = access.visible_classrooms(self.caller).filter(is_archived=False)
-        found = page(request, mine, orderings=("name",))
+        found = page(request, mine, orderings=ORDERINGS)
         cards = {card.id: card for card in selectors.classrooms_of(self.caller, among=found.rows)}
         return Response(found.as_json([cards[one.pk] for one in found.rows if one.pk in cards]))
 
@@ -160,7 +162,7 @@ class ClassroomSnapshots(ClassroomEndpoint):
             "windows that start between `since` and `until`."
         ),
         answers={200: page_of(SnapshotSerializer)},
-        parameters=[SINCE, UNTIL, APP_NAME, *LIST_PARAMETERS],
+        parameters=[SINCE, UNTIL, APP_NAME, *page_parameters(SNAPSHOT_ORDERINGS)],
         errors={404: NOT_FOUND},
         operation_id="list_classroom_snapshots",
     )
@@ -171,7 +173,7 @@ class ClassroomSnapshots(ClassroomEndpoint):
         rows = selectors.snapshots(
             classroom_id, who=self.caller, since=since, until=until, app_name=self.text("app_name")
         )
-        found = page(request, rows, orderings=("window_start",))
+        found = page(request, rows, orderings=SNAPSHOT_ORDERINGS)
         return Response(found.as_json(SnapshotSerializer(found.rows, many=True).data))
 
 

@@ -15,7 +15,7 @@ from rest_framework.response import Response
 
 from gaia_site.pagination import page
 from gaia_site.problems import invalid
-from gaia_site.schema import ABOUT_NEXT, ABOUT_PREVIOUS, LIST_PARAMETERS, NOT_FOUND, describes
+from gaia_site.schema import ABOUT_NEXT, ABOUT_PREVIOUS, NOT_FOUND, describes, page_parameters
 from usability import access, selectors
 from usability.api.endpoint import (
     APP_NAME,
@@ -32,6 +32,9 @@ from usability.selectors.explain import StudentWhy
 from usability.selectors.shapes import Bucket, StudentPage
 
 TAG = "students"
+METRIC_ORDERINGS = ("timestamp",)
+EVENT_ORDERINGS = ("-detected_at",)
+RATING_ORDERINGS = ("-created_at",)
 READERS = ("metrics:read", "teacher", "admin")
 YEAR = dt.timedelta(days=365)
 
@@ -93,7 +96,7 @@ class StudentMetrics(StudentEndpoint):
             "per time bucket instead, in a single page and without empty buckets."
         ),
         answers={200: StudentMetricsSerializer},
-        parameters=[SINCE, UNTIL, APP_NAME, METRIC_TYPE, BUCKET_S, *LIST_PARAMETERS],
+        parameters=[SINCE, UNTIL, APP_NAME, METRIC_TYPE, BUCKET_S, *page_parameters(METRIC_ORDERINGS)],
         errors={404: NOT_FOUND},
         operation_id="list_student_metrics",
     )
@@ -110,7 +113,7 @@ class StudentMetrics(StudentEndpoint):
         rows = rows.filter(timestamp__lt=until)
         if metric_type is not None:
             rows = rows.filter(metric_type=metric_type)
-        found = page(request, rows, orderings=("timestamp",))
+        found = page(request, rows, orderings=METRIC_ORDERINGS)
         return Response(found.as_json(MetricSerializer(found.rows, many=True).data))
 
     def _buckets(
@@ -138,7 +141,7 @@ class StudentFrustration(StudentEndpoint):
             "365 days. `metric_type` and `bucket_s` are accepted but have no effect."
         ),
         answers={200: StudentFrustrationSerializer},
-        parameters=[SINCE, UNTIL, APP_NAME, METRIC_TYPE, BUCKET_S, *LIST_PARAMETERS],
+        parameters=[SINCE, UNTIL, APP_NAME, METRIC_TYPE, BUCKET_S, *page_parameters(EVENT_ORDERINGS)],
         errors={404: NOT_FOUND},
         operation_id="list_student_frustration",
     )
@@ -153,7 +156,7 @@ class StudentFrustration(StudentEndpoint):
         rows = rows.filter(detected_at__gte=since).without_reference()
         if (app_name := self.text("app_name")) is not None:
             rows = rows.filter(app_name=app_name)
-        found = page(request, rows, orderings=("-detected_at",))
+        found = page(request, rows, orderings=EVENT_ORDERINGS)
         answer = found.as_json(FrustrationEventSerializer(found.rows, many=True).data)
         return Response(
             answer | {"open_count": rows.open().count(), "last_metric_at": self._last_metric_at(student_id)}
@@ -175,7 +178,7 @@ class StudentRatings(StudentEndpoint):
             "`metric_type` and `bucket_s` are accepted but have no effect."
         ),
         answers={200: RatingPage},
-        parameters=[SINCE, UNTIL, APP_NAME, METRIC_TYPE, BUCKET_S, *LIST_PARAMETERS],
+        parameters=[SINCE, UNTIL, APP_NAME, METRIC_TYPE, BUCKET_S, *page_parameters(RATING_ORDERINGS)],
         errors={404: NOT_FOUND},
         operation_id="list_student_ratings",
     )
@@ -190,7 +193,7 @@ class StudentRatings(StudentEndpoint):
         rows = rows.filter(created_at__gte=since, created_at__lt=until)
         if (app_name := self.text("app_name")) is not None:
             rows = rows.filter(app_name=app_name)
-        found = page(request, rows, orderings=("-created_at",))
+        found = page(request, rows, orderings=RATING_ORDERINGS)
         return Response(found.as_json(RatingSerializer(found.rows, many=True).data))
 
 
