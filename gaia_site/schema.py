@@ -257,11 +257,10 @@ def describes(
 ) -> Any:
     """The decorator of one method of an endpoint: what it takes and answers, errors included.
 
-    401, 403, 429 and 503 are added to all, 400 too; 413, 415 and 422 to what has a body. `errors` adds others, or says
+    400, 401, 403, 429 and 503 are added to all; `EndpointSchema` adds those of writes. `errors` adds others, or says
     more about these: by status, the cause and what a client should do about it.
     """
-    shared = {400, 401, 403, 429, 503} | ({413, 415, 422} if request is not None else set())
-    meanings = {status: MEANINGS[status] for status in shared} | dict(errors or {})
+    meanings = {status: MEANINGS[status] for status in (400, 401, 403, 429, 503)} | dict(errors or {})
     responses: dict[Any, Any] = {
         status: answer
         if answer is not None
@@ -401,11 +400,16 @@ class EndpointSchema(AutoSchema):
     """Adds what an endpoint's class says of its calls."""
 
     def get_operation(self, *args: Any, **kwargs: Any) -> dict[str, Any] | None:
-        """The operation, whose description ends with the scopes that the endpoint enforces."""
+        """The operation, with the scopes that the endpoint enforces and the errors of a write."""
         operation = super().get_operation(*args, **kwargs)
-        if operation is not None:
-            scopes = " or ".join(f"`{scope}`" for scope in self.view.scopes[self.method])
-            operation["description"] += f"\n\nRequires the scope {scopes}."
+        if operation is None:
+            return None
+        scopes = " or ".join(f"`{scope}`" for scope in self.view.scopes[self.method])
+        operation["description"] += f"\n\nRequires the scope {scopes}."
+        if self.method in UNSAFE:  # also one that takes no body: an Idempotency-Key has it read and compared
+            answers = operation["responses"]
+            for status in (413, 415, 422):
+                answers.setdefault(str(status), answers["400"] | {"description": MEANINGS[status]})
         return operation
 
     def get_override_parameters(self) -> list[OpenApiParameter]:

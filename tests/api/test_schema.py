@@ -77,6 +77,8 @@ def test_every_call_has_a_name_of_its_own_a_summary_and_its_errors():
         assert any(status.startswith("2") for status in operation["responses"]), where
         if "requestBody" in operation:
             assert {"400", "413", "415"} <= set(operation["responses"]), where
+        if any(one["name"] == "Idempotency-Key" for one in operation.get("parameters", ())):
+            assert {"400", "413", "415", "422"} <= set(operation["responses"]), where
 
 
 def test_every_operation_parameter_and_request_field_has_a_description():
