@@ -312,6 +312,13 @@ def page_parameters(orderings: Sequence[str]) -> list[OpenApiParameter]:
     return [*LIST_PARAMETERS, ordering]
 
 
+def answer_header(name: str, about: str, *statuses: int) -> OpenApiParameter:
+    """A header that the answers with these statuses may have, to be listed among an operation's parameters."""
+    return OpenApiParameter(
+        name, OpenApiTypes.STR, OpenApiParameter.HEADER, description=about, response=list(statuses)
+    )
+
+
 def help_texts(**texts: str) -> dict[str, dict[str, str]]:
     """The `extra_kwargs` of a serializer of rows that describe the fields it takes from its model."""
     return {name: {"help_text": text} for name, text in texts.items()}
@@ -495,6 +502,7 @@ def _describe_path(operation: dict[str, Any]) -> None:
 
 
 def _add_headers(path: str, verb: str, operation: dict[str, Any]) -> None:
+    is_write = verb.upper() in UNSAFE
     for status, answer in operation["responses"].items():
         headers = answer.setdefault("headers", {})
         if status in ("429", "503"):
@@ -505,12 +513,14 @@ def _add_headers(path: str, verb: str, operation: dict[str, Any]) -> None:
         if status not in ("401", "413", "415"):
             for name, about in RATE_HEADERS.items():
                 headers[name] = {"description": about, "schema": {"type": "string"}}
-        if verb.upper() in UNSAFE and status.startswith("2"):
+        # A write's refusal is kept for its Idempotency-Key, and has a revision where the log refused it.
+        is_outcome = status.startswith("2") or (is_write and status in ("400", "404", "409", "412"))
+        if is_write and is_outcome:
             headers["Idempotent-Replayed"] = {
                 "description": "`true` if this is the stored response to an earlier request.",
                 "schema": {"type": "string"},
             }
-        if not path.startswith("/api/v1/usability") and status.startswith("2"):
+        if not path.startswith("/api/v1/usability") and is_outcome:
             headers["X-Raft-Index"] = {
                 "description": "The revision that this response reflects. Pass it as `min_index`.",
                 "schema": {"type": "integer"},

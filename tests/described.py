@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -19,6 +20,15 @@ def undescribed_answer(method: str, path: str, status: int, body: Any) -> list[s
 def undescribed_body(method: str, path: str, body: Any) -> list[str]:
     """Where a body is not one that the document allows."""
     return _misfits(_operation(method, path)["requestBody"], body)
+
+
+def undescribed_headers(method: str, path: str, status: int, headers: Iterable[str]) -> set[str]:
+    """The headers of the API's own that an answer has and the document does not give it."""
+    declared = _operation(method, path)["responses"][str(status)]["headers"]
+    ours = {
+        name.lower() for name in headers if re.match("x-(raft|gaia|exp)|idem|rate|retry", name, re.IGNORECASE)
+    }
+    return ours - {name.lower() for name in declared}
 
 
 def _operation(method: str, path: str) -> Any:

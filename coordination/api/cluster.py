@@ -15,9 +15,10 @@ from coordination.api.refusals import STALE_HEADER
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField
 from gaia_site.problems import Problem
-from gaia_site.schema import NOT_FOUND, describes
+from gaia_site.schema import NOT_FOUND, answer_header, describes
 
 TAG = "cluster"
+STALE = answer_header(STALE_HEADER, "`true` if this state may be out of date. `stale` says why.", 200, 201)
 _NODE_ID = RegexValidator(r"\A[A-Za-z0-9._-]+\Z", "Only letters, digits and . _ - are allowed.")
 
 
@@ -122,6 +123,7 @@ class Cluster(CoordinationEndpoint):
             "Returns the leader, the members with their roles and lag, and whether the cluster is healthy."
         ),
         answers={200: ClusterSerializer},
+        parameters=[STALE],
         reads_coordination=True,
         operation_id="get_cluster",
     )
@@ -146,6 +148,7 @@ class Members(CoordinationEndpoint):
         ),
         request=NewMemberSerializer,
         answers={201: ClusterSerializer, 200: ClusterSerializer},
+        parameters=[STALE],
         errors={
             409: (
                 "`conflict`: the id is a member at another address, or the address belongs to another "
@@ -173,6 +176,7 @@ class Member(CoordinationEndpoint):
         summary="Remove a member",
         about="Removes a node from the cluster. If it is the leader, it transfers leadership first.",
         answers={200: ClusterSerializer},
+        parameters=[STALE],
         errors={
             404: NOT_FOUND,
             409: (
@@ -203,6 +207,7 @@ class Transfer(CoordinationEndpoint):
         ),
         request=TransferSerializer,
         answers={200: ClusterSerializer},
+        parameters=[STALE],
         errors={
             404: NOT_FOUND,
             409: (

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 import uuid
+from dataclasses import replace
 
 import pytest
 import schemathesis
 from django.urls import URLPattern, URLResolver, get_resolver
 from hypothesis import HealthCheck, Phase, given, settings
 
+from coordination import services
 from gaia_site.api.docs import schema, sections
-from tests.described import undescribed_answer, undescribed_body
+from tests.described import undescribed_answer, undescribed_body, undescribed_headers
 
 VERBS = {"get", "post", "put", "patch", "delete"}
 
@@ -253,6 +255,41 @@ def test_the_query_parameters_in_the_document_are_those_that_the_site_knows(site
             differing[operation["operationId"]] = (known, declared)
 
     assert differing == {}
+
+
+def test_the_headers_of_every_answer_and_of_its_repetition_are_described(site, name):
+    for verb, path, _ in calls():
+        key, body = name("k"), None if verb == "GET" else {"owner_id": "o", "fencing_token": 1}
+        for _ in range(2):
+            answer = site.admin(verb, path, body, key=key)
+
+            assert not undescribed_headers(
+                verb, path.removeprefix("/api/v1/"), answer.status, answer.headers
+            ), path
+
+
+def test_the_headers_that_acknowledge_statements_are_described(site):
+    path = "usability/xapi/statements"
+    statement = {
+        "actor": {"account": {"homePage": "https://app.example", "name": "p1"}},
+        "verb": {"id": "https://app.example/did"},
+        "object": {"id": "https://app.example/this"},
+    }
+
+    answer = site.writer("POST", path, statement)
+
+    assert "X-Gaia-Metrics" in answer.headers
+    assert not undescribed_headers("POST", path, answer.status, answer.headers)
+
+
+def test_the_header_of_a_stale_cluster_is_described(site, monkeypatch):
+    stale = replace(services.cluster_status(), stale="no leader is known")
+    monkeypatch.setattr(services, "cluster_status", lambda: stale)
+
+    answer = site.signed_in().get("/api/v1/cluster")
+
+    assert answer.headers["X-Raft-Stale"] == "true"
+    assert not undescribed_headers("GET", "cluster", answer.status_code, answer.headers)
 
 
 def test_the_document_says_where_it_is_served():

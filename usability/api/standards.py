@@ -16,7 +16,7 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from gaia_site.problems import FieldError, Problem, invalid, validation
-from gaia_site.schema import describes
+from gaia_site.schema import answer_header, describes
 from usability.api.endpoint import UsabilityEndpoint
 from usability.api.metrics import AnyBody, BytesParser, RejectedMetricSerializer
 from usability.ingest.adapters.caliper import VERSIONS
@@ -91,6 +91,12 @@ class XapiStatements(UsabilityEndpoint):
                 OpenApiParameter.HEADER,
                 enum=versions.SPOKEN,
                 description="The xAPI version of the statements. Defaults to 2.0.0.",
+            ),
+            answer_header(versions.HEADER, "The xAPI version of this response.", 200),
+            answer_header(
+                receiving.METRICS,
+                "How many new statements became metrics, and why others did not, such as `stored=2, too_old=1`.",
+                200,
             ),
         ],
         errors={
