@@ -203,7 +203,7 @@ class GrantedSessionSerializer(serializers.Serializer):
     time_windows = TimeWindowSerializer(many=True)
     capabilities = serializers.ListField(child=serializers.CharField())
     metadata = ObjectField(bytes_most=METADATA_BYTES_MAX)
-    how = serializers.ChoiceField(choices=["new", "resumed", "takeover", "updated", "unchanged"])
+    how = serializers.ChoiceField(choices=["new", "resumed", "takeover"])
 
 
 class ChangedSessionSerializer(StrictSerializer):

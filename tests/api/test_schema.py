@@ -292,6 +292,18 @@ def test_the_header_of_a_stale_cluster_is_described(site, monkeypatch):
     assert not undescribed_headers("GET", "cluster", answer.status_code, answer.headers)
 
 
+def test_a_registration_is_described_with_the_ways_it_can_go(site, name):
+    wish = SESSION | {"session_name": name("s")}
+    new = site.session(**wish)
+    resumed = site.session(**wish, lease_token=new["lease_token"])
+    site.agent("DELETE", f"sessions/{wish['session_name']}")
+    taken_over = site.session(**wish)
+
+    assert [one["how"] for one in (new, resumed, taken_over)] == schema()["components"]["schemas"]["HowEnum"][
+        "enum"
+    ]
+
+
 def test_the_document_says_where_it_is_served():
     assert schema()["servers"] == [{"url": "/"}]
 
