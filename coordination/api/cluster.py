@@ -88,7 +88,7 @@ class NewMemberSerializer(StrictSerializer):
     """A node to add to the cluster."""
 
     id = StrictCharField(
-        max_length=255,
+        max_length=64,
         validators=[_NODE_ID],
         help_text="The node's id: up to 64 letters, digits and `. _ -`.",
     )

@@ -304,6 +304,14 @@ def test_a_registration_is_described_with_the_ways_it_can_go(site, name):
     ]
 
 
+@pytest.mark.parametrize(("length", "is_taken"), [(64, True), (65, False)])
+def test_a_new_members_id_is_described_as_long_as_it_may_be(site, length, is_taken):
+    wish = {"id": "n" * length, "address": "127.0.0.1:9"}
+
+    assert (site.admin("POST", "cluster/members", wish).status != 400) == is_taken
+    assert (undescribed_body("POST", "cluster/members", wish) == []) == is_taken
+
+
 def test_the_document_says_where_it_is_served():
     assert schema()["servers"] == [{"url": "/"}]
 
