@@ -739,7 +739,7 @@ class ClassroomMetricsSnapshot(Stamped):
     average_frustration_level = models.FloatField(null=True, help_text="mean severity of open events, 0 to 4")
     average_satisfaction_rating = models.FloatField(null=True)
     error_rate = models.FloatField(null=True, help_text="wrong answers over answers")
-    correction_rate = models.FloatField(null=True, help_text="backspaces over key presses")
+    correction_rate = models.FloatField(null=True, help_text="backspaces over key presses plus backspaces")
     hint_rate = models.FloatField(null=True, help_text="hints over answers")
     completion_rate = models.FloatField(null=True, help_text="completions a learner and minute")
     snapshot_data = models.JSONField(default=dict)

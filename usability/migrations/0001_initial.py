@@ -980,7 +980,10 @@ class Migration(migrations.Migration):
                 ),
                 ("average_satisfaction_rating", models.FloatField(null=True)),
                 ("error_rate", models.FloatField(help_text="wrong answers over answers", null=True)),
-                ("correction_rate", models.FloatField(help_text="backspaces over key presses", null=True)),
+                (
+                    "correction_rate",
+                    models.FloatField(help_text="backspaces over key presses plus backspaces", null=True),
+                ),
                 ("hint_rate", models.FloatField(help_text="hints over answers", null=True)),
                 (
                     "completion_rate",
