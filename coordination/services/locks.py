@@ -130,7 +130,7 @@ def _acquire_command(
 def renew_lock(
     lock_key: str, owner_id: str, fencing_token: int, *, by: Caller, ttl_s: float = 0.0
 ) -> commands.LockRenew:
-    """Prolong a lock; `ttl_s` 0 means the time it was acquired with. Raises RejectedError `stale-token`."""
+    """Prolong a lock; `ttl_s` 0 means the last one that was sent. Raises RejectedError `stale-token`."""
     return commands.LockRenew(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,

@@ -100,6 +100,14 @@ def test_renew_keeps_the_token_and_the_beginning():
         services.renew_lock(key, "a", held.fencing_token + 1, by=CALLER)
 
 
+def test_a_renewal_without_a_time_takes_the_last_one_that_was_sent():
+    key = fresh("lock")
+    token = services.acquire_lock(key, "a", ttl_s=60, by=CALLER).fencing_token
+    longer = services.renew_lock(key, "a", token, ttl_s=3_600, by=CALLER)
+
+    assert services.renew_lock(key, "a", token, by=CALLER).expires_at >= longer.expires_at
+
+
 def test_a_lock_ends_by_itself_and_the_waiter_is_given_it():
     key = fresh("lock")
     first = services.acquire_lock(key, "a", ttl_s=0.5, by=CALLER)
