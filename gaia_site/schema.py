@@ -45,7 +45,8 @@ Errors are `application/problem+json` documents (RFC 9457) with a stable `type`.
 `Retry-After` has passed. After any other 4xx, repeating the same request does not help until its cause is gone.
 
 To make a write safe to retry, give it a new `Idempotency-Key` header, and send the same value with each retry.
-For 24 hours, a retry returns the first response, even a rejection, with `Idempotent-Replayed: true`.
+For 24 hours, a retry returns the first response with `Idempotent-Replayed: true`, even a rejection such as 409.
+A 401, 403, 408, 413, 415, 429 or 5xx is not stored, so its retry can succeed.
 
 Lists return `{"next", "previous", "results"}`. Follow the URL in `next` until it is null.
 
