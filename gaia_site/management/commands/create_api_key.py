@@ -45,7 +45,7 @@ class Command(BaseCommand):
         parser.add_argument(
             "--app",
             type=not_empty,
-            help="the only app for which a metrics:write key may write (default: every app)",
+            help="the only app whose data the key may write with metrics:write, or read with metrics:read (default: not tied to an app)",
         )
         parser.add_argument(
             "--origin",
