@@ -427,21 +427,10 @@ document.addEventListener("keydown", (event) => {
   const key = event.key.toLowerCase();
   if (event.repeat && (key === "u" || VERBS[key])) return; // held down, it would go on to the next pupil
   if (key === "u") { [...document.querySelectorAll("#toasts [data-verb=undo]")].at(-1)?.click(); return; }
-  if (key === "escape") {
-    const menu = event.target.closest("details[open]");
-    if (menu) shut(menu);
-    return;
-  }
   const card = event.target.closest("[data-card]");
   if (card) onCard(card, key, event);
   else if (event.target.closest("#map .seats")) onSeat(event);
 });
-
-function shut(menu) {
-  const focused = menu.contains(document.activeElement);
-  menu.open = false;
-  if (focused) menu.querySelector("summary").focus();
-}
 
 function onCard(card, key, event) {
   if (key === "j" || key === "k") {

@@ -1,0 +1,65 @@
+"""The menus of the portal behave as menus do: they are seen when opened, and go when something else is meant."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from tests.browser.conftest import Demo
+from tests.browser.test_live_class import asking, card_of, opened
+
+
+@pytest.fixture
+def demo(demo: Demo) -> Iterator[Demo]:
+    """Each test has a class of its own."""
+    with demo.with_new_class() as own:
+        yield own
+
+
+def test_a_tap_beside_a_menu_shuts_it(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    card.get_by_text("I helped").click()
+    expect(card.get_by_role("button", name="Explained it")).to_be_visible()
+
+    page.locator("h1").click()
+
+    expect(card.get_by_role("button", name="Explained it")).to_be_hidden()
+
+
+def test_escape_shuts_a_menu_on_any_page(teacher: Page) -> None:
+    teacher.locator(".masthead summary").press("Enter")
+
+    teacher.get_by_role("button", name="Sign out").press("Escape")
+
+    expect(teacher.get_by_role("button", name="Sign out")).to_be_hidden()
+    expect(teacher.locator(".masthead summary")).to_be_focused()
+
+
+def test_a_menu_that_is_opened_shuts_the_one_before(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    page.locator(".masthead summary").press("Enter")
+
+    card.get_by_text("I helped").press("Enter")
+
+    expect(page.get_by_role("button", name="Sign out")).to_be_hidden()
+    expect(card.get_by_role("button", name="Explained it")).to_be_visible()
+
+
+@pytest.mark.parametrize("room_below", [10, 400])
+def test_the_ways_of_helping_are_seen_wherever_the_card_is(
+    teacher: Page, demo: Demo, room_below: int
+) -> None:
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    button = card.get_by_text("I helped")
+    place = button.bounding_box()
+    page.set_viewport_size({"width": 1024, "height": round(place["y"] + place["height"]) + room_below})
+
+    page.mouse.click(place["x"] + 10, place["y"] + 10)  # a locator would scroll first
+
+    expect(card.locator(".menu__list")).to_be_in_viewport(ratio=1)
+    assert button.bounding_box() == place, "nothing moves under a finger"
