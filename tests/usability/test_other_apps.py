@@ -105,6 +105,19 @@ def test_errors_are_on_the_page_of_a_pupil_whose_app_sends_no_answers(alice, les
     assert len(timeline.chart_of(page).wrong) == 1
 
 
+def test_the_line_of_corrections_leaves_out_the_time_in_which_nothing_came(alice, lesson, now):
+    for at_s in (0, 60, 300):
+        lesson.does(at_s, "p0", "keypress", 18)
+        lesson.does(at_s, "p0", "backspace", 2)
+    lesson.store()
+
+    page = selectors.student_page("p0", who=alice, since=now - 60 * MINUTE, until=now)
+
+    together, alone = timeline.chart_of(page).corrections.split("M")[1:]
+    assert together.count("L") == 1
+    assert alone.endswith("h6"), "a point would not be drawn"
+
+
 def test_backspaces_without_keys_are_a_number_and_no_share(room, alice, raised, lesson, now):
     lesson.does(60, "p0", "backspace", 12)
     lesson.store()

@@ -135,15 +135,13 @@ def _pause(axis: charts.Axis, bucket: Bucket, step: timedelta) -> Bar:
 
 def _corrections(axis: charts.Axis, buckets: tuple[Bucket, ...], step: timedelta) -> str:
     """An SVG path of the share of corrections; it breaks where nothing was typed."""
+    shares = {one.at: one.correction_share for one in buckets if one.correction_share is not None}
     path: list[str] = []
-    pen_down = False
-    for bucket in buckets:
-        if bucket.correction_share is None:
-            pen_down = False
-            continue
-        y = round(CORRECTIONS_FLOOR - CORRECTIONS_HEIGHT * min(1.0, bucket.correction_share), 1)
-        path.append(f"{'L' if pen_down else 'M'}{axis.x(bucket.at + step / 2)} {y}")
-        pen_down = True
+    for at, share in shares.items():
+        y = round(CORRECTIONS_FLOOR - CORRECTIONS_HEIGHT * min(1.0, share), 1)
+        path.append(f"{'L' if at - step in shares else 'M'}{axis.x(at + step / 2)} {y}")
+        if at - step not in shares and at + step not in shares:
+            path.append("m-3 0h6")  # a line of one point is not drawn
     return "".join(path)
 
 
