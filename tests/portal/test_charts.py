@@ -8,6 +8,7 @@ from uuid import uuid4
 
 import pytest
 from django.template import Context, Template
+from django.template.loader import render_to_string
 from django.utils import timezone
 
 from usability.portal import charts, timeline, trend_charts
@@ -54,6 +55,14 @@ def test_corrections_above_the_usual_are_drawn_beside_answers_and_usual_ones_are
 
     assert [one.kind for one in charts.placed_on_strip(usual)] == ["right"]
     assert [one.kind for one in charts.placed_on_strip(above)] == ["right", "over"]
+
+
+def test_a_bar_of_corrections_covers_no_answer():
+    both = strip(Mark("right", 12), Mark("corrections", 10, 0.5), usual=(0.05, 0.2))
+
+    drawn = render_to_string("portal/_strip.html", {"strip": both})
+
+    assert drawn.index("c-over") < drawn.index("c-right")
 
 
 def test_the_band_of_the_usual_is_drawn_where_it_is_known():
