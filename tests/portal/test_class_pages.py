@@ -178,6 +178,13 @@ def test_a_period_is_chosen_as_a_fragment(as_alice, classroom, history):
     assert "in a day" in fragment
 
 
+def test_trends_without_data_tick_nothing_off_and_warn_of_nothing_that_is_not_shown(as_alice, classroom):
+    page = page_of(as_alice, classroom, "trends").content.decode()
+
+    assert "#i-check" not in page
+    assert "with care" not in page
+
+
 def test_trends_of_a_class_without_data_say_unknown(as_alice, classroom):
     page = page_of(as_alice, classroom, "trends").content.decode()
 
