@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import datetime as dt
+from dataclasses import replace
 
 import pytest
 from django.db import OperationalError
@@ -13,6 +14,7 @@ from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 from tests.losing import lost_at
 from usability import selectors, services, snapshots
 from usability.portal import charts, timeline
+from usability.selectors.shapes import Rating
 
 MINUTE = dt.timedelta(minutes=1)
 WORDS = "adding-fractions-with-unlike-denominators"
@@ -116,6 +118,15 @@ def test_the_line_of_corrections_leaves_out_the_time_in_which_nothing_came(alice
     together, alone = timeline.chart_of(page).corrections.split("M")[1:]
     assert together.count("L") == 1
     assert alone.endswith("h6"), "a point would not be drawn"
+
+
+def test_a_rating_at_either_end_of_the_timeline_is_written_whole(alice, lesson, now):
+    page = selectors.student_page("p0", who=alice, since=now - 60 * MINUTE, until=now)
+    ratings = tuple(Rating(APP, 4, "s", "", at) for at in (page.since, page.until))
+
+    first, last = timeline.chart_of(replace(page, ratings=ratings)).ratings
+
+    assert min(first.x - charts.TIMELINE_LEFT, charts.TIMELINE_WIDTH - last.x) >= 24
 
 
 def test_backspaces_without_keys_are_a_number_and_no_share(room, alice, raised, lesson, now):

@@ -64,6 +64,7 @@ class Chart:
 
 ANSWERS_MIDDLE, ANSWERS_HALF = 86.0, 18.0
 CORRECTIONS_FLOOR, CORRECTIONS_HEIGHT = 208.0, 56.0
+HALF_A_RATING = 24.0  # of its words, which stand in the middle of its moment
 
 
 def chart_of(page: StudentPage) -> Chart:
@@ -96,12 +97,17 @@ def chart_of(page: StudentPage) -> Chart:
             if page.since <= help_given.at <= page.until
         ),
         ratings=tuple(
-            Bar(axis.x(rating.at), 0.0, words=_("%(n)d of 5") % {"n": rating.rating})
+            Bar(_within(axis.x(rating.at)), 0.0, words=_("%(n)d of 5") % {"n": rating.rating})
             for rating in page.ratings
             if page.since <= rating.at <= page.until
         ),
         now_x=axis.x(page.until),
     )
+
+
+def _within(x: float) -> float:
+    """A rating that was just given would be cut off at the edge."""
+    return min(max(x, charts.TIMELINE_LEFT + HALF_A_RATING), charts.TIMELINE_WIDTH - HALF_A_RATING)
 
 
 def _wrong(bucket: Bucket) -> int:
