@@ -159,6 +159,14 @@ def test_a_theme_is_remembered_and_a_foreign_address_is_not_followed(client):
     assert answer.cookies["theme"].value == "dark"
 
 
+def test_the_menu_marks_the_theme_that_is_chosen(as_alice):
+    as_alice.post("/theme/", {"theme": "dark"})
+
+    page = as_alice.get("/").text
+
+    assert re.findall(r'name="theme" value="(\w+)" aria-current', page) == ["dark"]
+
+
 @pytest.fixture
 def other(classroom):
     """Another signal about the pupil of `alert`."""
