@@ -145,7 +145,7 @@ async def test_a_stream_that_is_ahead_of_the_clock_is_trimmed_all_the_same(
     ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream, "KEEP_ENTRIES", 10)
-    key = key_of(partition_of(classroom_id="", student_id="s-1"))
+    key = key_of(partition_of(classroom_id="", student_id="ahead"))
     client = redis.Redis.from_url(settings.GAIA.redis_url)
     client.xadd(key, {FIELD: b""}, id=int(time.time() + 86_400) * 1000)
     try:
@@ -153,8 +153,8 @@ async def test_a_stream_that_is_ahead_of_the_clock_is_trimmed_all_the_same(
             client.xadd(key, {FIELD: b""})
         reader = Reader(settings.GAIA.redis_url)
         for count in (1, 2):
-            await sent(ingest, metric(student_id="s-1"))
-            await reader.until(count, "s-1")
+            await sent(ingest, metric(student_id="ahead"))
+            await reader.until(count, "ahead")
 
         assert client.xlen(key) < 200  # Redis trims by the hundred
     finally:
