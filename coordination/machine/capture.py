@@ -1,8 +1,9 @@
-"""A state as it is at one moment, encoded piece by piece while it goes on changing.
+"""A point-in-time snapshot that is encoded piece by piece while the state keeps changing (copy on write).
 
-Capturing copies the containers and no record, which takes milliseconds where encoding takes a second. A record
-that is about to change is copied into the capture first (`State.changing_session` and its like call `keep_*`), as
-long as its piece is still to come. The pieces together are byte for byte `codec.encode_snapshot(snapshot_of(state))`.
+Creating a capture copies the containers but not the records, which takes milliseconds where encoding takes a
+second. Before a record that has not been encoded yet is changed, `State.changing_session` and its siblings
+call `keep_*` to copy it into the capture. Joined together, the pieces equal
+`codec.encode_snapshot(snapshot_of(state))` byte for byte.
 """
 
 from collections.abc import Generator, Iterable, Iterator, Sized
@@ -16,7 +17,7 @@ from .ring import Ring
 from .state import Lock, Remembered, Session, Snapshot, State, Task
 
 PIECE_RECORDS = 256
-"""Encoded in well under a millisecond."""
+"""Small enough that a piece is encoded in well under a millisecond."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -24,7 +25,7 @@ _Record = TypeVar("_Record")
 
 
 def array_head(length: int) -> bytes:
-    """The first bytes of a msgpack array of so many items (https://github.com/msgpack/msgpack/blob/master/spec.md)."""
+    """Return the header of a msgpack array (https://github.com/msgpack/msgpack/blob/master/spec.md)."""
     if length < 1 << 4:
         return bytes([0x90 | length])
     if length < 1 << 16:
@@ -33,9 +34,10 @@ def array_head(length: int) -> bytes:
 
 
 class Capture:
-    """Iterate it to its end, or `close` it; whoever changes the state must not run during either.
+    """An iterator over the pieces of a snapshot. Exhaust it or `close` it.
 
-    It may be asked for its next piece between any two commands: each piece tells of the moment of the capture.
+    Commands may be applied between two pieces, but not while a piece is being produced or the capture is
+    being closed. Every piece shows the state as it was when the capture was created.
     """
 
     def __init__(self, state: State) -> None:
@@ -80,7 +82,7 @@ class Capture:
             raise
 
     def close(self) -> None:
-        """Let go of the state; records that change are no longer copied. Idempotent."""
+        """Detach from the state, so that changing records are no longer copied. Idempotent."""
         self._pieces.close()
         if self in self._state.captures:
             self._state.captures.remove(self)
@@ -109,7 +111,7 @@ class Capture:
     # ---- pieces
 
     def _encoded(self) -> Generator[bytes, None, None]:
-        """Field by field; what is encoded is let go of."""
+        """Yield the snapshot field by field, releasing each field's records once they are encoded."""
         yield array_head(len(Snapshot.__struct_fields__))
         for name in Snapshot.__struct_fields__:
             if name in self._changing:

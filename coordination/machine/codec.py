@@ -1,7 +1,7 @@
-"""Bytes in and out of the machine: one versioned encoding, msgpack arrays with integer tags.
+"""The versioned encoding of log payloads and snapshots: msgpack arrays with integer tags.
 
-A batch that does not decode as a whole is decoded command by command, so one command this version does
-not know, or a mistyped field, is refused alone. Everything raises `Undecodable` and nothing else.
+A batch that does not decode as a whole is decoded command by command, so an unknown command or a mistyped
+field rejects only that command. The decoders raise `Undecodable` and nothing else.
 """
 
 from typing import TypeVar
@@ -17,7 +17,7 @@ _Decoded = TypeVar("_Decoded")
 
 
 class Undecodable(ValueError):
-    """The bytes are not what this version encodes; the message says why."""
+    """The bytes cannot be decoded by this version; the message says why."""
 
 
 class _RawBatch(msgspec.Struct, array_like=True):
@@ -34,17 +34,17 @@ _snapshot_decoder = msgspec.msgpack.Decoder(Snapshot)
 
 
 def encode_batch(batch: Batch) -> bytes:
-    """The payload of a log entry."""
+    """Return the payload of a log entry."""
     return _encoder.encode(batch)
 
 
 def decode_batch(payload: bytes) -> Batch:
-    """A whole batch, every command of which must be known here."""
+    """Decode a whole batch. Every command in it must be known to this version."""
     return _strict(_batch_decoder, payload, newest=BATCH_VERSION)
 
 
 def decode_commands(payload: bytes) -> tuple[int, int, list[AnyCommand | Undecodable]]:
-    """The version, the stamp and the commands of a batch, each one that does not decode replaced by why."""
+    """Return a batch's version, stamp and commands, with an error in place of each undecodable command."""
     try:
         batch = decode_batch(payload)
     except Undecodable:
@@ -58,12 +58,12 @@ def _decode_one_by_one(payload: bytes) -> tuple[int, int, list[AnyCommand | Unde
 
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
-    """The bytes of a snapshot, the same on every member with the same state."""
+    """Encode a snapshot. Members with the same state produce the same bytes."""
     return _encoder.encode(snapshot)
 
 
 def decode_snapshot(payload: bytes) -> Snapshot:
-    """A snapshot as `encode_snapshot` wrote it."""
+    """Decode a snapshot written by `encode_snapshot`."""
     return _strict(_snapshot_decoder, payload, newest=SNAPSHOT_VERSION)
 
 

@@ -1,8 +1,8 @@
-"""What can be asked of the machine: imperative wishes, each of which may be refused.
+"""Commands: requests to the machine, named in the imperative. Any of them may be rejected.
 
-Encoded as arrays with an integer tag. A tag is never reused and a field never moves: new fields go
-to the end, with a default, so old logs replay. `request_id` is 16 bytes drawn from the client's
-idempotency key; empty where the outcome need not be remembered. `actor` is for the audit log.
+They are encoded as arrays with an integer tag. So that old logs still replay, a tag is never reused, a field
+never moves, and new fields are appended with a default. `request_id` is 16 bytes derived from the client's
+idempotency key, or empty if the outcome need not be remembered. `actor` goes into the audit log.
 """
 
 import msgspec
@@ -13,11 +13,11 @@ from .policy import Policy
 BATCH_VERSION = 2
 
 COMPLETIONS_MAX = 1_000
-"""Tasks of one `TasksComplete`: its events are projected in one transaction."""
+"""The most tasks in one `TasksComplete`, whose events are all projected in one transaction."""
 
 
 class Command(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """What every command carries. A field here moves those of all commands, so there will be no other."""
+    """The fields of every command. Do not add one: it would shift the fields of all subclasses."""
 
     request_id: bytes = b""
     actor: str = ""
@@ -38,10 +38,10 @@ class TimeWindow(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only
 
 
 class TaskSpec(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """What the machine must know of a task; its payload stays in PostgreSQL.
+    """The part of a task that the machine needs; the payload stays in PostgreSQL.
 
-    `lesson_id`, `target_session` (a session name) and `tier` are empty where the task has none.
-    `claim_ttl_ms` 0 means the policy's; `timeout_ms` 0 means an attempt may be renewed for ever.
+    `lesson_id`, `target_session` (a session name) and `tier` are empty if the task has none. A `claim_ttl_ms`
+    of 0 means the policy's default. A `timeout_ms` of 0 means an attempt can be renewed without limit.
     """
 
     task_type: str
@@ -64,7 +64,10 @@ class HeldTask(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=T
 
 
 class TaskProgress(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """Progress of a claimed task, carried by a heartbeat; it renews the claim. `percent` 0 to 100, -1 keeps it."""
+    """Progress on a claimed task, sent with a heartbeat; it renews the claim.
+
+    `percent` is 0 to 100, or -1 to leave it unchanged.
+    """
 
     task_id: str
     claim_token: int
@@ -76,10 +79,12 @@ class TaskProgress(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_on
 
 
 class SessionRegister(Command, frozen=True, array_like=True, kw_only=True, tag=10):
-    """Grant a lease on a name. `session_id` is used where the name is new to the machine: callers pass
-    the id of the row of that name if there is one, else a new id. `lease_token` resumes a live lease.
-    `metadata` is JSON text, opaque here. `user` is the owning user's id as text. `lease_ms` is how long
-    the lease lasts without a heartbeat, 0 means the policy's.
+    """Register a session and grant it a lease on its name.
+
+    `session_id` is used only if the name is new to the machine: pass the id of the database row with that
+    name, or else a new id. `lease_token` resumes a live lease. `metadata` is JSON text, which the machine
+    does not read. `user` is the owning user's id. `lease_ms` is how long the lease lasts without a heartbeat;
+    0 means the policy's default.
     """
 
     session_id: str
@@ -98,8 +103,10 @@ class SessionRegister(Command, frozen=True, array_like=True, kw_only=True, tag=1
 
 
 class SessionHeartbeat(Command, frozen=True, array_like=True, kw_only=True, tag=11):
-    """Renew a lease. `status` lets a session pause or drain itself; other values change nothing.
-    `load_milli` is its own view of its load in thousandths, -1 if not told.
+    """Renew a lease.
+
+    A session can set `status` to pause or drain itself; other values are ignored. `load_milli` is its
+    self-reported load in thousandths, or -1 if it reports none.
     """
 
     session_name: str
@@ -110,7 +117,7 @@ class SessionHeartbeat(Command, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class SessionUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=12):
-    """Change the fields that are not None; `lesson_id` "" leaves the lesson."""
+    """Change the fields that are not None. An empty `lesson_id` takes the session out of its lesson."""
 
     session_name: str
     max_concurrent_tasks: int | None = None
@@ -131,14 +138,14 @@ class SessionTransition(Command, frozen=True, array_like=True, kw_only=True, tag
 
 
 class SessionFailure(Command, frozen=True, array_like=True, kw_only=True, tag=14):
-    """Fail a session: its claims are requeued and its locks freed; it works again once resumed."""
+    """Fail a session: requeue its claims and release its locks. It takes no work until it is resumed."""
 
     session_name: str
     reason: str = ""
 
 
 class SessionDeregister(Command, frozen=True, array_like=True, kw_only=True, tag=15):
-    """Orderly goodbye. `lease_token` 0 is an operator's; else it must be the session's."""
+    """End a session cleanly. `lease_token` must be the session's own, or 0 when an operator asks."""
 
     session_name: str
     lease_token: int = 0
@@ -149,13 +156,15 @@ class SessionDeregister(Command, frozen=True, array_like=True, kw_only=True, tag
 
 
 class TaskEnqueue(Command, frozen=True, array_like=True, kw_only=True, tag=20):
-    """Put a task into the queue. Offering a task the machine knows answers its state and changes nothing.
+    """Put a task into the queue. If the machine already knows the task, only report its state.
 
-    Every id of `depends_on` must be known to the machine, or be in `done_depends` (rows say completed)
-    or `failed_depends` (rows say failed or cancelled); otherwise the command is rejected with
-    `unknown-dependency` and the row waits. `seen_revision` is 0 for an id made just now; for a row that
-    may have been offered before (the feeder), the watermark (at least 1) at which it was read as pending: a row
-    read before the memory of finished tasks begins is refused, so a finished task cannot run again.
+    Every id in `depends_on` must be known to the machine, or be listed in `done_depends` (its row says
+    completed) or `failed_depends` (its row says failed or cancelled). Otherwise the command is rejected with
+    `unknown-dependency` and the task's row waits in PostgreSQL.
+
+    `seen_revision` is 0 for a newly created id. For a row that may have been offered before (by the feeder),
+    it is the projection watermark, at least 1, at which the row was read as pending. If the machine has since
+    evicted finished tasks newer than that, the command is rejected, so that a finished task cannot run again.
     """
 
     task_id: str
@@ -168,14 +177,14 @@ class TaskEnqueue(Command, frozen=True, array_like=True, kw_only=True, tag=20):
 
 
 class TaskAssign(Command, frozen=True, array_like=True, kw_only=True, tag=21):
-    """Push a pending task to a session; with an empty name the best session is chosen here."""
+    """Push a pending task to a session. With an empty `session_name`, the machine picks the best one."""
 
     task_id: str
     session_name: str = ""
 
 
 class TaskClaim(Command, frozen=True, array_like=True, kw_only=True, tag=22):
-    """Take up to `max_tasks` of the best tasks for this session; undelivered assignments come first."""
+    """Claim up to `max_tasks` of the best tasks for this session, undelivered assignments first."""
 
     session_name: str
     lease_token: int
@@ -184,14 +193,14 @@ class TaskClaim(Command, frozen=True, array_like=True, kw_only=True, tag=22):
 
 
 class TaskStart(Command, frozen=True, array_like=True, kw_only=True, tag=23):
-    """The holder has begun to work."""
+    """Report that the claim's holder has started working."""
 
     task_id: str
     claim_token: int
 
 
 class TaskRenew(Command, frozen=True, array_like=True, kw_only=True, tag=24):
-    """Prolong a claim; `percent` -1 keeps the progress as it is."""
+    """Extend a claim. A `percent` of -1 leaves the progress unchanged."""
 
     task_id: str
     claim_token: int
@@ -200,14 +209,14 @@ class TaskRenew(Command, frozen=True, array_like=True, kw_only=True, tag=24):
 
 
 class TaskComplete(Command, frozen=True, array_like=True, kw_only=True, tag=25):
-    """The holder has done the work; its result is a row."""
+    """Report that the claim's holder has finished. The result itself is stored in PostgreSQL."""
 
     task_id: str
     claim_token: int
 
 
 class TaskFail(Command, frozen=True, array_like=True, kw_only=True, tag=26):
-    """The holder's attempt failed. `error` goes into the attempt's row, cut at 4,096 characters."""
+    """Report that an attempt failed. `error` is stored with the attempt, cut to 4,096 characters."""
 
     task_id: str
     claim_token: int
@@ -216,17 +225,18 @@ class TaskFail(Command, frozen=True, array_like=True, kw_only=True, tag=26):
 
 
 class TaskCancel(Command, frozen=True, array_like=True, kw_only=True, tag=27):
-    """Stop a task for good, whoever holds it."""
+    """Cancel a task, even if a session holds it."""
 
     task_id: str
     reason: str = ""
 
 
 class TaskRetry(Command, frozen=True, array_like=True, kw_only=True, tag=28):
-    """Queue a failed or cancelled task again, its retries counted anew. `row_status` is what the row
-    says and `attempts` how many it has seen, used (with `seen_revision`, as in `TaskEnqueue`) where the
-    machine has forgotten the task. It waits for its dependencies, which are told as in `TaskEnqueue`, and is
-    refused where one that failed would fail it again.
+    """Queue a failed or cancelled task again, with its retry count reset.
+
+    If the machine has evicted the task, it relies on the database row: `row_status`, `attempts`, and
+    `seen_revision` as in `TaskEnqueue`. Dependencies are also given as in `TaskEnqueue`, and the task waits
+    for them. The command is rejected if a failed dependency would fail the task again.
     """
 
     task_id: str
@@ -240,7 +250,7 @@ class TaskRetry(Command, frozen=True, array_like=True, kw_only=True, tag=28):
 
 
 class TaskUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=29):
-    """Change the fields that are not None, only while the task is pending. `delay_ms` is from now."""
+    """Change a pending task's fields that are not None. `delay_ms` counts from now."""
 
     task_id: str
     priority: int | None = None
@@ -250,8 +260,9 @@ class TaskUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=29):
 
 
 class TaskDelete(Command, frozen=True, array_like=True, kw_only=True, tag=30):
-    """Forget a pending or final task. `row_status` and `lesson_id` are what the row says, used where the
-    machine has forgotten the task.
+    """Delete a pending or final task.
+
+    `row_status` and `lesson_id` come from its database row, and are used if the machine has evicted the task.
     """
 
     task_id: str
@@ -260,8 +271,9 @@ class TaskDelete(Command, frozen=True, array_like=True, kw_only=True, tag=30):
 
 
 class TasksComplete(Command, frozen=True, array_like=True, kw_only=True, tag=31):
-    """The holders have done all of this work: what one `TaskComplete` after another comes to, decided as one.
-    A task that is refused holds up no other.
+    """Complete many tasks in one revision, with the same effect as one `TaskComplete` for each.
+
+    A rejected task does not affect the others.
     """
 
     tasks: tuple[HeldTask, ...]
@@ -278,7 +290,7 @@ class LessonArchive(Command, frozen=True, array_like=True, kw_only=True, tag=40)
 
 
 class LessonDelete(Command, frozen=True, array_like=True, kw_only=True, tag=41):
-    """Forget a lesson; its tasks stay, without lesson."""
+    """Delete a lesson. Its tasks remain, without a lesson."""
 
     lesson_id: str
 
@@ -287,9 +299,9 @@ class LessonDelete(Command, frozen=True, array_like=True, kw_only=True, tag=41):
 
 
 class LockAcquire(Command, frozen=True, array_like=True, kw_only=True, tag=50):
-    """Take a lock, renew it where the owner holds it, or wait for it up to `wait_ms` in order.
+    """Acquire a lock, renew it if this owner already holds it, or queue for up to `wait_ms`.
 
-    Empty metadata is none, and leaves what a held lock has.
+    An empty `metadata` leaves the metadata of a held lock unchanged.
     """
 
     lock_key: str
@@ -300,7 +312,7 @@ class LockAcquire(Command, frozen=True, array_like=True, kw_only=True, tag=50):
 
 
 class LockRenew(Command, frozen=True, array_like=True, kw_only=True, tag=51):
-    """Prolong a lock; `ttl_ms` 0 means the time it was acquired with."""
+    """Extend a lock. A `ttl_ms` of 0 reuses the lock's current TTL."""
 
     lock_key: str
     owner_id: str
@@ -309,7 +321,7 @@ class LockRenew(Command, frozen=True, array_like=True, kw_only=True, tag=51):
 
 
 class LockRelease(Command, frozen=True, array_like=True, kw_only=True, tag=52):
-    """Give a lock back. `force` frees it whoever holds it and needs a reason (operators)."""
+    """Release a lock. With `force`, an operator releases it whoever holds it, and must give a reason."""
 
     lock_key: str
     owner_id: str = ""
@@ -319,7 +331,7 @@ class LockRelease(Command, frozen=True, array_like=True, kw_only=True, tag=52):
 
 
 class LockWaitCancel(Command, frozen=True, array_like=True, kw_only=True, tag=53):
-    """Leave the queue of a lock (the client went away)."""
+    """Leave a lock's wait queue, because the client has disconnected."""
 
     lock_key: str
     owner_id: str
@@ -329,10 +341,11 @@ class LockWaitCancel(Command, frozen=True, array_like=True, kw_only=True, tag=53
 
 
 class AffinitySet(Command, frozen=True, array_like=True, kw_only=True, tag=60):
-    """Insert or change the affinity of a session for a lesson. `score_milli` 0 to 1000.
+    """Create or replace a session's affinity for a lesson. `score_milli` is 0 to 1000.
 
-    An empty `lesson_id`: for any work, where the session has no affinity for its lesson. With `waits_for_window` it
-    does not decay before its window begins; in earlier logs it did.
+    An empty `lesson_id` sets the affinity for any work, which applies to lessons that have none of their own.
+    With `waits_for_window`, the score does not decay until the window begins; older log entries lack the
+    flag.
     """
 
     affinity_id: str
@@ -345,7 +358,7 @@ class AffinitySet(Command, frozen=True, array_like=True, kw_only=True, tag=60):
 
 
 class AffinityUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=62):
-    """Change the fields that are not None of an affinity that is there; 0 opens an end of its window."""
+    """Change an existing affinity's fields that are not None. A window bound of 0 is open."""
 
     session_name: str
     lesson_id: str
@@ -355,7 +368,7 @@ class AffinityUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=62
 
 
 class AffinityDelete(Command, frozen=True, array_like=True, kw_only=True, tag=61):
-    """Forget the affinity of a session for a lesson."""
+    """Delete a session's affinity for a lesson."""
 
     session_name: str
     lesson_id: str
@@ -365,8 +378,10 @@ class AffinityDelete(Command, frozen=True, array_like=True, kw_only=True, tag=61
 
 
 class Tick(Command, frozen=True, array_like=True, kw_only=True, tag=70):
-    """Move the logical clock by what the leader of `term` measured on its monotonic clock since its
-    last tick (0 at its first, and after a pause in which nothing was outstanding).
+    """Advance the logical clock by the time the leader of `term` measured since its last tick.
+
+    The leader uses its monotonic clock. `elapsed_ms` is 0 for its first tick, and after a pause during which
+    nothing had a deadline.
     """
 
     elapsed_ms: int
@@ -380,16 +395,20 @@ class PolicySet(Command, frozen=True, array_like=True, kw_only=True, tag=71):
 
 
 class RevisionRaise(Command, frozen=True, array_like=True, kw_only=True, tag=72):
-    """Lift the revision to at least this one: a cluster that lost all its data starts above the
-    watermark in PostgreSQL, so tokens never go back.
+    """Raise the revision to at least `revision`.
+
+    A cluster that lost all its data uses this to start above the watermark in PostgreSQL, so that fencing
+    tokens never go back.
     """
 
     revision: int
 
 
 class StampCorrect(Command, frozen=True, array_like=True, kw_only=True, tag=73):
-    """Take the stamp back to these unix milliseconds. Otherwise it is the latest of all entries, and would stand still
-    for as long as one node's clock once was ahead.
+    """Set the machine's wall-clock stamp back to `stamp_ms`.
+
+    The stamp is the maximum over all log entries. Without this command, one node with a fast clock would
+    freeze it until real time caught up.
     """
 
     stamp_ms: int
@@ -431,11 +450,13 @@ AnyCommand = (
 
 
 class Batch(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """One entry of the log: what was proposed together. `stamp_ms` is the proposer's wall clock in unix
-    milliseconds, for display and time windows only.
+    """One log entry: the commands that were proposed together.
 
-    An entry is decided by the rules of its `version`, so that old logs replay as they went. From 2 on the extensions of
-    new terms are bounded, `overloaded` is not remembered, deleted tasks are, and a row that says completed is believed.
+    `stamp_ms` is the proposer's wall clock in unix milliseconds, used only for display and time windows.
+
+    An entry is decided by the rules of its `version`, so that old logs replay unchanged. Version 2 bounds the
+    lease extensions of new terms, does not remember `overloaded` outcomes, remembers deleted tasks, and
+    trusts a database row that says completed.
     """
 
     version: int = BATCH_VERSION

@@ -1,11 +1,12 @@
-"""When each record next changes by itself, in one order every member agrees on.
+"""The timers of sessions, tasks and locks, in an order on which all members agree.
 
-A deadline that moves to later (a renewed lease) costs nothing until its old time comes: the entry is then
-put back with the time its record names. Entries therefore carry lower bounds, and what counts is asked of
-the record. The order of processing is (due, kind, id), whatever the history of the heap.
+Heap entries are lower bounds; the record itself holds the real deadline. So renewing a lease costs nothing:
+when the old entry comes due, it is pushed back with the record's current deadline. Records come due in the
+order (deadline, kind, id), whatever the history of the heap.
 
-Nearly every claim and lock ends long before its deadline. What these leave in the heap is dropped once it is the most,
-so that memory and the work of a tick go by what is held now, not by what was granted in the last ten minutes.
+Nearly every claim and lock ends long before its deadline and leaves a stale entry. The heap is compacted once
+these are the majority, so memory and tick time depend on what is held now, not on what was granted in the
+last ten minutes.
 """
 
 from collections.abc import Callable
@@ -18,7 +19,7 @@ from .kinds import quick
 
 @quick
 class DueKind(IntEnum):
-    """What is due; at the same moment a session goes before its claims, and both before locks."""
+    """The kind of a due record. At equal deadlines, sessions come first, then tasks, then locks."""
 
     SESSION = 1
     TASK = 2
@@ -26,7 +27,7 @@ class DueKind(IntEnum):
 
 
 class Due(NamedTuple):
-    """A record, and when it changes."""
+    """A record that is due, and its deadline."""
 
     due_ms: int
     kind: DueKind
@@ -34,7 +35,11 @@ class Due(NamedTuple):
 
 
 class Schedule:
-    """The lower bounds of one kind of records, at most one that counts for each, and by how much all were postponed."""
+    """The timer heap for one kind of record.
+
+    `scheduled` holds each record's one valid entry; other heap entries are stale. Times are stored without
+    `postponed_ms`.
+    """
 
     __slots__ = ("heap", "kind", "postponed_ms", "scheduled")
 
@@ -45,7 +50,7 @@ class Schedule:
         self.postponed_ms = 0
 
     def touch(self, key: str, due_ms: int | None) -> None:
-        """Note that a record is due then, or never (None)."""
+        """Schedule a record for `due_ms` at the latest, or unschedule it if that is None."""
         if due_ms is None:
             self.scheduled.pop(key, None)
             return
@@ -58,18 +63,18 @@ class Schedule:
                 self._compact()
 
     def postpone(self, by_ms: int) -> None:
-        """Note that every record is due so much later: at once, for there may be a hundred thousand."""
+        """Postpone every record by `by_ms`, in constant time: there may be a hundred thousand."""
         self.postponed_ms += by_ms
 
     def _compact(self) -> None:
-        """Keep the entries that count."""
-        self.scheduled = dict(self.scheduled)  # a dict that was large once stays slow to go through
+        """Drop the stale entries."""
+        self.scheduled = dict(self.scheduled)  # a dict that has shrunk stays slow to iterate until copied
         self.heap = [(due_ms, key) for key, due_ms in self.scheduled.items()]
         heapify(self.heap)
 
 
 class Deadlines:
-    """A heap of lower bounds for each kind."""
+    """One timer heap per kind of record."""
 
     __slots__ = ("_kinds", "locks", "sessions", "tasks")
 
@@ -83,7 +88,7 @@ class Deadlines:
         return sum(len(of.scheduled) for of in self._kinds)
 
     def head(self, actual_ms: Callable[[DueKind, str], int | None], by_ms: int) -> Due | None:
-        """The first record that is really due by then, and when; entries up to then that are out of date are put right."""
+        """Return the first record that is really due by `by_ms`, fixing outdated entries on the way."""
         while (of := self._first(by_ms)) is not None:
             noted_ms, key = of.heap[0]
             actual = actual_ms(of.kind, key) if of.scheduled.get(key) == noted_ms else None
@@ -98,7 +103,7 @@ class Deadlines:
         return None
 
     def _first(self, by_ms: int) -> Schedule | None:
-        """That with the least lower bound, if that is not later; of equal ones the first kind."""
+        """Return the schedule with the earliest entry at or before `by_ms`; the first kind wins a tie."""
         first, least_ms = None, by_ms + 1
         for of in self._kinds:
             if of.heap and (bound_ms := of.heap[0][0] + of.postponed_ms) < least_ms:

@@ -1,10 +1,10 @@
-"""What has happened: facts, past tense, never refused. Events alone change the state and PostgreSQL.
+"""Events: facts, named in the past tense. Only events change the state and its projection in PostgreSQL.
 
-Each carries every value its reader needs, as absolute values, so a reader knows no rules. Deadlines are
-on the logical clock; wall time is `stamp_ms + (deadline - clock_ms)` of the `Recorded` around it. Encoded
-as commands are: tags are never reused, new fields go to the end with a default.
+An event carries absolute values for everything its readers need, so readers need not know the rules.
+Deadlines are on the logical clock; the wall time is `stamp_ms + (deadline - clock_ms)`, using the enclosing
+`Recorded`. As with commands, tags are never reused, and new fields are appended with a default.
 
-`audited` False marks events that are projected but are not history (heartbeats, counters).
+Events with `audited = False`, such as heartbeats and counters, are projected but left out of the audit log.
 """
 
 import re
@@ -25,7 +25,7 @@ def _kind(name: str) -> str:
 
 
 class Event(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """What every event can tell about itself."""
+    """The base class of all events."""
 
     audited: ClassVar[bool] = True
     subject_field: ClassVar[str] = ""
@@ -37,7 +37,7 @@ class Event(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True
 
     @property
     def subject(self) -> str:
-        """What it happened to: a session's name, the id of a task or lesson, a lock's key, or "cluster"."""
+        """What the event is about: a session name, a task or lesson id, a lock key, or "cluster"."""
         return str(getattr(self, self.subject_field)) if self.subject_field else "cluster"
 
 
@@ -67,7 +67,7 @@ class LessonEvent(Event, frozen=True, array_like=True, kw_only=True):
 
 
 class LockEvent(Event, frozen=True, array_like=True, kw_only=True):
-    """Something happened to a lock; `owner_id` is whom it concerns."""
+    """Something happened to a lock. `owner_id` is the holder or waiter concerned."""
 
     subject_field: ClassVar[str] = "lock_key"
 
@@ -79,8 +79,10 @@ class LockEvent(Event, frozen=True, array_like=True, kw_only=True):
 
 
 class SessionRegistered(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=10):
-    """A lease was granted or resumed: `how` is new, resumed or takeover. Status, health and failure
-    count are as after a fresh start unless it was resumed. `lease_ms` is what the session chose, 0 if nothing.
+    """A lease was granted or resumed. `how` is "new", "resumed" or "takeover".
+
+    The status and failure count are reset unless the lease was resumed. `lease_ms` is the length the session
+    chose, or 0 for the policy's default.
     """
 
     how: str
@@ -102,7 +104,7 @@ class SessionRegistered(SessionEvent, frozen=True, array_like=True, kw_only=True
 
 
 class SessionRenewed(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=11):
-    """A heartbeat: the lease was renewed. `delivered` directives left the session's list."""
+    """A heartbeat renewed the lease, and delivered the session's first `delivered` queued directives."""
 
     audited: ClassVar[bool] = False
 
@@ -113,7 +115,7 @@ class SessionRenewed(SessionEvent, frozen=True, array_like=True, kw_only=True, t
 
 
 class SessionUpdated(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=12):
-    """The fields a session or operator may change, as they are now."""
+    """A session's settings changed. The event holds all of them, changed or not."""
 
     max_concurrent_tasks: int
     lesson_id: str
@@ -124,8 +126,9 @@ class SessionUpdated(SessionEvent, frozen=True, array_like=True, kw_only=True, t
 
 
 class SessionStatusChanged(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=13):
-    """Paused, draining, resumed (idle or busy) on request. Idle and busy otherwise follow the claims and
-    are told by `SessionCounted`.
+    """A session was paused, drained or resumed on request.
+
+    Switches between idle and busy that follow from claims are reported by `SessionCounted` instead.
     """
 
     status: SessionStatus
@@ -134,40 +137,40 @@ class SessionStatusChanged(SessionEvent, frozen=True, array_like=True, kw_only=T
 
 
 class SessionHealthChanged(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=14):
-    """Heartbeats were missed or came again, or somebody set the health."""
+    """Heartbeats were missed or resumed, or the health was set by a command."""
 
     health: Health
     consecutive_failures: int
 
 
 class SessionFailed(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=15):
-    """The status is failed: by an operator, by itself, or after too many failures in a row."""
+    """The session was failed: by an operator, by itself, or after too many consecutive task failures."""
 
     reason: str
     consecutive_failures: int
 
 
 class SessionExpired(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=16):
-    """The lease was over: the status is offline, the health unhealthy, the lease void."""
+    """The lease expired. The session is now offline and unhealthy."""
 
     lease_token: int
 
 
 class SessionDeregistered(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=17):
-    """The session said goodbye: the status is offline, the lease void."""
+    """The session deregistered. It is now offline, and its lease is void."""
 
     lease_token: int
     reason: str = ""
 
 
 class SessionForgotten(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=18):
-    """The machine dropped an offline session and its affinities to make room; rows may stay."""
+    """The machine evicted an offline session and its affinities to make room. Their rows may remain."""
 
     audited: ClassVar[bool] = False
 
 
 class SessionCounted(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=19):
-    """The counters of a session after a command that moved one of them."""
+    """A session's counters, after a command that changed at least one of them."""
 
     audited: ClassVar[bool] = False
 
@@ -176,11 +179,11 @@ class SessionCounted(SessionEvent, frozen=True, array_like=True, kw_only=True, t
     consecutive_failures: int
     tasks_completed: int
     tasks_failed: int
-    busy_ms: int  # spent in the tasks that were completed; the average is this over tasks_completed
+    busy_ms: int  # total time spent on completed tasks
 
 
 class DirectiveQueued(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=20):
-    """The next heartbeat's answer will carry this."""
+    """A directive was queued for the response to the next heartbeat."""
 
     audited: ClassVar[bool] = False
 
@@ -188,7 +191,7 @@ class DirectiveQueued(SessionEvent, frozen=True, array_like=True, kw_only=True, 
 
 
 class AssignmentsDelivered(SessionEvent, frozen=True, array_like=True, kw_only=True, tag=21):
-    """The session has taken note of tasks that were pushed to it."""
+    """The session received tasks that had been pushed to it."""
 
     audited: ClassVar[bool] = False
 
@@ -199,7 +202,7 @@ class AssignmentsDelivered(SessionEvent, frozen=True, array_like=True, kw_only=T
 
 
 class TaskEnqueued(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=30):
-    """`order_ms` and `order_seq` are its place in the queue; `waiting_on` its unfinished dependencies."""
+    """A task was enqueued at position (`order_ms`, `order_seq`); `waiting_on` lists unfinished dependencies."""
 
     spec: TaskSpec
     waiting_on: tuple[str, ...]
@@ -209,7 +212,7 @@ class TaskEnqueued(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=30
 
 
 class TaskUpdated(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=31):
-    """A pending task as it is now."""
+    """A pending task was changed. The event holds the new values."""
 
     spec: TaskSpec
     run_after_ms: int
@@ -217,7 +220,7 @@ class TaskUpdated(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=31)
 
 
 class TaskReady(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=32):
-    """A pending task's delay is over: it can be claimed if it waits for no other task."""
+    """A pending task's delay has ended. It can be claimed unless it waits for another task."""
 
     audited: ClassVar[bool] = False
 
@@ -232,8 +235,11 @@ class DependencyMet(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=3
 
 
 class TaskClaimed(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=34):
-    """The status is assigned. `pushed`: the coordinator chose; the session has yet to learn of it.
-    `deadline_ms`: renewing ends there, 0 if it never does. `score` is what the choice was made by.
+    """A task was claimed, and its status is now assigned.
+
+    `pushed` means that the coordinator chose the session, which does not know yet. The claim cannot be
+    renewed beyond `deadline_ms`; 0 means no limit. `score` is the session's score for a pushed task, and its
+    bonus in milliseconds for a pulled one.
     """
 
     session_id: str
@@ -248,7 +254,7 @@ class TaskClaimed(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=34)
 
 
 class TaskStarted(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=35):
-    """The status is in_progress."""
+    """The holder started working; the status is now in_progress."""
 
     session_id: str
     session_name: str
@@ -256,7 +262,7 @@ class TaskStarted(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=35)
 
 
 class TaskRenewed(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=36):
-    """A claim was prolonged, with the progress its holder reported."""
+    """A claim was extended, with the progress that its holder reported."""
 
     audited: ClassVar[bool] = False
 
@@ -269,7 +275,7 @@ class TaskRenewed(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=36)
 
 
 class TaskCompleted(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=37):
-    """The task is final, by the word of its holder."""
+    """The holder completed the task."""
 
     session_id: str
     session_name: str
@@ -277,7 +283,7 @@ class TaskCompleted(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=3
     attempt: int
     retry_count: int
     lesson_id: str
-    duration_ms: int  # of logical time since the claim
+    duration_ms: int  # since the claim, on the logical clock
 
 
 class TaskRequeued(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=38):
@@ -295,8 +301,9 @@ class TaskRequeued(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=38
 
 
 class TaskFailed(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=39):
-    """The task is final: its retries are used up, it was not retryable, or a dependency failed (then no
-    session, token and attempt).
+    """The task failed for good: it has no retries left, was not retryable, or a dependency failed.
+
+    After a failed dependency there was no claim, so the session and token are empty.
     """
 
     session_id: str
@@ -310,7 +317,7 @@ class TaskFailed(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=39):
 
 
 class TaskCancelled(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=40):
-    """The task is final; the session and token are those of the claim that was voided, if any."""
+    """The task was cancelled. The session and token are those of the voided claim, if there was one."""
 
     session_id: str
     session_name: str
@@ -322,7 +329,7 @@ class TaskCancelled(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=4
 
 
 class TaskRetried(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=41):
-    """A failed or cancelled task is pending again, its retries counted anew; `waiting_on` as in `TaskEnqueued`."""
+    """A failed or cancelled task is pending again, with its retry count reset; see also `TaskEnqueued`."""
 
     spec: TaskSpec
     was: TaskStatus
@@ -333,7 +340,10 @@ class TaskRetried(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=41)
 
 
 class TaskDeleted(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=42):
-    """A pending or final task was deleted; its row goes as well. Its id `is_remembered`, but in earlier logs."""
+    """A pending or final task was deleted, and its row is deleted too.
+
+    `is_remembered` says whether the machine keeps the id; it is False only for version 1 log entries.
+    """
 
     was: TaskStatus
     lesson_id: str
@@ -344,7 +354,7 @@ class TaskDeleted(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=42)
 
 
 class LessonProgressed(LessonEvent, frozen=True, array_like=True, kw_only=True, tag=50):
-    """The counters and status of a lesson after a command that moved them. Cancelled tasks do not count."""
+    """A lesson's counters and status, after a command that changed them. Cancelled tasks do not count."""
 
     audited: ClassVar[bool] = False
 
@@ -357,15 +367,17 @@ class LessonProgressed(LessonEvent, frozen=True, array_like=True, kw_only=True, 
 
 
 class LessonDeleted(LessonEvent, frozen=True, array_like=True, kw_only=True, tag=51):
-    """The lesson is gone; its live tasks and sessions have none now."""
+    """The lesson was deleted. Its live tasks and its sessions now have no lesson."""
 
 
 # Locks
 
 
 class LockAcquired(LockEvent, frozen=True, array_like=True, kw_only=True, tag=60):
-    """A lock has a new holder. `waited`: it came from the queue, and `request_id` is that of the command
-    that queued it, whose caller is waiting for this event.
+    """A lock has a new holder.
+
+    If `waited` is set, the holder came from the wait queue, and `request_id` identifies the command that
+    queued it, whose caller is waiting for this event.
     """
 
     fencing_token: int
@@ -377,7 +389,7 @@ class LockAcquired(LockEvent, frozen=True, array_like=True, kw_only=True, tag=60
 
 
 class LockQueued(LockEvent, frozen=True, array_like=True, kw_only=True, tag=61):
-    """An owner waits; one that waited already keeps its place and has a new request."""
+    """An owner joined the wait queue. If it was already waiting, it keeps its place with the new request."""
 
     audited: ClassVar[bool] = False
 
@@ -388,7 +400,7 @@ class LockQueued(LockEvent, frozen=True, array_like=True, kw_only=True, tag=61):
 
 
 class LockRenewed(LockEvent, frozen=True, array_like=True, kw_only=True, tag=62):
-    """The holder prolonged its lock; token and acquisition stay."""
+    """The holder extended its lock. The fencing token and acquisition time do not change."""
 
     audited: ClassVar[bool] = False
 
@@ -400,20 +412,20 @@ class LockRenewed(LockEvent, frozen=True, array_like=True, kw_only=True, tag=62)
 
 
 class LockReleased(LockEvent, frozen=True, array_like=True, kw_only=True, tag=63):
-    """`reason` is released, forced: …, or what happened to the session that owned it."""
+    """A lock was released. `reason` is "released", "forced: …", or what happened to the owning session."""
 
     fencing_token: int
     reason: str
 
 
 class LockExpired(LockEvent, frozen=True, array_like=True, kw_only=True, tag=64):
-    """The holder's time was over."""
+    """A lock's TTL ran out."""
 
     fencing_token: int
 
 
 class LockWaitExpired(LockEvent, frozen=True, array_like=True, kw_only=True, tag=65):
-    """A waiter left the queue without the lock: its time was over, it went away, or its session did."""
+    """A waiter left the queue without the lock: it timed out, disconnected, or lost its session."""
 
     audited: ClassVar[bool] = False
 
@@ -425,8 +437,9 @@ class LockWaitExpired(LockEvent, frozen=True, array_like=True, kw_only=True, tag
 
 
 class AffinityEvent(LessonEvent, frozen=True, array_like=True, kw_only=True):
-    """An affinity as it stands now; a row is inserted or changed by (session, lesson). `affinity_id` is
-    empty where the machine made the affinity by itself.
+    """An affinity's new values, upserted by (session, lesson).
+
+    `affinity_id` is empty if the machine created the affinity itself.
     """
 
     affinity_id: str
@@ -439,17 +452,17 @@ class AffinityEvent(LessonEvent, frozen=True, array_like=True, kw_only=True):
 
 
 class AffinityChanged(AffinityEvent, frozen=True, array_like=True, kw_only=True, tag=70):
-    """Somebody set it."""
+    """An affinity was set by a command."""
 
 
 class AffinityUsed(AffinityEvent, frozen=True, array_like=True, kw_only=True, tag=72):
-    """The mark of an assignment, or what was learned from its result."""
+    """An affinity was refreshed by a claim, or adjusted by a task's result."""
 
     audited: ClassVar[bool] = False
 
 
 class AffinityDeleted(LessonEvent, frozen=True, array_like=True, kw_only=True, tag=71):
-    """An affinity was dropped, by wish or because the session has newer ones."""
+    """An affinity was deleted by a command, or evicted to make room for a newer one."""
 
     affinity_id: str
     session_id: str
@@ -460,8 +473,10 @@ class AffinityDeleted(LessonEvent, frozen=True, array_like=True, kw_only=True, t
 
 
 class TermStarted(Event, frozen=True, array_like=True, kw_only=True, tag=80):
-    """A new leader's first tick: every deadline of a session, claim, lock and waiter moved by
-    `extended_ms`. When the logical clock shows `until_ms`, this and earlier extensions are used up; 0 in earlier logs.
+    """A new leader's first tick extended the deadlines of all sessions, claims, locks and waiters.
+
+    This extension (`extended_ms`) and earlier ones are used up when the logical clock reaches `until_ms`,
+    which is 0 for version 1 log entries.
     """
 
     term: int
@@ -470,19 +485,19 @@ class TermStarted(Event, frozen=True, array_like=True, kw_only=True, tag=80):
 
 
 class PolicyChanged(Event, frozen=True, array_like=True, kw_only=True, tag=81):
-    """The policy that holds from now."""
+    """The policy was replaced."""
 
     policy: Policy
 
 
 class RevisionRaised(Event, frozen=True, array_like=True, kw_only=True, tag=82):
-    """This event's revision does not follow the one before."""
+    """The revision jumped: this event's revision does not follow the previous one."""
 
     revision: int
 
 
 class StampCorrected(Event, frozen=True, array_like=True, kw_only=True, tag=83):
-    """The stamp goes back to `stamp_ms`, by `ahead_ms`: earlier events may have later stamps than this."""
+    """The stamp was set back by `ahead_ms` to `stamp_ms`, so earlier events may carry later stamps."""
 
     stamp_ms: int
     ahead_ms: int
@@ -490,9 +505,7 @@ class StampCorrected(Event, frozen=True, array_like=True, kw_only=True, tag=83):
 
 @final
 class ClockMoved(Event, frozen=True, array_like=True, kw_only=True, tag=90):
-    """The logical clock shows this. It changes no row: it is evolved, but neither recorded nor a change
-    that makes a revision.
-    """
+    """The logical clock advanced. This changes the state, but is not recorded and takes no revision."""
 
     clock_ms: int
 
@@ -542,8 +555,10 @@ AnyEvent = (
 
 
 class Recorded(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """An event in its place: `sequence` counts from 0 within the revision, which has at least one event.
-    `stamp_ms` is display time (unix), `clock_ms` the logical clock, `actor` who wished it.
+    """An event with its position in the history. Every revision has at least one event.
+
+    `sequence` counts from 0 within the revision. `stamp_ms` is unix time for display, `clock_ms` is the
+    logical clock, and `actor` is who sent the command.
     """
 
     revision: int

@@ -1,6 +1,6 @@
-"""What each event does to the state: `EVOLVE` has one function for each kind.
+"""How each event changes the state: `EVOLVE` maps every event class to one function.
 
-The only code that changes a state; it knows no rules and cannot fail.
+These functions make no decisions and cannot fail. The rules have already checked everything.
 """
 
 from collections.abc import Callable
@@ -371,7 +371,7 @@ def _lock_acquired(state: State, event: e.LockAcquired) -> None:
 
 
 def _answer_waiter(state: State, request_id: bytes, answer: LockAnswer) -> None:
-    """A request that was queued is over: from now on it is answered with how it ended."""
+    """Replace a queued request's remembered outcome, so that a retry learns how the wait ended."""
     state.remembered[request_id] = Accepted(revision=state.at, value=answer)
 
 
@@ -402,7 +402,7 @@ def _lock_renewed(state: State, event: e.LockRenewed) -> None:
 
 
 def _lock_freed(state: State, event: e.LockReleased | e.LockExpired) -> None:
-    """Leave the lock to its waiters, without owner; the same command grants it to the first."""
+    """Clear the lock's owner. If anyone waits, the same command goes on to grant it to the first waiter."""
     lock = state.changing_lock(event.lock_key)
     drop(state.owned_locks_index, lock.owner_id, lock.lock_key)
     lock.owner_id = ""
@@ -419,7 +419,11 @@ def _lock_wait_expired(state: State, event: e.LockWaitExpired) -> None:
 
 
 def _leave_queue(state: State, lock: Lock, owner_id: str) -> tuple[Waiter, ...]:
-    """Take one of a lock's waiters out of the index; the others. It is nearly always the first, and all may go in one tick."""
+    """Remove a waiter from the index, and return the remaining waiters.
+
+    Slicing keeps this fast: the waiter is nearly always the first, and a whole queue may time out in one
+    tick.
+    """
     drop(state.waited_locks_index, owner_id, lock.lock_key)
     for place, waiter in enumerate(lock.waiters):
         if waiter.owner_id == owner_id:
@@ -437,7 +441,8 @@ def _keep_if_wanted(state: State, lock: Lock) -> None:
 
 
 def _affinity_changed(state: State, event: e.AffinityEvent) -> None:
-    # The lesson's own string for all sessions: a claim reads dozens of these keys, and then finds them in the cache.
+    # Share the lesson's own id string among all sessions. A claim reads dozens of these keys, and shared
+    # strings stay in the CPU cache.
     lesson = state.lessons.get(event.lesson_id)
     lesson_id = event.lesson_id if lesson is None else lesson.lesson_id
     state.affinities.setdefault(event.session_id, {})[lesson_id] = Affinity(
@@ -492,7 +497,7 @@ def _term_started(state: State, event: e.TermStarted) -> None:
 
 
 def _policy_changed(state: State, event: e.PolicyChanged) -> None:
-    """Deadlines already granted stay; shorter limits and other thresholds hold from now."""
+    """Apply new limits and thresholds from now on. Deadlines that were already granted do not change."""
     state.policy = event.policy
     state.ring.resize(event.policy.event_ring)
     for session in state.sessions.values():

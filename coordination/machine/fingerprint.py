@@ -1,7 +1,8 @@
-"""A number that stands for a node's whole state after one entry of the log, so that members can be compared while they run.
+"""A hash of the whole state at one log entry, by which running members are compared.
 
-Raft keeps the logs equal, not what is made of them: a defect, versions that read a command differently, or a bit that
-flips in memory leave one member with a state of its own, and nothing fails until it leads. Source: etcd's corruption check.
+Raft keeps the logs equal, but not the states built from them. A bug, versions that interpret a command
+differently, or a flipped bit can make one member diverge, and nothing would show until it became leader. The
+idea is etcd's corruption check.
 """
 
 import hashlib
@@ -13,15 +14,15 @@ import msgspec
 from .state import Snapshot, State
 
 PERIOD_MS = 300_000
-"""The first entry of each such period is the one, by `moment_of`: the same on every member."""
+"""The state is hashed after the first entry of each such period of `moment_of`, the same entry on every member."""
 VALUE_BYTES = 6
-"""What a float holds exactly, as Prometheus needs it."""
+"""Prometheus stores values as floats, which hold six bytes exactly."""
 LAYOUT = hashlib.sha256(msgspec.json.encode(msgspec.json.schema(Snapshot))).hexdigest()[:8]
-"""Another version may write the same state in other bytes."""
+"""Identifies the snapshot schema. Versions with different schemas may encode the same state differently."""
 
 
 class Fingerprint(NamedTuple):
-    """Two of one `layout` and `moment_ms`, that of their entry, have one `value` if the states were the same."""
+    """A state's hash. Equal `layout` and `moment_ms` with different `value` means that two states diverged."""
 
     layout: str
     moment_ms: int
@@ -29,12 +30,16 @@ class Fingerprint(NamedTuple):
 
 
 def moment_of(state: State) -> int:
-    """Both of the machine's times. The stamp stands still after a node's clock was ahead, the other while nothing waits."""
+    """Return the sum of the machine's two clocks, which advances even when one of them stands still.
+
+    The stamp stalls after a node's clock was ahead, and the logical clock stalls while nothing has a
+    deadline.
+    """
     return state.stamp_ms + state.clock_ms
 
 
 def fingerprint_of(moment_ms: int, pieces: Iterable[bytes]) -> Fingerprint:
-    """Of a snapshot in pieces."""
+    """Return the fingerprint of a snapshot given in pieces."""
     digest = hashlib.sha256()
     for piece in pieces:
         digest.update(piece)
@@ -42,7 +47,7 @@ def fingerprint_of(moment_ms: int, pieces: Iterable[bytes]) -> Fingerprint:
 
 
 def parted(fingerprints: Mapping[str, Fingerprint]) -> list[list[str]]:
-    """The nodes of each state, the most common first, where some that can be compared differ; else nothing."""
+    """Group the nodes by state, largest group first, if comparable fingerprints differ; else return []."""
     moments: dict[tuple[str, int], dict[int, list[str]]] = {}
     for node_id, (layout, moment_ms, value) in sorted(fingerprints.items()):
         moments.setdefault((layout, moment_ms), {}).setdefault(value, []).append(node_id)

@@ -1,4 +1,4 @@
-"""The closed vocabularies of coordination; models, API and machine share these values."""
+"""The enumerations of coordination, shared by the models, the API and the machine."""
 
 from enum import Enum, StrEnum
 from typing import TypeVar
@@ -7,10 +7,10 @@ _Kind = TypeVar("_Kind", bound=type[Enum])
 
 
 def quick(kind: _Kind) -> _Kind:
-    """The same enumeration, its members in its own dict.
+    """Speed up an enum's member lookups by storing the members in the class dict.
 
-    Python 3.11 finds each member by a function written in Python, which takes longer than most of what the rules do
-    with it (https://github.com/python/cpython/issues/93910).
+    Python 3.11 looks up each member through a descriptor written in Python, which costs more than most of
+    what the rules then do with it (https://github.com/python/cpython/issues/93910).
     """
     for name, member in kind.__members__.items():
         type.__setattr__(kind, name, member)
@@ -28,7 +28,7 @@ class Tier(StrEnum):
 
 @quick
 class Provider(StrEnum):
-    """Whose model a session runs."""
+    """The provider of the model that a session runs."""
 
     CLAUDE = "claude"
     CODEX = "codex"
@@ -39,7 +39,7 @@ class Provider(StrEnum):
 
 @quick
 class SessionStatus(StrEnum):
-    """Idle and busy follow the claims; the others are asked for, or happen."""
+    """A session's status. Idle and busy follow from its claims; the others from commands or a lost lease."""
 
     IDLE = "idle"
     BUSY = "busy"
@@ -54,7 +54,7 @@ WORKING = frozenset({SessionStatus.IDLE, SessionStatus.BUSY})
 
 @quick
 class Health(StrEnum):
-    """How well a session's heartbeats come."""
+    """How regularly a session's heartbeats arrive."""
 
     HEALTHY = "healthy"
     DEGRADED = "degraded"
@@ -74,12 +74,12 @@ class TaskStatus(StrEnum):
 
     @property
     def is_final(self) -> bool:
-        """Whether the task is over."""
+        """Whether the task has completed, failed or been cancelled."""
         return self in FINAL
 
     @property
     def is_claimed(self) -> bool:
-        """Whether a session holds it."""
+        """Whether a session holds the task."""
         return self in CLAIMED
 
 
@@ -89,7 +89,7 @@ CLAIMED = frozenset({TaskStatus.ASSIGNED, TaskStatus.IN_PROGRESS})
 
 @quick
 class LessonStatus(StrEnum):
-    """Follows the lesson's tasks, but for archived."""
+    """A lesson's status. Archived is set by a command; the others follow from the lesson's tasks."""
 
     PENDING = "pending"
     IN_PROGRESS = "in_progress"
@@ -111,9 +111,9 @@ class AttemptOutcome(StrEnum):
 
     COMPLETED = "completed"
     FAILED = "failed"
-    EXPIRED = "expired"  # the claim ran out while its session lived
-    SESSION_LOST = "session_lost"  # the session's lease ran out, or it was failed
-    HANDED_BACK = "handed_back"  # the session said goodbye
+    EXPIRED = "expired"  # the claim expired while its session was alive
+    SESSION_LOST = "session_lost"  # the session's lease expired, or the session was failed
+    HANDED_BACK = "handed_back"  # the session deregistered
     CANCELLED = "cancelled"
     NONE = ""  # no attempt was running
 
@@ -131,7 +131,7 @@ class DirectiveKind(StrEnum):
 
 @quick
 class RejectionCode(StrEnum):
-    """Why a rule refused a command. The first seven are slugs of the HTTP API's problems."""
+    """Why a rule rejected a command. The first seven are also problem types of the HTTP API."""
 
     VALIDATION = "validation-error"
     NOT_FOUND = "not-found"

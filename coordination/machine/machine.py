@@ -1,12 +1,12 @@
-"""The machine: bytes of the log in, outcomes and recorded events out, state within.
+"""The state machine's entry point: apply log payloads, and return their outcomes and events.
 
-Its contract with the log, as in hashicorp/raft's FSM:
+Its contract with the log follows hashicorp/raft's FSM:
 
-1. `apply` is called with each committed payload, once, in log order, from one thread. It never raises
-   because of what a payload holds: a refusal is a value. A failed assertion means this code is wrong.
-2. The same payloads give the same state, outcomes and events on every member.
-3. `snapshot` is taken between two applies; its bytes depend on nothing but the state.
-4. `restore` replaces the state by a snapshot's, and raises `codec.Undecodable` before it changes anything.
+1. `apply` is called once for each committed payload, in log order, from one thread. No payload makes it
+   raise: a rejection is a return value. A failed assertion is a bug in this package.
+2. The same payloads produce the same state, outcomes and events on every member.
+3. `snapshot` is called between two applies, and its bytes depend only on the state.
+4. `restore` replaces the state with a snapshot. If it raises `codec.Undecodable`, nothing has changed.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -63,8 +63,9 @@ _RULES: dict[type, Callable[[State, Any], Decision]] = {
 
 
 class Applied(msgspec.Struct, frozen=True, kw_only=True):
-    """What a payload came to: one outcome for each command, in order, and the events of those that
-    changed something. No revision was made where `last_revision < first_revision`.
+    """The result of one payload: an outcome for each command, in order, and the events they produced.
+
+    `last_revision < first_revision` means that no command changed anything.
     """
 
     first_revision: int
@@ -74,18 +75,18 @@ class Applied(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Machine:
-    """One member's copy of the state, changed by the log alone."""
+    """One member's copy of the state, changed only by applying the log."""
 
     def __init__(self, policy: Policy | None = None) -> None:
         self._state = State(policy or Policy())
 
     @property
     def state(self) -> State:
-        """Read it from the thread that applies; never change it."""
+        """The live state. Read it only from the applying thread, and never modify it."""
         return self._state
 
     def apply(self, payload: bytes) -> Applied:
-        """Decide every command of a payload, in order."""
+        """Decide and apply every command of a payload, in order."""
         state = self._state
         first_revision = state.at
         try:
@@ -102,40 +103,41 @@ class Machine:
         )
 
     def snapshot(self) -> bytes:
-        """The bytes of the whole state."""
+        """Return the whole state, encoded."""
         return codec.encode_snapshot(snapshot_of(self._state))
 
     def capture(self) -> Capture:
-        """The same bytes in pieces, each of which may be asked for after further payloads were applied."""
+        """Return the same bytes as `snapshot`, in pieces that can be read while later payloads are applied."""
         return Capture(self._state)
 
     def restore(self, snapshot: bytes) -> None:
-        """Replace the state by a snapshot's."""
+        """Replace the state with the one in `snapshot`."""
         self._state = state_of(codec.decode_snapshot(snapshot))
 
     def events_after(self, revision: int) -> Iterable[Recorded] | None:
-        """The recorded events after this revision; None where the ring no longer reaches back to it.
+        """Return the recorded events after `revision`, or None if the ring has already dropped some of them.
 
-        They are those of now, and may be read while further payloads are applied.
+        The result is fixed at the time of the call, so it can be iterated while later payloads are applied.
         """
         return [] if revision >= self._state.revision else self._state.ring.after(revision)
 
 
 class _Deciding:
-    """The commands of one payload on their way through the rules."""
+    """Runs the commands of one payload through their rules."""
 
     __slots__ = ("_actor", "_made", "_outcomes", "_state")
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._outcomes: list[Outcome] = []
-        self._made: list[AnyEvent] = []  # evolved, and still without a revision
-        self._actor = ""  # who wished them
+        self._made: list[AnyEvent] = []  # applied to the state, but not yet given a revision
+        self._actor = ""  # who sent the command that produced them
 
     def run(self, commands: list[AnyCommand | codec.Undecodable]) -> list[Outcome]:
-        """One outcome for each. Each event is evolved before its rule goes on.
+        """Return one outcome per command. Each event is applied to the state before its rule resumes.
 
-        The kinds of steps are final and compared by `is`: `isinstance` takes five times as long with msgspec's classes.
+        The step classes are final and compared with `is`, because `isinstance` is five times slower on
+        msgspec's classes.
         """
         state, made = self._state, self._made
         for step in self._steps(commands):
@@ -150,7 +152,7 @@ class _Deciding:
     def _steps(
         self, commands: list[AnyCommand | codec.Undecodable]
     ) -> Iterator[AnyEvent | ClockMoved | StepEnds]:
-        """Those of one rule after the other. A request that was decided before has none, but its remembered outcome."""
+        """Yield the steps of each command's rule in turn. A repeated request only gets its remembered outcome."""
         state = self._state
         for command in commands:
             outcome: Outcome | None
@@ -176,8 +178,11 @@ class _Deciding:
             self._outcomes.append(outcome)
 
     def _remember(self, request_id: bytes, outcome: Outcome, revision_before: int) -> None:
-        """What changed nothing is remembered apart, so that many empty claims crowd out no grant; it is remembered at all
-        because a repetition that overtakes its answer must not act after all. But `overloaded` asks for a repetition.
+        """Remember an outcome, so that a retry of the request gets the same answer.
+
+        Outcomes that changed nothing are remembered too, because a delayed duplicate must not take effect
+        later. They have their own bound, so that a flood of empty claims cannot evict a grant. `overloaded`
+        is not remembered: it tells the client to retry.
         """
         state = self._state
         if (
@@ -195,7 +200,7 @@ class _Deciding:
             forget_oldest(remembered, bound)
 
     def _record(self) -> None:
-        """Give the events that were made, if there are any, the next revision."""
+        """Record the pending events, if there are any, under the next revision."""
         if not self._made:
             return
         state, actor = self._state, self._actor

@@ -1,7 +1,7 @@
-"""What a command comes to: accepted with a value, or rejected with a code.
+"""Outcomes of commands: accepted with a value, or rejected with a code.
 
-Deadlines (`*_expires_ms`) are on the logical clock; `*_ttl_ms` and `lease_ms` are what was promised from
-now. Callers show wall time as the stamp of the answer plus the promised time.
+Deadlines (`*expires_ms`) are on the logical clock. `ttl_ms` and `lease_ms` are durations guaranteed from now.
+To show a wall time, callers add the duration to the response's stamp.
 """
 
 import msgspec
@@ -10,7 +10,7 @@ from .kinds import DirectiveKind, Health, RejectionCode, SessionStatus, TaskStat
 
 
 class Grant(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """One claimed task. `timeout_ms` 0: the attempt may be renewed for ever."""
+    """One claimed task. A `timeout_ms` of 0 means that the attempt can be renewed without limit."""
 
     task_id: str
     task_type: str
@@ -24,7 +24,7 @@ class Grant(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True
 
 
 class Directive(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """Something a session is told with a heartbeat's answer."""
+    """An instruction to a session, delivered in the response to a heartbeat."""
 
     kind: DirectiveKind
     task_id: str = ""
@@ -34,7 +34,7 @@ class Directive(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=
 
 
 class SessionAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True, tag=1):
-    """`how` is new, resumed, takeover, updated or unchanged."""
+    """A session's state. `how` is "new", "resumed", "takeover", "updated" or "unchanged"."""
 
     session_id: str
     session_name: str
@@ -50,7 +50,7 @@ class SessionAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_o
 
 
 class HeartbeatAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True, tag=2):
-    """The lease, and what the session is told."""
+    """The renewed lease, and the directives for the session."""
 
     session_id: str
     status: SessionStatus
@@ -60,8 +60,9 @@ class HeartbeatAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw
 
 
 class ClaimAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True, tag=3):
-    """`reason` says why there are no grants: nothing_pending, no_room, paused, draining, failed,
-    unhealthy, outside_window.
+    """The granted tasks, or the `reason` why there are none.
+
+    Reasons are nothing_pending, no_room, paused, draining, failed, unhealthy and outside_window.
     """
 
     session_id: str
@@ -70,8 +71,10 @@ class ClaimAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_onl
 
 
 class TaskAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True, tag=4):
-    """The state of one task. `known` is True where the command changed nothing because it had been
-    done before. `run_after_ms` is how long from now a pending task is held back.
+    """A task's state.
+
+    `known` is True if the command changed nothing because it had already been carried out. `run_after_ms` is
+    a pending task's remaining delay.
     """
 
     task_id: str
@@ -85,8 +88,9 @@ class TaskAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only
 
 
 class LockAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True, tag=5):
-    """`state` is held, queued, released or expired (the wait was over); `position` counts the waiters
-    in front of a queued one.
+    """A lock request's result. `state` is "held", "queued", "released" or "expired" (the wait timed out).
+
+    For a queued request, `position` is the number of waiters ahead of it.
     """
 
     state: str
@@ -100,7 +104,7 @@ class LockAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only
 
 
 class ReleaseAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True, tag=6):
-    """A session failed or left: how many tasks went back to the queue, how many ended."""
+    """How many tasks were requeued, and how many failed for good, when a session failed or left."""
 
     session_id: str
     requeued: int = 0
@@ -115,7 +119,7 @@ class LessonAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_on
 
 
 class TickAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True, tag=8):
-    """`more` is True where more was due than one tick may process: tick again at once, with 0."""
+    """A tick's result. If `more` is True, more was due than one tick may process: tick again with 0 ms."""
 
     clock_ms: int
     expired: int = 0
@@ -123,11 +127,11 @@ class TickAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only
 
 
 class Done(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True, tag=9):
-    """Done, with nothing more to say."""
+    """Success, with no further details."""
 
 
 class RefusedTask(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """Why one task of many was refused; `place` counts from 0 in the command."""
+    """Why one task of a batch was rejected. `place` is its index in the command."""
 
     place: int
     code: RejectionCode
@@ -136,8 +140,9 @@ class RefusedTask(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_onl
 
 
 class CompletedAnswer(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True, tag=10):
-    """Every task of the command is completed but those `refused`. `retry_counts` has one number for each, in
-    order, 0 for what was refused.
+    """The result of `TasksComplete`: every task was completed except those in `refused`.
+
+    `retry_counts` has one entry per task, in order, with 0 for a rejected one.
     """
 
     retry_counts: tuple[int, ...]
@@ -159,14 +164,14 @@ Value = (
 
 
 class Accepted(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True, tag=1):
-    """`revision` is the machine's after the command; it grew only if the command changed something."""
+    """An accepted command. `revision` is the machine's afterwards, and grew only if something changed."""
 
     revision: int
     value: Value
 
 
 class Rejected(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True, tag=2):
-    """Nothing was changed. `data` names what stands in the way (owner_id, expires_in_ms, …)."""
+    """A rejected command, which changed nothing. `data` holds details such as owner_id or expires_in_ms."""
 
     revision: int
     code: RejectionCode

@@ -1,7 +1,9 @@
-"""Which tasks to push, and to whom. The leader alone plans; an assignment names its session, and the rule checks that it fits.
+"""Planning which tasks to push to which sessions.
 
-To score a thousand sessions takes a hundred times as long as a command. Left to the rule, every member would do it for every
-task, and again at each start. Nomad's plans and Kubernetes' bindings divide the work in the same way.
+Only the leader plans. Each assignment it proposes names a session, and the rule merely checks that the
+session is eligible. Scoring a thousand sessions takes a hundred times as long as a command; if the rule did
+that, every member would repeat it for every task, and again on each replay. Nomad's plans and Kubernetes'
+bindings split the work in the same way.
 """
 
 from collections.abc import Hashable
@@ -13,13 +15,14 @@ from .scoring import Rank, affinity_for, push_sessions, rank, tasks_for, weighed
 from .state import Session, State, Task
 
 MAX_JUDGED = 10_000
-"""Scores of one plan: some 20 ms in which the leader applies nothing."""
+"""The most scores computed for one plan. They take about 20 ms, during which the leader applies nothing."""
 
 
 def plan_assignments(state: State, limit: int, planned_before: int = 0) -> dict[str, str]:
-    """Up to `limit` task ids, each with the name of its best session: what the push sessions would take, one after the other.
+    """Return up to `limit` assignments, as task id → name of the best session.
 
-    A plan ends early, so each begins further on among the sessions: else the last by name could wait for ever.
+    The tasks are those that the push sessions would claim if they asked in turn. A plan may stop early, so
+    `planned_before` rotates the session it starts with; otherwise the last sessions by name could starve.
     """
     planned: dict[str, str] = {}
     sessions = push_sessions(state) if state.queue else []
@@ -38,18 +41,19 @@ def plan_assignments(state: State, limit: int, planned_before: int = 0) -> dict[
 
 
 class _Trial:
-    """The sessions as the plan so far would leave them. Tasks of one kind share their scores."""
+    """The sessions as the plan so far would leave them. Tasks with equal requirements share their scores."""
 
     def __init__(self, state: State, sessions: list[Session]) -> None:
         self.judged = 0
         self._state = state
         self._sessions = {session.session_name: session for session in sessions}
-        self._first_affinities: set[tuple[str, str]] = set()  # session name, lesson
-        # By kind: the ranks of the sessions that are able, and the names of those that must be scored anew.
+        # (session name, lesson id) the plan would create.
+        self._first_affinities: set[tuple[str, str]] = set()
+        # Per kind of task: the ranks of the eligible sessions, and the names of those that need rescoring.
         self._kinds: dict[Hashable, tuple[dict[str, Rank], set[str]]] = {}
 
     def assign(self, task: Task) -> str:
-        """The name of the best session, which counts as having the task from now on; "" where none has room left."""
+        """Return the best session's name and count the task against it; "" if no eligible session has room."""
         ranks = self._ranks_for(task)
         if not ranks:
             return ""
@@ -78,6 +82,6 @@ class _Trial:
             is_first = (name, spec.lesson_id) in self._first_affinities
             affinity = FIRST_SCORE if is_first else affinity_for(state, session, spec.lesson_id)
             ranks[name] = rank(session, weighed(session, spec.lesson_id, affinity))
-        self.judged += len(changed) + len(ranks) // 20  # to compare one takes a twentieth as long
+        self.judged += len(changed) + len(ranks) // 20  # a comparison costs a twentieth of a score
         changed.clear()
         return ranks

@@ -1,10 +1,12 @@
-"""The claimable tasks, in an order that never lets one starve, found without a scan.
+"""The queue of claimable tasks: priority order without starvation, and claims without a scan.
 
-A task's place is `order_ms = enqueued_ms - priority * priority_step_ms`: the effective priority of all
-pending tasks rises with age at the same rate, so their order among each other is fixed at enqueue and
-every task is at the head in the end. Tasks that ask the same of a session share a lane, and those of one type
-among them a second, once there are two types: these are free text, and may be as many as tasks. A claim looks at
-the head of each lane that fits, and in it at the heads of the few lessons the session has a bonus for.
+A task's position is `order_ms = enqueued_ms - priority * priority_step_ms`. All pending tasks age at the same
+rate, so their relative order is fixed at enqueue, and every task eventually reaches the head.
+
+Tasks with the same requirements (target session, tier, capabilities) share a lane. Once such a lane holds two
+task types, each type also gets a lane of its own. A claim without a type filter still looks at the one shared
+lane, which matters because types are free text and can be as numerous as tasks. In each lane that fits the
+session, a claim looks at the head, and at the first task of each lesson for which the session has a bonus.
 """
 
 from collections import deque
@@ -20,7 +22,7 @@ from .commands import TaskSpec
 
 
 class _Place(msgspec.Struct, order=True, gc=False):
-    """Where a task stands, smaller first; or where it stood, until that is dropped."""
+    """A task's position in the queue, smallest first. Removal only clears `is_current`; lanes drop it lazily."""
 
     order_ms: int
     order_seq: int
@@ -32,9 +34,10 @@ _is_current = attrgetter("is_current")
 
 
 class Lane:
-    """Places in order, and a heap more for each lesson. What a task has left is dropped when it would be first.
+    """A priority queue of places, with an extra heap per lesson.
 
-    Most places come behind all others and need no heap: they wait in a run, and only the rest are sorted in.
+    Most new places sort after all others, so they are appended to `run`, a sorted deque. Only the rest go
+    into the heap `sorted_in`. `first` is the smallest current place in either.
     """
 
     __slots__ = ("first", "lessons", "run", "size", "sorted_in")
@@ -47,7 +50,7 @@ class Lane:
         self.first: _Place | None = None
 
     def copy(self) -> "Lane":
-        """Another with the same places."""
+        """Return a lane with the same places."""
         other = Lane()
         other.run, other.sorted_in = self.run.copy(), self.sorted_in.copy()
         other.lessons = {lesson_id: heap.copy() for lesson_id, heap in self.lessons.items()}
@@ -70,7 +73,7 @@ class Lane:
             self.lessons[lesson_id] = [place]
 
     def leave(self, place: _Place, lesson_id: str, lesson_size: int) -> None:
-        """This place is no longer current; its lesson has so many left in all lanes."""
+        """Account for a place that is no longer current. `lesson_size` is its lesson's count across all lanes."""
         size = self.size = self.size - 1
         run, sorted_in = self.run, self.sorted_in
         if len(run) + len(sorted_in) > 2 * size + 64:
@@ -97,24 +100,24 @@ class Lane:
 
 
 def _compact(heap: list[_Place]) -> None:
-    """Rid a heap of the places that were left."""
+    """Remove the places that are no longer current from a heap."""
     heap[:] = filter(_is_current, heap)
     heapify(heap)
 
 
 _Demand = tuple[str, tuple[str, ...]]
-"""The tier and the capabilities that a task asks of a session."""
+"""The tier and the capabilities that a task requires of a session."""
 
 
 class Queue:
-    """Lanes by target session ("" for any), by demand, and by task type (None for all). None of them is empty."""
+    """Lanes by target session ("" for any), then demand, then task type (None for all). No lane is empty."""
 
     __slots__ = ("_entries", "_lanes", "lessons")
 
     def __init__(self) -> None:
         self._lanes: dict[str, dict[_Demand, dict[str | None, Lane]]] = {}
-        self._entries: dict[str, tuple[_Place, TaskSpec]] = {}  # by task
-        self.lessons: dict[str, int] = {}  # those with tasks that can be claimed, and how many
+        self._entries: dict[str, tuple[_Place, TaskSpec]] = {}  # by task id
+        self.lessons: dict[str, int] = {}  # lesson id → number of claimable tasks
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -123,7 +126,7 @@ class Queue:
         return task_id in self._entries
 
     def add(self, task_id: str, spec: TaskSpec, order_ms: int, order_seq: int) -> None:
-        """Let a task be claimed that cannot be yet."""
+        """Add a task that is not in the queue yet."""
         assert task_id not in self._entries, f"task {task_id} is in the queue already"
         place, lesson_id = _Place(order_ms, order_seq, task_id), spec.lesson_id
         self._entries[task_id] = place, spec
@@ -139,7 +142,7 @@ class Queue:
             of_type.enter(place, lesson_id)
 
     def discard(self, task_id: str) -> None:
-        """Take a task out, if it is in."""
+        """Remove a task if it is in the queue."""
         entry = self._entries.pop(task_id, None)
         if entry is None:
             return
@@ -166,7 +169,7 @@ class Queue:
 
     @contextmanager
     def on_trial(self) -> Iterator[Callable[[str], None]]:
-        """To see what would come next: a `discard` whose tasks are back in their places after the block."""
+        """Yield a `discard` for dry runs: the tasks it removes are put back when the block ends."""
         taken: list[tuple[_Place, TaskSpec]] = []
 
         def take(task_id: str) -> None:
@@ -182,7 +185,10 @@ class Queue:
     def lanes_for(
         self, session_name: str, tier: str, capabilities: tuple[str, ...], task_types: tuple[str, ...]
     ) -> list[Lane]:
-        """Those whose tasks such a session may be given, of these types if any are named. Good until a task is added."""
+        """Return the lanes whose tasks such a session may claim, limited to `task_types` if any are given.
+
+        The result is valid until the next task is added.
+        """
         has = frozenset(capabilities)
         return [
             lanes[task_type]
@@ -196,7 +202,7 @@ class Queue:
 
 
 def _open_lane(lanes: dict[str | None, Lane], task_type: str) -> None:
-    """The first type shares its lane with all, until there is a second."""
+    """Open a lane for a task type. The first type shares the lane of all types until a second appears."""
     if not lanes:
         lanes[None] = lanes[task_type] = Lane()
         return
@@ -207,11 +213,11 @@ def _open_lane(lanes: dict[str | None, Lane], task_type: str) -> None:
 
 
 def in_order(lanes: list[Lane], bonus_ms: dict[str, int]) -> Iterator[tuple[str, int]]:
-    """The ids of these lanes' tasks by their place less the bonus of their lesson, each with that bonus.
+    """Yield (task id, bonus) for the tasks of these lanes, ordered by position minus their lesson's bonus.
 
-    Discard each before the next is asked for: only its lane is looked at again.
+    Discard each task before asking for the next: only the lane it came from is examined again.
     """
-    if len(lanes) == 1 and not bonus_ms:  # the common case, which needs no comparing
+    if len(lanes) == 1 and not bonus_ms:  # the common case needs no comparisons
         (lane,) = lanes
         while lane.first is not None:
             yield lane.first.task_id, 0
@@ -227,7 +233,11 @@ def in_order(lanes: list[Lane], bonus_ms: dict[str, int]) -> Iterator[tuple[str,
 
 
 def _head(lane: Lane, number: int, bonus_ms: dict[str, int]) -> tuple[int, _Place, int] | None:
-    """Only the first of a lane, or of a lesson with a bonus in it, can be its best. No bonus is negative."""
+    """Return the lane's best task as a heap entry: (position minus bonus, place, lane number).
+
+    Bonuses are never negative, so the best is the lane's first task or the first task of a lesson with a
+    bonus.
+    """
     best = lane.first
     if best is None:
         return None

@@ -1,8 +1,8 @@
-"""The latest recorded events, for a projection that has missed some.
+"""A ring buffer of the latest events, from which a lagging projection catches up.
 
-They are kept encoded. Nearly all are never read, and as objects they would take more memory, and be freed only
-when the processor's caches have long forgotten them, which costs more than to encode them. So no rule may make an event
-that cannot be encoded: its integers have 64 bits.
+Events are stored encoded. Most are never read. As objects they would take more memory, and freeing them long
+after they left the CPU cache costs more than encoding them. It follows that every event must be encodable:
+its integers must fit in 64 bits.
 """
 
 from collections import deque
@@ -16,7 +16,7 @@ import msgspec
 from .events import Recorded
 
 CHUNK_EVENTS = 256
-"""Decoded in well under a millisecond."""
+"""Small enough that a chunk is decoded in well under a millisecond."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Recorded]).decode
@@ -29,7 +29,7 @@ class _Chunk(msgspec.Struct, frozen=True, gc=False):
 
 
 class Ring:
-    """At most `size` events, oldest first. New ones are appended to `fresh`; it is read only after they are packed."""
+    """The last `size` events, oldest first. Append to `fresh`; readers see new events after `pack`."""
 
     __slots__ = ("_chunks", "_gone", "_packed", "_size", "fresh")
 
@@ -38,7 +38,7 @@ class Ring:
         self._size = size
         self._chunks: deque[_Chunk] = deque()
         self._packed = 0  # events in the chunks
-        self._gone = 0  # so many of the oldest count no more, and go with the rest of their chunk
+        self._gone = 0  # evicted events whose chunk is still partly in use
 
     def __len__(self) -> int:
         return self._packed - self._gone
@@ -47,7 +47,10 @@ class Ring:
         return islice(_events_of(iter(self._chunks)), self._gone, None)
 
     def after(self, revision: int) -> Iterator[Recorded] | None:
-        """The events after this revision as they are now, decoded as they are read; None where the first may be gone."""
+        """Return the events after `revision`, or None if the first of them may have been evicted.
+
+        They are decoded lazily, and events added later are not included.
+        """
         oldest = next(iter(self), None)
         if oldest is None or (oldest.revision, oldest.sequence) > (revision + 1, 0):
             return None
@@ -55,19 +58,19 @@ class Ring:
         return (recorded for recorded in _events_of(chunks) if recorded.revision > revision)
 
     def copy(self) -> Self:
-        """One that stays as this is now."""
+        """Return a copy that later changes do not affect."""
         other = copy(self)
         other.fresh = []
         other._chunks = self._chunks.copy()  # noqa: SLF001  of this very class
         return other
 
     def resize(self, size: int) -> None:
-        """Hold so many from now on. What the former size had no room for is gone, packed or not."""
+        """Change the capacity. Events beyond the old capacity stay evicted, even if they are not packed yet."""
         self._make_room()
         self._size = size
 
     def pack(self) -> list[Recorded]:
-        """Take the fresh events in, and return them."""
+        """Encode the fresh events into the ring, and return them."""
         self._make_room()
         events, self.fresh = self.fresh, []
         for at in range(0, len(events), CHUNK_EVENTS):

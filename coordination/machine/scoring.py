@@ -1,6 +1,6 @@
-"""Who should do what, and why: hard filters with reasons, then a score, then ties broken by name.
+"""Matching sessions to tasks: hard filters that give reasons, then a score, then ties broken by name.
 
-All arithmetic is on integers, so every member computes the same. A score is in thousandths.
+All arithmetic is on integers, so that every member computes the same result. Scores are in thousandths.
 """
 
 from collections.abc import Iterable, Iterator
@@ -17,8 +17,8 @@ DAY_MS = 86_400_000
 MINUTE_MS = 60_000
 EPOCH_WEEKDAY = 3  # 1970-01-01 was a Thursday; Monday is 0
 
-# The shares of a score, of 1000 in all. Affinity leads because a session that knows a lesson keeps its
-# context; free capacity spreads the load among equals; a bad record loses to a good one.
+# The weights of a score, which sum to 1000. Affinity counts most, because a session that knows a lesson keeps
+# its context. Free capacity spreads the load among equals, and reliability prefers sessions that fail less.
 AFFINITY_SHARE = 400
 SAME_LESSON_SHARE = 250
 CAPACITY_SHARE = 200
@@ -30,7 +30,7 @@ Rank = tuple[int, int, str]
 
 
 class Score(msgspec.Struct, frozen=True, kw_only=True):
-    """Each part is in thousandths of its own best, `total` of the weighted sum's."""
+    """A session's score for a task. Each part ranges from 0 to 1000, and `total` is their weighted mean."""
 
     total: int
     affinity: int
@@ -40,7 +40,7 @@ class Score(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
-    """One session judged for one task: `reasons` against it, or else its score."""
+    """One session evaluated for one task: either the `reasons` that rule it out, or its score."""
 
     session_name: str
     reasons: tuple[str, ...]
@@ -48,8 +48,10 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
-    """Why a task is, or is not, assigned. `obstacles` are the task's own; the best candidate is first.
-    `waited_ms` is of logical time.
+    """Why a task is or is not assigned.
+
+    `obstacles` concern the task itself, whatever the session. `candidates` lists the best first. `waited_ms`
+    is measured on the logical clock.
     """
 
     task_id: str
@@ -64,7 +66,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def is_open(window: TimeWindow, stamp_ms: int) -> bool:
-    """Whether a window is open at this unix time in milliseconds."""
+    """Return whether a window is open at the unix time `stamp_ms`."""
     if stamp_ms < window.start_ms or (window.end_ms and stamp_ms >= window.end_ms):
         return False
     weekday = (stamp_ms // DAY_MS + EPOCH_WEEKDAY) % 7
@@ -78,7 +80,7 @@ def _has_open_window(session: Session, stamp_ms: int) -> bool:
 
 
 def why_unavailable(session: Session, stamp_ms: int) -> str:
-    """The first reason why a session takes no task now, "" if it does."""
+    """Return the first reason why a session takes no task now, or "" if it is available."""
     if session.status not in WORKING:
         return session.status.value
     if session.health is not Health.HEALTHY:
@@ -91,7 +93,7 @@ def why_unavailable(session: Session, stamp_ms: int) -> str:
 
 
 def why_not(session: Session, task: Task, stamp_ms: int) -> tuple[str, ...]:
-    """Every hard reason against giving this task to this session."""
+    """Return every reason that rules out giving this task to this session."""
     spec = task.spec
     reasons = [why_unavailable(session, stamp_ms)]
     if spec.target_session and spec.target_session != session.session_name:
@@ -106,7 +108,7 @@ def why_not(session: Session, task: Task, stamp_ms: int) -> tuple[str, ...]:
 
 
 def obstacles(task: Task) -> tuple[str, ...]:
-    """Why nobody can be given this task now, whoever it is."""
+    """Return the reasons why no session at all can be given this task now."""
     found = []
     if task.claim is not None:
         found.append(f"claimed by {task.claim.session_name}")
@@ -120,7 +122,7 @@ def obstacles(task: Task) -> tuple[str, ...]:
 
 
 def affinity_now(affinity: Affinity, clock_ms: int, policy: Policy) -> int:
-    """The stored score in thousandths, halved for each half-life since its last use, linear in between."""
+    """Return the decayed score in thousandths: halved per half-life since its last use, linear in between."""
     score, half_life_ms = affinity.score_milli, policy.affinity_half_life_ms
     rest_ms = clock_ms - affinity.last_used_ms
     if rest_ms <= 0:
@@ -134,9 +136,9 @@ def affinity_now(affinity: Affinity, clock_ms: int, policy: Policy) -> int:
 
 
 def affinity_for(state: State, session: Session, lesson_id: str) -> int:
-    """The affinity that counts now: that for the lesson, else that for any work ("").
+    """Return the session's current affinity for a lesson, falling back to its affinity for any work ("").
 
-    0 without one, or outside its time window.
+    The result is 0 if it has neither, or if the affinity's time window is closed.
     """
     rows = state.affinities.get(session.session_id, {})
     affinity = rows.get(lesson_id) or rows.get("")
@@ -150,20 +152,20 @@ def _is_in_window(affinity: Affinity, stamp_ms: int) -> bool:
 
 
 def reliability(session: Session) -> int:
-    """Share of tasks that did not fail, one success assumed, less a third for each failure in a row."""
+    """Return the session's success rate (assuming one prior success), less a third per consecutive failure."""
     done = session.tasks_completed + 1
     rate = 1000 * done // (done + session.tasks_failed)
     return rate * max(0, 3 - session.consecutive_failures) // 3
 
 
 def score(state: State, session: Session, task: Task) -> Score:
-    """How well an able session suits a task."""
+    """Return how well a session that passed the filters suits a task."""
     lesson_id = task.spec.lesson_id
     return weighed(session, lesson_id, affinity_for(state, session, lesson_id))
 
 
 def weighed(session: Session, lesson_id: str, affinity: int) -> Score:
-    """The score of a session that has this affinity, in thousandths, for the lesson of a task."""
+    """Return the score of a session whose affinity for the task's lesson is `affinity` thousandths."""
     same_lesson = 1000 if lesson_id and session.lesson_id == lesson_id else 0
     free = session.max_concurrent_tasks - session.current_task_count
     capacity = 1000 * free // session.max_concurrent_tasks
@@ -183,9 +185,10 @@ def weighed(session: Session, lesson_id: str, affinity: int) -> Score:
 
 
 def bonuses(state: State, session: Session) -> dict[str, int]:
-    """By lesson with claimable tasks, how much longer these seem to have waited to this session, in milliseconds.
+    """Return the session's bonus per lesson: milliseconds by which that lesson's tasks move up its queue.
 
-    An affinity for any work prefers no task to another, so it is not among them.
+    Only lessons with claimable tasks matter. The affinity for any work is left out, since it would favour
+    every task equally.
     """
     policy, lessons = state.policy, state.queue.lessons
     found = {}
@@ -193,7 +196,7 @@ def bonuses(state: State, session: Session) -> dict[str, int]:
         clock_ms, full_ms = state.clock_ms, policy.affinity_bonus_ms
         for lesson_id in filter(lessons.__contains__, rows):
             row = rows[lesson_id]
-            # Few have a window, and a call for each would be felt.
+            # Few affinities have a window, and skipping the call for the others is measurably faster.
             if not (row.window_start_ms or row.window_end_ms) or _is_in_window(row, state.stamp_ms):
                 found[lesson_id] = affinity_now(row, clock_ms, policy) * full_ms // 1000
     if session.lesson_id:
@@ -202,20 +205,21 @@ def bonuses(state: State, session: Session) -> dict[str, int]:
 
 
 def tasks_for(state: State, session: Session, task_types: tuple[str, ...] = ()) -> Iterator[tuple[str, int]]:
-    """The ids of the tasks a session should take, best first, of these types if any are named; each with the bonus
-    it won by. Claim each before the next is asked for.
+    """Yield (task id, bonus) for the tasks a session should take, best first, of `task_types` if given.
+
+    Claim each task before asking for the next.
     """
     lanes = state.queue.lanes_for(session.session_name, session.tier, session.capabilities, task_types)
     return in_order(lanes, bonuses(state, session))
 
 
 def rank(session: Session, judged: Score) -> Rank:
-    """The least is the best: by score, ties to the least loaded, then by name."""
+    """Return a sort key with the best session first: highest score, then fewest tasks, then name."""
     return -judged.total, session.current_task_count, session.session_name
 
 
 def best_session(state: State, task: Task, sessions: Iterable[Session]) -> tuple[Session, Score] | None:
-    """The able session of the best rank for a task."""
+    """Return the best eligible session for a task with its score, or None."""
     able = [session for session in sessions if not why_not(session, task, state.stamp_ms)]
     if not able:
         return None
@@ -224,7 +228,7 @@ def best_session(state: State, task: Task, sessions: Iterable[Session]) -> tuple
 
 
 def push_sessions(state: State) -> list[Session]:
-    """The sessions that can be pushed a task now, by name."""
+    """Return the sessions that can be pushed a task now, sorted by name."""
     able = [
         session
         for session in state.sessions.values()
@@ -234,13 +238,13 @@ def push_sessions(state: State) -> list[Session]:
 
 
 def explain(state: State, task_id: str) -> Explanation | None:
-    """Why a live task is or is not assigned, with up to 100 sessions judged; None where it is not live."""
+    """Explain why a live task is or is not assigned, listing up to 100 sessions. None if it is not live."""
     task = state.tasks.get(task_id)
     if task is None:
         return None
     candidates = [_judge(state, session, task) for session in state.sessions.values() if session.is_online]
     candidates.sort(key=lambda c: (c.score is None, -(c.score.total if c.score else 0), c.session_name))
-    # What stands against the one it is for is the answer, and must not be cut off.
+    # For a targeted task, only the target session's reasons matter, so it must survive the cut below.
     candidates.sort(key=lambda c: c.session_name != task.spec.target_session)
     return Explanation(
         task_id=task_id,
@@ -253,7 +257,8 @@ def explain(state: State, task_id: str) -> Explanation | None:
 
 
 def _judge(state: State, session: Session, task: Task) -> Candidate:
-    # Answers to claims have one word for both kinds of bad health, and are replicated.
+    # `why_unavailable` says "unhealthy" for degraded sessions too. That word is part of replicated claim
+    # outcomes and cannot change, so the exact health is filled in here.
     reasons = tuple(
         session.health.value if reason == "unhealthy" else reason
         for reason in why_not(session, task, state.stamp_ms)

@@ -1,8 +1,8 @@
-"""The state: records of what the cluster owns now, and indices that are derived from them.
+"""The state: the records that the cluster owns, and indices derived from them.
 
-The records are the state; they go into a snapshot. An index (everything of `State` named `*_index`, the
-queue and the deadlines) is rebuilt from the records by `State.reindex`, holds nothing of its own, and
-is never asked for an order that its history could influence. Only `evolve` changes either.
+Only the records go into a snapshot. The indices (the `*_index` attributes of `State`, the queue and the
+deadlines) are rebuilt from the records by `State.reindex`. A rebuilt index must behave like one that grew
+over time, so no rule may depend on an index's insertion order. Only `evolve` changes records or indices.
 """
 
 from collections.abc import Hashable
@@ -26,7 +26,7 @@ Record = TypeVar("Record")
 
 
 class Session(msgspec.Struct, gc=False, array_like=True, kw_only=True):
-    """A session known by name. Offline ones are kept, within bounds, so their name keeps its id."""
+    """An agent session. Offline sessions are kept, up to a bound, so that a returning name keeps its id."""
 
     session_id: str
     session_name: str
@@ -52,33 +52,34 @@ class Session(msgspec.Struct, gc=False, array_like=True, kw_only=True):
     last_heartbeat_ms: int
     last_heartbeat_stamp_ms: int
     registered_stamp_ms: int
-    offline_since: int  # revision, 0 while online
+    offline_since: int  # the revision at which it went offline; 0 while online
     directives: tuple[Directive, ...]
-    lease_ms: int = 0  # what it chose when it registered, 0 if it left that to the policy
+    lease_ms: int = 0  # the lease length chosen at registration; 0 for the policy's default
 
     @property
     def is_online(self) -> bool:
-        """Whether it holds a lease."""
+        """Whether the session holds a lease."""
         return self.status is not SessionStatus.OFFLINE
 
     def heartbeat_interval_ms(self, policy: Policy) -> int:
-        """How often it is to be heard: three times in a lease that it chose, else as the policy says."""
+        """Return the expected time between heartbeats: a third of a chosen lease, else the policy's interval."""
         return max(1, self.lease_ms // 3) if self.lease_ms else policy.heartbeat_interval_ms
 
     def next_due_ms(self, policy: Policy) -> int | None:
-        """When a tick next changes this session, None while it is offline."""
+        """Return when the session next loses health or its lease; None while it is offline."""
         if not self.is_online:
             return None
         if self.health is Health.UNHEALTHY:
             return self.lease_expires_ms
-        # A heartbeat is missed half an interval after it was due: one makes it degraded, two unhealthy.
+        # A heartbeat counts as missed half an interval after it was due. One miss makes a session degraded,
+        # two make it unhealthy.
         halves = 3 if self.health is Health.HEALTHY else 5
         missed_ms = self.heartbeat_interval_ms(policy) * halves // 2
         return min(self.lease_expires_ms, self.last_heartbeat_ms + missed_ms + policy.tick_slack_ms)
 
 
 class Claim(msgspec.Struct, gc=False, array_like=True, kw_only=True):
-    """Who works on a task. `deadline_ms` bounds renewal, 0 if nothing does."""
+    """A session's hold on a task. It cannot be renewed beyond `deadline_ms`; 0 means no limit."""
 
     session_id: str
     session_name: str
@@ -98,9 +99,9 @@ class Task(msgspec.Struct, gc=False, array_like=True, kw_only=True):
     task_id: str
     spec: TaskSpec
     status: TaskStatus
-    order_ms: int  # its place in the queue, smaller first: age against priority
+    order_ms: int  # queue position, smallest first; combines age and priority
     order_seq: int
-    run_after_ms: int  # 0 when it may run
+    run_after_ms: int  # the end of its delay; 0 if it has none
     waiting_on: tuple[str, ...]
     attempt: int
     retry_count: int
@@ -111,18 +112,18 @@ class Task(msgspec.Struct, gc=False, array_like=True, kw_only=True):
 
     @property
     def is_claimable(self) -> bool:
-        """Whether it stands in the queue: pending, its time come, waiting for nobody."""
+        """Whether the task is in the queue: pending, not delayed, and not waiting for a dependency."""
         return self.status is TaskStatus.PENDING and not self.run_after_ms and not self.waiting_on
 
     def next_due_ms(self) -> int | None:
-        """When a tick next changes this task: its claim runs out, or its delay is over."""
+        """Return when the task's claim expires or its delay ends; None if it has neither."""
         if self.claim is not None:
             return self.claim.expires_ms
         return self.run_after_ms or None
 
 
 class Final(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """What is remembered of a task that is over."""
+    """The record kept of a completed, failed or cancelled task."""
 
     task_id: str
     status: TaskStatus
@@ -134,7 +135,7 @@ class Final(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True
 
 
 class Lesson(msgspec.Struct, gc=False, array_like=True, kw_only=True):
-    """`tasks_total` counts the live, completed and failed tasks."""
+    """A lesson's counters. `tasks_total` counts live, completed and failed tasks, but not cancelled ones."""
 
     lesson_id: str
     tasks_total: int = 0
@@ -145,13 +146,13 @@ class Lesson(msgspec.Struct, gc=False, array_like=True, kw_only=True):
 
     @property
     def status(self) -> LessonStatus:
-        """What the counters say."""
+        """The status that follows from the counters."""
         done = self.tasks_completed + self.tasks_failed
         return lesson_status(self.tasks_total, done, started=self.started, archived=self.archived)
 
 
 def lesson_status(total: int, done: int, *, started: bool, archived: bool) -> LessonStatus:
-    """Of a lesson with so many tasks, so many of them completed or failed."""
+    """Return the status of a lesson with `total` tasks, of which `done` have completed or failed."""
     if archived:
         return LessonStatus.ARCHIVED
     if total and done == total:
@@ -160,7 +161,7 @@ def lesson_status(total: int, done: int, *, started: bool, archived: bool) -> Le
 
 
 class Waiter(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """Somebody in a lock's queue."""
+    """An entry in a lock's wait queue."""
 
     owner_id: str
     request_id: bytes
@@ -170,7 +171,7 @@ class Waiter(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=Tru
 
 
 class Lock(msgspec.Struct, gc=False, array_like=True, kw_only=True):
-    """A held lock; a free one has no record, since tokens are revisions and grow anyway."""
+    """A held lock. A free lock needs no record: fencing tokens are revisions, which only grow."""
 
     lock_key: str
     owner_id: str
@@ -184,12 +185,15 @@ class Lock(msgspec.Struct, gc=False, array_like=True, kw_only=True):
     waiters: tuple[Waiter, ...] = ()
 
     def next_due_ms(self) -> int:
-        """When a tick next changes this lock: its holder's time or a wait is over."""
+        """Return when the lock expires or a waiter times out, whichever comes first."""
         return min([self.expires_ms, *(waiter.wait_expires_ms for waiter in self.waiters)])
 
 
 class Affinity(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """How well a session suits a lesson. It decays from `last_used_ms` on, which lies ahead while its window does."""
+    """How well a session suits a lesson.
+
+    The score decays from `last_used_ms`, which is in the future until the affinity's time window has begun.
+    """
 
     affinity_id: str
     session_id: str
@@ -201,27 +205,27 @@ class Affinity(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=T
 
 
 class Remembered(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
-    """The outcome of a request, kept for its repetition."""
+    """The outcome of a request, kept to answer its retries."""
 
     request_id: bytes
     outcome: Outcome
 
 
 class Captured(Protocol):
-    """What wants to see a record before it changes; see `capture.Capture`."""
+    """A snapshot in progress, which must see each record before it changes; see `capture.Capture`."""
 
     def keep_session(self, session: Session) -> None:
-        """A session is about to change."""
+        """Copy a session that is about to change."""
 
     def keep_task(self, task: Task) -> None:
-        """A task, or its claim, is about to change."""
+        """Copy a task that is about to change, with its claim."""
 
     def keep_lock(self, lock: Lock) -> None:
-        """A lock is about to change."""
+        """Copy a lock that is about to change."""
 
 
 class State:
-    """Everything the machine holds. Read it freely from the thread that applies; never change it."""
+    """Everything the machine holds. Outside `evolve`, only read it, and only from the applying thread."""
 
     __slots__ = (
         "affinities",
@@ -260,70 +264,71 @@ class State:
         self.clock_ms = 0
         self.stamp_ms = 0
         self.term = 0
-        self.extended_until_ms = 0  # by then as much time has passed as new terms have added to deadlines
-        self.rules_version = BATCH_VERSION  # of the entry being applied, and so in no snapshot
+        self.extended_until_ms = 0  # when the extensions granted by new terms are used up
+        self.rules_version = BATCH_VERSION  # of the entry being applied; not part of a snapshot
         self.policy = policy
         self.sessions: dict[str, Session] = {}
         self.tasks: dict[str, Task] = {}
         self.finals: dict[str, Final] = {}  # oldest first
-        # By which revision, oldest first: until its row has gone too, the task must not be taken for a new one.
+        # Task id → revision of its deletion, oldest first. Until the task's row is gone too, the feeder may
+        # offer it again, and it must not be mistaken for a new task.
         self.deleted: dict[str, int] = {}
-        self.forgotten_revision = 0  # finals and deletions of this revision and before may be forgotten
+        self.forgotten_revision = 0  # finals and deletions up to this revision may have been evicted
         self.lessons: dict[str, Lesson] = {}
         self.locks: dict[str, Lock] = {}
-        self.affinities: dict[str, dict[str, Affinity]] = {}  # session id, lesson id
-        self.remembered: dict[bytes, Outcome] = {}  # of what changed something, oldest first
-        # Of what changed nothing: fewer, so they crowd nobody out.
+        self.affinities: dict[str, dict[str, Affinity]] = {}  # by session id, then lesson id
+        self.remembered: dict[bytes, Outcome] = {}  # outcomes that changed the state, oldest first
+        # Outcomes that changed nothing. They have a smaller bound of their own and cannot evict the others.
         self.remembered_idle: dict[bytes, Outcome] = {}
         self.ring = Ring(policy.event_ring)
-        self.captures: list[Captured] = []  # being encoded: they must hear of a record before it changes
+        self.captures: list[Captured] = []  # snapshots in progress
         self._reset_indices()
 
     @property
     def has_begun(self) -> bool:
-        """Whether a term of this log has begun. Until then a granted token could be one that is out already."""
+        """Whether a leader has ticked in this log. Before that, a new token could repeat one already issued."""
         return self.term > 0
 
     def _reset_indices(self) -> None:
         self.names_index: dict[str, str] = {}
         self.offline_index: dict[str, int] = {}  # session id → offline since
-        self.departures: list[tuple[int, str]] = []  # heap of (offline since, session id), with stale ones
+        self.departures: list[tuple[int, str]] = []  # heap of (offline since, session id), some stale
         self.claims_index: dict[str, set[str]] = {}  # session id → task ids
-        self.undelivered_index: dict[str, set[str]] = {}  # session id → task ids pushed, not yet noticed
+        self.undelivered_index: dict[str, set[str]] = {}  # session id → pushed tasks not yet delivered
         self.dependents_index: dict[str, set[str]] = {}  # task id → ids of tasks waiting for it
         self.owned_locks_index: dict[str, set[str]] = {}  # owner id → lock keys
         self.waited_locks_index: dict[str, set[str]] = {}
         self.queue = Queue()
         self.deadlines = Deadlines()
 
-    # Questions
+    # Queries
 
     @property
     def at(self) -> int:
-        """The revision of the command being decided, if it comes to anything; the token of its grants."""
+        """The revision that the current command gets if it changes anything; also the token of its grants."""
         return self.revision + 1
 
     def session_named(self, session_name: str) -> Session | None:
-        """The session of this name, if one is known."""
+        """Return the session with this name, or None."""
         session_id = self.names_index.get(session_name)
         return None if session_id is None else self.sessions[session_id]
 
     def claimed_tasks(self, session_id: str) -> list[Task]:
-        """The tasks a session has a live claim on, oldest claim first."""
+        """Return the tasks that a session has claimed, oldest claim first."""
         tasks = [self.tasks[task_id] for task_id in self.claims_index.get(session_id, ())]
         return sorted(tasks, key=claim_order)
 
     def undelivered_tasks(self, session_id: str) -> list[Task]:
-        """The tasks pushed to a session that it has not taken note of, oldest first."""
+        """Return the tasks pushed to a session that it has not acknowledged yet, oldest first."""
         task_ids = self.undelivered_index.get(session_id)
         return sorted([self.tasks[task_id] for task_id in task_ids], key=claim_order) if task_ids else []
 
     def dependents_of(self, task_id: str) -> list[str]:
-        """The ids of the tasks that wait for this one, in order."""
+        """Return the sorted ids of the tasks that wait for this one."""
         return sorted(self.dependents_index.get(task_id, ()))
 
     def longest_offline(self) -> Session | None:
-        """The session that went offline first, by id where several went at once; None if all are online."""
+        """Return the session that has been offline longest, ties broken by id; None if all are online."""
         while self.departures:
             since, session_id = self.departures[0]
             if self.offline_index.get(session_id) == since:
@@ -332,35 +337,35 @@ class State:
         return None
 
     def next_due(self, by_ms: int) -> Due | None:
-        """The record that is due first, and when; None if none is by this time of the logical clock."""
+        """Return the earliest record that is due at or before the logical time `by_ms`, or None."""
         return self.deadlines.head(self._due_ms, by_ms)
 
     def deadline_ms(self, ttl_ms: int) -> int:
-        """When something granted now for `ttl_ms` is over (see `Policy.tick_slack_ms`)."""
+        """Return the deadline of a grant made now for `ttl_ms` (see `Policy.tick_slack_ms`)."""
         return self.clock_ms + ttl_ms + self.policy.tick_slack_ms
 
     def remembers(self, request_id: bytes) -> Outcome | None:
-        """What this request came to, if that is still known."""
+        """Return the outcome of an earlier request with this id, if it is still remembered."""
         return self.remembered.get(request_id) or self.remembered_idle.get(request_id)
 
-    # Records that are about to change: whoever encodes the state piece by piece copies them first
+    # Copy on write: a snapshot in progress copies each record before it is changed
 
     def changing_session(self, session_id: str) -> Session:
-        """The session, to be changed at once."""
+        """Return the session, for the caller to modify right away."""
         session = self.sessions[session_id]
         for capture in self.captures:
             capture.keep_session(session)
         return session
 
     def changing_task(self, task_id: str) -> Task:
-        """The task, to be changed at once, or its claim."""
+        """Return the task, for the caller to modify it or its claim right away."""
         task = self.tasks[task_id]
         for capture in self.captures:
             capture.keep_task(task)
         return task
 
     def changing_lock(self, lock_key: str) -> Lock:
-        """The lock, to be changed at once."""
+        """Return the lock, for the caller to modify right away."""
         lock = self.locks[lock_key]
         for capture in self.captures:
             capture.keep_lock(lock)
@@ -378,10 +383,10 @@ class State:
                 lock = self.locks.get(key)
                 return None if lock is None else lock.next_due_ms()
 
-    # Indices: each record is entered by one function, which a restore uses as well
+    # Indices: one function per kind of record, used both by `evolve` and after a restore
 
     def index_session(self, session: Session) -> None:
-        """Enter a session by its status; call it after every change of that."""
+        """Index a session. Call this whenever it goes online or offline."""
         self.names_index[session.session_name] = session.session_id
         self.deadlines.sessions.touch(session.session_id, session.next_due_ms(self.policy))
         if session.is_online:
@@ -393,7 +398,7 @@ class State:
                 self.departures = sorted((since, key) for key, since in self.offline_index.items())
 
     def index_task(self, task: Task) -> None:
-        """Enter a task by its status; call it after every change that moves it."""
+        """Index a task according to its status. Call this after a change that affects the indices."""
         if task.is_claimable:
             self.queue.add(task.task_id, task.spec, task.order_ms, task.order_seq)
         for dependency in task.waiting_on:
@@ -404,7 +409,7 @@ class State:
             self.deadlines.tasks.touch(task.task_id, task.run_after_ms)
 
     def index_claim(self, task_id: str, claim: Claim) -> None:
-        """Enter a new claim of a task that is indexed."""
+        """Index a new claim on a task that is already indexed."""
         claims = self.claims_index.get(claim.session_id)
         if claims is None:
             self.claims_index[claim.session_id] = {task_id}
@@ -415,7 +420,7 @@ class State:
         self.deadlines.tasks.touch(task_id, claim.expires_ms)
 
     def unindex_task(self, task: Task) -> None:
-        """Take a task out of every index, as it stands; call it before a change that moves it."""
+        """Remove a task from every index. Call this before a change that affects the indices."""
         self.deadlines.tasks.touch(task.task_id, None)
         claim = task.claim
         if claim is None:
@@ -428,17 +433,17 @@ class State:
                 drop(self.undelivered_index, claim.session_id, task.task_id)
 
     def index_holder(self, lock: Lock) -> None:
-        """Enter who holds a lock, and until when."""
+        """Index a lock's holder and expiry."""
         self.owned_locks_index.setdefault(lock.owner_id, set()).add(lock.lock_key)
         self.deadlines.locks.touch(lock.lock_key, lock.expires_ms)
 
     def index_waiter(self, lock_key: str, waiter: Waiter) -> None:
-        """Enter one who waits for a lock, and until when."""
+        """Index a lock's waiter and its timeout."""
         self.waited_locks_index.setdefault(waiter.owner_id, set()).add(lock_key)
         self.deadlines.locks.touch(lock_key, waiter.wait_expires_ms)
 
     def reindex(self) -> None:
-        """Build every index anew from the records."""
+        """Rebuild every index from the records."""
         self._reset_indices()
         for session in self.sessions.values():
             self.index_session(session)
@@ -451,7 +456,7 @@ class State:
 
 
 def claim_order(task: Task) -> tuple[int, str]:
-    """Older claims first, then by id."""
+    """Return the sort key for claimed tasks: oldest claim first, then by task id."""
     assert task.claim is not None, f"task {task.task_id} is in a claims index without a claim"
     return task.claim.token, task.task_id
 
@@ -460,17 +465,17 @@ FORGET_SHARE = 50
 
 
 def forget_oldest(records: dict[Key, Record], bound: int) -> list[Record]:
-    """Make room among records that are more than `bound`; the ones that go, oldest first.
+    """Evict the oldest records from a dict that has outgrown `bound`, and return them, oldest first.
 
-    Beyond the bound a fiftieth more goes at once: a dict whose front was deleted is searched from there again and
-    again for its first key, so one at a time would cost more than the command itself.
+    This evicts an extra fiftieth of `bound`. A dict finds its first key by scanning past the deleted ones, so
+    evicting one record per command would cost more than the command itself.
     """
     oldest = list(islice(records, len(records) - bound + bound // FORGET_SHARE))
     return [records.pop(key) for key in oldest]
 
 
 def drop(index: dict[str, set[str]], key: str, member: str) -> None:
-    """Take a member out of an index of sets; empty sets go as well."""
+    """Remove a member from an index of sets, and the set itself once it is empty."""
     members = index.get(key)
     if members is None:
         return
@@ -480,7 +485,7 @@ def drop(index: dict[str, set[str]], key: str, member: str) -> None:
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The records of a state, each kind in the order in which the log made them. New fields go to the end."""
+    """The records of a state, each kind in the order the log created them. Append new fields at the end."""
 
     version: int = 1
     revision: int
@@ -503,7 +508,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 def snapshot_of(state: State) -> Snapshot:
-    """The records, to be encoded at once: they are the live ones, not copies."""
+    """Return the state's records. They are not copies, so encode them before the state changes."""
     return Snapshot(
         revision=state.revision,
         clock_ms=state.clock_ms,
@@ -530,7 +535,7 @@ def _memories(remembered: dict[bytes, Outcome]) -> list[Remembered]:
 
 
 def state_of(snapshot: Snapshot) -> State:
-    """A state with these records, its indices built anew."""
+    """Return the state of a snapshot, with its indices rebuilt."""
     state = State(snapshot.policy)
     state.revision = snapshot.revision
     state.clock_ms = snapshot.clock_ms
@@ -555,10 +560,10 @@ def state_of(snapshot: Snapshot) -> State:
 
 
 def has_outstanding(state: State) -> bool:
-    """Whether anything waits for time to pass: only then need the leader tick."""
+    """Return whether anything has a deadline. If nothing does, the leader need not tick."""
     return len(state.deadlines) > 0
 
 
 def wall_ms(state: State, logical_ms: int) -> int:
-    """The unix time in milliseconds at which the logical clock will show `logical_ms`, for display."""
+    """Return the unix milliseconds at which the logical clock will reach `logical_ms`, for display only."""
     return state.stamp_ms + logical_ms - state.clock_ms

@@ -1,1 +1,1 @@
-"""The rules: each decides one command. It rejects before its first event, or yields events and answers."""
+"""The rules. Each decides one command: it either rejects it, or yields events and returns a result."""

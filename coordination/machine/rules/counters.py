@@ -1,6 +1,6 @@
-"""Counters as facts: the events that tell a session's and a lesson's numbers after a change.
+"""Events that update the counters of sessions and lessons, and the affinities between them.
 
-They are absolute and taken from the indices, so they cannot drift from what they count.
+The events carry absolute values. A session's task count is read from the claims index, so it cannot drift.
 """
 
 from coordination.machine.events import AffinityDeleted, AffinityUsed, LessonProgressed, SessionCounted
@@ -23,7 +23,7 @@ def count_session(
     busy_ms: int = 0,
     streak: int | None = None,
 ) -> SessionCounted:
-    """The counters of a session; `streak` is its new number of failures in a row, None to keep it."""
+    """Return a session's new counters. `streak` is its number of consecutive failures, or None to keep it."""
     count = len(state.claims_index.get(session.session_id, ()))
     return SessionCounted(
         session_id=session.session_id,
@@ -38,7 +38,7 @@ def count_session(
 
 
 def working_status(status: SessionStatus, claims: int) -> SessionStatus:
-    """Idle and busy follow the claims; every other status stays."""
+    """Return idle or busy, depending on `claims`, for a working session; any other status stays."""
     if status not in WORKING:
         return status
     return SessionStatus.BUSY if claims else SessionStatus.IDLE
@@ -53,7 +53,7 @@ def count_lesson(
     failed: int = 0,
     started: bool = False,
 ) -> tuple[LessonProgressed, ...]:
-    """Move the counters of a task's lesson, if it has one and something moves."""
+    """Return the event that adds these deltas to a lesson's counters; none without a lesson or a change."""
     if not lesson_id:
         return ()
     before = state.lessons.get(lesson_id)
@@ -65,7 +65,7 @@ def count_lesson(
 
 
 def uncount_final(state: State, lesson_id: str, status: TaskStatus) -> Consequences:
-    """Take a finished task out of its lesson's counters, where they count it: cancelled ones they do not."""
+    """Remove a finished task from its lesson's counters. Cancelled tasks are not counted to begin with."""
     lesson = state.lessons.get(lesson_id)
     if lesson is None:
         return
@@ -78,7 +78,7 @@ def uncount_final(state: State, lesson_id: str, status: TaskStatus) -> Consequen
 def lesson_progressed(
     lesson: Lesson, total: int = 0, completed: int = 0, failed: int = 0, *, started: bool = False
 ) -> LessonProgressed:
-    """The event that tells a lesson's counters, moved by so much."""
+    """Return the event for a lesson's counters with these deltas added."""
     total += lesson.tasks_total
     completed += lesson.tasks_completed
     failed += lesson.tasks_failed
@@ -97,10 +97,10 @@ def lesson_progressed(
 def use_affinity(
     state: State, session: Session, lesson_id: str, *, completed: int = 0, failed: int = 0
 ) -> tuple[AffinityDeleted | AffinityUsed, ...]:
-    """Mark that a session works in a lesson, and learn from the tasks it completed or failed.
+    """Refresh a session's affinity for a lesson, and adjust it for tasks it has completed or failed.
 
-    A first assignment makes the affinity; beyond the bound the one used longest ago goes, but never the one
-    for any work, which somebody set.
+    The first claim in a lesson creates the affinity. At the limit, the least recently used affinity is
+    evicted, but never the one for any work, which a person has set.
     """
     if not lesson_id:
         return ()
@@ -133,7 +133,7 @@ def use_affinity(
 
 
 def learned(score_milli: int, *, completed: int, failed: int) -> int:
-    """A score moved towards what results say, one after the other."""
+    """Return the score moved towards 1000 for each completion, then towards 0 for each failure."""
     for _ in range(completed):
         score_milli += (1000 - score_milli) // LEARNING
     for _ in range(failed):

@@ -1,7 +1,7 @@
-"""What a rule is: a generator that yields events and returns what the command comes to.
+"""The form of a rule: a generator that yields events and returns the command's result.
 
-Each event has been evolved when the rule goes on, so a rule always reads the state its own events made.
-A rule that refuses returns `Refusal` before its first event; the machine asserts it.
+The machine applies each event before it resumes the generator, so a rule always sees the effect of its own
+events. A rule that rejects a command returns a `Refusal` before yielding anything; the machine asserts this.
 """
 
 import re
@@ -16,9 +16,13 @@ from coordination.machine.outcomes import Value
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """A rule's no: why, and what stands in the way.
+    """A rule's rejection of a command.
 
-    No msgspec.Struct, since each command asks whether it is one, and `isinstance` takes three times as long with those.
+    Rejections are remembered in the replicated state, `detail` included. After an upgrade that rewords one,
+    members' fingerprints can differ until the old outcomes are evicted. `overloaded` is not remembered.
+
+    This is a dataclass because every command's result is checked with `isinstance`, which is three times
+    slower on a msgspec.Struct.
     """
 
     code: RejectionCode
@@ -28,10 +32,10 @@ class Refusal:
 
 @final
 class StepEnds:
-    """The events so far have a revision of their own; what follows has the next.
+    """Yielded by a rule to close the current revision, so that further events get the next one.
 
-    A tick ends many things, one after the other: were they one revision, a lock that goes from a dead
-    session to one that is found dead next would be granted twice with one token.
+    One tick can expire many things. If they shared a revision, a lock passed from one expired session to
+    another that expires next would be granted twice with the same fencing token.
     """
 
 
@@ -40,7 +44,7 @@ Consequences = Generator[AnyEvent, None, None]
 
 NAME = re.compile(r"[A-Za-z0-9._:/-]{1,255}")
 MAX_ID = 255
-MAX_LEASE_MS = 3_600_000  # that a session may choose
+MAX_LEASE_MS = 3_600_000  # the longest lease a session may choose
 MAX_TEXT = 4_096
 MAX_METADATA = 16_384
 MAX_LIST = 100
@@ -48,29 +52,29 @@ MAX_PRIORITY = 1_000
 MAX_RETRIES = 100
 MAX_ATTEMPTS = 1_000_000
 MAX_MS = 10 * 366 * 86_400_000  # ten years
-MAX_UNIX_MS = 2**48  # beyond the year 9999 of callers, and within what PostgreSQL stores
+MAX_UNIX_MS = 2**48  # after the year 9999, and still within PostgreSQL's range
 
 
 def invalid(detail: str) -> Refusal:
-    """The refusal of a value that cannot be."""
+    """Return the rejection for an invalid value."""
     return Refusal(RejectionCode.VALIDATION, detail)
 
 
 def is_id(text: str) -> bool:
-    """Whether a text can be an id or a name."""
+    """Return whether a string has a valid length for an id or a name."""
     return 0 < len(text) <= MAX_ID
 
 
 def are_ids(texts: tuple[str, ...], limit: int = MAX_LIST) -> bool:
-    """Whether these are at most so many ids."""
+    """Return whether these are valid ids, and at most `limit` of them."""
     return not texts or (len(texts) <= limit and all(is_id(text) for text in texts))
 
 
 def is_duration(value: int) -> bool:
-    """Whether this is a possible duration in milliseconds, 0 included."""
+    """Return whether this is a valid duration in milliseconds, 0 included."""
     return 0 <= value <= MAX_MS
 
 
 def is_span(start_ms: int, end_ms: int) -> bool:
-    """Whether these unix milliseconds are a start before an end; an end of 0 is open."""
+    """Return whether these unix milliseconds are a valid start and a later end. An end of 0 is open."""
     return 0 <= start_ms < (end_ms or MAX_UNIX_MS) <= MAX_UNIX_MS

@@ -1,4 +1,4 @@
-"""How a claim, a task or a session ends, wherever the wish came from: a command, a failure, or time."""
+"""How claims, tasks and sessions end, whether by a command, a failure or a timeout."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -28,10 +28,10 @@ from .lock_passing import free_lock
 
 
 def backoff_ms(policy: Policy, retry_count: int, seed: bytes) -> int:
-    """How long the `retry_count`-th retry waits: exponential with full jitter.
+    """Return the delay before the `retry_count`-th retry: exponential backoff with full jitter.
 
-    Uniform in 0..min(max, base · 2^(n-1)), as in "Exponential Backoff And Jitter" (AWS Architecture Blog,
-    2015), drawn from a hash of the seed so that all members draw the same.
+    The delay is uniform in 0..min(max, base · 2^(n-1)), as in "Exponential Backoff And Jitter" (AWS
+    Architecture Blog, 2015). It is derived from a hash of `seed`, so that all members get the same value.
     """
     ceiling = min(policy.backoff_max_ms, policy.backoff_base_ms << min(retry_count - 1, 40))
     draw = int.from_bytes(blake2b(seed + retry_count.to_bytes(4, "big"), digest_size=8).digest(), "big")
@@ -39,13 +39,13 @@ def backoff_ms(policy: Policy, retry_count: int, seed: bytes) -> int:
 
 
 def claim_of(task: Task) -> Claim:
-    """The claim of a task that must have one."""
+    """Return the claim of a task that is known to have one."""
     assert task.claim is not None, f"task {task.task_id} is {task.status} without a claim"
     return task.claim
 
 
 def completion(state: State, task: Task) -> TaskCompleted:
-    """The end of a task by the word of its holder."""
+    """Return the event for a task completed by its holder."""
     claim = claim_of(task)
     return TaskCompleted(
         task_id=task.task_id,
@@ -60,10 +60,11 @@ def completion(state: State, task: Task) -> TaskCompleted:
 
 
 def credit(state: State, done: Sequence[Task]) -> Consequences:
-    """What tasks that were just completed mean for their sessions, lessons and affinities, each told once,
-    and for the tasks that wait for them.
+    """Update the counters and affinities for tasks that were just completed, and release their dependents.
+
+    Each session, lesson and affinity gets one event, however many of the tasks concern it.
     """
-    worked: dict[tuple[str, str], list[int]] = {}  # by session and lesson, the milliseconds of each task
+    worked: dict[tuple[str, str], list[int]] = {}  # (session id, lesson id) → each task's duration
     for task in done:
         claim = claim_of(task)
         pair = claim.session_id, task.spec.lesson_id
@@ -90,9 +91,9 @@ def credit(state: State, done: Sequence[Task]) -> Consequences:
 def give_back(
     state: State, task: Task, outcome: AttemptOutcome, error: str, *, backoff_seed: bytes | None = None
 ) -> Consequences:
-    """End a claim without completion: back to the queue with the retry counted, or final after the last.
+    """End a claim without completion: requeue the task and count a retry, or fail it if none is left.
 
-    With a seed the retry waits for its backoff, without one it may run at once.
+    With `backoff_seed` the retry is delayed by a backoff; without it the task is claimable at once.
     """
     claim = claim_of(task)
     is_free = outcome is AttemptOutcome.HANDED_BACK and task.handbacks < state.policy.free_handbacks
@@ -116,7 +117,7 @@ def give_back(
 
 
 def fail_task(state: State, task: Task, outcome: AttemptOutcome, error: str) -> Consequences:
-    """The dead letter, and what it means for its lesson and for the tasks that wait for it."""
+    """Fail a task for good (dead letter), update its lesson, and settle its dependents."""
     yield _failed(task, outcome, error)
     yield from count_lesson(state, task.spec.lesson_id, failed=1)
     yield from settle_dependents(state, task.task_id, succeeded=False)
@@ -138,7 +139,7 @@ def _failed(task: Task, outcome: AttemptOutcome, error: str) -> TaskFailed:
 
 
 def cancel_task(state: State, task: Task, reason: str) -> Consequences:
-    """Cancel a live task: void its claim, tell its session, and settle what waits for it."""
+    """Cancel a live task: void its claim, notify its session, and settle its dependents."""
     claim = task.claim
     yield TaskCancelled(
         task_id=task.task_id,
@@ -163,8 +164,9 @@ def _cancellation(task_id: str, claim: Claim, reason: str) -> Directive:
 
 
 def direct(state: State, session: Session, directive: Directive) -> Consequences:
-    """Queue a directive for the next heartbeat. Beyond the bound it is left out: a session that reports
-    progress of a void claim is told to cancel it anyway.
+    """Queue a directive for the session's next heartbeat, or drop it if the queue is full.
+
+    Dropping is safe: a session that reports progress on a void claim is told to cancel the task anyway.
     """
     if len(session.directives) < state.policy.max_directives:
         yield DirectiveQueued(
@@ -173,9 +175,9 @@ def direct(state: State, session: Session, directive: Directive) -> Consequences
 
 
 def settle_dependents(state: State, task_id: str, *, succeeded: bool) -> Consequences:
-    """Release the tasks that wait for this one, or fail them as their policy says, and theirs in turn.
+    """Release or fail the tasks that wait for this one, according to their policy. Failures cascade.
 
-    Iterative: a chain may be as long as the queue.
+    This is iterative because a dependency chain can be as long as the queue.
     """
     settled = deque([(task_id, succeeded)])
     while settled:
@@ -193,7 +195,7 @@ def settle_dependents(state: State, task_id: str, *, succeeded: bool) -> Consequ
 
 
 def note_failure(state: State, session: Session, lesson_id: str) -> Consequences:
-    """A task failed in a session's hands: count it, and fail the session after too many in a row."""
+    """Count a task failure against a session, and fail the session after too many in a row."""
     streak = session.consecutive_failures + 1
     yield from use_affinity(state, session, lesson_id, failed=1)
     yield count_session(state, session, failed=1, streak=streak)
@@ -203,7 +205,7 @@ def note_failure(state: State, session: Session, lesson_id: str) -> Consequences
 
 
 def fail_session(state: State, session: Session, reason: str) -> Consequences:
-    """Stop a session: claims back to the queue, locks passed on, and a word to the session."""
+    """Fail a session: requeue its claims, pass on its locks, and tell it to cancel its tasks."""
     voided = [(task.task_id, claim_of(task)) for task in state.claimed_tasks(session.session_id)]
     yield SessionFailed(
         session_id=session.session_id,
@@ -218,7 +220,7 @@ def fail_session(state: State, session: Session, reason: str) -> Consequences:
 
 
 def expire_session(state: State, session: Session) -> Consequences:
-    """The lease is over."""
+    """End a session whose lease has expired."""
     ended = SessionExpired(
         session_id=session.session_id, session_name=session.session_name, lease_token=session.lease_token
     )
@@ -226,7 +228,7 @@ def expire_session(state: State, session: Session) -> Consequences:
 
 
 def dismiss_session(state: State, session: Session, reason: str) -> Consequences:
-    """The session said goodbye."""
+    """End a session that has deregistered."""
     ended = SessionDeregistered(
         session_id=session.session_id,
         session_name=session.session_name,
@@ -245,7 +247,7 @@ def _end_session(
 
 
 def _release_everything(state: State, session: Session, outcome: AttemptOutcome, error: str) -> Consequences:
-    """Claims back to the queue, places in lock queues given up, locks passed on, in this order."""
+    """Requeue the session's claims, remove it from lock queues, and then pass on its locks."""
     for task in state.claimed_tasks(session.session_id):
         yield from give_back(state, task, outcome, error)
     name = session.session_name

@@ -1,4 +1,4 @@
-"""What a claim grants, and for how long."""
+"""Granting and renewing claims."""
 
 from coordination.machine.events import TaskClaimed, TaskRenewed
 from coordination.machine.outcomes import Grant
@@ -8,12 +8,12 @@ from .endings import claim_of
 
 
 def ttl_ms(state: State, task: Task) -> int:
-    """How long a claim on this task lasts."""
+    """Return how long a claim on this task lasts."""
     return task.spec.claim_ttl_ms or state.policy.claim_ttl_ms
 
 
 def claimed(state: State, session: Session, task: Task, *, pushed: bool, score: int) -> TaskClaimed:
-    """A new claim; its token is the revision of the command that grants it."""
+    """Return the event for a new claim. Its token is the revision of the command that grants it."""
     spec = task.spec
     deadline_ms = state.deadline_ms(spec.timeout_ms) if spec.timeout_ms else 0
     expires_ms = state.deadline_ms(ttl_ms(state, task))
@@ -32,7 +32,7 @@ def claimed(state: State, session: Session, task: Task, *, pushed: bool, score: 
 
 
 def grant_of(state: State, task: Task) -> Grant:
-    """What the claimant is told. The promised time leaves out the slack that covers the ticks."""
+    """Return the claim as reported to its holder. The reported TTL excludes the tick slack."""
     claim, spec = claim_of(task), task.spec
     return Grant(
         task_id=task.task_id,
@@ -48,9 +48,9 @@ def grant_of(state: State, task: Task) -> Grant:
 
 
 def renewal(state: State, task: Task, *, percent: int, note: str) -> TaskRenewed:
-    """A claim prolonged by its full time, not beyond the attempt's deadline.
+    """Return the event that extends a claim by its full TTL, but not beyond the attempt's deadline.
 
-    A `percent` below 0 says nothing of the progress: it stays, and so does its note unless there is a new one.
+    A negative `percent` leaves the progress unchanged, and the note too unless a new one is given.
     """
     claim = claim_of(task)
     expires_ms = max(claim.expires_ms, state.deadline_ms(ttl_ms(state, task)))

@@ -1,4 +1,4 @@
-"""Rules of lessons and of the affinity of sessions for them."""
+"""Rules for lessons, and for the affinities of sessions to them."""
 
 import msgspec
 
@@ -20,7 +20,7 @@ from .sessions import no_session
 
 
 def archive(state: State, command: LessonArchive) -> Decision:
-    """Archive a lesson, or open it again; its tasks go on."""
+    """Archive or reopen a lesson. Its tasks are not affected."""
     if not is_id(command.lesson_id):
         return invalid(f"lesson_id must be 1 to {MAX_ID} characters")
     lesson = state.lessons.get(command.lesson_id) or Lesson(lesson_id=command.lesson_id)
@@ -31,7 +31,7 @@ def archive(state: State, command: LessonArchive) -> Decision:
 
 
 def delete(state: State, command: LessonDelete) -> Decision:
-    """Forget a lesson. One that never had a task, session or affinity is as good as forgotten."""
+    """Delete a lesson. Deleting one that the machine has never seen succeeds and changes nothing."""
     if not is_id(command.lesson_id):
         return invalid(f"lesson_id must be 1 to {MAX_ID} characters")
     is_known = (
@@ -45,7 +45,7 @@ def delete(state: State, command: LessonDelete) -> Decision:
 
 
 def set_affinity(state: State, command: AffinitySet) -> Decision:
-    """Insert or change an affinity by hand; without a lesson it is for any work."""
+    """Create or replace an affinity. Without a lesson, it applies to any work."""
     session = state.session_named(command.session_name)
     if session is None:
         return no_session(command.session_name)
@@ -75,7 +75,11 @@ def set_affinity(state: State, command: AffinitySet) -> Decision:
 
 
 def update_affinity(state: State, command: AffinityUpdate) -> Decision:
-    """Set an affinity anew, with what is not named as it stands now: results and other callers change it too."""
+    """Change the given fields of an affinity.
+
+    The merge happens here and not in the caller, because task results and other callers change the affinity
+    too.
+    """
     known = _affinity(state, command.session_name, command.lesson_id)
     if isinstance(known, Refusal):
         return known
@@ -93,7 +97,7 @@ def update_affinity(state: State, command: AffinityUpdate) -> Decision:
 
 
 def delete_affinity(state: State, command: AffinityDelete) -> Decision:
-    """Drop an affinity."""
+    """Delete an affinity."""
     known = _affinity(state, command.session_name, command.lesson_id)
     if isinstance(known, Refusal):
         return known

@@ -1,4 +1,4 @@
-"""How a lock goes from a holder to the first that waits for it."""
+"""Passing a lock from its holder to the first waiter."""
 
 from coordination.machine.events import LockAcquired, LockExpired, LockReleased, LockWaitExpired
 from coordination.machine.state import Lock, State
@@ -7,7 +7,7 @@ from .decision import Consequences
 
 
 def free_lock(state: State, lock: Lock, reason: str) -> Consequences:
-    """Take a lock from its holder and pass it on."""
+    """Release a lock and pass it on."""
     yield LockReleased(
         lock_key=lock.lock_key, owner_id=lock.owner_id, fencing_token=lock.fencing_token, reason=reason
     )
@@ -15,13 +15,13 @@ def free_lock(state: State, lock: Lock, reason: str) -> Consequences:
 
 
 def expire_lock(state: State, lock: Lock) -> Consequences:
-    """End a hold whose time is over, and pass the lock on."""
+    """Expire a lock whose TTL has run out, and pass it on."""
     yield LockExpired(lock_key=lock.lock_key, owner_id=lock.owner_id, fencing_token=lock.fencing_token)
     yield from _pass_on(state, lock.lock_key)
 
 
 def expire_waiters(state: State, lock_key: str) -> Consequences:
-    """Send away everyone whose wait is over."""
+    """Remove every waiter whose wait has timed out."""
     for waiter in state.locks[lock_key].waiters:
         if waiter.wait_expires_ms <= state.clock_ms:
             yield LockWaitExpired(

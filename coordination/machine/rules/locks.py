@@ -1,4 +1,4 @@
-"""Rules of locks: one holder, a token that grows with every holder, waiters served in order."""
+"""Rules for locks: one holder at a time, a higher fencing token for each holder, waiters in FIFO order."""
 
 from coordination.machine.commands import LockAcquire, LockRelease, LockRenew, LockWaitCancel
 from coordination.machine.events import LockAcquired, LockQueued, LockRenewed, LockWaitExpired
@@ -10,11 +10,11 @@ from .decision import MAX_ID, MAX_METADATA, MAX_TEXT, Decision, Refusal, invalid
 from .lock_passing import expire_lock, free_lock
 
 CANCELLED = "wait cancelled"
-"""The reason of a wait that ended because a node took its caller to be gone."""
+"""The reason recorded when a node ends a wait because its caller seems to have disconnected."""
 
 
 def acquire(state: State, command: LockAcquire) -> Decision:
-    """Take a free lock, renew one's own, or wait for another's where waiting was asked for."""
+    """Acquire a free lock, renew one the owner already holds, or queue for it if `wait_ms` is set."""
     problem = _why_invalid(state, command)
     if problem:
         return invalid(problem)
@@ -36,12 +36,12 @@ def acquire(state: State, command: LockAcquire) -> Decision:
 
 
 def _is_left_over(state: State, lock: Lock) -> bool:
-    """Whether the lock's time is over, no tick has come to it yet, and nobody waits for it."""
+    """Return whether the lock has expired, has no waiters, and has not been removed by a tick yet."""
     return lock.expires_ms <= state.clock_ms and not lock.waiters
 
 
 def _wait(state: State, command: LockAcquire, lock: Lock) -> Decision:
-    """Join the queue; an owner that waits already keeps its place and has this request answered."""
+    """Join the wait queue. An owner that is already waiting keeps its place, now under this request's id."""
     waits = any(waiter.owner_id == command.owner_id for waiter in lock.waiters)
     if not waits and len(lock.waiters) >= state.policy.max_waiters_per_lock:
         return Refusal(RejectionCode.OVERLOADED, f"{len(lock.waiters)} wait for {lock.lock_key} already")
@@ -64,7 +64,7 @@ def _wait(state: State, command: LockAcquire, lock: Lock) -> Decision:
 
 
 def renew(state: State, command: LockRenew) -> Decision:
-    """Prolong a lock for its holder."""
+    """Extend a lock for its holder."""
     lock = state.locks.get(command.lock_key)
     if lock is None or not _is_holder(lock, command.owner_id, command.fencing_token):
         return _not_holder(command.lock_key, lock)
@@ -76,7 +76,7 @@ def renew(state: State, command: LockRenew) -> Decision:
 
 
 def release(state: State, command: LockRelease) -> Decision:
-    """Give a lock back; with force take it from whoever holds it, which needs a reason."""
+    """Release a lock. A forced release works whoever holds it, and needs a reason."""
     lock = state.locks.get(command.lock_key)
     if command.force and not command.reason:
         return invalid("a forced release needs a reason")
@@ -89,7 +89,7 @@ def release(state: State, command: LockRelease) -> Decision:
 
 
 def cancel_wait(state: State, command: LockWaitCancel) -> Decision:
-    """Leave the queue."""
+    """Remove an owner from a lock's wait queue."""
     lock = state.locks.get(command.lock_key)
     waiters = lock.waiters if lock is not None else ()
     mine = [waiter for waiter in waiters if waiter.owner_id == command.owner_id]
@@ -134,7 +134,7 @@ def _renewed(state: State, lock: Lock, ttl_ms: int, metadata: str) -> LockRenewe
 
 
 def held(state: State, lock: Lock) -> LockAnswer:
-    """What the holder of a lock is told."""
+    """Return the lock as reported to its holder."""
     return LockAnswer(
         state="held",
         lock_key=lock.lock_key,

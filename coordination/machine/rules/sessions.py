@@ -1,4 +1,4 @@
-"""Rules of sessions: who has a lease on a name, and what a session may be told."""
+"""Rules for sessions: leases on names, heartbeats, status changes and directives."""
 
 from coordination.machine.commands import (
     SessionDeregister,
@@ -39,7 +39,7 @@ from .decision import (
 from .endings import direct, dismiss_session, expire_session, fail_session
 from .grants import grant_of, renewal
 
-# From where a session can be asked into which status; IDLE means "resume".
+# Requested status → the statuses it can be reached from. Requesting IDLE means "resume".
 _TRANSITIONS = {
     SessionStatus.PAUSED: {SessionStatus.IDLE, SessionStatus.BUSY},
     SessionStatus.DRAINING: {SessionStatus.IDLE, SessionStatus.BUSY, SessionStatus.PAUSED},
@@ -53,7 +53,7 @@ _STANDING_ORDERS = {
 
 
 def register(state: State, command: SessionRegister) -> Decision:
-    """New name: a lease. Live name: only with its token, which resumes. Lease over: a takeover."""
+    """Grant a lease on a new name, resume a live lease given its token, or take over an expired one."""
     problem = _why_invalid(state, command)
     if problem:
         return invalid(problem)
@@ -117,9 +117,9 @@ def _registered(state: State, command: SessionRegister, session_id: str, how: st
 
 
 def heartbeat(state: State, command: SessionHeartbeat) -> Decision:
-    """Renew the lease and the claims that progress, restore the health, hand over what waits.
+    """Renew the lease and the claims that report progress, restore health, and deliver directives.
 
-    A heartbeat changes the status only where the session asks to be paused or drained.
+    A heartbeat changes the status only if the session asks to be paused or drained.
     """
     session = leased(state, command.session_name, command.lease_token)
     if isinstance(session, Refusal):
@@ -160,14 +160,15 @@ def heartbeat(state: State, command: SessionHeartbeat) -> Decision:
 def _directives(
     state: State, session: Session, one_off: tuple[Directive, ...], stale: list[Directive]
 ) -> tuple[Directive, ...]:
-    """Standing orders, then what was queued, then claims that are void, then undelivered assignments.
+    """Return the directives for a heartbeat's response.
 
-    A resumption that was overtaken by another order is left out, and of several only the last is told;
-    an assignment is repeated until the session shows that it knows of it.
+    The order is: the standing order (pause or drain), queued directives, cancellations of void claims,
+    undelivered assignments. A queued resume is left out if a standing order has superseded it, and only the
+    last of several is sent. An assignment is repeated until the session acknowledges it.
     """
     is_undelivered = session.session_id in state.undelivered_index
     if not (one_off or stale or is_undelivered or session.status in _STANDING_ORDERS):
-        return ()  # as nearly always
+        return ()  # the usual case
     found = []
     if session.status in _STANDING_ORDERS:
         reason = "failed" if session.status is SessionStatus.FAILED else ""
@@ -198,7 +199,7 @@ def _cancel(progress: TaskProgress) -> Directive:
 
 
 def update(state: State, command: SessionUpdate) -> Decision:
-    """Change the fields that were named."""
+    """Change the fields that the command sets."""
     session = state.session_named(command.session_name)
     if session is None:
         return no_session(command.session_name)
@@ -222,7 +223,7 @@ def update(state: State, command: SessionUpdate) -> Decision:
 
 
 def _updated(session: Session, command: SessionUpdate) -> SessionUpdated:
-    """The fields of a session after the wish; what is None stays."""
+    """Return the session's settings with the command applied. Fields that are None stay unchanged."""
     values = {
         field: getattr(session, field) if getattr(command, field) is None else getattr(command, field)
         for field in (
@@ -238,7 +239,7 @@ def _updated(session: Session, command: SessionUpdate) -> SessionUpdated:
 
 
 def transition(state: State, command: SessionTransition) -> Decision:
-    """Pause, drain or resume. To ask for the status a session has already changes nothing."""
+    """Pause, drain or resume a session. Requesting its current status changes nothing."""
     session = state.session_named(command.session_name)
     if session is None:
         return no_session(command.session_name)
@@ -263,7 +264,7 @@ def transition(state: State, command: SessionTransition) -> Decision:
 
 
 def fail(state: State, command: SessionFailure) -> Decision:
-    """Stop a session: its claims go back to the queue, its locks to whoever waits."""
+    """Fail a session: requeue its claims and pass its locks to their waiters."""
     session = state.session_named(command.session_name)
     if session is None:
         return no_session(command.session_name)
@@ -275,7 +276,7 @@ def fail(state: State, command: SessionFailure) -> Decision:
 
 
 def deregister(state: State, command: SessionDeregister) -> Decision:
-    """Say goodbye: claims are handed back at once. Being offline already is as good."""
+    """End a session and hand back its claims at once. Succeeds if it is already offline."""
     session = state.session_named(command.session_name)
     if session is None:
         return no_session(command.session_name)
@@ -287,7 +288,7 @@ def deregister(state: State, command: SessionDeregister) -> Decision:
 
 
 def _released(state: State, session: Session, consequences: Consequences) -> Decision:
-    """Let a session's claims go, and count where its tasks went."""
+    """Run the consequences that release a session's claims, and count the requeued and failed tasks."""
     held = [task.task_id for task in state.claimed_tasks(session.session_id)]
     yield from consequences
     requeued = sum(1 for task_id in held if task_id in state.tasks)
@@ -295,7 +296,7 @@ def _released(state: State, session: Session, consequences: Consequences) -> Dec
 
 
 def leased(state: State, session_name: str, lease_token: int) -> Session | Refusal:
-    """The session whose live lease this token is."""
+    """Return the session if `lease_token` is its live lease, else a rejection."""
     session = state.session_named(session_name)
     if session is None:
         return no_session(session_name)
@@ -307,7 +308,7 @@ def leased(state: State, session_name: str, lease_token: int) -> Session | Refus
 
 
 def no_session(session_name: str) -> Refusal:
-    """The refusal of a name nobody registered."""
+    """Return the rejection for an unknown session name."""
     return Refusal(RejectionCode.NOT_FOUND, f"there is no session {session_name}")
 
 
@@ -382,14 +383,14 @@ def _answer(state: State, session: Session, how: str) -> SessionAnswer:
 
 
 def lease_left_ms(state: State, session: Session) -> int:
-    """What is promised of the lease: its time without the slack that covers the ticks, 0 while offline."""
+    """Return the guaranteed remaining lease time, which excludes the tick slack; 0 while offline."""
     if not session.is_online:
         return 0
     return max(0, session.lease_expires_ms - state.clock_ms - state.policy.tick_slack_ms)
 
 
 def _why_invalid(state: State, command: SessionRegister | SessionUpdate) -> str:
-    """The first field that cannot be, in words; "" if all can."""
+    """Return a message about the first invalid field, or "" if all are valid."""
     if isinstance(command, SessionRegister):
         if not NAME.fullmatch(command.session_name):
             return "session_name must be 1 to 255 of A-Z a-z 0-9 . _ : / -"
@@ -413,7 +414,7 @@ def _why_invalid(state: State, command: SessionRegister | SessionUpdate) -> str:
 
 
 def _is_possible(window: TimeWindow) -> bool:
-    """Whether there is a moment at which the window can be open."""
+    """Return whether the window's bounds, days and minutes are valid."""
     return (
         is_span(window.start_ms, window.end_ms)
         and 0 <= window.days < 128

@@ -1,4 +1,4 @@
-"""Rules of tasks: each is pending, claimed by one live session, or final, and never lost."""
+"""Rules for tasks. A task is always pending, claimed by one live session, or final; it is never lost."""
 
 import msgspec
 
@@ -67,13 +67,13 @@ from .grants import claimed, grant_of, renewal
 from .sessions import leased, no_session
 
 QUEUE_IS_FULL = "live tasks are all there can be"
-"""How that refusal ends. Its code is also that of a task with too many dependents."""
+"""The end of the message for a full queue. Callers match on it, since too many dependents is `overloaded` too."""
 
-# Into the queue
+# Enqueueing
 
 
 def enqueue(state: State, command: TaskEnqueue) -> Decision:
-    """Queue a new task; one that is known is answered as it stands."""
+    """Enqueue a new task. For a known task, only report its current state."""
     task_id, spec = command.task_id, command.spec
     if task_id in state.tasks:
         return _answer(state, state.tasks[task_id], known=True)
@@ -100,7 +100,7 @@ def enqueue(state: State, command: TaskEnqueue) -> Decision:
 
 
 def order_ms(state: State, priority: int, enqueued_ms: int) -> int:
-    """The place in the queue, smaller first: one priority more is worth one step of age."""
+    """Return the queue position, smallest first. One priority level is worth one step of waiting time."""
     return enqueued_ms - priority * state.policy.priority_step_ms
 
 
@@ -124,7 +124,7 @@ def _why_not_enqueue(state: State, command: TaskEnqueue) -> Refusal | None:
 
 
 def _why_not_depend(state: State, command: TaskEnqueue | TaskRetry) -> Refusal | None:
-    """Every dependency must be known, so a cycle cannot be built: its first task would name an unknown one."""
+    """Check that all dependencies are known. This rules out cycles: their first task names an unknown one."""
     if not command.depends_on:
         return None
     told = {*command.done_depends, *command.failed_depends}
@@ -142,8 +142,10 @@ def _why_not_depend(state: State, command: TaskEnqueue | TaskRetry) -> Refusal |
 
 
 def _sort_dependencies(state: State, command: TaskEnqueue | TaskRetry) -> tuple[tuple[str, ...], list[str]]:
-    """The dependencies to wait for, and those that failed or were cancelled. The machine's word goes
-    before the row's, which may be older; but completed is for good, and a machine that says otherwise is of a backup.
+    """Return the dependencies still to wait for, and those that failed or were cancelled.
+
+    The machine's record overrides the database row, which may be older. The exception is a row that says
+    completed: completion is permanent, so a machine that recorded a failure was restored from a backup.
     """
     waiting: dict[str, None] = {}
     failed = []
@@ -207,9 +209,12 @@ def update(state: State, command: TaskUpdate) -> Decision:
 
 
 def retry(state: State, command: TaskRetry) -> Decision:
-    """Queue a failed or cancelled task again, behind what it depends on. Nothing waits for a final task, so no cycle closes."""
+    """Queue a failed or cancelled task again, waiting for its dependencies.
+
+    This cannot close a cycle, because nothing waits for a final task.
+    """
     final = state.finals.get(command.task_id)
-    # Completed is for good: a machine that says otherwise is of a backup.
+    # Completion is permanent. If the machine disagrees with the row, it was restored from a backup.
     is_completed = command.row_status is TaskStatus.COMPLETED and state.rules_version >= 2
     status = command.row_status if final is None or is_completed else final.status
     if command.task_id in state.tasks:
@@ -259,11 +264,11 @@ def _why_not_retry(state: State, command: TaskRetry) -> Refusal | None:
     return _why_not_depend(state, command)
 
 
-# Out of the queue
+# Claiming
 
 
 def claim(state: State, command: TaskClaim) -> Decision:
-    """Hand over undelivered assignments, then the best tasks that fit, one after the other."""
+    """Deliver the session's undelivered assignments, then claim the best tasks that fit it."""
     session = leased(state, command.session_name, command.lease_token)
     if isinstance(session, Refusal):
         return session
@@ -291,7 +296,7 @@ def claim(state: State, command: TaskClaim) -> Decision:
 
 
 def finds_nothing(state: State, command: TaskClaim) -> bool:
-    """Whether `claim` would answer a well-formed command without a grant and without a refusal; changes nothing."""
+    """Return whether a valid `claim` would be accepted but grant nothing. This changes no state."""
     session = leased(state, command.session_name, command.lease_token)
     if isinstance(session, Refusal) or session.session_id in state.undelivered_index:
         return False
@@ -301,7 +306,7 @@ def finds_nothing(state: State, command: TaskClaim) -> bool:
 
 
 def _pull(state: State, session: Session, command: TaskClaim, grants: list[Grant]) -> Consequences:
-    """Claim for a session that has room, until the wish is met, it is full, or nothing fits."""
+    """Claim tasks until the request is satisfied, the session is full, or nothing else fits."""
     room = session.max_concurrent_tasks - session.current_task_count
     lessons: dict[str, None] = {}
     for task_id, bonus_ms in tasks_for(state, session, command.task_types):
@@ -322,7 +327,7 @@ def _pull(state: State, session: Session, command: TaskClaim, grants: list[Grant
 
 
 def assign(state: State, command: TaskAssign) -> Decision:
-    """Push a task: check and claim are one command, so two choosers cannot take one place."""
+    """Push a task to a session. Checking and claiming in one command keeps two planners from overfilling it."""
     task = state.tasks.get(command.task_id)
     if task is None:
         return _gone(state, command.task_id)
@@ -358,7 +363,7 @@ def assign(state: State, command: TaskAssign) -> Decision:
 
 
 def start(state: State, command: TaskStart) -> Decision:
-    """Note that the holder works; doing so again changes nothing."""
+    """Mark a claimed task as in progress. Repeating this changes nothing."""
     task = _held(state, command.task_id, command.claim_token)
     if isinstance(task, Refusal):
         return task
@@ -375,7 +380,7 @@ def start(state: State, command: TaskStart) -> Decision:
 
 
 def renew(state: State, command: TaskRenew) -> Decision:
-    """Prolong a claim, and note its progress."""
+    """Extend a claim and record its progress."""
     task = _held(state, command.task_id, command.claim_token)
     if isinstance(task, Refusal):
         return task
@@ -388,7 +393,7 @@ def renew(state: State, command: TaskRenew) -> Decision:
 
 
 def complete(state: State, command: TaskComplete) -> Decision:
-    """The holder's word that the work is done. The same word again is answered as the first time."""
+    """Complete a task. Repeating this with the same token succeeds again and changes nothing."""
     task = _held(state, command.task_id, command.claim_token)
     if isinstance(task, Refusal):
         final = _completed_before(state, command.task_id, command.claim_token)
@@ -410,7 +415,7 @@ def complete(state: State, command: TaskComplete) -> Decision:
 
 
 def complete_many(state: State, command: TasksComplete) -> Decision:
-    """Complete each task as `complete` does; sessions, lessons and affinities are counted once, at the end."""
+    """Complete each task as `complete` does, but update counters and affinities once, at the end."""
     if not 0 < len(command.tasks) <= COMPLETIONS_MAX:
         return invalid(f"tasks must be 1 to {COMPLETIONS_MAX}")
     done: list[Task] = []
@@ -434,7 +439,7 @@ def complete_many(state: State, command: TasksComplete) -> Decision:
 
 
 def _completed_before(state: State, task_id: str, claim_token: int) -> Final | None:
-    """The task, if this token has completed it already."""
+    """Return the task's final record if it was already completed with this token."""
     final = state.finals.get(task_id)
     if final is None or final.status is not TaskStatus.COMPLETED or final.claim_token != claim_token:
         return None
@@ -442,7 +447,7 @@ def _completed_before(state: State, task_id: str, claim_token: int) -> Final | N
 
 
 def fail(state: State, command: TaskFail) -> Decision:
-    """The holder's word that the attempt failed: again after a backoff, or never."""
+    """Record a failed attempt: retry after a backoff, or fail the task for good."""
     task = _held(state, command.task_id, command.claim_token)
     if isinstance(task, Refusal):
         return task
@@ -456,7 +461,7 @@ def fail(state: State, command: TaskFail) -> Decision:
     yield from note_failure(state, session, task.spec.lesson_id)
     if command.task_id in state.tasks:
         return _answer(state, task)
-    # Not asked of the finals: with more tasks waiting for this one than are remembered, it is forgotten already.
+    # Do not look this up in `finals`: failing many dependents may already have evicted the task's record.
     return TaskAnswer(
         task_id=task.task_id,
         status=TaskStatus.FAILED,
@@ -465,11 +470,11 @@ def fail(state: State, command: TaskFail) -> Decision:
     )
 
 
-# Against its will
+# Cancelling and deleting
 
 
 def cancel(state: State, command: TaskCancel) -> Decision:
-    """Cancel a live task; one that is cancelled already is answered as such."""
+    """Cancel a live task. Cancelling a cancelled task succeeds and changes nothing."""
     task = state.tasks.get(command.task_id)
     if task is None:
         final = state.finals.get(command.task_id)
@@ -481,7 +486,7 @@ def cancel(state: State, command: TaskCancel) -> Decision:
 
 
 def delete(state: State, command: TaskDelete) -> Decision:
-    """Delete a pending or final task, and no longer count it."""
+    """Delete a pending or final task, and remove it from its lesson's counters."""
     task = state.tasks.get(command.task_id)
     final = state.finals.get(command.task_id)
     if task is not None and task.status is not TaskStatus.PENDING:
@@ -509,11 +514,11 @@ def delete(state: State, command: TaskDelete) -> Decision:
     return TaskAnswer(task_id=command.task_id, status=status)
 
 
-# Answers and refusals
+# Results and rejections
 
 
 def _held(state: State, task_id: str, claim_token: int) -> Task | Refusal:
-    """The task, if this is the token of its live claim."""
+    """Return the task if `claim_token` is its live claim, else a rejection."""
     task = state.tasks.get(task_id)
     if task is not None and task.claim is not None and task.claim.token == claim_token:
         return task
@@ -567,7 +572,7 @@ def _answer(state: State, task: Task, *, known: bool = False) -> TaskAnswer:
 
 
 def _final_answer(final: Final) -> TaskAnswer:
-    """Of a task that was over before."""
+    """Return the result for a task that had already finished."""
     return TaskAnswer(
         task_id=final.task_id,
         status=final.status,
@@ -578,7 +583,7 @@ def _final_answer(final: Final) -> TaskAnswer:
 
 
 def _why_invalid(task_id: str, spec: TaskSpec) -> str:
-    """The first field that cannot be, in words; "" if all can."""
+    """Return a message about the first invalid field, or "" if all are valid."""
     if not is_id(task_id):
         return f"task_id must be 1 to {MAX_ID} characters"
     if not is_id(spec.task_type):

@@ -1,4 +1,4 @@
-"""Rules of time: what is over at a tick, and the few commands about the cluster itself."""
+"""Rules for time (what expires on a tick) and for the few commands about the cluster itself."""
 
 from coordination.machine.commands import PolicySet, RevisionRaise, StampCorrect, Tick
 from coordination.machine.deadlines import DueKind
@@ -21,14 +21,17 @@ from .lock_passing import expire_lock, expire_waiters
 
 MAX_REVISION = 2**62  # the encoding's integers end at 2^63
 EXTENDED_LEASES_MAX = 4
-"""Without a bound, a node that restarted all night would keep the tasks and locks of dead sessions for days."""
+"""The most leases by which new terms can extend deadlines in total.
+
+Without a bound, a node that restarts all night would keep the tasks and locks of dead sessions for days.
+"""
 
 
 def tick(state: State, command: Tick) -> Decision:
-    """Move the clock and end what is due, so much at a time, each ending a revision of its own.
+    """Advance the clock and expire what is due, up to a limit per tick and each in its own revision.
 
-    The first tick of a term moves every deadline by one lease timeout before the clock: while there was
-    no leader nobody could renew anything.
+    The first tick of a term first extends every deadline by one lease, because nothing could be renewed while
+    there was no leader.
     """
     if command.elapsed_ms < 0:
         return invalid("elapsed_ms must not be negative")
@@ -52,18 +55,22 @@ def tick(state: State, command: Tick) -> Decision:
 
 
 def _term_started(state: State, term: int) -> TermStarted:
-    """Terms that follow one another faster than leases end add up to EXTENDED_LEASES_MAX, then only what has passed."""
+    """Return the event for a new term, extending deadlines by up to one lease.
+
+    When terms change faster than leases expire, the unused extensions add up to at most EXTENDED_LEASES_MAX
+    leases. After that, a new term only gives back the time that has passed.
+    """
     lease_ms = state.policy.lease_ms
     if state.rules_version < 2:
         return TermStarted(term=term, extended_ms=lease_ms)
-    # While nothing has a deadline the clock stands still, and nothing keeps an extension.
+    # With no deadlines there is no extension left to use up, and the clock does not run.
     unused_ms = max(0, state.extended_until_ms - state.clock_ms) if has_outstanding(state) else 0
     extended_ms = max(0, min(lease_ms, EXTENDED_LEASES_MAX * lease_ms - unused_ms))
     return TermStarted(term=term, extended_ms=extended_ms, until_ms=state.clock_ms + unused_ms + extended_ms)
 
 
 def _end_session_time(state: State, session_id: str) -> Consequences:
-    """The lease is over, or another heartbeat has been missed."""
+    """Expire a session's lease, or lower its health for a missed heartbeat."""
     session = state.sessions[session_id]
     if session.lease_expires_ms <= state.clock_ms:
         yield from expire_session(state, session)
@@ -78,7 +85,7 @@ def _end_session_time(state: State, session_id: str) -> Consequences:
 
 
 def _end_task_time(state: State, task_id: str) -> Consequences:
-    """A delay is over, or a claim: then the task goes back and its session is told and held to account."""
+    """End a task's delay, or expire its claim: requeue it, notify the session and count a failure."""
     task = state.tasks[task_id]
     claim = task.claim
     if claim is None:
@@ -105,7 +112,11 @@ def _end_lock_time(state: State, lock_key: str) -> Consequences:
 
 
 def set_policy(state: State, command: PolicySet) -> Decision:
-    """Replace the policy by one that is possible. The first is an event on every member, whatever it began with."""
+    """Replace the policy, if the new one is valid.
+
+    Before the first term this always yields an event. Members may have started with different policies, and
+    must still agree on the revision.
+    """
     problems = command.policy.problems()
     if problems:
         return invalid("; ".join(problems))
@@ -124,7 +135,7 @@ def raise_revision(state: State, command: RevisionRaise) -> Decision:
 
 
 def correct_stamp(state: State, command: StampCorrect) -> Decision:
-    """Take the stamp back, if it is ahead. No deadline moves: those are of the logical clock."""
+    """Set the stamp back if it is ahead. Deadlines are on the logical clock and do not move."""
     if command.stamp_ms <= 0:
         return invalid("stamp_ms must be positive")
     if command.stamp_ms < state.stamp_ms:
