@@ -77,7 +77,9 @@ def _register_new(state: State, command: SessionRegister) -> Decision:
     if len(state.sessions) >= state.policy.max_sessions:
         longest_offline = state.longest_offline()
         if longest_offline is None:
-            return Refusal(RejectionCode.OVERLOADED, f"{len(state.sessions)} sessions are all there can be")
+            return Refusal(
+                RejectionCode.OVERLOADED, f"the limit of {len(state.sessions)} sessions is reached"
+            )
         yield SessionForgotten(
             session_id=longest_offline.session_id, session_name=longest_offline.session_name
         )
@@ -329,7 +331,8 @@ def _offline(session: Session) -> Refusal:
 def _below_claims(session: Session) -> Refusal:
     return Refusal(
         RejectionCode.CONFLICT,
-        f"session {session.session_name} has {session.current_task_count} tasks, more than that",
+        f"session {session.session_name} holds {session.current_task_count} tasks; "
+        "max_concurrent_tasks cannot be lower",
         {"current_task_count": session.current_task_count},
     )
 
