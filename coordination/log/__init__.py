@@ -1,5 +1,9 @@
-"""The replicated log: Raft by pysyncobj, with a journal, a transport and snapshots that keep its promises.
+"""The replicated log: pysyncobj's Raft, with our own journal, transport and snapshots.
 
-Nothing outside this package imports pysyncobj. The package knows no Django, no rules and no rows: it carries
-bytes to a machine, in the same order on every member, and says truthfully what became of them.
+The package delivers opaque payloads to a state machine, in the same order on every member, and reports the
+outcome of each. It knows nothing about the rules or the database, and nothing outside it imports pysyncobj.
+Start with `contract` and `raft` for the interface, and `replica` for the implementation. docs/consensus.md
+lists the guarantees.
+
+`client`, `links` and `protocol` are not part of Raft: they are how a web process talks to a node.
 """

@@ -1,12 +1,13 @@
-"""Changing who belongs to the cluster while it runs: one voter at a time, through the log.
+"""Membership changes in a running cluster: one voter at a time, through the log.
 
-    add       a learner: it is fed, and counts in nothing
-    promote   by the leader itself, once the learner holds all entries and keeps up
-    remove    the others commit it; the removed one is told, and is quiet from then on
+    add       the new member is a learner: it receives entries but counts towards no majority
+    promote   the leader does this by itself, once the learner has all entries and keeps up
+    remove    the others commit the change, then notify the removed member, which goes idle
 
-A membership is in effect on each member from the moment it is in the journal, committed or not, and no longer when it
-is cut. A leader begins a change only after the one before and its own first entry are committed: otherwise majorities
-of two memberships need not share a member. Until a change is committed the members of both are looked after.
+A membership takes effect on a member as soon as its entry is in the journal, committed or not, and is
+reverted if that entry is truncated. A leader starts a change only after the previous change and the first
+entry of its own term are committed. Otherwise the majorities of two memberships might not overlap. Until a
+change is committed, the members of both the old and the new membership are served.
 """
 
 import logging
@@ -28,12 +29,12 @@ log = logging.getLogger(__name__)
 
 
 class Changes(Elections):
-    """Invariant: what counts in majorities is the newest membership in the journal."""
+    """The membership handlers. Invariant: majorities are counted by the newest membership in the journal."""
 
-    # ---- where the membership comes from
+    # ---- tracking the membership
 
     def _recover_members(self) -> None:
-        """The newest in the journal, else the one kept at its base, else the configured founders."""
+        """Load the membership history: the stored membership (or else the configured founders), then the journal's."""
         settings = self._settings
         peers = tuple((peer.node_id, peer.address) for peer in settings.peers)
         base = members.configured(settings.node_id, settings.address, peers)
@@ -44,15 +45,17 @@ class Changes(Elections):
                 raise JournalDamaged(f"{members.FILE_NAME} cannot be read ({error}). {WHAT_TO_DO}") from error
             self._kept_index = base.index
         elif self.snapshot_index > BASE_INDEX:
-            # The journal may have forgotten the members, and the configured ones may be no majority of them.
+            # The membership entries may have been compacted away, and the configured peers may not be a
+            # majority of the real members.
             raise JournalDamaged(f"{members.FILE_NAME} is missing beside a snapshot. {WHAT_TO_DO}")
         found = [members.in_command(command) for command, index, _ in self.journal if index > base.index]
         self._memberships = [base, *(each for each in found if each is not None)]
 
     def _keep_members(self, index: int) -> None:
-        """Before a snapshot up to this index is stored, who the members were there is kept beside it.
+        """Persist the membership as of `index`. Call this before storing a snapshot up to that index.
 
-        Not only before the journal forgets it: a snapshot can be on the disk before the entries it covers are.
+        Waiting until the journal is compacted would be too late: a snapshot can reach the disk before the
+        entries it covers.
         """
         held = self._members_at(index)
         if held.index > self._kept_index:
@@ -60,38 +63,41 @@ class Changes(Elections):
         self._memberships = [held, *(later for later in self._memberships if later.index > held.index)]
 
     def _store_members(self, held: Members) -> None:
-        """Durable when it returns."""
+        """Write `held` durably to the membership file."""
         self._disk.replace(members.FILE_NAME, msgspec.json.encode(held))
         self._kept_index = held.index
 
     def _members_at(self, index: int) -> Members:
-        """As of this entry."""
+        """Return the membership in effect at log index `index`."""
         return [self._memberships[0], *(held for held in self._memberships if held.index <= index)][-1]
 
     def _note_members(self, command: bytes) -> None:
-        """An entry was added to the journal."""
+        """Activate the membership in `command`, if any. Called for each entry appended to the journal."""
         held = members.in_command(command)
         if held is not None:
             self._memberships.append(held)
             self._activate()
 
     def _unnote_members(self, index: int) -> None:
-        """The entry with this index and all behind it were cut from the journal."""
+        """Revert the memberships from `index` on, after the journal was truncated there."""
         if self._memberships[-1].index >= index and len(self._memberships) > 1:
             self._memberships = [self._memberships[0]] + [m for m in self._memberships[1:] if m.index < index]
             self._activate()
 
     def _members_of_snapshot(self, held: Members, index: int, *, keeps_tail: bool) -> None:
-        """A snapshot up to `index` took the journal's place, and the entries behind it stayed or went."""
+        """Activate `held`, the membership of a snapshot installed up to `index`.
+
+        `keeps_tail` says whether the entries after the snapshot, and so any later memberships, were kept.
+        """
         tail = [m for m in self._memberships if m.index > index] if keeps_tail else []
         self._memberships = [held, *tail]
         self._activate()
 
-    # ---- what is in effect
+    # ---- the membership in effect
 
     @property
     def members(self) -> Members:
-        """The membership in effect here."""
+        """The membership in effect on this member."""
         return self._memberships[-1]
 
     @property
@@ -99,7 +105,10 @@ class Changes(Elections):
         return self.members.index <= self._commit
 
     def _activate(self) -> None:
-        """Look after the members of this membership, and of the one before it until this one is committed."""
+        """Update peers, voters and connections to match the current membership.
+
+        Members of the previous membership remain peers until the current one is committed.
+        """
         held, me = self.members, self.identity.node_id
         before, voted = self._nodes.keys() | self._hinted, self._others
         self._hinted = set()
@@ -114,7 +123,7 @@ class Changes(Elections):
             for node in self._nodes.values():
                 self._begin_feeding(node)
             for node in self._others - voted:
-                self._last_response[node] = core.monotonicTime()  # a learner's answers did not count
+                self._last_response[node] = core.monotonicTime()  # not updated while it was a learner
         for node_id in sorted(before - self._nodes.keys()):
             self._links.forget(node_id)
         for node_id in self._nodes:
@@ -131,14 +140,17 @@ class Changes(Elections):
             self._last_response[node] = core.monotonicTime()
 
     def _claim_seat(self, held: Members) -> None:
-        """The entry that makes a learner a voter names its directory: this one was brought up to date, none before it."""
+        """Become a full member if `held` lists this data directory as a voter.
+
+        A promotion names the instance that caught up, so no other directory with the same node id can use it.
+        """
         mine = held.find(self.identity.node_id)
         is_named = mine is not None and mine.votes and mine.instance == self.identity.instance
         if is_named and self.identity.standing == identity.JOINING:
             self._become(identity.MEMBER, self.identity.cluster_id)
 
     def _watch_members(self) -> None:
-        """Called in each step: whether the membership in effect has been committed meanwhile."""
+        """Finish a membership change once it is committed. Called in every step."""
         if self.members.index <= self._settled_index or not self._is_settled:
             return
         self._settled_index = self.members.index
@@ -155,10 +167,14 @@ class Changes(Elections):
         for node in self._greeted:
             self._dismiss(node)
 
-    # ---- strangers
+    # ---- non-members
 
     def _accepts(self, node: Node) -> bool:
-        """Whether what this peer says is listened to: a member, or one that knows a later membership than we do."""
+        """Return whether to process messages from `node`, which must have greeted us.
+
+        We listen to members, to peers that know a later membership than ours, and to anyone until we are
+        admitted.
+        """
         greeting = self._greeted.get(node)
         if greeting is None:
             return False
@@ -167,7 +183,7 @@ class Changes(Elections):
         )
 
     def _dismiss(self, node: Node) -> None:
-        """Tell a peer that is none of the members so; only what is committed is told."""
+        """Tell `node` that it is not a member, if that is so and our membership is committed."""
         greeting = self._greeted.get(node)
         if greeting is None or self._accepts(node) or not self._is_settled or not self.identity.votes:
             return
@@ -203,17 +219,18 @@ class Changes(Elections):
 
     @property
     def is_removed(self) -> bool:
-        """Whether members have told this one that it is none of them any more.
+        """Whether a peer has told this member that it was removed.
 
-        Until it holds a later membership. To hear a leader that wants it back is not enough: that one may fall before
-        anybody else knows of it, and nobody would tell this member again.
+        This stays true until the member holds a later membership. Hearing from a leader that is adding it
+        back is not enough: that leader may fail before anyone else learns of the change, and nobody would
+        repeat the dismissal.
         """
         return (0, 0) < self._dismissed_at >= self.members.place
 
     # ---- the leader
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
-        """Every cluster's log says who its members are: the first leader writes down what was configured."""
+        """Initialise replication state. A cluster's first leader also writes the configured membership to the log."""
         for node in self._nodes.values():
             self._next[node], self._match[node] = self.journal.last_index + 1, 0
         super()._SyncObj__onBecomeLeader()
@@ -231,7 +248,7 @@ class Changes(Elections):
         return held.index
 
     def _may_change(self) -> str:
-        """Why no change can begin now; empty if one can."""
+        """Return the reason why no change can start now, or an empty string if one can."""
         if self._commit < self._noop:
             return "this leader has not yet committed an entry of its own"
         if not self._is_settled:
@@ -243,7 +260,7 @@ class Changes(Elections):
         self._waiting_commit[index].append((self.raftCurrentTerm, waiting.answer))
 
     def add_member(self, node_id: str, address: str, waiting: Waiting) -> None:
-        """A new member, as a learner. `Committed(Members)`; also if it is a member at this address already."""
+        """Add a learner. The outcome is `Committed(Members)`, also if it is already a member at this address."""
         if not self._leads_changes(waiting):
             return
         held = self.members
@@ -260,7 +277,7 @@ class Changes(Elections):
             self._propose_members(held.with_learner(self.journal.last_index + 1, node_id, address), waiting)
 
     def remove_member(self, node_id: str, waiting: Waiting) -> None:
-        """A member less. A leader that shall go hands over first: then the answer is NOT_LEADER."""
+        """Remove a member. A leader asked to remove itself transfers leadership and responds with NOT_LEADER."""
         if not self._leads_changes(waiting):
             return
         held = self.members
@@ -308,7 +325,7 @@ class Changes(Elections):
         self.hand_over(Waiting(handed_over, waiting.deadline, is_read=True))
 
     def _pursue_changes(self) -> None:
-        """Promote a learner whose last round of catching up was short (thesis, 4.2.1)."""
+        """Promote a learner whose last catch-up round took at most an election timeout (Raft thesis, 4.2.1)."""
         if self._state != LEADER or not self.members.learners or self._may_change():
             return
         now, last = core.monotonicTime(), self.journal.last_index

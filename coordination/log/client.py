@@ -1,10 +1,11 @@
-"""How web reaches a node: commands out, outcomes back, whichever node answers.
+"""The clients through which a web process sends commands to the nodes, with retries and failover.
 
-`NodeClient` is for threads (views, services, management commands), `AsyncNodeClient` for the event loop of
-a hot route; it folds commands that arrive together into one post. Both repeat a request at the next node
-with the same request ids, so a command is never applied twice; what has no request id and may have been
-applied ends as OutcomeUnknown; a read never does. A node that is silent for a moment is looked at, and left
-if it hangs.
+`NodeClient` is for threads (views, services, management commands). `AsyncNodeClient` is for the event loop of
+a hot route, and batches concurrent commands into one POST.
+
+Both retry a failed request on the next node with the same request ids, so a command is never applied twice. A
+command that is unsafe to retry and may have been applied raises OutcomeUnknown; a read never does. A node
+that is slow to respond is probed, and abandoned if it is hung.
 """
 
 import asyncio
@@ -32,31 +33,38 @@ from coordination.machine.outcomes import Accepted, Rejected
 DEADLINE_S = 10.0
 ATTEMPT_TIMEOUT_S = 6.0
 ATTEMPT_LEAST_S = 0.5
-"""Also just before the deadline: an attempt with no time to hear its refusal would leave the outcome unknown."""
+"""The minimum timeout of an attempt, even just before the deadline.
+
+An attempt with no time to receive a refusal would leave the outcome unknown.
+"""
 PAUSE_S = 0.05
 CONNECTIONS_MAX = 64
 
 FOLD_COMMANDS_MAX = 2_000
 FOLD_GRANTS_MAX = 500
-"""Of a post of claims: at a node whose rows stand still, the next waits half a second for these."""
+"""The most tasks claimed in one POST.
+
+At a node whose projection is stalled, this many delay the next POST by half a second.
+"""
 POSTS_IN_FLIGHT_MAX = 2
-"""One is on its way while the next gathers: more would only mean smaller posts."""
+"""Per lane. Commands accumulate while these are in flight, so a higher limit would only make the batches smaller."""
 COMMANDS_WAITING_MAX = 20_000
 
 _REPEATABLE_WITHOUT_ID = (SessionHeartbeat, TasksComplete)
-"""Applied twice these come to the same: a heartbeat renews a lease from the moment it is applied, and a task knows
-the token that completed it.
+"""Commands that are safe to retry without a request id.
+
+A heartbeat renews its lease from the moment it is applied, and a task remembers the token that completed it.
 """
 
 Outcomes = list[Accepted | Rejected]
 
 
 class _Silent(OutcomeUnknown):
-    """The connection stands and nothing comes."""
+    """The request was sent, but timed out without a response."""
 
 
 class _Nodes:
-    """The known addresses; starts with the one that answered last."""
+    """The nodes' URLs, tried in rotation starting with the one that last responded."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         if not urls:
@@ -73,7 +81,7 @@ class _Nodes:
 
 
 class _Signer:
-    """Signs requests by the clock of the node they go to, as far as it is known to differ from ours."""
+    """A request signer that corrects for the known clock offset of each node."""
 
     def __init__(self, secret: str) -> None:
         self._key = protocol.derive_key(secret)
@@ -84,7 +92,7 @@ class _Signer:
         return protocol.sign(self._key, method, path, body, now_ms)
 
     def has_learned(self, url: str, signature: str, status: int, answer: bytes) -> bool:
-        """Whether the request was refused for its time alone: the same again is signed by the node's clock."""
+        """Return whether the request was rejected only for clock skew. If so, record the node's offset for the retry."""
         if status != 401:
             return False
         clock_ms = protocol.clock_in(self._key, signature, answer.decode(errors="replace"))
@@ -98,13 +106,17 @@ def _body_of(commands: Sequence[AnyCommand], owners: list[str], wait_s: float) -
 
 
 def _bodies_of(commands: Sequence[AnyCommand], owner: str, wait_s: float) -> Callable[[str], bytes]:
-    """For each attempt. A long poll has the time that is left: with all of it, a later node would answer past the deadline."""
+    """Return a function that builds the request body for each attempt.
+
+    A long poll asks only for its remaining time. If a retry asked for the full wait, the node would respond
+    after the deadline.
+    """
     owners, ends_s = [owner] * len(commands), time.monotonic() + wait_s
 
     def body_for(_: str) -> bytes:
         if wait_s <= 0:
             return _body_of(commands, owners, 0.0)
-        # Never 0: only for a request that waits does a node look after what an earlier attempt was granted.
+        # Never 0, because only for a long poll does a node check what an earlier attempt was granted.
         left_ms = max(1, round((ends_s - time.monotonic()) * 1000))
         return _body_of([_waiting_at_most(left_ms, command) for command in commands], owners, left_ms / 1000)
 
@@ -129,7 +141,7 @@ def _attempt_s(left_s: float, most_s: float) -> float:
 
 
 class NodeClient:
-    """The synchronous client; one per process, safe in threads."""
+    """The synchronous client. It is thread-safe, and a process needs only one."""
 
     def __init__(self, urls: Sequence[str], secret: str) -> None:
         self._nodes = _Nodes(urls)
@@ -144,11 +156,14 @@ class NodeClient:
         wait_s: float = 0.0,
         deadline_s: float = DEADLINE_S,
     ) -> Outcomes:
-        """One outcome a command, in order.
+        """Submit `commands`, and return one outcome per command, in order.
 
-        With an `owner` they touch no session or claim of another user. `wait_s` lets a single claim or lock request wait
-        for its turn. Raises NotAvailable (certainly not applied) or OutcomeUnknown (may have been, or may still be).
-        No attempt begins after `deadline_s`; the last may end up to ATTEMPT_LEAST_S later.
+        With an `owner`, they cannot affect another user's sessions or claims. `wait_s` turns a single claim
+        or lock request into a long poll. No attempt starts after `deadline_s`, and the last may end up to
+        ATTEMPT_LEAST_S later.
+
+        Raises NotAvailable (certainly not applied) or OutcomeUnknown (may have been applied, or may still
+        be).
         """
         if not commands:
             return []
@@ -165,36 +180,36 @@ class NodeClient:
         return protocol.decode_submitted(answer).outcomes
 
     def status(self) -> dict[str, Any]:
-        """What the node that answers believes: `MemberStatus` and the machine's and projection's revision."""
+        """Return one node's status: its `MemberStatus`, and the revisions of its state machine and the projection."""
         return protocol.decode_plain(self._ask("GET", "/status", may_leave=True))
 
     def status_of_each(self, timeout_s: float = 1.0) -> dict[str, dict[str, Any] | None]:
-        """The status of every known node by its address; None for one that does not answer."""
+        """Return the status of every known node by URL, with None for those that do not respond."""
         found: dict[str, dict[str, Any] | None] = dict.fromkeys(self._nodes.urls)
         with contextlib.suppress(NotAvailable):
             found |= self.statuses(timeout_s)
         return found
 
     def statuses(self, timeout_s: float = 1.0) -> dict[str, dict[str, Any]]:
-        """Of those that answer. Raises NotAvailable with the reason of each if none does."""
+        """Return the status of each responding node by URL. Raises NotAvailable, with every reason, if none responds."""
         return self._ask_each("GET", "/status", timeout_s)
 
     def read_index(self, deadline_s: float = DEADLINE_S) -> int:
-        """The revision that covers every write acknowledged before this call (linearizable)."""
+        """Return a revision that covers every write acknowledged before this call (linearizable)."""
         answer = self._ask("GET", "/read-index", deadline_s=deadline_s, may_leave=True)
         return protocol.decode_read_index(answer).revision
 
     def explain(self, task_id: str) -> dict[str, Any] | None:
-        """Why a task is or is not assigned; None where the machine does not hold it."""
+        """Return why a task is or is not assigned, or None if the state machine does not hold it."""
         answer = self._ask("GET", f"/explain/{quote(task_id, safe='')}", none_at_404=True)
         return protocol.decode_plain(answer) if answer else None
 
     def state(self) -> bytes:
-        """The machine's whole state as a snapshot, for backup."""
+        """Return a snapshot of the whole state, for a backup."""
         return self._ask("GET", "/state", deadline_s=60.0, attempt_s=60.0)
 
     def transfer(self, node_id: str) -> None:
-        """Hand leadership to a member. Only the leader can, so each node is asked until one does."""
+        """Transfer leadership to `node_id`. Only the leader can, so try each node until one succeeds."""
         failures = []
         for url in self._nodes.urls:
             try:
@@ -208,21 +223,21 @@ class NodeClient:
         raise NotAvailable("; ".join(failures))
 
     def add_member(self, node_id: str, address: str, deadline_s: float = DEADLINE_S) -> None:
-        """Take a member in. Raises as `remove_member`."""
+        """Add a member. Raises the same errors as `remove_member`."""
         body = protocol.encode(protocol.NewMember(node_id, address))
         self._change("POST", "/members", body, deadline_s)
 
     def remove_member(self, node_id: str, deadline_s: float = DEADLINE_S) -> None:
-        """Send a member away.
+        """Remove a member.
 
-        Raises NotFound, RejectedError (as things stand it cannot be done), NotAvailable (nobody leads, or another
-        change was under way all the time), OutcomeUnknown (repeat it).
+        Raises NotFound, RejectedError (impossible in the current state), NotAvailable (no leader, or another
+        change was in progress until the deadline) or OutcomeUnknown (safe to retry).
         """
-        # Quoted before it is signed: the path that arrives is the one the signature is over.
+        # Quote before signing, because the node verifies the signature against the path as sent.
         self._change("DELETE", f"/members/{quote(node_id, safe='')}", b"", deadline_s)
 
     def snapshot(self) -> list[dict[str, Any]]:
-        """Have every node that answers take a snapshot; what each said. Raises NotAvailable if none did."""
+        """Ask every node to take a snapshot, and return the responses. Raises NotAvailable if there are none."""
         return list(self._ask_each("POST", "/snapshot", 5.0).values())
 
     def _ask_each(self, method: str, path: str, timeout_s: float) -> dict[str, dict[str, Any]]:
@@ -237,7 +252,7 @@ class NodeClient:
         return found
 
     def _change(self, method: str, path: str, body: bytes, deadline_s: float) -> None:
-        """Ask each node until the leader does it, and again while it is busy or hands over."""
+        """Try the nodes in rotation until the leader makes the membership change, retrying while it is busy."""
         ends_s = time.monotonic() + deadline_s
         reasons: deque[str] = deque(maxlen=len(self._nodes.urls))
         for url in self._nodes.in_turn():
@@ -304,8 +319,11 @@ class NodeClient:
     def _ask_or_leave(
         self, url: str, method: str, path: str, body: bytes, timeout_s: float, *, none_at_404: bool = False
     ) -> bytes:
-        """What the node answers; raises as soon as it is known to hang. One that is only slow is asked a second time,
-        which is as safe as asking another. A long poll would lose its turn by that: so its node is looked at before.
+        """Send a request, and fail early if the node is hung.
+
+        The first try has a short timeout. If it expires but the node responds to a probe, the request is sent
+        again, which is as safe as retrying on another node. A long poll would lose its place in the queue
+        that way, so its node is probed beforehand instead.
         """
         if timeout_s > ATTEMPT_TIMEOUT_S:
             return self._ask_if_there(url, method, path, body, timeout_s, none_at_404=none_at_404)
@@ -314,19 +332,19 @@ class NodeClient:
         except _Silent:
             if not self._is_there(url):
                 raise
-        with after_a_change("no answer, then: "):  # the first request may be in its log
+        with after_a_change("no answer, then: "):  # the first request may already be in the log
             return self._ask_one(url, method, path, body, timeout_s - SILENT_S, none_at_404=none_at_404)
 
     def _ask_if_there(
         self, url: str, method: str, path: str, body: bytes, timeout_s: float, *, none_at_404: bool = False
     ) -> bytes:
-        """For what is not asked twice: a node that hangs is not asked at all, so that the next may be."""
+        """Probe the node, and send the request only if it responds. This is for requests that are sent only once."""
         if not self._is_there(url):
             raise NotAvailable("it hangs or is down, and was not asked")
         return self._ask_one(url, method, path, body, timeout_s, none_at_404=none_at_404)
 
     def _is_there(self, url: str) -> bool:
-        """Whether the node answers anything at all."""
+        """Return whether the node responds to a liveness probe."""
         try:
             self._pool.request("GET", url + LOOK_PATH, timeout=urllib3.Timeout(LOOK_TIMEOUT_S))
         except urllib3.exceptions.HTTPError:
@@ -356,11 +374,11 @@ class NodeClient:
 
 
 def _checked(status: int, body: bytes) -> bytes:
-    """The body of a good answer; raises what a refusal means."""
+    """Return the body of a 200 response. Raise NotAvailable or OutcomeUnknown for any other status."""
     if status == 200:
         return body
     if status == 503:
-        with contextlib.suppress(msgspec.MsgspecError):  # then it is a proxy's, not the node's
+        with contextlib.suppress(msgspec.MsgspecError):  # an undecodable 503 is from a proxy
             refusal = protocol.decode_refusal(body)
             raise OutcomeUnknown(refusal.reason) if refusal.unknown else NotAvailable(refusal.reason)
     text = body[:200].decode(errors="replace")
@@ -370,7 +388,7 @@ def _checked(status: int, body: bytes) -> bytes:
 
 
 class _Unit(msgspec.Struct):
-    """Commands of one caller, and where the answer goes."""
+    """One caller's commands, and the future for their outcomes."""
 
     commands: Sequence[AnyCommand]
     owner: str
@@ -389,13 +407,16 @@ class _Unit(msgspec.Struct):
 
 
 class _Post:
-    """Units that go to a node together."""
+    """A batch of units that are sent to a node in one request."""
 
     def __init__(self, units: list[_Unit]) -> None:
         self._fold(units)
 
     def body_for(self, url: str) -> bytes:
-        """Without what was withdrawn since the last attempt: they go on for seconds while nobody leads."""
+        """Return the body for an attempt at `url`, leaving out units withdrawn since the last attempt.
+
+        Retries can continue for seconds while there is no leader.
+        """
         if any(unit.is_withdrawn for unit in self.units):
             self._fold([unit for unit in self.units if not unit.is_withdrawn])
         for unit in self.units:
@@ -409,7 +430,7 @@ class _Post:
 
 
 class _Lane:
-    """Units that wait for a post; how many posts of this lane are on their way, and how many commands unanswered."""
+    """A queue of units for one kind of command, with counts of its POSTs in flight and its unanswered commands."""
 
     def __init__(self, weight_max: int = FOLD_COMMANDS_MAX, *, patience_s: float = math.inf) -> None:
         self.units: deque[_Unit] = deque()
@@ -417,9 +438,11 @@ class _Lane:
         self._weight_max, self._patience_s = weight_max, patience_s
 
     def next_post(self) -> list[_Unit]:
-        """Its units, taken from the front; those that have waited too long are refused before their callers leave.
+        """Take the next batch from the front of the queue.
 
-        Units are folded only with their like, so one that may not be repeated spoils no other's retry.
+        Units that have waited longer than `patience_s` get HELD_BACK, before their callers give up. A batch
+        never mixes units that are safe to retry with units that are not, since one of the latter would
+        prevent the retry of all.
         """
         waiting = self.units
         while waiting and time.monotonic() - waiting[0].arrived_s > self._patience_s:
@@ -439,7 +462,7 @@ class _Lane:
 
 
 class AsyncNodeClient:
-    """The client of one event loop. Commands that arrive while posts are on their way share the next one."""
+    """The client for one event loop. Commands that arrive while POSTs are in flight share the next one."""
 
     def __init__(self, urls: Sequence[str], secret: str) -> None:
         self._nodes = _Nodes(urls)
@@ -450,7 +473,7 @@ class AsyncNodeClient:
         self._posts: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
-        """Close the connections; what is on its way ends as unknown."""
+        """Close the connections. Requests in flight end with OutcomeUnknown."""
         for post in tuple(self._posts):
             post.cancel()
         self._links.close()
@@ -463,7 +486,7 @@ class AsyncNodeClient:
         wait_s: float = 0.0,
         deadline_s: float = DEADLINE_S,
     ) -> Outcomes:
-        """As `NodeClient.submit`. A claim that is cancelled while it waits, here or at a node, is not granted."""
+        """Like `NodeClient.submit`. A claim that is cancelled while it waits, here or at a node, is not granted."""
         if not commands:
             return []
         if wait_s > 0:
@@ -491,16 +514,16 @@ class AsyncNodeClient:
             lane.unanswered -= len(commands)
 
     async def status(self) -> dict[str, Any]:
-        """As `NodeClient.status`."""
+        """Like `NodeClient.status`."""
         return protocol.decode_plain(await self._ask("GET", "/status", may_repeat=True))
 
     async def read_index(self, deadline_s: float = DEADLINE_S) -> int:
-        """As `NodeClient.read_index`."""
+        """Like `NodeClient.read_index`."""
         answer = await self._ask("GET", "/read-index", may_repeat=True, deadline_s=deadline_s)
         return protocol.decode_read_index(answer).revision
 
     def _lane_of(self, commands: Sequence[AnyCommand]) -> "_Lane":
-        """A node gathers heartbeats for a while, and may hold claims back: nothing else shall wait behind their posts."""
+        """Choose the lane. A node may delay heartbeats and claims, so other commands must not queue behind them."""
         if protocol.grants_of(commands):
             return self._claims
         return self._heartbeats if all(type(one) is SessionHeartbeat for one in commands) else self._others
@@ -511,7 +534,7 @@ class AsyncNodeClient:
         post.add_done_callback(self._posts.discard)
 
     async def _withdraw(self, unit: _Unit) -> None:
-        """Where this fails or comes too late, what is granted runs out as every claim does."""
+        """Withdraw a cancelled claim from its node. If that fails or is too late, the grant expires like any other."""
         with contextlib.suppress(NotAvailable, OutcomeUnknown):
             for command in unit.commands:
                 await self._ask_one(
@@ -520,7 +543,7 @@ class AsyncNodeClient:
 
     async def _post_waiting(self, lane: "_Lane") -> None:
         try:
-            await asyncio.sleep(0)  # let everything that is ready in this turn of the loop join
+            await asyncio.sleep(0)  # let everything that is ready in this loop iteration join the batch
             while units := lane.next_post():
                 await self._answer(units)
         finally:
@@ -534,7 +557,7 @@ class AsyncNodeClient:
                 await self._answer(units[half:])
                 return
             outcomes = iter(await self._post(post.body_for, may_repeat=_may_repeat(units[0].commands)))
-        except Exception as failure:  # noqa: BLE001  whatever it is: those who wait would wait for ever
+        except Exception as failure:  # noqa: BLE001  pass on any failure, or the callers would wait forever
             for unit in units:
                 unit.fail(failure)
             return
@@ -620,7 +643,10 @@ def _client_of(urls: tuple[str, ...], secret: str) -> NodeClient:
 
 
 def node_client() -> NodeClient:
-    """This process's client of the configured nodes. Whoever asks for it waits for one of them next."""
+    """Return this process's client for the configured nodes.
+
+    The caller is about to wait for a node, so its database connection is first returned to the pool.
+    """
     from django.conf import settings  # noqa: PLC0415  the rest of this module needs no Django
 
     from gaia_site.background import hand_back_connection  # noqa: PLC0415
@@ -635,7 +661,7 @@ _async_clients: dict[asyncio.AbstractEventLoop, AsyncNodeClient] = {}
 
 
 def async_node_client() -> AsyncNodeClient:
-    """The running event loop's client of the configured nodes."""
+    """Return the running event loop's client for the configured nodes."""
     loop = asyncio.get_running_loop()
     client = _async_clients.get(loop)
     if client is None:

@@ -1,4 +1,4 @@
-"""Snapshots in a running member: taking them, cutting the journal, sending one to a laggard, installing one."""
+"""Log compaction: taking snapshots, trimming the journal, and sending snapshots to followers that lag."""
 
 import logging
 import math
@@ -14,13 +14,13 @@ from coordination.log.seat import LEADER, Outgoing, Seat
 log = logging.getLogger(__name__)
 
 RESEND_SHARE = 2.0
-"""A chunk unanswered for this share of the shortest time-out is sent again."""
+"""An unacknowledged chunk is sent again after this many heartbeat timeouts."""
 RETRY_S = 5.0
-"""After a snapshot found no room."""
+"""How long to wait before retrying a snapshot that failed because the disk was full."""
 
 
 class Compaction(Seat):
-    """Invariant: snapshot and journal together always cover everything answered for."""
+    """The snapshot handlers. Invariant: snapshot and journal together cover every acknowledged entry."""
 
     _compact_after = -math.inf
 
@@ -69,9 +69,10 @@ class Compaction(Seat):
             self._finish_compaction(self._compacting.result())
 
     def _finish_compaction(self, index: int) -> None:
-        """The journal keeps what lies behind the oldest kept snapshot: for laggards, and if the newest is damaged.
+        """Trim the journal after a snapshot up to `index`, or schedule a retry if `index` is 0 (disk full).
 
-        Without a snapshot (0: it found no room) it keeps everything, and another is taken later.
+        Entries after the oldest retained snapshot are kept, for lagging followers and in case the newest
+        snapshot is damaged.
         """
         self._compacting = None
         if not index:
@@ -81,11 +82,12 @@ class Compaction(Seat):
             return
         self._count("snapshots_taken")
         self.snapshot_index = max(self.snapshot_index, index)
-        # One from the leader may have taken its place meanwhile, and have found no room for a journal behind it.
+        # Never trim past `index`. A later snapshot from the leader may have replaced ours meanwhile, and the
+        # disk may have filled up before the journal was reset to it.
         self.journal.drop_before(min(index, self._snapshots.positions()[0][0]))
 
     def _send_chunk(self, node: Node) -> None:
-        """The next piece once the last was answered; until then an empty one, which is also the heartbeat."""
+        """Send the next snapshot chunk, or an empty one as a heartbeat while the last is unacknowledged."""
         outgoing = self._reign.outgoing.get(node)
         if outgoing is None:
             newest = self._snapshots.newest_bytes()
@@ -127,12 +129,16 @@ class Compaction(Seat):
             self._send_chunk(node)
 
     def counts(self, node: Node) -> bool:
-        """Whether the peer's answers may count in majorities, as far as it has told us."""
+        """Return whether the peer's responses count towards majorities, according to its greeting."""
         greeting = self._greeted.get(node)
         return greeting is not None and greeting.standing == identity.MEMBER
 
     def _on_chunk(self, node: Node, sender_term: int, message: wire.SnapshotChunk) -> None:
-        """Nothing but a whole, stored and loaded snapshot changes the log, the commit index or the answer."""
+        """Handle a snapshot chunk.
+
+        The log and the commit index change only once the complete snapshot is stored and loaded, and nothing
+        new is acknowledged before that.
+        """
         if not self._follow(node, message.term):
             return
         position = (message.index, message.snapshot_term)
@@ -163,8 +169,10 @@ class Compaction(Seat):
         keep = []
         if self.journal.term_at(index) == term:
             keep = self.journal[index + 1 - self.journal.first_index :]
-        self.journal.sync()  # the term: with the snapshot but an older term it would follow a leader that lacks it
-        # Then who the members are: with the snapshot but an older membership it would count the wrong majorities.
+        # Persist the term first. After a crash with the snapshot but an older term, we could follow a leader
+        # that lacks the snapshot's entries.
+        self.journal.sync()
+        # Then the membership. With the snapshot but an older membership, we would count the wrong majorities.
         self._store_members(held)
         self._snapshots.store(index, term, data)
         self.journal.reset(index, term, keep)

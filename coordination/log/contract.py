@@ -1,6 +1,6 @@
-"""What the log promises and what it asks for: outcomes, the machine it drives, its settings, its status.
+"""The log's public types: outcomes, the state machine interface, settings and status.
 
-Data only. A caller needs this module and `raft.Member`, nothing else of the package.
+To use the log, a caller needs only this module and `raft.Member`.
 """
 
 from collections.abc import Callable, Iterable
@@ -12,22 +12,31 @@ LEADER, FOLLOWER, CANDIDATE, JOINING = "leader", "follower", "candidate", "joini
 LEARNER, REMOVED = "learner", "removed"
 
 NOT_LEADER, BUSY, CONFLICT, MISSING = "not_leader", "busy", "conflict", "missing"
-"""Why a change of membership was not made: ask the leader; ask again in a moment; never as things are; no such member."""
+"""The codes for a refused membership change.
+
+- NOT_LEADER: ask the leader.
+- BUSY: retry in a moment.
+- CONFLICT: the change is impossible in the current state.
+- MISSING: there is no such member.
+"""
 
 PAYLOAD_BYTES_MAX = 4 * 1024 * 1024
-"""What one payload may have unless the settings say otherwise."""
+"""The default size limit of one payload."""
 
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """The payload is in the log of a majority and was applied here; `result` is what the machine answered."""
+    """The payload is in the log of a majority and was applied here. `result` is the state machine's result."""
 
     result: object
 
 
 @dataclass(frozen=True, slots=True)
 class NotApplied:
-    """The payload was not applied and never will be. It may be proposed again. `code` is one of those above, or empty."""
+    """The payload was not applied and never will be, so it is safe to propose it again.
+
+    `code` is NOT_LEADER, BUSY, CONFLICT, MISSING or empty.
+    """
 
     reason: str
     code: str = ""
@@ -35,7 +44,7 @@ class NotApplied:
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """Nobody can say yet: it may have been applied, or may still be. Repeat only under the same command id."""
+    """The payload may have been applied, or may still be. Retry only with the same request id."""
 
     reason: str
 
@@ -47,18 +56,20 @@ StoppedHook = Callable[[BaseException | None], None]
 
 
 class Machine(Protocol):
-    """The state that every member builds from the same payloads. All three are called in the member's thread.
+    """The replicated state machine. Its methods are called in the member's thread.
 
-    `apply` is total: a refusal is a result. An exception is a defect and stops the member.
-    `snapshot` and `restore` are inverse to one another; `restore` replaces the whole state.
+    `apply` must accept any payload and report a rejection as a result. An exception is a bug and stops the
+    member. `restore` is the inverse of `snapshot`.
     """
 
     def apply(self, payload: bytes) -> object:
-        """The answer to one committed payload; the same on every member."""
+        """Apply one committed payload and return its result, which must be the same on every member."""
 
     def snapshot(self) -> bytes | Iterable[bytes]:
-        """The whole state, as bytes of the machine's own: at once, or in pieces that another thread takes while
-        `apply` goes on, and that together tell of the moment of this call.
+        """Return the encoded state, either as bytes or as an iterable of pieces.
+
+        Another thread consumes the pieces while `apply` continues. They must still describe the state at the
+        time of this call.
         """
 
     def restore(self, data: bytes) -> None:
@@ -75,14 +86,17 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class MemberSettings:
-    """Everything a member needs to know. Without peers it is a cluster of one; without `bind` it has no sockets.
+    """The configuration of one member.
 
-    `peers` are the founders of a new cluster, and whom a new member asks first. A directory that knows a membership
-    goes by that. `advertise` is where others reach this member, `bind` where unset. With `may_found` False an empty
-    directory begins no cluster: it waits until a member of one greets it.
+    Without `peers` it is a single-node cluster, and without `bind` it opens no sockets. `peers` are the other
+    founders of a new cluster, and the first contacts of a new member. A membership stored in the data
+    directory overrides them. `advertise` is the address at which others reach this member, and defaults to
+    `bind`. If `may_found` is False, an empty data directory never bootstraps a cluster: it waits to be
+    greeted by a member of an existing one.
 
-    `heartbeat_timeout_s` and `election_timeout_s` are RAFT_HEARTBEAT_TIMEOUT and RAFT_ELECTION_TIMEOUT: a member
-    that has heard no leader for a time drawn between the two asks for votes. Leaders send three times as often; pysyncobj asks for more than that.
+    `heartbeat_timeout_s` and `election_timeout_s` are RAFT_HEARTBEAT_TIMEOUT and RAFT_ELECTION_TIMEOUT. A
+    member that has not heard from a leader for a random time between the two starts an election. A leader
+    sends just over three heartbeats per heartbeat timeout, because pysyncobj requires more than three.
     """
 
     node_id: str
@@ -100,29 +114,31 @@ class MemberSettings:
     snapshot_interval_s: float = 120.0
     snapshot_entries: int = 50_000
     snapshot_bytes: int = 16 * 1024 * 1024
-    """Of journal. Some 270,000 commands about tasks, which a start applies again in a quarter of a minute."""
+    """Journal growth that triggers a snapshot: about 270,000 task commands, or some 15 s of replay at start-up."""
     snapshot_retain: int = 2
     segment_bytes: int = 16 * 1024 * 1024
     batch_bytes: int = 256 * 1024
-    """Commands in one append message; one command may be larger and then travels alone."""
+    """Size of the commands in one AppendEntries message. It is a soft limit, since a command is never split."""
     chunk_bytes: int = 256 * 1024
-    """Of a snapshot, in one message."""
+    """Size of the snapshot data in one message."""
 
     @property
     def address(self) -> str:
-        """Where others reach this member."""
+        """The address at which others reach this member."""
         return self.advertise or self.bind
 
     @property
     def append_period_s(self) -> float:
-        """How often a leader sends to each follower when there is nothing new."""
+        """The interval between a leader's heartbeats when it has no new entries."""
         return self.heartbeat_timeout_s / 3.3
 
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """One member as this one sees it. `match_index`, `lag` and `last_seen_s` (seconds ago, None where nothing was ever
-    heard) are known to the leader alone; elsewhere they are 0, 0 and None.
+    """One member of the cluster, as seen by this member.
+
+    Only the leader knows `match_index`, `lag` and `last_seen_s`; elsewhere they are 0, 0 and None.
+    `last_seen_s` is the time since the member last responded, or None if it never has.
     """
 
     id: str
@@ -135,7 +151,7 @@ class MemberView:
 
 @dataclass(frozen=True, slots=True)
 class Belief:
-    """Of `MemberStatus` what is asked many times a second."""
+    """The subset of `MemberStatus` that is cheap enough to poll many times a second."""
 
     node_id: str
     role: str
@@ -145,7 +161,7 @@ class Belief:
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """What the member believes now. A belief about the leader may be out of date by one election timeout."""
+    """A member's current view of the cluster. `leader` may be out of date by one election timeout."""
 
     node_id: str
     role: str
@@ -158,4 +174,4 @@ class MemberStatus:
     snapshot_index: int = 0
     counters: dict[str, int] = field(default_factory=dict)
     stale: str = ""
-    """Why what is read here may be old and cannot be written: the disk is full, or no leader is known; else empty."""
+    """Why reads here may be stale and writes fail (the disk is full, or no leader is known), or empty."""

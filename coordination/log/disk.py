@@ -1,8 +1,8 @@
-"""The data directory of one member: the few file operations whose durability the log relies on.
+"""A member's data directory, and the few file operations whose durability the log relies on.
 
-Journal, snapshots and identity see only this interface, so the simulation can put a disk below them that forgets
-what was not synced. A failed sync is never retried: the kernel may have dropped the pages (fsyncgate), so the
-only safe answer is to stop and recover from what is really on the disk.
+The journal, snapshots and identity use only the `Disk` interface, so the simulation can substitute a disk
+that loses unsynced data. A failed sync is never retried, because the kernel may have dropped the dirty pages
+("fsyncgate"). The only safe response is to stop and recover from what is actually on disk.
 """
 
 import contextlib
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Protocol
 
 RESERVE_BYTES = 1024 * 1024
-"""Room is reserved in steps: a sync that need not write the file's new length takes half the time on ext4."""
+"""Files are preallocated in steps of this size. On ext4, a sync takes half as long if the length is unchanged."""
 
 
 BESIDE = ".new"
@@ -24,55 +24,55 @@ class DirectoryInUse(RuntimeError):
 
 
 class DirectoryUnusable(OSError):
-    """The data directory cannot be made, or not be written in."""
+    """The data directory cannot be created or written to."""
 
 
 class DiskFull(RuntimeError):
-    """No room. What was synced before is intact and what found no room was taken back: it may be tried again."""
+    """The disk is full. Synced data is intact and the failed write was rolled back, so it can be retried."""
 
 
 class DiskFailed(RuntimeError):
-    """A write or sync failed for another reason than room. What is durable is only known after a restart."""
+    """A write or sync failed, not for lack of space. Only a restart can show what is durable."""
 
 
 class Appending(Protocol):
-    """One file that only grows. `write` and `sync` raise DiskFull or DiskFailed."""
+    """An append-only file. `write` and `sync` raise DiskFull or DiskFailed."""
 
     size: int
 
     def write(self, data: bytes) -> None:
-        """Append; not yet durable."""
+        """Append `data`. It is not durable until `sync`."""
 
     def sync(self) -> None:
         """Make everything written durable."""
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the file."""
 
 
 class Disk(Protocol):
-    """Durable when it returns: `replace`, `create`, `remove`. `append` continues a file after `size` bytes."""
+    """The file operations of a data directory. `replace`, `create` and `remove` are durable when they return."""
 
     def names(self) -> list[str]:
-        """The files in the directory, sorted."""
+        """Return the sorted names of the files in the directory."""
 
     def read(self, name: str) -> bytes:
-        """A file's whole content."""
+        """Return a file's content."""
 
     def append(self, name: str, size: int) -> Appending:
-        """Continue a file after its first `size` bytes; what follows them is cut."""
+        """Truncate a file to `size` bytes and open it for appending."""
 
     def create(self, name: str, data: bytes) -> Appending:
-        """A new file with this content, durable, open for more."""
+        """Create a file with `data`, sync it, and return it open for appending."""
 
     def replace(self, name: str, data: bytes) -> None:
-        """Put this content in the file's place in one step."""
+        """Replace a file's content atomically."""
 
     def remove(self, *names: str) -> None:
-        """Delete files, in this order; a missing one is no error."""
+        """Delete the files in order, ignoring missing ones."""
 
     def close(self) -> None:
-        """Let another process have the directory."""
+        """Release the directory for other processes."""
 
 
 def _failure(error: OSError, what: str) -> RuntimeError:
@@ -82,13 +82,13 @@ def _failure(error: OSError, what: str) -> RuntimeError:
 
 
 class OpenFile:
-    """An append-only file with room reserved ahead of the writing position."""
+    """An append-only file with space preallocated ahead of the write position."""
 
     def __init__(self, path: Path, descriptor: int, size: int) -> None:
         self._path, self._descriptor, self.size, self._reserved = path, descriptor, size, size
 
     def write(self, data: bytes) -> None:
-        """Append; on failure the file is as long as before."""
+        """Append `data`. On failure, truncate the file to its previous length."""
         start = self.size
         try:
             self._reserve(start + len(data))
@@ -117,14 +117,14 @@ class OpenFile:
             raise DiskFailed(f"syncing {self._path.name}: {error}; restart to see what is durable") from error
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the file."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
 
 class Folder:
-    """A data directory on a real file system, locked for as long as this object lives."""
+    """A data directory on a real file system, locked until `close`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -142,20 +142,20 @@ class Folder:
                 f"{path} is in use by another process: stop it, or give this node a directory of its own"
             ) from error
         for unfinished in path.glob(f"*{BESIDE}"):
-            unfinished.unlink()  # a crash came before its rename
+            unfinished.unlink()  # left by a crash during `replace`
 
     def names(self) -> list[str]:
-        """The files in the directory but for the lock, sorted."""
+        """Return the sorted names of the files in the directory, except the lock file."""
         return sorted(
             entry.name for entry in self._path.iterdir() if entry.is_file() and entry.name != "lock"
         )
 
     def read(self, name: str) -> bytes:
-        """A file's whole content."""
+        """Return a file's content."""
         return (self._path / name).read_bytes()
 
     def append(self, name: str, size: int) -> OpenFile:
-        """Continue a file after its first `size` bytes; what follows them is cut."""
+        """Truncate a file to `size` bytes and open it for appending."""
         path = self._path / name
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         os.ftruncate(descriptor, size)
@@ -163,7 +163,7 @@ class Folder:
         return OpenFile(path, descriptor, size)
 
     def create(self, name: str, data: bytes) -> OpenFile:
-        """A new file with this content, durable, open for more."""
+        """Create a file with `data`, sync it, and return it open for appending."""
         path = self._path / name
         try:
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
@@ -181,7 +181,7 @@ class Folder:
         return created
 
     def replace(self, name: str, data: bytes) -> None:
-        """Write beside, sync, rename, sync the folder: after a crash the old or the new content, never a mixture."""
+        """Replace a file's content atomically: write a temporary file, sync, rename, and sync the directory."""
         beside = self._path / f"{name}{BESIDE}"
         try:
             with beside.open("wb") as file:
@@ -196,7 +196,7 @@ class Folder:
         self._sync_names()
 
     def remove(self, *names: str) -> None:
-        """Delete files, in this order; a missing one is no error."""
+        """Delete the files in order, ignoring missing ones."""
         for name in names:
             (self._path / name).unlink(missing_ok=True)
         if names:
@@ -212,7 +212,7 @@ class Folder:
             os.close(descriptor)
 
     def close(self) -> None:
-        """Let another process have the directory."""
+        """Release the directory for other processes."""
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1

@@ -1,4 +1,8 @@
-"""Elections: ask before standing, one vote a term, no votes against a leader that is alive; and handing over."""
+"""Leader election and leadership transfer.
+
+pysyncobj holds the election itself. This module adds a pre-vote before it, counts each voter only once, and
+ignores candidates while the current leader is alive, so that a returning member cannot disrupt the cluster.
+"""
 
 import math
 
@@ -11,14 +15,14 @@ from coordination.log.seat import LEADER, Reign, Seat, Transfer
 from coordination.log.waiting import Waiting
 
 QUIET_SHARE = 0.8
-"""A leader heard within this share of the shortest time-out is alive: no votes against it."""
+"""The leader counts as alive, and candidates are ignored, for this fraction of the heartbeat timeout."""
 
 
 class Elections(Seat):
-    """Pre-votes, votes, changes of state, transfer of leadership."""
+    """The handlers for pre-votes, votes, role changes and leadership transfer."""
 
     def _stand(self, now: float) -> None:
-        """When our time is up, first ask whether an election could be won; only then let pysyncobj hold one."""
+        """Start a pre-vote if the election timeout has expired. pysyncobj campaigns only if that succeeds."""
         if self._state == LEADER:
             return
         if not self.may_stand:
@@ -38,7 +42,7 @@ class Elections(Seat):
 
     @property
     def may_stand(self) -> bool:
-        """Whether this member can be a candidate: a voter that nobody has sent away."""
+        """Whether this member may be a candidate: it is an admitted voter and has not been removed."""
         return bool(self.identity.votes and self._is_voter and not self.is_removed)
 
     def _hears_leader(self) -> bool:
@@ -48,7 +52,7 @@ class Elections(Seat):
 
     def _on_pre_vote(self, node: Node, sender_term: int, message: wire.PreVote) -> None:
         if message.term <= self.raftCurrentTerm:
-            self._outbox.send(node, wire.PreVoteGranted(0))  # its envelope tells the newer term
+            self._outbox.send(node, wire.PreVoteGranted(0))  # a refusal; the envelope carries our newer term
             return
         is_good = (message.last_log_term, message.last_log_index) >= (
             self.journal.last_term,
@@ -69,7 +73,7 @@ class Elections(Seat):
             self._campaign()
 
     def _campaign(self) -> None:
-        """The next tick holds the election."""
+        """Make pysyncobj start an election in its next tick."""
         self._may_campaign, self._deadline = True, -math.inf
 
     def _on_request_vote(self, node: Node, sender_term: int, message: wire.RequestVote) -> None:
@@ -89,7 +93,7 @@ class Elections(Seat):
         )
 
     def _on_vote_granted(self, node: Node, sender_term: int, message: wire.VoteGranted) -> None:
-        """Voters are counted, not votes."""
+        """Pass a vote on to pysyncobj, once per voter and term: it would count a duplicate as a second vote."""
         if message.term != self.raftCurrentTerm:
             return
         if node in self._others and (message.term, node.id) not in self._votes:
@@ -115,7 +119,7 @@ class Elections(Seat):
             self._commits_unknown()
 
     def transfer(self, node_id: str, waiting: Waiting) -> None:
-        """Begin to hand leadership over."""
+        """Start a leadership transfer to `node_id`."""
         target = self._voters.get(node_id)
         if self._state != LEADER:
             waiting.settle(NotApplied("only the leader can hand over; this member does not lead"))
@@ -130,8 +134,8 @@ class Elections(Seat):
             self._transfer = Transfer(target, waiting, limit)
 
     def hand_over(self, waiting: Waiting) -> None:
-        """Begin to hand leadership over to the voter that has most of the log."""
-        if self._state != LEADER:  # only a leader knows how much the others have
+        """Start a leadership transfer to the connected voter with the highest match index."""
+        if self._state != LEADER:  # only a leader knows the match indexes
             waiting.settle(NotApplied("this member does not lead"))
             return
         there = [node for node in self._others & self._connected if self._match[node]]
@@ -141,7 +145,10 @@ class Elections(Seat):
             self.transfer(max(there, key=lambda node: (self._match[node], node.id)).id, waiting)
 
     def _pursue_transfer(self) -> None:
-        """No new commands meanwhile; the target is asked once it has everything and all of it is committed."""
+        """Advance a pending transfer: send TimeoutNow once the target has every entry and all are committed.
+
+        The leader appends no new commands in the meantime.
+        """
         transfer = self._transfer
         if transfer is None:
             return

@@ -1,13 +1,15 @@
-"""How two members prove to each other that they hold CLUSTER_SECRET, and seal what follows. No I/O here.
+"""Mutual authentication of two members by CLUSTER_SECRET, and encryption of their frames. No I/O here.
 
-    dialer   → hello(process, nonce, ephemeral key, who, whom)
-    acceptor → hello(process, nonce, ephemeral key, who, whom), proof over both hellos
-    dialer   → proof over all of it
+    dialer   → hello(process, nonce, ephemeral key, own id, peer's id)
+    acceptor → hello(process, nonce, ephemeral key, own id, peer's id), proof over both hellos
+    dialer   → proof over the whole transcript
 
-Proofs are HMACs under a key derived from the secret; session keys come from an X25519 exchange and the secret
-(HKDF-SHA256, RFC 5869), one for each direction, with AES-256-GCM and a counter as nonce (RFC 5116). So a recorded
-connection can be neither replayed nor read later by someone who learns the secret, and a frame out of order fails.
-Hellos are fixed fields; nothing is decoded before both proofs hold.
+Proofs are HMACs under a key derived from the secret. The session keys, one per direction, are derived from an
+X25519 exchange and the secret (HKDF-SHA256, RFC 5869). Frames use AES-256-GCM with a counter as the nonce
+(RFC 5116). So a recorded connection cannot be replayed, nor decrypted by someone who learns the secret later,
+and a reordered frame fails to decrypt.
+
+Hellos have a fixed layout. No message is decoded until both proofs are verified.
 """
 
 import hashlib
@@ -22,14 +24,14 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 PROTOCOL_VERSION = 5
-"""Raised with each new kind of entry: earlier versions would pass over it, so they do not talk.
+"""Incremented for each new kind of log entry. An older version would skip it, so different versions do not connect.
 
 2: memberships. 3: `TasksComplete`. 4: `AffinityUpdate`. 5: `StampCorrect`, batches of version 2.
 """
 MAGIC = b"GAIAPEER"
 FIXED = struct.Struct("<8sH16s16s32sBB")
 THIS_PROCESS = secrets.token_bytes(16)
-"""Tells a member that connects again from a second one under its id."""
+"""A random id that distinguishes a member that reconnects from a second process with the same node id."""
 PROOF_BYTES = 32
 NONCE = struct.Struct("<4xQ")
 TAG_BYTES = 16
@@ -46,7 +48,7 @@ WRONG_SECRET, WRONG_VERSION, NOT_A_PEER, BAD_FRAME, ID_IN_USE = (
 
 
 class Refused(Exception):
-    """The other side is not let in. `reason` is one of the constants above and names the counter."""
+    """The peer is rejected. `reason` is one of the constants above, and names the counter to increment."""
 
     def __init__(self, reason: str, detail: str) -> None:
         super().__init__(f"{reason}: {detail}")
@@ -58,20 +60,20 @@ def _derive(secret: bytes, salt: bytes | None, info: bytes, length: int) -> byte
 
 
 class Session:
-    """The sealed connection: each direction its own key and its own count of frames."""
+    """The encryption state of a connection: a key and a frame counter for each direction."""
 
     def __init__(self, sending: bytes, receiving: bytes) -> None:
         self._sending, self._receiving = AESGCM(sending), AESGCM(receiving)
         self._sent = self._received = 0
 
     def seal(self, plain: bytes) -> bytes:
-        """The plain bytes as this direction's next frame."""
+        """Encrypt the next outgoing frame."""
         sealed = self._sending.encrypt(NONCE.pack(self._sent), plain, None)
         self._sent += 1
         return sealed
 
     def open(self, sealed: bytes) -> bytes:
-        """The plain bytes of the other direction's next frame; raises Refused for any other."""
+        """Decrypt the next incoming frame. Raises Refused if it was altered or is out of sequence."""
         try:
             plain = self._receiving.decrypt(NONCE.pack(self._received), sealed, None)
         except InvalidTag as error:
@@ -81,11 +83,14 @@ class Session:
 
 
 class Handshake:
-    """One side of it. `receive` takes the other's frames and returns what to send; then `session`, `peer` and
-    `peer_process` are set.
+    """One side of the handshake.
 
-    A dialer knows whom it wants (`peer`); an acceptor learns who it is. Whoever holds the secret is let in: who is a
-    member is a question for the log, which can also tell one that it is none any more.
+    Pass each incoming frame to `receive`, and send what it returns. On success, `session`, `peer` and
+    `peer_process` are set. A dialer names the peer it expects in `dials`; an acceptor learns the peer from
+    its hello.
+
+    Anyone who holds the secret is accepted. Membership is checked by the log, which needs a connection to
+    tell a removed member that it was removed.
     """
 
     def __init__(self, secret: str, node_id: str, dials: str = "") -> None:
@@ -98,12 +103,12 @@ class Handshake:
         self.session: Session | None = None
 
     def hello(self) -> bytes:
-        """A dialer's first frame."""
+        """Return the dialer's first frame."""
         self._transcript = self._hello()
         return self._transcript
 
     def receive(self, frame: bytes) -> bytes | None:
-        """Take the other side's next frame; returns what to answer, if anything. Raises Refused."""
+        """Process the peer's next frame, and return the reply, if any. Raises Refused."""
         if len(frame) > MAX_HELLO_BYTES:
             raise Refused(BAD_FRAME, f"{len(frame)} bytes are too many for a hello")
         if self._awaits_proof:
@@ -118,7 +123,7 @@ class Handshake:
         return fixed + me + whom
 
     def _read_hello(self, hello: bytes) -> str:
-        """Returns who greets; raises Refused unless it speaks our version, means us and is somebody else."""
+        """Return the sender's id. Raises Refused unless it uses our version, addresses us and is another node."""
         if len(hello) < FIXED.size:
             raise Refused(BAD_FRAME, f"{len(hello)} bytes are too few for a hello")
         magic, version, self.peer_process, _, self._theirs, me_bytes, whom_bytes = FIXED.unpack_from(hello)

@@ -1,7 +1,8 @@
-"""Who a data directory is: written once, kept beside the journal, never guessed again.
+"""The identity of a data directory, stored beside the journal: its node, instance, cluster and standing.
 
-The *instance* is drawn when the directory is created; a wiped directory is another instance under the same node id
-and must not vote, nor be counted, until the others have brought it up to date: it has forgotten its promises.
+The *instance* is a random id chosen when the directory is created. A wiped directory is a new instance with
+the same node id. It has forgotten its votes and acknowledgements, so it must not count towards any majority
+until it has caught up (see `standing`).
 """
 
 import hashlib
@@ -24,9 +25,10 @@ class WrongIdentity(RuntimeError):
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """`cluster_id` and `instance` are hexadecimal; `cluster_id` is empty until the cluster is known.
+    """The content of the identity file.
 
-    `version` is the newest PROTOCOL_VERSION that ever wrote here.
+    `cluster_id` and `instance` are hexadecimal, and `cluster_id` is empty until the cluster is known.
+    `version` is the newest PROTOCOL_VERSION that has written to this directory.
     """
 
     node_id: str
@@ -42,19 +44,19 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def new_instance() -> str:
-    """The name of a directory that has promised nothing yet."""
+    """Return a random instance id, for a directory that has not voted or acknowledged anything yet."""
     return secrets.token_hex(ID_BYTES)
 
 
 def bootstrap_cluster_id(instances: Iterable[str]) -> str:
-    """The id every founding member computes alike from the instances it found, all of them without history."""
+    """Derive a new cluster's id from its founders' instance ids, so that every founder computes the same one."""
     return hashlib.sha256(b"gaia cluster\0" + "\0".join(sorted(instances)).encode()).hexdigest()[
         : 2 * ID_BYTES
     ]
 
 
 def load(disk: Disk, node_id: str) -> Identity:
-    """The identity of this directory, created if the directory is empty."""
+    """Return the directory's identity, creating one if the directory is empty."""
     names = disk.names()
     if FILE_NAME not in names:
         held = [name for name in names if name.startswith(("journal-", "snapshot-"))]
@@ -81,7 +83,10 @@ def load(disk: Disk, node_id: str) -> Identity:
 
 
 def _taken_over(identity: Identity, disk: Disk) -> Identity:
-    """From now on no earlier version may start here: it would pass over entries that it does not know."""
+    """Record our protocol version in the directory, or raise WrongIdentity if a newer version has written to it.
+
+    An older version must not start here, because it would skip the entries it does not know.
+    """
     if identity.version > PROTOCOL_VERSION:
         raise WrongIdentity(
             f"a newer GAIA has written to this data directory (protocol {identity.version}, this one speaks "
@@ -95,5 +100,5 @@ def _taken_over(identity: Identity, disk: Disk) -> Identity:
 
 
 def store(disk: Disk, identity: Identity) -> None:
-    """Durable when it returns."""
+    """Write the identity file durably."""
     disk.replace(FILE_NAME, msgspec.json.encode(identity))

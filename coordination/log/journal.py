@@ -1,14 +1,17 @@
-"""The journal: entries, cuts and votes in one append-only sequence of records, one sync for all of a step.
+"""The write-ahead journal: log entries, truncations and votes in one append-only sequence of records.
 
-    segment = records; record = magic, body length, CRC-32C, then batch, kind, index, term, body (checked by the CRC)
+The journal is split into segment files. Each record has this layout, and the CRC covers everything after it:
 
-Writing only fills a buffer; `sync` closes the batch with an END record, writes it in one piece and syncs once.
-Recovery replays whole batches. What follows the last END was never answered for and is cut; a damaged record with
-a whole record of a later batch behind it means that durable bytes have changed, and nothing is guessed then.
+    magic, body length, CRC-32C, batch number, kind, index, term, body
 
-A new segment begins with the vote and with the entry before its first (index and term), so older segments can be
-deleted without rewriting. A segment that begins with RESET replaces everything before it: that is how a snapshot
-from the leader takes the log's place in one atomic step.
+Writes only fill a buffer. `sync` closes the batch with an END record, writes it in one call and syncs once.
+Recovery replays complete batches. Anything after the last END was never acknowledged, and is truncated. A
+damaged record followed by an intact record of a later batch means that synced bytes have changed, and
+recovery fails rather than guess.
+
+Each new segment starts with the current vote and with the index and term of the preceding entry, so older
+segments can simply be deleted. A segment that starts with RESET supersedes everything before it. That is how
+a snapshot from the leader replaces the log atomically.
 """
 
 import contextlib
@@ -24,7 +27,7 @@ from pysyncobj.journal import Journal as JournalInterface
 from coordination.log.disk import Appending, Disk, DiskFull
 
 Entry = tuple[bytes, int, int]
-"""(command with its kind byte, index, term): the shape pysyncobj works with."""
+"""A log entry as pysyncobj represents it: (command including its kind byte, index, term)."""
 
 ENTRY, CUT, VOTE, END, RESET, SEGMENT = range(1, 7)
 NO_OP = b"\x01"
@@ -37,15 +40,19 @@ WHAT_TO_DO = (
     "Move the directory away and start with an empty one: the other members send a snapshot. Only where there are none, "
     "restore this directory from a backup: among others an older copy can undo what was acknowledged"
 )
-"""A copy has the identity of the original, so its vote counts unless a leader tells it what it has promised since."""
+"""Advice for the operator.
+
+A restored copy has the original's identity, so it votes unless a leader notices that it has lost acknowledged
+entries.
+"""
 
 
 class JournalDamaged(RuntimeError):
-    """Durable bytes have changed or are missing. The member must not start: it would forget what it promised."""
+    """Synced data has changed or is missing. The member must not start, or it would forget what it promised."""
 
 
 class Record(NamedTuple):
-    """One record as read; `kind` says which of the other fields mean something."""
+    """One decoded record. `kind` determines which of `index`, `term` and `body` are used."""
 
     batch: int
     kind: int
@@ -53,17 +60,17 @@ class Record(NamedTuple):
     term: int
     body: bytes
     end: int
-    """Offset just behind the record in its segment."""
+    """The offset just past the record in its segment."""
 
 
 def pack_record(batch: int, kind: int, index: int = 0, term: int = 0, body: bytes = b"") -> bytes:
-    """The bytes of one record."""
+    """Encode one record."""
     checked = CHECKED.pack(batch, kind, index, term) + body
     return PREFIX.pack(MAGIC, len(body), google_crc32c.value(checked)) + checked
 
 
 def read_record(data: bytes, at: int) -> Record | None:
-    """The record at this offset, or None if there is no whole and correct one."""
+    """Return the record at offset `at`, or None if it is incomplete or corrupt."""
     if len(data) - at < OVERHEAD_BYTES:
         return None
     magic, body_bytes, crc = PREFIX.unpack_from(data, at)
@@ -75,7 +82,7 @@ def read_record(data: bytes, at: int) -> Record | None:
 
 
 def read_batches(data: bytes) -> Iterator[list[Record]]:
-    """Whole batches in order; stops before the first record that is not whole and correct."""
+    """Yield the complete batches in order, stopping at the first incomplete or corrupt record."""
     batch: list[Record] = []
     at = 0
     while (record := read_record(data, at)) is not None:
@@ -87,13 +94,17 @@ def read_batches(data: bytes) -> Iterator[list[Record]]:
 
 
 def follows(records: list[Record], batch: int) -> bool:
-    """Whether this batch is the one behind the batch of that number; behind 0, whether a journal can begin with it."""
+    """Return whether `records` is the batch after number `batch` or, if that is 0, a valid start of a journal."""
     is_beginning = not batch and records[0].kind in (SEGMENT, RESET)
     return is_beginning or records[0].batch == batch + 1
 
 
 def later_record(data: bytes, good: int, batch: int) -> int | None:
-    """Offset of a whole record, behind `good`, of a later batch than the first unfinished one; None if there is none."""
+    """Return the offset of an intact record that proves the damage at offset `good` is not a torn write, or None.
+
+    `batch` is the last complete batch. A torn write affects only the next one, so any later batch is such
+    proof.
+    """
     at = data.find(MAGIC, good)
     while at >= 0:
         record = read_record(data, at)
@@ -104,12 +115,12 @@ def later_record(data: bytes, good: int, batch: int) -> int | None:
 
 
 def segment_name(number: int) -> str:
-    """The file name of a segment."""
+    """Return the file name of a segment."""
     return f"journal-{number:010d}"
 
 
 def segment_numbers(names: Iterable[str]) -> list[int]:
-    """Of the segments among these files, oldest first. A copy that an operator left beside one is none."""
+    """Return the segment numbers among `names`, oldest first, ignoring files such as an operator's backup copy."""
     return sorted(int(match[1]) for name in names if (match := re.fullmatch(r"journal-([0-9]{10})", name)))
 
 
@@ -120,11 +131,13 @@ class _Segment(NamedTuple):
 
 
 class Journal(JournalInterface):  # type: ignore[misc]
-    """pysyncobj's journal on our records. `position` in its interface counts from the first kept entry.
+    """pysyncobj's journal interface, implemented on our segment files.
 
-    There is always at least one entry: the base, of which only index and term matter. Nothing is durable before
-    `sync` returns. After DiskFull nothing has changed and `sync` may be tried again; after DiskFailed this object
-    must not be used any more: what is durable is only known after a restart.
+    A `position` in that interface counts from the first retained entry. There is always at least one entry,
+    the base, of which only the index and term matter.
+
+    Nothing is durable until `sync` returns. After DiskFull nothing has changed and `sync` can be retried.
+    After DiskFailed the object must not be used again, because only a restart can show what is durable.
     """
 
     def __init__(self, disk: Disk, segment_bytes: int = SEGMENT_BYTES) -> None:
@@ -149,12 +162,13 @@ class Journal(JournalInterface):  # type: ignore[misc]
             good = self._replay_segment(number, data)
             is_last = position == len(numbers) - 1
             behind = later_record(data, good, self._batch)
-            # Older segments go only when the one behind them is durable.
+            # Older segments are deleted only once their successor is durable, so the oldest remaining segment
+            # must hold a complete batch, unless it is segment 1.
             is_begun = good > 0 or position > 0 or number == 1
             if behind is not None or not is_begun or (not is_last and data[good:].strip(b"\0")):
                 raise JournalDamaged(self._damage(number, good, behind))
             if good == 0 and is_last and position > 0:
-                # The crash came while this segment was being created: it holds nothing that was relied on.
+                # The crash happened while this segment was being created, so nothing depends on it.
                 self._disk.remove(segment_name(number))
                 self._continue(numbers[position - 1])
                 return
@@ -176,7 +190,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         )
 
     def _replay_segment(self, number: int, data: bytes) -> int:
-        """Replay the whole batches; returns the offset behind the last one."""
+        """Replay a segment's complete batches, and return the offset just past the last one."""
         good, highest = 0, 0
         for batch in read_batches(data):
             if not follows(batch, self._batch):
@@ -209,21 +223,21 @@ class Journal(JournalInterface):  # type: ignore[misc]
         if self._entries:
             del self._entries[max(0, index - self._entries[0][1]) :]
 
-    # ---- what pysyncobj asks for
+    # ---- pysyncobj's interface
 
     def add(self, command: bytes, index: int, term: int) -> None:
-        """Append an entry; durable after the next `sync`."""
+        """Append an entry. It is durable after the next `sync`."""
         self._entries.append((command, index, term))
         self._write(ENTRY, index, term, command)
 
     def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802
-        """Forget the entry at this position and all behind it."""
+        """Delete the entry at `position` and all later ones."""
         index = self._entries[position][1]
         self._write(CUT, index)
         del self._entries[position:]
 
     def clear(self) -> None:
-        """Refused: a crash in the middle would forget what was acknowledged."""
+        """Always fail: a crash after clearing the journal would lose acknowledged entries."""
         raise AssertionError("the journal is never cleared: `reset` replaces it in one step")
 
     @overload
@@ -239,37 +253,40 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return len(self._entries)
 
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:  # noqa: N802
-        """Record term and vote; durable after the next `sync`."""
+        """Record the term and the vote. They are durable after the next `sync`."""
         self._term, self._voted_for = term, voted_for
         self._write(VOTE, 0, term, (voted_for or "").encode())
 
     def getCurrentTerm(self) -> int:  # noqa: N802
-        """The last recorded term."""
+        """Return the last recorded term."""
         return self._term
 
     def getVotedForNodeId(self) -> str | None:  # noqa: N802
-        """Who got this member's vote in that term, if anybody."""
+        """Return the candidate that this member voted for in the current term, if any."""
         return self._voted_for
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
-        """Always 1: a stored commit index can point beyond a log that lost its tail; the leader tells it again."""
+        """Return 1, and let the leader supply the real commit index.
+
+        A stored commit index could point past the end of a log that has lost its tail.
+        """
         return 1
 
     def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802
-        """Not stored, see getRaftCommitIndex."""
+        """Do nothing; see `getRaftCommitIndex`."""
 
     def onOneSecondTimer(self) -> None:  # noqa: N802
-        """Nothing is kept by time."""
+        """Do nothing, since nothing is flushed on a timer."""
 
     def close(self) -> None:
-        """Let go of the file; what was not synced is gone."""
+        """Close the file, discarding anything that was not synced."""
         self._file.close()
 
-    # ---- what we ask for
+    # ---- our own interface
 
     @property
     def first_index(self) -> int:
-        """Index of the base."""
+        """Index of the base entry."""
         return self._entries[0][1]
 
     @property
@@ -283,12 +300,12 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return self._entries[-1][2]
 
     def term_at(self, index: int) -> int | None:
-        """Term of the entry with this index, or None if it is not here."""
+        """Return the term of the entry at `index`, or None if the journal does not hold it."""
         position = index - self._entries[0][1] if self._entries else -1
         return self._entries[position][2] if 0 <= position < len(self._entries) else None
 
     def entries_from(self, index: int, max_bytes: int) -> list[Entry]:
-        """Entries from this index on, at least one if there is one, until their commands reach `max_bytes`."""
+        """Return the entries from `index` on, up to and including the one whose command reaches `max_bytes` in total."""
         position, taken, size = index - self._entries[0][1], [], 0
         while 0 <= position < len(self._entries) and size < max_bytes:
             taken.append(self._entries[position])
@@ -297,17 +314,17 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return taken
 
     def count_bytes_after(self, index: int) -> None:
-        """After a start: the entries behind the snapshot that ends here count towards the next one."""
+        """Count the entries after the snapshot at `index` towards the next snapshot. Called at start-up."""
         self.bytes_since_compaction = sum(
             OVERHEAD_BYTES + len(command) for command, at, _ in self._entries if at > index
         )
 
     def cut_from(self, index: int) -> None:
-        """Forget the entry with this index and all behind it."""
+        """Delete the entry at `index` and all later ones."""
         self.deleteEntriesFrom(index - self._entries[0][1])
 
     def sync(self) -> bool:
-        """Make everything durable that was written since the last call; returns whether there was anything."""
+        """Make all buffered records durable, and return whether there were any."""
         if not self._buffer:
             return False
         data = b"".join([*self._buffer, self._pack(END)])
@@ -320,7 +337,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
             self._segments[-1].number, max(self._segments[-1].highest_index, self.last_index)
         )
         if self._file.size >= self._segment_bytes:
-            # The batch is durable: where a new segment finds no room the old one grows a little longer.
+            # The batch is already durable. If there is no space for a new segment, keep using this one.
             with contextlib.suppress(DiskFull):
                 self._start_segment(
                     self._segments[-1].number + 1,
@@ -330,7 +347,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return True
 
     def reset(self, index: int, term: int, keep: Iterable[Entry] = ()) -> None:
-        """Start from a snapshot that ends with this entry, followed by the entries to keep. Durable when it returns."""
+        """Durably replace the log with a snapshot's last entry (`index`, `term`), followed by the entries in `keep`."""
         entries = [(NO_OP, index, term), *keep]
         old = [segment.number for segment in self._segments]
         records = [self._pack(RESET, index, term)] + [
@@ -342,11 +359,12 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self._forget_segments(old)
 
     def drop_before(self, index: int) -> None:
-        """Entries below this index are covered by a snapshot; the one at `index` becomes the base."""
+        """Drop the entries before `index`, which a snapshot covers. The entry at `index` becomes the base."""
         index = min(index, self.last_index)
         if index > self.first_index:
             del self._entries[: index - self.first_index]
-            # Only from the front: after a cut a younger segment can end lower than an older one.
+            # Delete only a prefix of the segments. After a truncation, a newer segment can end at a lower
+            # index than an older one.
             old = takewhile(lambda segment: segment.highest_index < index, self._segments[:-1])
             self._forget_segments([segment.number for segment in old])
         self.bytes_since_compaction = 0
@@ -369,7 +387,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self._segments.append(_Segment(number, highest_index))
 
     def _forget_segments(self, numbers: list[int]) -> None:
-        """Oldest first, so that a crash in between leaves no hole."""
+        """Delete segments oldest first, so that a crash part-way leaves no hole."""
         for number in numbers:
             self._disk.remove(segment_name(number))
         self._segments = [segment for segment in self._segments if segment.number not in numbers]

@@ -1,7 +1,7 @@
-"""Kept connections from web to the nodes, with as much HTTP/1.1 as the two speak.
+"""A minimal HTTP/1.1 client with keep-alive connections, for asyncio calls from a web process to the nodes.
 
-One request at a time on each; as many connections as requests are on their way, of which a few are kept. A general
-client took a fifth of the web process's time for commands.
+Each connection carries one request at a time. Connections are opened on demand, and a limited number stay
+open for reuse. A general-purpose client took a fifth of the time that a web process spent on commands.
 """
 
 import asyncio
@@ -16,22 +16,22 @@ from coordination.log import protocol
 
 KEPT_MAX = 64
 KEPT_S = 60.0
-"""Shorter than a node keeps an idle connection (75 s)."""
+"""How long an idle connection may be reused. It is shorter than the node's idle timeout (75 s)."""
 CONNECT_TIMEOUT_S = 1.0
 
 SILENT_S = 0.3
-"""After so long without an answer a node is looked at, if what it was asked may be asked of another."""
+"""After this long without a response, the node is probed, provided the request can be retried on another node."""
 LOOK_TIMEOUT_S = 0.5
 LOOK_EVERY_S = 0.5
 LOOK_PATH = "/healthz"
-"""Answered by the node's event loop alone: whoever is silent here hangs, or cannot be reached."""
+"""The liveness probe. Only the node's event loop is involved, so silence means it is hung or unreachable."""
 
 Answer = tuple[int, bytes]
-"""Status and body."""
+"""The status code and body of a response."""
 
 
 class Links:
-    """The connections of one event loop."""
+    """The connection pool of one event loop."""
 
     def __init__(self) -> None:
         self._idle: dict[str, deque[_Link]] = {}
@@ -50,10 +50,11 @@ class Links:
         *,
         may_leave: bool = False,
     ) -> Answer:
-        """What the node at `url` answers. Raises NotAvailable where it was not reached, OutcomeUnknown where it may
-        have been and did not answer in time. When cancelled, the node sees the connection end.
+        """Send a request to the node at `url`, and return its response.
 
-        `may_leave`: another node can be asked the same, so a node that hangs is not waited for.
+        Raises NotAvailable if the node was not reached, and OutcomeUnknown if it may have been but did not
+        respond in time. Cancellation closes the connection, which the node notices. `may_leave` means that
+        the request can be retried on another node, so it fails early if this node turns out to be hung.
         """
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + timeout_s
@@ -73,13 +74,13 @@ class Links:
         return answer
 
     def _doubt(self, url: str, link: "_Link") -> None:
-        """It is silent on this connection: one look at a time, whoever waits for it."""
+        """Mark `link` as slow to respond, and start probing its node. All slow requests share one probe."""
         self._silent.setdefault(url, set()).add(link)
         if url not in self._looking:
             self._looking[url] = asyncio.get_running_loop().create_task(self._look(url))
 
     async def _look(self, url: str) -> None:
-        """While anybody waits for this node: as soon as it answers nothing at all, they wait no longer."""
+        """Probe the node while slow requests are waiting for it, and fail them all if a probe gets no response."""
         silent = self._silent[url]
         try:
             while silent:
@@ -95,7 +96,7 @@ class Links:
             del self._looking[url]
 
     def close(self) -> None:
-        """End all connections; what is on its way ends as unknown."""
+        """Close all connections. Requests in flight end with OutcomeUnknown."""
         for look in tuple(self._looking.values()):
             look.cancel()
         for link in tuple(self._open):
@@ -106,7 +107,7 @@ class Links:
     def _kept(self, url: str) -> "_Link | None":
         idle = self._idle.get(url)
         while idle:
-            link = idle.pop()  # the last used: the others may grow old
+            link = idle.pop()  # most recently used first, so that surplus connections age out
             if link.is_usable and time.monotonic() - link.used_s < KEPT_S:
                 return link
             self._forget(link)
@@ -140,7 +141,7 @@ class Links:
 
 
 class _Link(asyncio.Protocol):
-    """One connection. `is_good`: nothing is on its way, and another request may follow."""
+    """One connection. `is_good` means that no request is in flight and another may be sent."""
 
     def __init__(self, host: str) -> None:
         self._host = host
@@ -154,11 +155,11 @@ class _Link(asyncio.Protocol):
 
     @property
     def is_usable(self) -> bool:
-        """Whether it is good and the node has not begun to end it."""
+        """Whether the connection is ready for a request and not closing."""
         return self.is_good and not self._transport.is_closing()
 
     def ask(self, method: str, path: str, authorization: str, body: bytes) -> "asyncio.Future[Answer]":
-        """Send one request; its answer, or ConnectionError."""
+        """Send one request, and return a future for its response or a ConnectionError."""
         self.is_good = False
         self._parts, self._size_bytes = [], 0
         self._answer = asyncio.get_running_loop().create_future()
@@ -170,49 +171,49 @@ class _Link(asyncio.Protocol):
         return self._answer
 
     def end(self) -> None:
-        """End the connection at once."""
+        """Abort the connection."""
         self.is_good = False
         self._transport.abort()
 
     def give_up(self, why: type[OSError]) -> None:
-        """Whoever waits does so no longer."""
+        """Fail the request in flight, if any, with `why`."""
         if self._answer is not None and not self._answer.done():
             self._answer.set_exception(why)
 
-    # what asyncio calls
+    # asyncio callbacks
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Ready for the first request."""
+        """Keep the transport."""
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
-        """A part of the answer; one that nobody asked for ends the connection."""
+        """Parse response data. Malformed or unsolicited data aborts the connection."""
         try:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
             self.end()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Whoever waits learns it."""
+        """Fail the request in flight, if any."""
         self.is_good = False
         self.give_up(ConnectionResetError)
 
-    # what the parser calls
+    # Parser callbacks
 
     def on_message_begin(self) -> None:
-        """Only an answer to what was asked."""
+        """Reject a response if no request is in flight."""
         if self._answer is None:
             raise ValueError("an answer without a question")
 
     def on_body(self, body: bytes) -> None:
-        """A part of the body."""
+        """Collect part of the body, up to the size limit."""
         self._size_bytes += len(body)
         if self._size_bytes > protocol.BODY_BYTES_MAX:
             raise ValueError("the answer is too large")
         self._parts.append(body)
 
     def on_message_complete(self) -> None:
-        """All of it is here."""
+        """Deliver the complete response."""
         answer, self._answer = self._answer, None
         self.is_good = self._parser.should_keep_alive()
         if answer is not None and not answer.done():

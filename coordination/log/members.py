@@ -1,7 +1,8 @@
-"""Who belongs to the cluster: the content of a membership entry, and what one change makes of it. No I/O here.
+"""The content of a membership entry, and pure functions that derive the next membership from it.
 
-A membership takes effect on a member as soon as it is in its journal, and two that follow one another differ in one
-voter at most, so their majorities share a member (Ongaro, "Consensus: Bridging Theory and Practice", 4.1 to 4.3).
+A membership takes effect on a member as soon as it is in that member's journal. Consecutive memberships
+differ by at most one voter, so their majorities overlap (Ongaro, "Consensus: Bridging Theory and Practice",
+4.1 to 4.3).
 """
 
 from typing import Annotated
@@ -17,10 +18,11 @@ _Name = Annotated[str, Meta(max_length=255)]
 
 
 class Seated(Struct, frozen=True, array_like=True):
-    """One member. `address` is where it was last known to listen: a hint, which the member itself corrects.
+    """One member of a membership.
 
-    `votes` is False for a learner. `instance` is the data directory that was brought up to date before it became a
-    voter; empty for the founders.
+    `address` is where it was last known to listen; the member's own greeting overrides it. `votes` is False
+    for a learner. `instance` identifies the data directory that caught up before the promotion, and is empty
+    for founders.
     """
 
     id: _Name
@@ -30,7 +32,7 @@ class Seated(Struct, frozen=True, array_like=True):
 
 
 class Members(Struct, frozen=True, array_like=True):
-    """All members; `index` and `term` are those of the entry, 0 for a list that comes from the configuration."""
+    """A membership. `index` and `term` are those of its log entry, or 0 if it comes from the configuration."""
 
     index: Annotated[int, Meta(ge=0, le=2**63 - 1)]
     seats: tuple[Seated, ...]
@@ -38,35 +40,36 @@ class Members(Struct, frozen=True, array_like=True):
 
     @property
     def place(self) -> tuple[int, int]:
-        """Of two memberships the one with the greater place is the later.
+        """The sort key of memberships: the greater one is the later.
 
-        The term comes first: an entry that its leader could not commit may have a greater index than the one that a
-        later leader committed in its stead.
+        The term comes first, because an entry that was never committed may have a higher index than the one
+        that a later leader committed instead.
         """
         return self.term, self.index
 
     @property
     def voters(self) -> frozenset[str]:
-        """Ids of those whose answers and votes count."""
+        """The ids of the voting members."""
         return frozenset(seat.id for seat in self.seats if seat.votes)
 
     @property
     def learners(self) -> tuple[str, ...]:
-        """Ids of those that are brought up to date first."""
+        """The ids of the members that are still catching up and do not vote."""
         return tuple(seat.id for seat in self.seats if not seat.votes)
 
     def find(self, node_id: str) -> Seated | None:
-        """The member with this id."""
+        """Return the member with this id, or None."""
         return next((seat for seat in self.seats if seat.id == node_id), None)
 
     def with_learner(self, index: int, node_id: str, address: str) -> "Members":
-        """These and a new one that does not vote yet."""
+        """Return this membership with a learner added."""
         return Members(index, (*self.seats, Seated(node_id, address, False)))
 
     def with_promoted(self, index: int, node_id: str, instance: str, address: str) -> "Members":
-        """The learner, with the directory it has now and where it says it listens, becomes a voter.
+        """Return this membership with a learner promoted to voter, under its current instance and address.
 
-        The address it was added with may be wrong: once all have restarted, nobody would find it there.
+        The address it was added with may be wrong, in which case nobody would find it after a restart of all
+        members.
         """
         return Members(
             index,
@@ -77,28 +80,28 @@ class Members(Struct, frozen=True, array_like=True):
         )
 
     def without(self, index: int, node_id: str) -> "Members":
-        """These but one."""
+        """Return this membership with `node_id` removed."""
         return Members(index, tuple(seat for seat in self.seats if seat.id != node_id))
 
     def at(self, index: int) -> "Members":
-        """The same members under the index of another entry."""
+        """Return the same members with another entry index."""
         return Members(index, self.seats)
 
 
 class NotMembers(ValueError):
-    """Bytes that are no membership: an entry of a later version, or a damaged file."""
+    """The bytes are not a valid membership: they come from a later version, or are damaged."""
 
 
 _decoder = msgspec.msgpack.Decoder(Members)
 
 
 def encode(members: Members) -> bytes:
-    """The body of the entry, without its kind byte."""
+    """Return the body of a membership entry, without its kind byte."""
     return msgspec.msgpack.encode(members)
 
 
 def decode(data: bytes) -> Members:
-    """Raises NotMembers."""
+    """Decode the body of a membership entry. Raises NotMembers."""
     try:
         return _decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -106,11 +109,11 @@ def decode(data: bytes) -> Members:
 
 
 def in_command(command: bytes) -> Members | None:
-    """The membership in an entry's command; None for an entry of another kind."""
+    """Return the membership in a log entry's command, or None for another kind of entry."""
     return decode(command[1:]) if command[:1] == KIND else None
 
 
 def configured(node_id: str, address: str, peers: tuple[tuple[str, str], ...]) -> Members:
-    """The founders by configuration: this node and its (id, address) peers, in the order of their ids."""
+    """Return the configured founders: this node and its (id, address) `peers`, sorted by id."""
     seats = [Seated(node_id, address, True), *(Seated(peer, at, True) for peer, at in peers)]
     return Members(0, tuple(sorted(seats, key=lambda seat: seat.id)))

@@ -1,7 +1,8 @@
-"""Between pysyncobj and the links: what a step wants to say waits here until it may leave.
+"""The queue between pysyncobj and the network, which holds a step's messages until it is safe to send them.
 
-A vote or an answer speaks for what is on our disk, so it leaves after the journal's sync. New entries speak for
-nothing: they leave before it, and the followers' disks work while ours does.
+Votes and acknowledgements vouch for what is on our disk, so they are sent after the journal is synced. New
+entries vouch for nothing and are sent before the sync, so that the followers' disks work in parallel with
+ours.
 """
 
 from typing import Any, Protocol
@@ -15,26 +16,26 @@ EARLY = (wire.Greeting, wire.AppendEntries)
 
 
 class Links(Protocol):
-    """Ordered, authenticated connections to the peers, by node id. `send` is False if the frame cannot be taken."""
+    """Ordered, authenticated connections to the peers, addressed by node id."""
 
     def send(self, peer: str, frame: bytes) -> bool:
-        """Take one frame for a peer; False if there is no connection that can."""
+        """Queue one frame for a peer. Return False if no connection can take it."""
 
     def backlog(self, peer: str) -> int:
-        """Bytes taken for this peer that the network has not accepted yet."""
+        """Return the number of bytes queued for this peer that the socket has not accepted yet."""
 
     def drop(self, peer: str, reason: str) -> None:
         """Close the connection with this peer."""
 
     def meet(self, peer: str, address: str) -> None:
-        """Keep a connection with this peer; the address may have changed."""
+        """Stay connected to this peer, or update its address."""
 
     def forget(self, peer: str) -> None:
-        """Connect no more by ourselves; an open connection stays."""
+        """Stop dialling this peer. An open connection is left open."""
 
 
 class Speaker(Protocol):
-    """What the outbox asks of the replica."""
+    """The part of the replica that the outbox uses."""
 
     @property
     def raftCurrentTerm(self) -> int:  # noqa: N802
@@ -42,14 +43,14 @@ class Speaker(Protocol):
 
     @property
     def stands_by_transfer(self) -> bool:
-        """Whether the election being held was asked for by the leader."""
+        """Whether the leader asked for the current election, as part of a leadership transfer."""
 
     def refuse_forward(self, request_id: int) -> None:
-        """A forwarded payload could not leave."""
+        """Fail a forwarded payload that could not be sent."""
 
 
 def translate(message: dict[str, Any], *, by_transfer: bool) -> wire.Message:
-    """Pysyncobj's own messages in our schema; it sends no others once the replica's overrides are in place."""
+    """Convert one of pysyncobj's messages to our schema. With the replica's overrides, it sends only these four."""
     match message["type"]:
         case "request_vote":
             return wire.RequestVote(
@@ -70,7 +71,7 @@ def translate(message: dict[str, Any], *, by_transfer: bool) -> wire.Message:
 
 
 class Outbox(Transport):  # type: ignore[misc]
-    """pysyncobj's transport: keeps messages until the step lets them leave."""
+    """The transport given to pysyncobj, which queues messages until the step flushes them."""
 
     def __init__(self, links: Links) -> None:
         super().__init__(None, None, [])
@@ -81,11 +82,11 @@ class Outbox(Transport):  # type: ignore[misc]
 
     @property
     def ready(self) -> bool:
-        """Always: links connect by themselves and pysyncobj need not wait for them."""
+        """Always True: connections are made independently, so pysyncobj need not wait for them."""
         return True
 
     def send(self, node: Node, message: dict[str, Any] | wire.Message) -> bool:
-        """Queue a message of pysyncobj's or of ours under the current term."""
+        """Queue a message, either pysyncobj's or ours, with the current term."""
         if isinstance(message, dict):
             message = translate(message, by_transfer=self.speaker.stands_by_transfer)
         queue = self._early if isinstance(message, EARLY) else self._late
@@ -93,18 +94,21 @@ class Outbox(Transport):  # type: ignore[misc]
         return True
 
     def flush_early(self) -> None:
-        """What may leave before the journal's sync: entries for the followers."""
+        """Send the messages that need not wait for the journal's sync: greetings and AppendEntries."""
         waiting, self._early = self._early, []
         self._leave(waiting)
 
     def flush(self) -> None:
-        """Only after the journal's sync."""
+        """Send all queued messages. Call this only after the journal's sync."""
         self.flush_early()
         waiting, self._late = self._late, []
         self._leave(waiting)
 
     def discard(self) -> None:
-        """Forget what has not left, since what it promises is not durable. A greeting promises nothing, and is said once."""
+        """Drop the queued messages, because the state they vouch for is not durable.
+
+        Greetings are kept, since they vouch for nothing and would not be repeated.
+        """
         waiting, self._late = self._early + self._late, []
         self._early = [early for early in self._early if isinstance(early[2], wire.Greeting)]
         for _, _, message in waiting:
@@ -117,11 +121,11 @@ class Outbox(Transport):  # type: ignore[misc]
                 self.speaker.refuse_forward(message.request_id)
 
     def connected(self, node: Node) -> None:
-        """Tell pysyncobj that a peer has greeted."""
+        """Tell pysyncobj that a peer is connected. Called once the peer has greeted."""
         self._onNodeConnected(node)
 
     def disconnected(self, node: Node) -> None:
-        """Forget what was queued for a peer, and tell pysyncobj."""
+        """Drop the messages queued for a peer, and tell pysyncobj that it is disconnected."""
         self._early = [waiting for waiting in self._early if waiting[0] != node.id]
         self._late = [waiting for waiting in self._late if waiting[0] != node.id]
         self._onNodeDisconnected(node)

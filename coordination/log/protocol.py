@@ -1,7 +1,8 @@
-"""What web and node say to each other: paths, signed requests, and the messages in msgpack.
+"""The HTTP protocol between web processes and nodes: request signing, limits and msgpack messages.
 
-A request carries `Authorization: GAIA <unix ms>.<hex hmac-sha256>` over method, path, moment and body, under
-a key derived from CLUSTER_SECRET. A body is looked at only after its signature has been checked.
+A request carries `Authorization: GAIA <unix ms>.<hex hmac-sha256>`. The HMAC covers the method, path,
+timestamp and body, under a key derived from CLUSTER_SECRET. A body is decoded only after its signature is
+verified.
 """
 
 import hmac
@@ -20,7 +21,7 @@ from coordination.machine.outcomes import Accepted, Rejected
 AUTH_SCHEME = "GAIA"
 STALE_HEADER = "X-Raft-Stale"
 CLOCK_SKEW_MS_MAX = 300_000
-"""A signed request is good this long, so that a recorded one cannot be played again for ever."""
+"""How long a signature is valid, which limits the replay of a recorded request."""
 
 BODY_BYTES_MAX = 16 * 1024 * 1024
 COMMANDS_MAX = 10_000
@@ -31,22 +32,23 @@ HELD_BACK = Rejected(
     code=RejectionCode.OVERLOADED,
     detail="too many claims were waiting before this one: ask again, with the same Idempotency-Key",
 )
-"""Of a claim whose turn did not come. The log has not decided it, and so does not remember it."""
+"""The outcome of a claim that timed out under backpressure. It never reached the log, so a retry is decided afresh.
+"""
 
 
 def derive_key(secret: str) -> bytes:
-    """The 32-byte key that signs requests to a node, derived from CLUSTER_SECRET (RFC 5869)."""
+    """Derive the 32-byte key that signs requests to a node from CLUSTER_SECRET (RFC 5869)."""
     kdf = HKDF(algorithm=SHA256(), length=32, salt=b"gaia", info=b"web to node, version 1")
     return kdf.derive(secret.encode())
 
 
 def sign(key: bytes, method: str, path: str, body: bytes, at_ms: int) -> str:
-    """The Authorization header of a request; `path` is with its query."""
+    """Return the Authorization header for a request. `path` includes the query string."""
     return f"{AUTH_SCHEME} {at_ms}.{_mac(key, method, path, body, at_ms)}"
 
 
 def signed_at(key: bytes, header: str, method: str, path: str, body: bytes) -> int | None:
-    """When a holder of `key` made this header for exactly this request, by its own clock; None if none did."""
+    """Verify `header` for this request. Return the signer's timestamp, or None if the signature is invalid."""
     scheme, _, rest = header.partition(" ")
     moment, _, mac = rest.partition(".")
     if scheme != AUTH_SCHEME or not moment.isdecimal() or len(moment) > 15:
@@ -56,12 +58,12 @@ def signed_at(key: bytes, header: str, method: str, path: str, body: bytes) -> i
 
 
 def sign_clock(key: bytes, header: str, now_ms: int) -> str:
-    """A node's answer to a request that was signed too long ago by the node's clock: what that says, for this request."""
+    """Return the node's time, signed and bound to `header`, for a request whose timestamp is too far off."""
     return sign(key, "CLOCK", header, b"", now_ms)
 
 
 def clock_in(key: bytes, header: str, answer: str) -> int | None:
-    """The clock of the node that gave this answer to the request with this header; None if it says something else."""
+    """Return the node's time from a `sign_clock` response to `header`, or None if `answer` is anything else."""
     return signed_at(key, answer, "CLOCK", header, b"")
 
 
@@ -73,15 +75,16 @@ def _mac(key: bytes, method: str, path: str, body: bytes, at_ms: int) -> str:
 
 @lru_cache(maxsize=8)
 def _keyed(key: bytes) -> hmac.HMAC:
-    """To be copied: `hmac.digest` costs three times as much, and lets go of the interpreter for every request."""
+    """Return a keyed HMAC to copy. `hmac.digest` costs three times as much and releases the GIL on every request."""
     return hmac.new(key, digestmod="sha256")
 
 
 class Submit(msgspec.Struct, frozen=True, array_like=True):
-    """Commands to be applied, in order, as one unit of the caller; at most COMMANDS_MAX.
+    """One caller's commands, to be applied in order. At most COMMANDS_MAX.
 
-    `wait_ms`: how long an empty claim or a held lock may wait for its turn; 0 answers at once.
-    `owners`: for each command the user whose sessions and claims it may touch, "" for all; see `node.owners`.
+    `wait_ms` is how long a claim may wait for a task, or a lock request for its lock; 0 means no waiting.
+    `owners` names, for each command, the user whose sessions and claims it may affect, or "" for any (see
+    `node.owners`).
     """
 
     commands: list[AnyCommand]
@@ -90,7 +93,7 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
 
 
 def weight_of(commands: Sequence[AnyCommand]) -> int:
-    """What these commands may cost to apply, in commands: one about many tasks counts as many."""
+    """Return the cost of applying `commands`: one per command, or one per task for batch claims and completions."""
     return len(commands) + sum(
         len(command.tasks) - 1 if type(command) is TasksComplete else max(0, command.max_tasks - 1)
         for command in commands
@@ -99,40 +102,40 @@ def weight_of(commands: Sequence[AnyCommand]) -> int:
 
 
 def grants_of(commands: Sequence[AnyCommand]) -> int:
-    """How many tasks these may hand out. If any, they wait at a node whose rows are behind."""
+    """Return the most tasks that `commands` can hand out. Commands that hand out any are subject to `node.brake`."""
     granting = [command for command in commands if type(command) in (TaskClaim, TaskAssign)]
     return weight_of(granting) if granting else 0
 
 
 class Submitted(msgspec.Struct, frozen=True, array_like=True):
-    """One outcome a command, in the same order."""
+    """The response to `Submit`: one outcome per command, in the same order."""
 
     outcomes: list[Accepted | Rejected]
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True):
-    """Why a node did not answer with outcomes: `unknown` tells whether the commands may still be applied."""
+    """The reason why a node returned no outcomes. `unknown` is True if the commands may still be applied."""
 
     unknown: bool
     reason: str
 
 
 class NewMember(msgspec.Struct, frozen=True, array_like=True):
-    """Who shall become a member, and where it listens for the others."""
+    """The id of a member to add, and the address at which it listens for peers."""
 
     id: str
     address: str
 
 
 class Changed(msgspec.Struct, frozen=True, array_like=True):
-    """What became of a change of membership: `code` is empty, or one of `contract`'s with the reason."""
+    """The result of a membership change. `code` is empty on success, or else a refusal code from `contract`."""
 
     code: str = ""
     reason: str = ""
 
 
 class ReadIndex(msgspec.Struct, frozen=True, array_like=True):
-    """The revision a linearizable read must have seen."""
+    """The revision that a linearizable read must reflect."""
 
     revision: int
 

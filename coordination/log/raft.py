@@ -1,4 +1,4 @@
-"""A member of the cluster: the thread that drives the replica, and the only door for callers."""
+"""The log's entry point: `Member` runs a `Replica` in its own thread and gives it a thread-safe interface."""
 
 import logging
 import threading
@@ -29,25 +29,25 @@ log = logging.getLogger(__name__)
 
 STOP_S = 10.0
 MIN_SILENCE_S = 0.3
-"""A peer is let go when nothing was heard from it for an election time-out, and never sooner than this."""
+"""A silent peer is disconnected after an election timeout, but never sooner than this."""
 HAND_OVER_S = 3.0
-"""How long an orderly stop waits for another leader."""
+"""The longest that a clean shutdown waits for another member to take over leadership."""
 
 
 def _ignore_applied(index: int, term: int, result: object) -> None:
-    """The hook of a member nobody listens to."""
+    """Do nothing. This is the default `on_applied` hook."""
 
 
 def _ignore_stopped(error: BaseException | None) -> None:
-    """The hook of a member nobody waits for."""
+    """Do nothing. This is the default `on_stopped` hook."""
 
 
 class Member:
-    """One seat in the cluster. `propose`, `read_index`, `transfer` and `status` may be called from any thread.
+    """One member of the cluster. `propose`, `read_index`, `transfer` and `status` are thread-safe.
 
-    Callbacks and hooks run in the member's own thread: they must return quickly and must not raise. If the thread
-    ends by itself (a disk that failed, a defect), `on_stopped` gets the reason and the process should exit: a restart
-    recovers from what is really on the disk.
+    Callbacks and hooks run in the member's thread, so they must return quickly and must not raise. If the
+    thread dies (a disk failure or a bug), `on_stopped` receives the exception and the process should exit. A
+    restart then recovers from what actually reached the disk.
     """
 
     def __init__(
@@ -97,9 +97,10 @@ class Member:
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop the thread and close everything. What still waits is answered `Unknown`. Idempotent.
+        """Stop the thread and close everything. Idempotent.
 
-        A leader hands over first, so that the others need not find out that it is gone.
+        Proposals still in flight end as `Unknown`. A leader first transfers leadership, so that the others do
+        not have to detect that it is gone.
         """
         if self._is_running and self._thread is not threading.current_thread():
             self._hand_over()
@@ -112,7 +113,7 @@ class Member:
                 raise RuntimeError(f"the member's thread did not end within {STOP_S} s")
 
     def propose(self, payload: bytes, callback: Answer) -> None:
-        """Ask for one payload to be applied on all members; exactly one outcome follows, within the time limit."""
+        """Propose `payload` for replication. `callback` gets exactly one outcome, within the command timeout."""
         if len(payload) > self._settings.max_payload_bytes:
             callback(
                 NotApplied(f"{len(payload)} bytes are over the limit of {self._settings.max_payload_bytes}")
@@ -121,31 +122,36 @@ class Member:
         self._ask(lambda waiting: self._replica.propose(payload, waiting), callback)
 
     def read_index(self, callback: Answer) -> None:
-        """Linearizable barrier: `Committed(index)` once the machine here covers every write that was acknowledged
-        anywhere before this call; `NotApplied` if that could not be established in time.
+        """Request a linearizable read barrier.
+
+        `callback` gets `Committed(index)` once the local state machine reflects every write that was
+        acknowledged anywhere before this call, or `NotApplied` if that could not be confirmed in time.
         """
         self._ask(self._replica.read, callback, is_read=True)
 
     def transfer(self, node_id: str, callback: Answer) -> None:
-        """Hand leadership over to a member; only the leader can. `Committed(node_id)` when this member sees it lead."""
+        """Transfer leadership to `node_id`. Leader only.
+
+        `callback` gets `Committed(node_id)` once this member sees the target as leader.
+        """
         self._ask(lambda waiting: self._replica.transfer(node_id, waiting), callback, is_read=True)
 
     def _hand_over(self) -> None:
-        """Wait until another leads, nobody can, or a moment has passed."""
+        """Try to transfer leadership, and wait until that succeeds, fails or times out."""
         done = threading.Event()
         self._ask(self._replica.hand_over, lambda _: done.set(), is_read=True)
         done.wait(min(HAND_OVER_S, 5 * self._settings.election_timeout_s))
 
     def add_member(self, node_id: str, address: str, callback: Answer) -> None:
-        """Take a new member in, as a learner that becomes a voter by itself. Only the leader can; see `changes`."""
+        """Add a member as a learner, to be promoted to voter automatically. Leader only; see `changes`."""
         self._ask(lambda waiting: self._replica.add_member(node_id, address, waiting), callback)
 
     def remove_member(self, node_id: str, callback: Answer) -> None:
-        """Send a member away. Only the leader can; one that shall go itself hands over first."""
+        """Remove a member. Leader only; a leader asked to remove itself transfers leadership instead."""
         self._ask(lambda waiting: self._replica.remove_member(node_id, waiting), callback)
 
     def take_snapshot(self, callback: Answer) -> None:
-        """Have this member take a snapshot soon; `Committed` with the index it begins from."""
+        """Trigger a snapshot. `callback` gets `Committed(applied index)` without waiting for it to be written."""
 
         def ask(waiting: Waiting) -> None:
             self._replica.forceLogCompaction()
@@ -154,7 +160,7 @@ class Member:
         self._ask(ask, callback, is_read=True)
 
     def status(self) -> MemberStatus:
-        """Reads single values of the running replica: each is right, they need not be of one instant."""
+        """Return the member's status. Fields are read without a lock, so they may be from different instants."""
         replica = self._replica
         return MemberStatus(
             node_id=self._settings.node_id,
@@ -171,7 +177,7 @@ class Member:
         )
 
     def belief(self) -> Belief:
-        """Whether it leads, and in which term: a fraction of what the whole status takes."""
+        """Return the member's role and term, at a fraction of the cost of `status`."""
         replica = self._replica
         return Belief(
             self._settings.node_id, replica.role, replica.raftCurrentTerm, replica.identity.cluster_id
@@ -179,11 +185,11 @@ class Member:
 
     @property
     def stale(self) -> str:
-        """Why what is read here may be old, or an empty string: the disk is full, or no leader is known."""
+        """Why reads here may be stale (the disk is full, or no leader is known), or an empty string."""
         return self._replica.full or ("" if self._replica.leader_id else "no leader is known")
 
     def _ask(self, work: Callable[[Waiting], None], callback: Answer, *, is_read: bool = False) -> None:
-        """Have the member's thread do this; `callback` hears of it within the time limit."""
+        """Queue `work` for the member's thread. `callback` gets its outcome within the command timeout."""
         waiting = Waiting(callback, core.monotonicTime() + self._settings.command_timeout_s, is_read=is_read)
         with self._lock:
             refusal = ""
@@ -232,7 +238,7 @@ class Member:
             work(waiting)
 
     def _expire(self, now: float) -> None:
-        """All wait equally long, so the first in the queue is the first to run out of time."""
+        """Time out overdue requests. All have the same timeout, so the queue is in deadline order."""
         while self._open and (self._open[0].is_settled or self._open[0].deadline <= now):
             self._open.popleft().give_up("no answer within the time limit")
 
@@ -270,7 +276,7 @@ class Member:
             node_id=settings.node_id,
             secret=settings.secret,
             bind=settings.bind,
-            peers=(),  # the replica says whom to meet
+            peers=(),  # the replica adds its peers with `meet`
             ping_s=silence_s / 4,
             silence_s=silence_s,
             listed=settings.peers,

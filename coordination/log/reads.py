@@ -1,4 +1,9 @@
-"""Linearizable reads: whoever leads proves it with a round of answers sent after the read was asked for."""
+"""Linearizable reads.
+
+The leader notes its commit index, then confirms that it still leads: a majority must acknowledge a round of
+AppendEntries sent after the read was requested. The read completes once that index is applied locally. A
+follower asks the leader for the index.
+"""
 
 import math
 
@@ -14,7 +19,7 @@ class Reads(Seat):
     """The read-index protocol (Raft thesis, 6.4)."""
 
     def read(self, waiting: Waiting) -> None:
-        """Ask for a linearizable read; settled with the index once it is applied here."""
+        """Start a linearizable read. `waiting` is settled once the read index has been applied here."""
         if self._state == LEADER:
             self._reads.append(Read(self._round + 1, max(self._commit, self._noop), waiting, None))
         elif self._leader in self._connected:
@@ -41,7 +46,7 @@ class Reads(Seat):
             waiting.settle(NotApplied("the member asked does not lead any more"))
 
     def _serve_reads(self) -> None:
-        """Let go of those whose round a majority has answered."""
+        """Release the reads whose round a majority has acknowledged."""
         if self._reads and self._state == LEADER:
             acked = sorted((self._reign.acked_round.get(n, 0) for n in self._voters.values()), reverse=True)
             needed = (len(self._voters) + 1) // 2
@@ -57,7 +62,7 @@ class Reads(Seat):
             self._reads = open_reads
 
     def _settle_reads(self) -> None:
-        """Answer those that are covered by what is applied here."""
+        """Complete the confirmed reads whose index has been applied here."""
         if self._reads_ready:
             ready = [(index, waiting) for index, waiting in self._reads_ready if index <= self._applied]
             self._reads_ready = [
@@ -67,7 +72,7 @@ class Reads(Seat):
                 waiting.settle(Committed(max(index, self._applied)))
 
     def _reads_lost(self) -> None:
-        """Nobody confirms what was asked of the leader that was."""
+        """Fail all unconfirmed reads, because the leader that was to confirm them is gone."""
         reads, self._reads = self._reads, []
         asked, self._reads_asked = self._reads_asked, {}
         for waiting in [read.local for read in reads if read.local] + list(asked.values()):

@@ -1,18 +1,21 @@
-"""pysyncobj's Raft with its promises kept: our handlers, our snapshots, no answer before the sync.
+"""One Raft replica: pysyncobj with our own handlers and snapshots, and no response sent before the sync.
 
-`Replica` overrides, by their mangled names, the private methods of pysyncobj 0.3.17 that lose acknowledged commands,
-hang or unpickle; a test pins the source they were written against. It has no thread, no socket and no clock of its
-own: whoever drives it delivers frames and calls `step`, one thread only, so the simulation runs the same code.
+`Replica` overrides, by their mangled names, the private methods of pysyncobj 0.3.17 that lose acknowledged
+commands, hang or unpickle. A test pins the source that the overrides were written against. The replica has no
+thread, socket or clock of its own. A single driver thread delivers frames and calls `step`, so the simulation
+runs the same code as production.
 
-One step, in this order, is what durability rests on:
-    frames were delivered      handlers append to the journal's buffer and queue answers
-    stand, tick                elections; commit what a majority has; take commands; queue entries
-    flush_early                entries leave; they promise nothing
-    sync                       one sync for entries, cuts, term and vote
-    flush                      votes and answers leave; they promise what is now on disk
-    apply                      what is committed reaches the machine and those who asked; nobody waits for an answer
-                               of this member meanwhile, and the disks of all work
-The leader counts itself in the next tick, after this sync.
+Durability depends on the order within a step:
+
+    (frames delivered)   handlers append to the journal's buffer and queue responses
+    stand, tick          hold elections, advance the commit index, append commands, queue entries
+    flush_early          send entries, which promise nothing about our disk
+    sync                 one sync covers entries, truncations, term and vote
+    flush                send votes and responses, which promise what is now on disk
+    apply                apply committed entries and call back their proposers; this comes last so
+                         that no peer waits for our response meanwhile, and their disks keep working
+
+The leader counts itself towards a majority only in the next tick, after this sync.
 """
 
 import logging
@@ -41,13 +44,13 @@ log = logging.getLogger(__name__)
 
 
 class _NoPoller:
-    """Stands where pysyncobj reads sockets at the end of a tick: frames are delivered before the tick instead."""
+    """A no-op replacement for the poller at the end of pysyncobj's tick. We deliver frames before the tick."""
 
     def poll(self, timeout: float) -> None: ...
 
 
 class Replica(Standing, Replication, Reads, Compaction, Room):
-    """One member's Raft state. Raises JournalDamaged or WrongIdentity when it must not start."""
+    """One member's Raft state and handlers. Raises JournalDamaged or WrongIdentity if it is unsafe to start."""
 
     def __init__(
         self,
@@ -64,7 +67,8 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         conf = raft_conf(settings, self.journal, self._on_state_changed)
         super().__init__(Named(settings.node_id), [], conf, nodeClass=Named, transport=self._outbox)
         self._SyncObj__needLoadDumpFile = False
-        # A late answer to what this member asked before a restart must not be taken for another command's or read's.
+        # Seed the request ids from the clock, so that a late response to a request from before a restart
+        # cannot be mistaken for the response to a new one.
         self._SyncObj__commandsLocalCounter = self._read_count = int(core.monotonicTime() * 1_000_000)
         self._poller = _NoPoller()
         self._compacted_at = core.monotonicTime()
@@ -96,7 +100,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
     # ---- recovery
 
     def _recover_snapshot(self) -> snapshot.Snapshot | None:
-        """The newest whole snapshot, with a journal that continues it; refuses a gap between the two."""
+        """Return the newest intact snapshot, and align the journal with it. Raises JournalDamaged if there is a gap."""
         self._snapshots = snapshot.Snapshots(self._disk, self._cluster_id(), self._settings.snapshot_retain)
         newest = self._snapshots.newest()
         first = self.journal.first_index if len(self.journal) else 1
@@ -106,7 +110,8 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
                 f"entries between are missing. {WHAT_TO_DO}"
             )
         if newest is not None and self.journal.term_at(newest.index) != newest.term:
-            # Stored, but the crash came before the journal followed: what the journal has instead was never committed.
+            # We crashed after storing a snapshot but before resetting the journal. Any conflicting entries in
+            # the journal were never committed.
             self.journal.reset(newest.index, newest.term)
         self.snapshot_index = newest.index if newest else 0
         self.journal.count_bytes_after(self.snapshot_index)
@@ -115,9 +120,9 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
     # ---- the step
 
     def step(self) -> None:
-        """Everything between two looks at the sockets. Raises DiskFailed: then nothing more may leave."""
+        """Do all the work between two polls of the network. After DiskFailed, nothing more may be sent."""
         if not self._has_room():
-            self._outbox.flush_early()  # greetings: they promise nothing new
+            self._outbox.flush_early()  # only greetings, which promise nothing new
             return
         try:
             self._step()
@@ -135,7 +140,8 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         self._may_campaign = self.stands_by_transfer = False
         self._serve_reads()
         self._pursue_transfer()
-        # The only voter elects itself within a step: that term is on no disk yet, and nothing may leave under it.
+        # A sole voter elects itself within one step. Its new term is not on disk yet, so nothing may be sent
+        # in that term before the sync.
         if was_leader or self._state != LEADER:
             self._outbox.flush_early()
         self.journal.sync()
@@ -144,7 +150,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         self._settle_reads()
 
     def next_wakeup(self) -> float:
-        """When the next step is due at the latest, on the replica's clock."""
+        """Return the latest time for the next step, on the replica's clock."""
         now = core.monotonicTime()
         self._due = max(now, self._next_due(now))
         return self._due
@@ -166,7 +172,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         return min(self._append_time, compaction) if self._nodes else max(now + 0.01, compaction)
 
     def _forgive_stall(self, now: float) -> None:
-        """After a stall of our own the silence of others proves nothing: what they sent was read only just now."""
+        """Extend the timeouts if this process stalled: the peers only seem silent because we were not reading."""
         stalled = now - self._due
         if stalled > self._settings.heartbeat_timeout_s / 2:
             self._deadline = max(self._deadline, now + self._SyncObj__generateRaftTimeout())
@@ -176,11 +182,11 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
     # ---- links
 
     def link_up(self, peer: str) -> None:
-        """A new connection: greet; nothing else is heard from it before its greeting."""
+        """Greet a newly connected peer. Its Raft messages are ignored until it has greeted us too."""
         self.greet(self._node(peer))
 
     def link_down(self, peer: str) -> None:
-        """The connection is gone, with everything on it that had not arrived."""
+        """Handle a lost connection. Any messages in flight on it are lost too."""
         node = self._node(peer)
         self._greeted.pop(node, None)
         self._reign.outgoing.pop(node, None)
@@ -188,13 +194,13 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         if self._leader == node:
             self._forwards_unknown()
             self._reads_lost()
-            # A closed connection is no proof, but reason enough to ask the others soon whether they hear it.
+            # A closed connection does not prove that the leader is down, but it justifies an early pre-vote.
             self._heard = -math.inf
             soon = self._SyncObj__generateRaftTimeout() - self._settings.heartbeat_timeout_s
             self._deadline = min(self._deadline, core.monotonicTime() + soon)
 
     def frame(self, peer: str, data: bytes) -> None:
-        """One frame from an authenticated peer."""
+        """Decode and handle one frame from an authenticated peer."""
         try:
             envelope = wire.decode(data)
         except wire.Malformed as error:
@@ -210,13 +216,14 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         except DiskFull as error:
             self._no_room(error)
             if isinstance(message, wire.Greeting):
-                self._links.drop(node.id, "its greeting found no room on our disk")  # it will greet again
+                # It will reconnect and greet again.
+                self._links.drop(node.id, "its greeting found no room on our disk")
 
     def _handle(self, node: Node, sender_term: int, message: wire.Message) -> None:
         if isinstance(message, wire.Greeting):
             self._on_greeting(node, sender_term, message)
             return
-        if isinstance(message, wire.Dismissal):  # said once; to hear it promises nothing
+        if isinstance(message, wire.Dismissal):  # always handled: it is sent only once, and needs no response
             self._on_dismissal(node, sender_term, message)
             return
         if self.full:
@@ -227,30 +234,30 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
             self._adopt(sender_term)
         self._handlers[type(message)](node, sender_term, message)
 
-    # ---- what callers ask
+    # ---- requests from callers
 
     def propose(self, payload: bytes, waiting: Waiting) -> None:
-        """Put a payload into the log, here or through the leader; refused while the disk is full."""
+        """Append `payload` to the log or forward it to the leader, unless the disk is full."""
         if self.full:
             waiting.settle(contract.NotApplied(self.full))
         else:
             super().propose(payload, waiting)
 
     def read(self, waiting: Waiting) -> None:
-        """Ask for a linearizable read; refused while the disk is full, when nothing new is heard either."""
+        """Start a linearizable read, unless the disk is full, in which case the replica receives no updates."""
         if self.full:
             waiting.settle(contract.NotApplied(self.full))
         else:
             super().read(waiting)
 
     def transfer(self, node_id: str, waiting: Waiting) -> None:
-        """Begin to hand leadership over; a member with a full disk has none."""
+        """Start a leadership transfer, unless the disk is full, in which case the replica has already stepped down."""
         if self.full:
             waiting.settle(contract.NotApplied(self.full))
         else:
             super().transfer(node_id, waiting)
 
-    # ---- what others may know
+    # ---- status, read by other threads
 
     @property
     def role(self) -> str:
@@ -263,12 +270,13 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
 
     @property
     def leader_id(self) -> str:
-        """Who leads as far as this member knows, or an empty string."""
-        leader = self._leader  # Once: other threads ask while the member's own forgets it.
+        """The id of the leader as far as this member knows, or an empty string."""
+        # Read once, because the member's thread may clear it while another thread is here.
+        leader = self._leader
         return leader.id if leader is not None else ""
 
     def views(self) -> tuple[MemberView, ...]:
-        """All members, this one first; the others' progress is the leader's knowledge."""
+        """Return a view of every member, this one first. Only the leader knows the others' progress."""
         me = self.identity.node_id
         mine = MemberView(me, self._settings.address, self.role, self.journal.last_index, 0, 0.0)
         return (mine, *(self._view(seat) for seat in self.members.seats if seat.id != me))
@@ -285,6 +293,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         if self._state != LEADER:
             return MemberView(node_id, address, role)
         match, seen = self._reign.progress.get(node, 0), self._reign.seen.get(node)
-        # Ours after the peer's: the member's thread goes on meanwhile, and the peer would seem to be ahead.
+        # Read our last index after the peer's. The member's thread keeps running, so in the other order the
+        # lag could come out negative.
         last, now = self.journal.last_index, core.monotonicTime()
         return MemberView(node_id, address, role, match, last - match, None if seen is None else now - seen)

@@ -1,4 +1,4 @@
-"""How entries get into every log and are applied: the follower's side, the leader's side, and commands."""
+"""Log replication: AppendEntries on follower and leader, proposing commands, and applying committed entries."""
 
 import pysyncobj.syncobj as core
 from pysyncobj import FAIL_REASON
@@ -11,21 +11,23 @@ from coordination.log.seat import FOLLOWER, LEADER
 from coordination.log.waiting import Waiting
 
 REGULAR = b"\x00"
-"""pysyncobj's kind byte of a command; of the other kinds only its no-op is ever in our log."""
+"""pysyncobj's kind byte for a regular command. Of its other kinds, only the no-op appears in our log."""
 FEED_BYTES = 4 * 1024 * 1024
-"""What one peer is sent in one round, and the backlog at which it gets heartbeats only."""
+"""The most sent to one peer in one round. A peer with this much unsent backlog gets only heartbeats."""
 COMMIT_NEWS_S = 0.002
-"""How long the others may wait to learn that an entry is committed, if no caller of theirs waits for it: while entries
-follow one another the news goes with the next, and half of all messages are saved."""
+"""How long the leader may delay announcing a new commit index, unless a follower's caller is waiting for it.
+
+Under load the commit index then travels with the next entries, which halves the number of messages.
+"""
 APPLY_SLICE_S = 0.02
-"""A member that catches up goes on reading and sending in between."""
+"""The longest a step spends applying entries, so that a member that is catching up still handles messages."""
 
 
 class Replication(Changes):
-    """Invariant: the log equals the leader's up to every index answered for in this term."""
+    """The replication handlers. Invariant: our log matches the leader's up to every index acknowledged this term."""
 
     def _follow(self, node: Node, term: int) -> bool:
-        """Accept this leader of our term; False, with an answer that tells our newer term, if it is deposed."""
+        """Accept `node` as the leader of the current term. If `term` is stale, reply with ours and return False."""
         if term != self.raftCurrentTerm:
             self._answer(node, self._commit + 1, success=False, in_round=0)
             return False
@@ -48,14 +50,15 @@ class Replication(Changes):
         self._outbox.send(node, wire.AppendAnswer(next_index, success, in_round, counted, instance))
 
     def _on_append(self, node: Node, sender_term: int, message: wire.AppendEntries) -> None:
-        """Cut only at a real conflict, answer only for what this message has verified."""
+        """Handle AppendEntries: truncate only at a real conflict, and acknowledge only what this message verified."""
         if not self._follow(node, message.term):
             return
         previous = message.previous_index
         if previous <= self._commit:
             self._expect_committed(previous, message.previous_term)
         elif self.journal.term_at(previous) != message.previous_term:
-            # One constant hint: a different one for each message on its way would chase the leader for ever.
+            # Always give the same hint. If each message in flight got a different one, the rejections would
+            # keep moving the leader's next index and we would never catch up.
             hint = max(self._verified[1], self._commit) + 1
             self._answer(node, hint, success=False, in_round=message.round)
             return
@@ -65,7 +68,7 @@ class Replication(Changes):
         self._commit = max(self._commit, min(message.commit_index, matched))
 
     def _take(self, entries: list[tuple[bytes, int, int]], matched: int) -> int:
-        """Returns the index up to which our log is now known to equal the leader's."""
+        """Append `entries`, and return the index up to which our log is now known to match the leader's."""
         for command, index, term in entries:
             if index <= self._commit:
                 self._expect_committed(index, term)
@@ -83,12 +86,14 @@ class Replication(Changes):
         return matched
 
     def _expect_committed(self, index: int, term: int) -> None:
-        """Every leader has what is committed, unless it was elected by a directory that had forgotten and did not know.
+        """Raise JournalDamaged if the leader's entry at `index` contradicts the one committed here.
 
-        The machine cannot take back what it has applied: to go on would be to answer for another history.
+        Every leader has all committed entries, unless it was elected by a member that had lost data without
+        knowing. The state machine cannot undo what it has applied, so continuing would serve results from a
+        different history.
         """
         held = self.journal.term_at(index)
-        # Of what only a snapshot has, this much is known: terms never fall along a log.
+        # If the entry was compacted, all we know is that its term is at most that of our first entry.
         is_other = term > self.journal[0][2] if held is None else term != held
         if is_other:
             raise JournalDamaged(
@@ -98,7 +103,11 @@ class Replication(Changes):
             )
 
     def _on_append_answer(self, node: Node, sender_term: int, message: wire.AppendAnswer) -> None:
-        """An answer raises what is matched, a refusal lowers what is sent next; neither does the other's work."""
+        """Handle a response to AppendEntries.
+
+        A success only ever advances the peer's match index and next index. A rejection only ever lowers its
+        next index.
+        """
         if sender_term != self.raftCurrentTerm or self._state != LEADER or node not in self._match:
             return
         reign, now = self._reign, core.monotonicTime()
@@ -123,7 +132,8 @@ class Replication(Changes):
         self._next[node] = following = min(max(following, matched + 1, 2), last + 1)
         outgoing = reign.outgoing.get(node)
         if outgoing is not None and following > outgoing.position[0]:
-            del reign.outgoing[node]  # installed; a newer one may be needed by now
+            # The snapshot is installed; if the peer needs another, it gets the newest.
+            del reign.outgoing[node]
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
         self._append_time = core.monotonicTime() + self._settings.append_period_s
@@ -134,12 +144,13 @@ class Replication(Changes):
                 self._feed(node)
 
     def _feed(self, node: Node) -> None:
-        """A heartbeat at least; as many entries as the link has room for."""
+        """Send `node` as many entries as its connection has room for, or at least a heartbeat."""
         following = self._next[node]
         if following <= self.journal.first_index:
             self._send_chunk(node)
             return
-        # One that is being removed hears its leader, but gets the entry itself only if it belongs again.
+        # A member that is being removed still gets heartbeats, but not the entry that removes it (unless it
+        # is added again).
         is_leaving = self.members.find(node.id) is None
         room = FEED_BYTES - self._links.backlog(node.id)
         while True:
@@ -166,12 +177,14 @@ class Replication(Changes):
         self._next[node] = following
 
     def propose(self, payload: bytes, waiting: Waiting) -> None:
-        """Put a payload into the log, here or through the leader."""
+        """Append `payload` to the log, or forward it to the leader."""
         self._applyCommand(payload, waiting.answer, 0)
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
-        """Called by the tick after it has committed. New entries leave at once, and so does news of a commit that a
-        member's caller waits for; other news waits a little for entries to go with.
+        """Append queued commands and decide when to send. The tick calls this after it commits.
+
+        New entries are sent at once, and so is a commit index that a follower's caller is waiting for. Any
+        other new commit index waits up to COMMIT_NEWS_S for entries to travel with.
         """
         if self._transfer is None or self._state != LEADER:
             super()._checkCommandsToApply()
@@ -210,13 +223,13 @@ class Replication(Changes):
         )
 
     def refuse_forward(self, request_id: int) -> None:
-        """It could not leave: so it was not applied."""
+        """Fail a forwarded command that could not be sent, and so was certainly not applied."""
         callback = self._waiting_reply.pop(request_id, None)
         if callback is not None:
             callback(None, FAIL_REASON.MISSING_LEADER)
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
-        """Not within the tick: the step applies when its answers have left."""
+        """Apply nothing during the tick. The step calls `_apply_committed` after it has sent its responses."""
         return False
 
     def _apply_committed(self) -> None:
@@ -233,7 +246,7 @@ class Replication(Changes):
                     callback(None, FAIL_REASON.DISCARDED)
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> object:  # noqa: N802
-        """Only our own payloads mean anything; pysyncobj would unpickle its kinds here."""
+        """Apply one entry. This replaces pysyncobj's method, which would unpickle the command."""
         if command[:1] != REGULAR:
             return members.in_command(command)
         index = self._applied + 1

@@ -1,8 +1,8 @@
-"""A member whose disk is full: it gives up leadership, promises nothing, and goes on by itself when there is room.
+"""Handling of a full disk: the member steps down, goes silent, and resumes by itself once there is space.
 
-Nothing was synced and believed: the batch that found no room was taken back by the disk and waits in the journal's
-buffer, so that once it can be written this was no more than a slow disk. Until then the member is mute: messages
-are dropped unheard, because any answer would promise what is not durable. What it has applied can still be read.
+The batch that did not fit was rolled back on disk and never acknowledged. It stays in the journal's buffer,
+so once it can be written, the episode looks like a slow disk. Until then incoming messages are dropped,
+because any response would promise something that is not durable. The applied state can still be read.
 """
 
 import logging
@@ -21,14 +21,14 @@ RETRY_S = 0.5
 
 
 class Room(Seat):
-    """What is done without room, and when there is some again."""
+    """The handlers for entering and leaving the disk-full state."""
 
     full = ""
-    """Why nothing can be written; empty while there is room."""
+    """The error message while the disk is full, otherwise empty."""
     _full_retry_at = math.inf
 
     def _no_room(self, error: DiskFull) -> None:
-        """Step down, tell the best follower to stand, and answer everybody who waits."""
+        """Step down, ask the best follower to take over, and fail all pending requests."""
         if not self.full:
             self._count("disk_full")
             log.error("disk_full", extra={"node": self.identity.node_id, "reason": str(error)})
@@ -46,12 +46,12 @@ class Room(Seat):
             self._outbox.flush()
 
     def _heir(self) -> Node | None:
-        """The connected follower that has most of the log."""
+        """Return the connected follower with the highest match index, if any."""
         able = [node for node in self._connected & self._others if self.counts(node)]
         return max(able, key=lambda node: self._match[node], default=None)
 
     def _has_room(self) -> bool:
-        """Try again what found no room; True once it is durable, or while nothing is wrong."""
+        """Return whether the disk is writable. While it is full, retry the pending sync every RETRY_S."""
         if not self.full:
             return True
         now = core.monotonicTime()

@@ -1,7 +1,7 @@
-"""What one member's Raft state consists of: pysyncobj's private attributes by name, and what we keep beside them.
+"""The Raft state of one member: aliases for pysyncobj's private attributes, and our own state beside them.
 
-The handlers are in modules of their own (`standing`, `elections`, `replication`, `reads`, `compaction`), each a class
-on top of `Seat`; `replica` puts them together. Nothing here decides anything.
+`Seat` holds state and makes no decisions. The handlers are subclasses of it (in `standing`, `elections`,
+`changes`, `replication`, `reads`, `compaction` and `room`), and `replica.Replica` combines them.
 """
 
 import math
@@ -27,7 +27,7 @@ from coordination.log.waiting import Waiting
 
 _stock_create_journal = core.createJournal
 core.createJournal = lambda given: given if isinstance(given, Journal) else _stock_create_journal(given)
-# The library's own is a Python function, and one entry asks for the time fifty times.
+# pysyncobj's own clock is a Python function, and it is called some fifty times per entry.
 core.monotonicTime = time.monotonic
 
 FOLLOWER, CANDIDATE, LEADER = range(3)
@@ -37,20 +37,20 @@ RunAside = Callable[[Callable[[], int]], "Future[int]"]
 
 
 def run_here(work: Callable[[], int]) -> "Future[int]":
-    """The simulation's way of running work aside: at once."""
+    """Run background work synchronously, as the simulation does."""
     done: Future[int] = Future()
     done.set_result(work())
     return done
 
 
 def _private(name: str) -> Any:
-    """One of SyncObj's private attributes under a name of ours."""
+    """Return a property that aliases one of SyncObj's name-mangled attributes."""
     mangled = f"_SyncObj__{name}"
     return property(attrgetter(mangled), lambda self, value: setattr(self, mangled, value))
 
 
 class Named(Node):  # type: ignore[misc]
-    """A peer whose hash is the same in every process, so that sets of peers have one order and a history one course."""
+    """A peer with the same hash in every process, so that sets of peers iterate in a reproducible order."""
 
     def __init__(self, node_id: str) -> None:
         super().__init__(node_id)
@@ -65,7 +65,10 @@ class Named(Node):  # type: ignore[misc]
 
 @dataclass(slots=True)
 class Read:
-    """A linearizable read that waits for a majority to answer a round sent after it was asked."""
+    """A linearizable read that waits for a majority to acknowledge `round`, the first one sent after it arrived.
+
+    Either `local` is our own caller, or `asker` is the follower that asked and its request id.
+    """
 
     round: int
     index: int
@@ -75,7 +78,7 @@ class Read:
 
 @dataclass(slots=True)
 class Outgoing:
-    """A snapshot on its way to a peer. `offset` is what the peer asked for, `sent` what was last sent."""
+    """A snapshot being sent to a peer. `offset` is the one the peer wants next, `sent` the one last sent."""
 
     position: tuple[int, int]
     data: bytes
@@ -86,10 +89,11 @@ class Outgoing:
 
 @dataclass(slots=True)
 class Joiner:
-    """A directory that has forgotten, or never knew, its promises. `asked_round` is the first round sent after it came.
+    """The leader's record of a voter that waits for admission, because its data directory is new or lost data.
 
-    Once every other voter that has forgotten nothing has answered such a round in this term, nothing that the old
-    directory helped to decide can be ahead of us; `barrier` is then what the new one must hold before it counts again.
+    `asked_round` is the first round sent after it arrived. Once every other voter with intact data has
+    acknowledged that round in this term, nothing that the old directory helped to decide can be ahead of us.
+    `barrier` is the commit index at that point, which the new directory must reach before it counts again.
     """
 
     instance: str
@@ -99,7 +103,7 @@ class Joiner:
 
 @dataclass(slots=True)
 class Transfer:
-    """A hand-over under way: no new commands are taken meanwhile."""
+    """A leadership transfer in progress. The leader appends no new commands meanwhile."""
 
     target: Node
     waiting: Waiting
@@ -109,7 +113,7 @@ class Transfer:
 
 @dataclass(slots=True)
 class CatchingUp:
-    """A learner's round: from `began` until it holds everything up to `target`."""
+    """One catch-up round of a learner, which lasts from `began` until it has every entry up to `target`."""
 
     target: int
     began: float
@@ -117,33 +121,36 @@ class CatchingUp:
 
 @dataclass(slots=True)
 class Reign:
-    """What a leader knows about the others in its term; begins empty with each election."""
+    """A leader's state about its peers, reset at each election."""
 
-    acked_round: dict[Node, int] = field(default_factory=dict)
-    progress: dict[Node, int] = field(default_factory=dict)
+    acked_round: dict[Node, int] = field(default_factory=dict)  # latest round acknowledged
+    progress: dict[Node, int] = field(default_factory=dict)  # match index, even of peers that do not count
     outgoing: dict[Node, Outgoing] = field(default_factory=dict)
     joiners: dict[Node, Joiner] = field(default_factory=dict)
-    seen: dict[Node, float] = field(default_factory=dict)
+    seen: dict[Node, float] = field(default_factory=dict)  # time of the last response
     catching_up: dict[Node, CatchingUp] = field(default_factory=dict)
 
 
 def raft_conf(
     settings: MemberSettings, journal: Journal, on_state: Callable[[int, int], None]
 ) -> SyncObjConf:
-    """Pysyncobj's options, each as the promises need it."""
+    """Return the pysyncobj options that our guarantees depend on."""
     shortest, longest = (
         settings.heartbeat_timeout_s,
         max(settings.election_timeout_s, settings.heartbeat_timeout_s * 1.1),
     )
     return SyncObjConf(
         autoTick=False,
-        appendEntriesUseBatch=True,  # we send once a step ourselves; False would also leak a pipe per object
+        # We send once per step ourselves; False would also leak a pipe per object.
+        appendEntriesUseBatch=True,
         appendEntriesPeriod=settings.append_period_s,
         raftMinTimeout=shortest,
         raftMaxTimeout=longest,
         leaderFallbackTimeout=shortest,
-        connectionTimeout=3600.0,  # the links judge silence; pysyncobj closes idle ones and loses the first vote
-        commandsQueueSize=0,  # bounded by the member's count of waiting callers
+        # The transport detects dead peers. pysyncobj would close idle connections, and so lose the first
+        # vote.
+        connectionTimeout=3600.0,
+        commandsQueueSize=0,  # unbounded, because `Member` limits the number of waiting callers
         commandsWaitLeader=False,
         journalFile=journal,
         fullDumpFile=None,
@@ -153,7 +160,7 @@ def raft_conf(
 
 
 class Seat(SyncObj):  # type: ignore[misc]
-    """The attributes every handler works on. pysyncobj itself is initialised by `Replica`."""
+    """The state shared by all handlers. `Replica` initialises pysyncobj itself."""
 
     _others = _private("otherNodes")
     _state = _private("raftState")
@@ -181,47 +188,47 @@ class Seat(SyncObj):  # type: ignore[misc]
         on_applied: AppliedHook,
         run_aside: RunAside,
     ) -> None:
-        """Everything of ours, before pysyncobj's own initialisation looks at the attributes."""
+        """Initialise our own state. This must run before pysyncobj's `__init__`, which reads some of it."""
         self._settings, self._disk, self._links, self._machine = settings, disk, links, machine
         self._on_applied, self._run_aside = on_applied, run_aside
         self.counters: dict[str, int] = {}
         self.identity = identity.load(disk, settings.node_id)
         self.journal = Journal(disk, settings.segment_bytes)
-        self._memberships: list[members.Members] = []
-        self._settled_index = 0
-        self._kept_index = -1  # of the membership in its file, while there is none
+        self._memberships: list[members.Members] = []  # oldest first; the last is in effect
+        self._settled_index = 0  # index of the last membership seen to be committed
+        self._kept_index = -1  # index of the membership in the membership file; -1 if there is no file
         self._known: dict[str, Node] = {}
-        self._nodes: dict[str, Node] = {}
-        self._voters: dict[str, Node] = {}
+        self._nodes: dict[str, Node] = {}  # peers to replicate to, including learners
+        self._voters: dict[str, Node] = {}  # the other voters
         self._is_voter = False
-        self._dismissed_at = 0, 0
-        self._addresses: dict[str, str] = {}
-        self._hinted: set[str] = set()
-        self._greeted_with: dict[Node, int] = {}
+        self._dismissed_at = 0, 0  # (term, index) of the membership that removed us
+        self._addresses: dict[str, str] = {}  # as announced in greetings
+        self._hinted: set[str] = set()  # peers known only from another member's later membership
+        self._greeted_with: dict[Node, int] = {}  # the membership index we last sent to each peer
         self._outbox = Outbox(links)
         self._outbox.speaker = self
         self.stands_by_transfer = False
         self._reign = Reign()
-        self._round = 0
-        self._reads: list[Read] = []
-        self._reads_asked: dict[int, Waiting] = {}
-        self._reads_ready: list[tuple[int, Waiting]] = []
+        self._round = 0  # counts our AppendEntries broadcasts
+        self._reads: list[Read] = []  # on the leader, waiting for a majority
+        self._reads_asked: dict[int, Waiting] = {}  # on a follower, waiting for the leader's read index
+        self._reads_ready: list[tuple[int, Waiting]] = []  # waiting for their index to be applied
         self._read_count = 0
         self._transfer: Transfer | None = None
         self._may_campaign = False
         self._pre_votes: tuple[int, set[str]] = (0, set())
         self._votes: set[tuple[int, str]] = set()
-        self._heard = -math.inf
-        self._verified = (0, 0)
+        self._heard = -math.inf  # when we last heard from the leader
+        self._verified = (0, 0)  # (term, index) up to which our log matches that term's leader
         self._greeted: dict[Node, wire.Greeting] = {}
-        self._waits_for: list[str] = []
+        self._waits_for: list[str] = []  # unconnected voters that hold up our admission
         self._incoming = snapshot.Incoming()
         self._compacting: Future[int] | None = None
-        self._told = (0, 0)
+        self._told = (0, 0)  # (last index, commit index) in our latest broadcast
         self._has_forwarded = False
-        self._awaited_elsewhere = 0
-        self._due = math.inf
-        # pysyncobj looks at these before it sets them.
+        self._awaited_elsewhere = 0  # a follower's caller waits for commits up to this index
+        self._due = math.inf  # when the next step should run, for detecting stalls
+        # pysyncobj reads these before it sets them.
         self._append_time, self._waiting_commit, self._waiting_reply = 0.0, defaultdict(list), {}
 
     def _count(self, name: str) -> None:
@@ -233,13 +240,14 @@ class Seat(SyncObj):  # type: ignore[misc]
         self._leader = None
 
     def _stock(self, node: Node, message: dict[str, Any]) -> None:
+        """Pass a message to pysyncobj's own handler."""
         super()._SyncObj__onMessageReceived(node, message)
 
     def _is_majority(self, others: int) -> bool:
         return (others + 1) * 2 > len(self._voters) + 1
 
     def _node(self, node_id: str) -> Node:
-        """One object per peer, member or not."""
+        """Return the one `Node` object for this peer, whether or not it is a member."""
         if node_id not in self._known:
             self._known[node_id] = Named(node_id)
         return self._known[node_id]
@@ -248,10 +256,11 @@ class Seat(SyncObj):  # type: ignore[misc]
         return bytes.fromhex(self.identity.cluster_id).ljust(identity.ID_BYTES, b"\0")
 
     def _forwards_unknown(self) -> None:
+        """Report an unknown outcome for every forwarded command that the leader has not responded to."""
         self._SyncObj__onLeaderChanged()
 
     def _commits_unknown(self) -> None:
-        """Whoever waits for an entry to be committed does not learn it here any more."""
+        """Report an unknown outcome to every caller that is waiting for an entry to commit."""
         waiting, self._waiting_commit = self._waiting_commit, defaultdict(list)
         for callbacks in waiting.values():
             for _, callback in callbacks:

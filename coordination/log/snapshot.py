@@ -1,9 +1,9 @@
-"""Snapshots: the machine's state up to one entry, in our own encoding, checked from the first byte to the last.
+"""Snapshot files: the state machine's state as of one log entry, compressed and checksummed.
 
-    file = header, zstd(state), CRC-32C of all before it
+    file = header, zstd(state), CRC-32C of everything before it
 
-A file is written beside, synced and renamed before the journal may forget anything. The same bytes travel to a
-member that lags too far behind; it verifies them whole before it stores them, and stores them before it uses them.
+A snapshot is written to a temporary file, synced and renamed before the journal drops any entry. The same
+bytes are sent to a member that lags too far, which verifies them, then stores them, and only then uses them.
 """
 
 import logging
@@ -28,13 +28,13 @@ COMPRESSION_LEVEL = 3
 MAX_STATE_BYTES = 1 << 32
 FILE_NAME = re.compile(r"snapshot-([0-9]{20})-([0-9]{10,})")
 BASE_INDEX, BASE_TERM = 2, 1
-"""Where the log of a restored cluster begins: behind its state."""
+"""The index and term of the snapshot from which a cluster restored from a backup starts its log."""
 
 Found = TypeVar("Found")
 
 
 class SnapshotDamaged(ValueError):
-    """The bytes are not a whole snapshot of this cluster; the message says what was expected and what was found."""
+    """The bytes are not an intact snapshot of this cluster. The message says what is wrong."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,12 +47,12 @@ class Snapshot:
 
 
 def encode(snapshot: Snapshot, cluster_id: bytes) -> bytes:
-    """The bytes of the file."""
+    """Return the content of a snapshot file."""
     return encode_pieces(snapshot.index, snapshot.term, [snapshot.state], cluster_id)
 
 
 def encode_pieces(index: int, term: int, pieces: Iterable[bytes], cluster_id: bytes) -> bytes:
-    """The bytes of the file from a state in pieces: only what they are packed to is ever held as a whole."""
+    """Return the content of a snapshot file for a state in `pieces`, never holding the whole state uncompressed."""
     packer = zstandard.ZstdCompressor(level=COMPRESSION_LEVEL).compressobj()
     packed, state_bytes = bytearray(), 0
     for piece in pieces:
@@ -65,7 +65,7 @@ def encode_pieces(index: int, term: int, pieces: Iterable[bytes], cluster_id: by
 
 
 def check(data: bytes, cluster_id: bytes) -> tuple[int, int, int]:
-    """(index, term, bytes of the state) of a whole and correct snapshot of this cluster; raises SnapshotDamaged."""
+    """Validate a snapshot file, and return its index, term and uncompressed size. Raises SnapshotDamaged."""
     if len(data) < HEADER.size + CHECKSUM.size:
         raise SnapshotDamaged(f"{len(data)} bytes are too few for a snapshot")
     magic, version, cluster, index, term, state_bytes, packed_bytes = HEADER.unpack_from(data)
@@ -86,7 +86,7 @@ def check(data: bytes, cluster_id: bytes) -> tuple[int, int, int]:
 
 
 def decode(data: bytes, cluster_id: bytes) -> Snapshot:
-    """Raises SnapshotDamaged for anything but a whole and correct snapshot of this cluster."""
+    """Decode a snapshot file. Raises SnapshotDamaged unless it is intact and belongs to this cluster."""
     index, term, state_bytes = check(data, cluster_id)
     return Snapshot(index, term, _unpack(data[HEADER.size : -CHECKSUM.size], state_bytes))
 
@@ -102,15 +102,16 @@ def _unpack(packed: bytes, state_bytes: int) -> bytes:
 
 
 def file_name(index: int, term: int) -> str:
-    """Sorts by index."""
+    """Return the file name of a snapshot. The names sort by index."""
     return f"snapshot-{index:020d}-{term:010d}"
 
 
 class Snapshots:
-    """The snapshots in one data directory; the newest `retain` are kept.
+    """The snapshot files in one data directory, of which the newest `retain` are kept.
 
-    One is stored from a thread aside while the member installs or sends another, and the member must not wait for it:
-    so the directory may hold a file that is not finished, and one that was listed may have given way to a newer one.
+    A background thread may be storing one snapshot while the member's thread installs or sends another, and
+    there is no lock because the member must not block. So the directory may hold an unfinished file, and a
+    listed file may have been deleted by the time it is read.
     """
 
     def __init__(self, disk: Disk, cluster_id: bytes, retain: int) -> None:
@@ -119,16 +120,16 @@ class Snapshots:
         self._damaged: set[tuple[int, int]] = set()
 
     def positions(self) -> list[tuple[int, int]]:
-        """(index, term) of each file, oldest first."""
+        """Return the (index, term) of each snapshot, oldest first."""
         matches = map(FILE_NAME.fullmatch, self._disk.names())
         return sorted((int(match[1]), int(match[2])) for match in matches if match)
 
     def newest(self) -> Snapshot | None:
-        """The newest that is whole. A damaged one is reported and passed over; it is left for inspection."""
+        """Return the newest intact snapshot. Damaged ones are logged, skipped and left for inspection."""
         return self._newest(lambda data: decode(data, self._cluster_id))
 
     def newest_bytes(self) -> tuple[tuple[int, int], bytes] | None:
-        """(index, term) and file content of the newest that is whole: what a peer is sent."""
+        """Return the (index, term) and file content of the newest intact snapshot, for sending to a peer."""
 
         def checked(data: bytes) -> tuple[tuple[int, int], bytes]:
             index, term, _ = check(data, self._cluster_id)
@@ -150,9 +151,10 @@ class Snapshots:
         return None
 
     def store(self, index: int, term: int, data: bytes) -> None:
-        """Durable when it returns. Older ones beyond the number to keep are removed afterwards.
+        """Store a snapshot durably, then delete the older ones that exceed `retain`.
 
-        One that is damaged takes nobody's place, nor does one that lies ahead: it found no room for a journal behind it.
+        Damaged snapshots do not count towards `retain`. Nor does one with a later index, which is left over
+        from an installation that ran out of space before the journal was reset.
         """
         self._disk.replace(file_name(index, term), data)
         self._damaged.discard((index, term))
@@ -164,17 +166,17 @@ class Snapshots:
 
 @dataclass(slots=True)
 class Incoming:
-    """A snapshot on its way from the leader, chunk by chunk, in order."""
+    """A snapshot being received from the leader, one chunk at a time and in order."""
 
     position: tuple[int, int] = (0, 0)
     total: int = 0
     data: bytearray = field(default_factory=bytearray)
 
     def add(self, position: tuple[int, int], total: int, offset: int, chunk: bytes) -> bool:
-        """Take a chunk if it is the next one of this snapshot; True when all has arrived.
+        """Append `chunk` if it is the next one, and return whether the snapshot is complete.
 
-        Anything else changes nothing but that a snapshot of another position starts over, so that `len(data)` always
-        says which offset is wanted.
+        A chunk of a different snapshot restarts the transfer, and a chunk out of order is ignored. So
+        `len(data)` is always the offset to ask for next.
         """
         if position != self.position or total != self.total:
             self.position, self.total, self.data = position, total, bytearray()

@@ -1,4 +1,12 @@
-"""Whether this directory may take part in majorities: founding a cluster, joining one, being admitted."""
+"""Whether a data directory may count towards majorities: founding a cluster, joining one, and admission.
+
+Raft assumes that a member never forgets its votes and acknowledgements, but a wiped disk does. So each data
+directory has a standing (see `identity`), which peers exchange in a greeting on every connection:
+
+    NEW       empty, and not part of a cluster yet
+    JOINING   receives the log, but neither votes nor counts until the leader admits or promotes it
+    MEMBER    takes part fully
+"""
 
 import logging
 
@@ -13,14 +21,15 @@ log = logging.getLogger(__name__)
 
 
 class Standing(Seat):
-    """Greetings and admissions."""
+    """The handlers for greetings and admissions."""
 
     def greet(self, node: Node) -> None:
         """Queue our greeting for a peer."""
         has_history = self.raftCurrentTerm > 0 or self.journal.last_index > 1
         mine = self.identity
         self._greeted_with[node] = self.members.index
-        # What is matched may be of an earlier term, and the progress that of a directory that is gone.
+        # Either value alone can be too high: the match index may be from an earlier term, and the progress
+        # from a data directory that has since been replaced.
         acknowledged = min(self._match.get(node, 0), self._reign.progress.get(node, 0))
         self._outbox.send(
             node,
@@ -43,8 +52,10 @@ class Standing(Seat):
             instance=instance or self.identity.instance,
         )
         if standing == identity.MEMBER and self.members.index == 0:
-            self._store_members(self.members)  # they founded it, whatever the configuration says later
-        identity.store(self._disk, found)  # first: where it finds no room nothing has changed
+            # Persist the founders, so that later changes to the configuration cannot replace them.
+            self._store_members(self.members)
+        # Disk before memory, so that DiskFull leaves the standing unchanged.
+        identity.store(self._disk, found)
         self.identity = found
         self._snapshots = snapshot.Snapshots(self._disk, self._cluster_id(), self._settings.snapshot_retain)
         log.info(
@@ -71,7 +82,8 @@ class Standing(Seat):
         self._learn_addresses(node, greeting)
         if self.identity.standing == identity.NEW:
             self._find_standing()
-        # The entry that makes us a voter may not have come here before its leader fell, who now needs our vote.
+        # The leader may have failed before the entry that promotes us arrived here, and may now need our
+        # vote.
         self._claim_seat(greeting.members)
         if self.identity.votes and greeting.acknowledged:
             self._keep_word(node, sender_term, greeting.acknowledged)
@@ -79,14 +91,16 @@ class Standing(Seat):
             self._outbox.connected(node)
         self._dismiss(node)
         if self._greeted_with.get(node) != self.members.index:
-            self.greet(node)  # ours changed before theirs came, and they may know no other member to ask
+            # Our membership changed after we greeted, and this peer may have no other member to learn it
+            # from.
+            self.greet(node)
         if self._state == LEADER and node in self._match:
             if greeting.standing != identity.MEMBER:
-                self._match[node] = 0  # what the old directory held went with it
+                self._match[node] = 0  # the entries it acknowledged were lost with its old data directory
             self._next[node] = min(self._next[node], max(self._match[node], self.journal.first_index) + 1)
 
     def _learn_addresses(self, node: Node, greeting: wire.Greeting) -> None:
-        """Addresses are hints: a member knows its own best, and a later membership than ours names whom to ask."""
+        """Learn addresses from a greeting: the sender's own, and those of unknown members in a later membership."""
         if greeting.address and self._addresses.get(node.id) != greeting.address:
             self._addresses[node.id] = greeting.address
             if node.id in self._nodes:
@@ -98,12 +112,14 @@ class Standing(Seat):
                     self._links.meet(seat.id, self._addresses.get(seat.id) or seat.address)
 
     def _find_standing(self) -> None:
-        """A directory without a cluster founds one with others of its kind, or joins one that has a history.
+        """Decide whether this NEW directory founds a cluster, joins an existing one, or keeps waiting.
 
-        It cannot know whether it is new or was wiped. If every other member is without history there is nothing it
-        can have promised; otherwise it takes part in no majority until a leader has admitted it. All founders must
-        be there, and mean the same founders: with a majority of them two empty directories could begin anew beside
-        one that holds everything and is away for a moment.
+        An empty directory cannot tell whether it is new or was wiped. If no other member has a history, it
+        cannot have voted or acknowledged anything. Otherwise it counts towards no majority until a leader
+        admits it.
+
+        Founding needs all founders, and they must agree on who the founders are. If a majority were enough,
+        two wiped members could start afresh while the third, which has all the data, is briefly down.
         """
         known = sorted({g.cluster_id for g in self._greeted.values() if g.cluster_id})
         joins = any(g.history or g.standing == identity.JOINING for g in self._greeted.values())
@@ -126,10 +142,11 @@ class Standing(Seat):
             self._become(identity.MEMBER, known[0] if known else identity.bootstrap_cluster_id(instances))
 
     def _keep_word(self, leader: Node, term: int, acknowledged: int) -> None:
-        """A directory that lacks what it has acknowledged is an older copy, or lies on a disk that did not keep what was
-        synced. It has forgotten as a wiped one has, and becomes one: another instance, which waits to be admitted.
+        """Go back to JOINING if our log lacks entries that the leader says we acknowledged.
 
-        In a later term nothing follows from it: that term's leader may have cut those entries.
+        This directory is then an older copy, or its disk lost synced data. It is treated as wiped: it gets a
+        new instance id and waits to be admitted. If we are in a later term than `term`, the gap proves
+        nothing, because that term's leader may have truncated those entries.
         """
         if (self.raftCurrentTerm, self.journal.last_index) >= (term, acknowledged):
             return
@@ -155,7 +172,8 @@ class Standing(Seat):
         is_ours = message.instance == self.identity.instance and self.identity.standing == identity.JOINING
         if not (holds and is_seated and is_ours):
             return
-        # A voter that is not connected with us may be so with the directory before this one, in a process that lives.
+        # A voter that is not connected to us may still be connected to a live process that has our previous
+        # data directory.
         missing = sorted(voter.id for voter in self._others - self._greeted.keys())
         if not missing:
             self._become(identity.MEMBER, self.identity.cluster_id)
@@ -178,14 +196,18 @@ class Standing(Seat):
             self._outbox.send(node, wire.Admission(self.raftCurrentTerm, instance, joiner.barrier))
 
     def _is_confirmed(self, joining: Node) -> bool:
-        """Whether nothing that this joiner has forgotten can elect anybody or be ahead of us any more.
+        """Return whether the votes and acknowledgements that `joining` has forgotten can no longer matter.
 
-        Voters that have forgotten too are left out: they can confirm nothing, and would wait for one another. All the
-        others have answered, in our term, a round sent after the last of them came. A leader of a later term would
-        have needed the vote of one of these, as those left out are no majority; and whoever asked those for a vote
-        before they forgot, and was not elected by then, is either at our term or has itself forgotten.
+        Other voters that are joining too are left out, because they can confirm nothing and would wait for
+        each other. All remaining voters must have acknowledged, in our term, a round sent after the last
+        joiner arrived.
+
+        The joiners are not a majority, so a leader of a later term would have needed a vote from one of those
+        remaining voters. And a candidate that asked the joiners for votes before they lost their data, and
+        was not elected by then, is either in our term or has lost its own data.
         """
-        # While a change is under way, a majority of either membership may have been promised something.
+        # During a membership change, a forgotten vote or acknowledgement may belong to a majority of either
+        # membership.
         memberships = [self._members_at(self._commit).voters, self.members.voters]
         joiners = self._reign.joiners
         voters = {node for node in self._nodes.values() if any(node.id in held for held in memberships)}

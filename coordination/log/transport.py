@@ -1,11 +1,15 @@
-"""Sealed TCP connections between members, driven by one thread: no event loop, no thread of its own but resolvers.
+"""Encrypted TCP connections between members, polled by the member's thread. Only DNS lookups use other threads.
 
-A frame is a 4-byte length, checked before anything is allocated, and as many bytes: a hello until both sides have
-proved themselves (`handshake`), then sealed ones. There is one current connection per peer: a new one that has proved
-itself replaces the old, whose unread bytes are thrown away, so that order holds across connections. But not one of
-another process: two under one id would have two votes. The member with the smaller id dials; the other only when it has
-waited in vain, since its address may have changed. Links say something at least every `ping_s`, and a peer silent for
-`silence_s` is let go.
+A frame is a 4-byte length, checked before anything is allocated, followed by that many bytes. Frames carry
+the `handshake` until both sides are authenticated, and are encrypted from then on.
+
+Each peer has one current connection. A newly authenticated connection replaces the old one, whose unread
+bytes are discarded so that messages stay in order. But it is rejected if it comes from a different process,
+because two processes with one node id would have two votes.
+
+The member with the smaller id dials. The other dials only after waiting in vain, in case its own address has
+changed. Each side sends something at least every `ping_s`, and disconnects a peer that is silent for
+`silence_s`.
 """
 
 import contextlib
@@ -46,31 +50,31 @@ READ_BYTES = 1024 * 1024
 MAX_READ_PER_POLL_BYTES = 8 * 1024 * 1024
 MAX_STRANGERS = 32
 RESOLVERS = 16
-"""One for each peer: the name of one that is gone may take as long as the name server likes."""
+"""Enough resolver threads for one per peer, because looking up a peer that is gone can block indefinitely."""
 HANDSHAKE_S = 2.0
 FIRST_RETRY_S, LAST_RETRY_S = 0.05, 0.5
 LATE_S = 1.0
-"""How long the member with the greater id leaves the dialling to the other."""
+"""How long the member with the greater id waits for the other to dial."""
 ACCEPT_PAUSE_S = 0.5
 LOG_EVERY_S = 10.0
 
 
 class Listener(Protocol):
-    """Who is told about the links, in the polling thread."""
+    """The receiver of connection events and messages. It is called in the polling thread."""
 
     def link_up(self, peer: str) -> None:
-        """A connection with this peer is open and proved."""
+        """Handle a newly authenticated connection to `peer`."""
 
     def link_down(self, peer: str) -> None:
-        """It is gone."""
+        """Handle the loss of the connection to `peer`."""
 
     def frame(self, peer: str, data: bytes) -> None:
-        """One message arrived from this peer."""
+        """Handle one message from `peer`."""
 
 
 @dataclass(slots=True, eq=False)
 class _Link:
-    """One TCP connection; `peer` is proved once `session` is there. `number` counts all connections of this process."""
+    """One TCP connection. `peer` is authenticated once `session` is set. `number` is a serial number."""
 
     number: int
     socket: socket.socket
@@ -78,7 +82,7 @@ class _Link:
     dialled: str
     since: float
     is_connecting: bool = False
-    awaits_room: bool = False  # the selector tells when more can be written
+    awaits_room: bool = False  # whether the selector is watching for the socket to become writable
     is_closed: bool = False
     session: Session | None = None
     peer: str = ""
@@ -94,8 +98,9 @@ class _Link:
 
 @dataclass(slots=True)
 class _Dial:
-    """When to try a peer next, how long to wait after a failure, and where its address stands. `is_late`: it is the
-    other's turn to dial, so this one waits longer.
+    """The reconnection state of one peer: next attempt, backoff, and DNS lookup in progress.
+
+    `is_late` means that the peer is expected to dial us, so we wait longer.
     """
 
     peer: Peer
@@ -107,7 +112,7 @@ class _Dial:
 
 
 def resolve(address: str) -> tuple[int, object]:
-    """(address family, socket address). May take as long as the name server likes."""
+    """Return the (address family, socket address) for `host:port`. This can block indefinitely."""
     host, port = split_address(address)
     family, _, _, _, found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     return family, found
@@ -120,8 +125,8 @@ def _two_processes(node_id: str) -> str:
 class PeerLinks:
     """All connections of one member. Only `wake` may be called from another thread.
 
-    `listed`: where the configuration has the peers. Every second try goes there: of two that have both moved neither
-    can tell the other.
+    `listed` holds the peers' configured addresses, which every second attempt uses instead of the last known
+    one. If two members have both moved, neither can tell the other its new address.
     """
 
     def __init__(
@@ -146,7 +151,8 @@ class PeerLinks:
         self._dials: dict[str, _Dial] = {}
         self._links: set[_Link] = set()
         self._current: dict[str, _Link] = {}
-        # One for all reads: a new one of this size comes from the kernel, which takes longer than the step of a member.
+        # All reads share this buffer. Allocating one of this size from the kernel takes longer than a whole
+        # step.
         self._incoming = memoryview(bytearray(READ_BYTES))
         self._count = 0
         self.counters: dict[str, int] = {}
@@ -160,8 +166,8 @@ class PeerLinks:
         self._is_resolving = False
         self._listening: socket.socket | None = self._listen(bind) if bind else None
         self._accept_from = 0.0
-        # No timer runs out before this moment; 0 where that must be found out anew. What passes over a link only puts
-        # its timers off, so it is asked for once in a while and not for each frame.
+        # No timer expires before this time, and 0 means that it must be recomputed. Traffic only postpones a
+        # connection's timers, so the value can be cached instead of recomputed for every frame.
         self._quiet_until = 0.0
         for peer in peers:
             self.meet(peer.node_id, peer.address)
@@ -176,10 +182,10 @@ class PeerLinks:
         self._selector.register(listening, selectors.EVENT_READ, None)
         return listening
 
-    # ---- what the outbox and the replica use
+    # ---- the interface for the outbox and the replica
 
     def meet(self, peer: str, address: str) -> None:
-        """Keep a connection with this peer from now on, at this address if we are the one to dial."""
+        """Stay connected to `peer` from now on, using `address` when we dial."""
         if self._listening is None or not address:
             return
         dial = self._dials.get(peer)
@@ -192,11 +198,11 @@ class PeerLinks:
         self._quiet_until = 0.0
 
     def forget(self, peer: str) -> None:
-        """Dial this peer no more. An open connection stays, so that it can still be told something."""
+        """Stop dialling `peer`. An open connection stays open, so that the peer can still be notified."""
         self._dials.pop(peer, None)
 
     def send(self, peer: str, frame: bytes) -> bool:
-        """Seal and queue a frame; False if there is no open connection or it had to be closed."""
+        """Encrypt and queue a frame. Return False if there is no connection, or it had to be closed."""
         link = self._current.get(peer)
         if link is None or link.session is None:
             return False
@@ -208,7 +214,7 @@ class PeerLinks:
         return not link.is_closed
 
     def backlog(self, peer: str) -> int:
-        """Bytes the network has not accepted yet."""
+        """Return the number of bytes queued for `peer` that the socket has not accepted yet."""
         link = self._current.get(peer)
         return len(link.outbound) if link else 0
 
@@ -219,7 +225,7 @@ class PeerLinks:
             self._close(link, reason)
 
     def wake(self) -> None:
-        """Let a poll in progress return. Safe from any thread, also after `close`."""
+        """Interrupt a `poll` in progress. Safe from any thread, even after `close`."""
         with self._wake_lock:
             if self._wake >= 0:
                 os.eventfd_write(self._wake, 1)
@@ -227,7 +233,7 @@ class PeerLinks:
     # ---- the poll
 
     def poll(self, timeout_s: float) -> None:
-        """Wait for the network, a wake-up or the time-out; deliver what arrived; then look after the links."""
+        """Wait for I/O, a wake-up or the timeout, deliver what arrived, and then run the timers that are due."""
         if not self._quiet_until:
             self._quiet_until = self._next_timer()
         timeout_s = max(0.0, min(timeout_s, self._quiet_until - self._clock()))
@@ -271,7 +277,10 @@ class PeerLinks:
         return min(timers, default=float("inf"))
 
     def _look_after(self, now: float) -> None:
-        """Judges silence only after everything that has arrived was read."""
+        """Run the timers: timeouts, pings and dialling.
+
+        Call this after reading, or unread data would look like silence.
+        """
         for link in list(self._links):
             if link.session is None:
                 if now - link.since > HANDSHAKE_S:
@@ -296,7 +305,7 @@ class PeerLinks:
         return not is_trying and dial.peer.node_id not in self._current
 
     def _dial(self, dial: _Dial, now: float) -> None:
-        """Resolve aside, then connect; the next try is due after a growing, jittered pause."""
+        """Resolve the address in the background, then connect. Retries use exponential backoff with jitter."""
         if self._resolver is None:
             self._resolver = ThreadPoolExecutor(RESOLVERS, "resolver")
         if dial.resolving is None:
@@ -314,7 +323,8 @@ class PeerLinks:
             family, address = resolving.result()
             self._connect(dial.peer.node_id, family, address, now)
         except (OSError, ValueError) as error:
-            # A name that no resolver takes is a ValueError. The log may hold such an address, and must not end us.
+            # A malformed host name raises ValueError. The log may contain such an address, so it must not
+            # crash the member.
             self._note("unreachable", dial.peer.node_id, str(error))
 
     def _connect(self, peer: str, family: int, address: object, now: float) -> None:
@@ -346,7 +356,8 @@ class PeerLinks:
                 accepted, _ = self._listening.accept()
                 strangers = [link for link in self._links if link.session is None and not link.dialled]
                 if len(strangers) >= MAX_STRANGERS:
-                    # Not the newest, or whoever holds all places would keep the members out.
+                    # Evict the oldest. If we rejected the newest, a client that held every slot could lock
+                    # the members out.
                     told = f"{len(strangers)} connections have not proved themselves"
                     self._note("too_many_strangers", "", told)
                     self._close(min(strangers, key=lambda link: link.number), "newer ones want its place")
@@ -355,7 +366,8 @@ class PeerLinks:
         except BlockingIOError:
             return
         except OSError as error:
-            # Out of descriptors, for one: a listener that stays readable would keep the loop busy.
+            # For example, we are out of file descriptors. The listening socket stays readable, so pause
+            # accepting to avoid a busy loop.
             self._note("accept_failed", "", str(error))
             self._selector.unregister(self._listening)
             self._accept_from = self._clock() + ACCEPT_PAUSE_S
@@ -440,7 +452,7 @@ class PeerLinks:
         elif plain != PING:
             raise Refused(BAD_FRAME, f"unknown kind of frame {plain[:1]!r}")
 
-    # ---- the life of a link
+    # ---- opening and closing links
 
     def _open(self, link: _Link) -> None:
         link.session, link.peer = link.handshake.session, link.handshake.peer
@@ -465,7 +477,7 @@ class PeerLinks:
         self._close(link, str(refused))
 
     def _note(self, reason: str, peer: str, detail: str) -> None:
-        """Count each, log each kind once in a while: a misconfigured peer tries several times a second."""
+        """Count a failure. Logging is throttled, because a misconfigured peer retries constantly."""
         self.counters[reason] = self.counters.get(reason, 0) + 1
         now = self._clock()
         if now - self._logged.get((reason, peer), float("-inf")) >= LOG_EVERY_S:
@@ -483,7 +495,8 @@ class PeerLinks:
         self._selector.unregister(link.socket)
         link.socket.close()
         if link.session is None and link.handshake.peer and not link.dialled:
-            # One with another secret finds out first, by our proof, and leaves: it must be seen here as well.
+            # A dialer with a different secret detects the mismatch first, from our proof, and hangs up.
+            # Report it on this side too.
             self._note(
                 "unproved", link.handshake.peer, f"it left without proving that it holds the secret: {reason}"
             )
@@ -498,7 +511,7 @@ class PeerLinks:
             self.listener.link_down(link.peer)
 
     def close(self) -> None:
-        """Close everything without telling the listener."""
+        """Close all sockets without notifying the listener."""
         for link in self._links:
             link.socket.close()
         self._links.clear()

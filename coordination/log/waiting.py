@@ -1,4 +1,4 @@
-"""A caller that waits for one outcome: settled exactly once, at the latest by its deadline."""
+"""A pending request to the log, and the translation of pysyncobj's failure codes into outcomes."""
 
 import logging
 
@@ -22,7 +22,11 @@ UNKNOWN = {
 
 
 class Waiting:
-    """`deadline` is on the replica's clock. A read that runs out of time changed nothing: `NotApplied`."""
+    """A caller waiting for one outcome, which it gets exactly once and no later than `deadline`.
+
+    `deadline` is on the replica's clock. `is_read` marks a request that appends nothing to the log, and so
+    times out as `NotApplied` instead of `Unknown`.
+    """
 
     __slots__ = ("_callback", "deadline", "is_read", "is_settled")
 
@@ -30,18 +34,19 @@ class Waiting:
         self._callback, self.deadline, self.is_read, self.is_settled = callback, deadline, is_read, False
 
     def settle(self, outcome: Outcome) -> None:
-        """Answer the caller, the first time; later outcomes are dropped."""
+        """Pass `outcome` to the caller. Later calls are ignored."""
         if self.is_settled:
             return
         self.is_settled = True
         try:
             self._callback(outcome)
         except Exception:
-            # A caller's defect must not stop the member: the entry is applied and others wait behind it.
+            # A bug in a callback must not stop the member: the entry is already applied, and other callers
+            # are waiting.
             log.exception("outcome_callback_raised")
 
     def answer(self, result: object, reason: int) -> None:
-        """The form in which pysyncobj answers."""
+        """Settle from pysyncobj's callback arguments: a result and a FAIL_REASON."""
         if reason == FAIL_REASON.SUCCESS:
             self.settle(Committed(result))
         elif reason in NOT_APPLIED:
@@ -50,5 +55,5 @@ class Waiting:
             self.settle(Unknown(UNKNOWN.get(reason, f"reason {reason}")))
 
     def give_up(self, why: str) -> None:
-        """Answer that no outcome came."""
+        """Settle without a result: as `NotApplied` for a read, otherwise as `Unknown`."""
         self.settle(NotApplied(why) if self.is_read else Unknown(why))

@@ -1,8 +1,8 @@
-"""What members say to one another: a closed schema, encoded with msgpack. Nothing here can name code or a class.
+"""The messages that members exchange, as a closed msgpack schema that cannot name code or classes.
 
-Every message travels in an envelope with the sender's term, so that an answer from an older term is recognised
-whatever it answers. Decoding raises `Malformed` for anything outside the schema; limits on size are checked before,
-by the transport.
+Every message travels in an envelope with the sender's term, so a response from an older term can always be
+recognised. Decoding raises `Malformed` for anything outside the schema. The transport enforces size limits
+before that.
 """
 
 from typing import Annotated
@@ -18,13 +18,17 @@ Blob = bytes
 
 
 class Malformed(ValueError):
-    """A peer sent bytes that are no message."""
+    """A peer sent bytes that are not a valid message."""
 
 
 class Greeting(Struct, frozen=True, array_like=True, tag="greeting"):
-    """The first message on each connection, both ways, and again after a change. `history`: this directory has a
-    term, a vote or entries. `address`: where the sender listens. `members`: whom the sender takes for the members.
-    `acknowledged`: up to which entry the receiver has answered the sender in the term that this leads; else 0.
+    """The first message on a connection in each direction, repeated when the standing or membership changes.
+
+    - `history`: whether the sender's directory has a term, a vote or entries.
+    - `address`: where the sender listens.
+    - `members`: the sender's current membership.
+    - `acknowledged`: if the sender leads, the last index that the receiver acknowledged in this term;
+      otherwise 0.
     """
 
     cluster_id: Name
@@ -37,7 +41,7 @@ class Greeting(Struct, frozen=True, array_like=True, tag="greeting"):
 
 
 class AppendEntries(Struct, frozen=True, array_like=True, tag="append"):
-    """`entries` follow the entry (previous_index, previous_term). `round` counts the leader's sending rounds."""
+    """Raft's AppendEntries. `round` numbers the leader's broadcasts, and is echoed in the response."""
 
     term: Index
     commit_index: Index
@@ -48,8 +52,11 @@ class AppendEntries(Struct, frozen=True, array_like=True, tag="append"):
 
 
 class AppendAnswer(Struct, frozen=True, array_like=True, tag="appended"):
-    """On success everything below `next_index` is on the sender's disk and equals the leader's log. `counted` is
-    False while the sender may not take part in majorities; `instance` then names the directory to admit.
+    """The response to AppendEntries, or to a completed snapshot.
+
+    On success, every entry below `next_index` is on the sender's disk and matches the leader's log. `counted`
+    is False while the sender may not count towards majorities, and `instance` then names the directory to
+    admit.
     """
 
     next_index: Index
@@ -60,8 +67,9 @@ class AppendAnswer(Struct, frozen=True, array_like=True, tag="appended"):
 
 
 class SnapshotChunk(Struct, frozen=True, array_like=True, tag="chunk"):
-    """A piece of the snapshot up to (index, term), and who the members were there (`members.encode`). It says nothing
-    about the receiver's log or commit index.
+    """A piece of the snapshot up to (index, snapshot_term), with the encoded membership as of that entry.
+
+    It implies nothing about the receiver's log or commit index.
     """
 
     term: Index
@@ -75,7 +83,7 @@ class SnapshotChunk(Struct, frozen=True, array_like=True, tag="chunk"):
 
 
 class ChunkWanted(Struct, frozen=True, array_like=True, tag="wanted"):
-    """The receiver has all bytes of the snapshot (index, snapshot_term) below `offset`."""
+    """A request for the next chunk: the sender has the snapshot (index, snapshot_term) up to `offset`."""
 
     index: Index
     snapshot_term: Index
@@ -84,7 +92,7 @@ class ChunkWanted(Struct, frozen=True, array_like=True, tag="wanted"):
 
 
 class RequestVote(Struct, frozen=True, array_like=True, tag="vote?"):
-    """`transfer`: the leader asked this candidate to take over, so its being alive is no reason to refuse."""
+    """Raft's RequestVote. `transfer` means the leader asked for this election, so voters must not ignore it."""
 
     term: Index
     last_log_index: Index
@@ -93,13 +101,13 @@ class RequestVote(Struct, frozen=True, array_like=True, tag="vote?"):
 
 
 class VoteGranted(Struct, frozen=True, array_like=True, tag="vote!"):
-    """The sender's only vote in this term, on its disk."""
+    """The sender's one vote in this term, already synced to its disk."""
 
     term: Index
 
 
 class PreVote(Struct, frozen=True, array_like=True, tag="prevote?"):
-    """Would you vote for me in this term? Asking changes nothing at either end."""
+    """A poll of whether the receiver would vote for the sender in `term`. It changes no state at either end."""
 
     term: Index
     last_log_index: Index
@@ -107,20 +115,20 @@ class PreVote(Struct, frozen=True, array_like=True, tag="prevote?"):
 
 
 class PreVoteGranted(Struct, frozen=True, array_like=True, tag="prevote!"):
-    """The sender would vote in this term; 0 refuses, and the envelope tells the newer term."""
+    """The sender would vote in `term`. A `term` of 0 is a refusal, and the envelope carries the newer term."""
 
     term: Index
 
 
 class Forward(Struct, frozen=True, array_like=True, tag="command"):
-    """A payload for the leader to put into the log; `request_id` is the sender's own count."""
+    """A payload forwarded to the leader for appending. `request_id` is a counter local to the sender."""
 
     request_id: Index
     payload: Blob
 
 
 class ForwardAnswer(Struct, frozen=True, array_like=True, tag="placed"):
-    """Where the leader put it; or `error`, a pysyncobj FAIL_REASON, if it did not."""
+    """The index and term of a forwarded payload, or a pysyncobj FAIL_REASON in `error` if it was not appended."""
 
     request_id: Index
     error: Annotated[int, Meta(ge=0, le=7)]
@@ -129,26 +137,26 @@ class ForwardAnswer(Struct, frozen=True, array_like=True, tag="placed"):
 
 
 class TimeoutNow(Struct, frozen=True, array_like=True, tag="takeover"):
-    """The leader asks the receiver to stand for election at once."""
+    """The leader's request that the receiver start an election immediately."""
 
     term: Index
 
 
 class ReadRequest(Struct, frozen=True, array_like=True, tag="read?"):
-    """From which index on would a read be linearizable?"""
+    """A follower's request for the read index of a linearizable read."""
 
     request_id: Index
 
 
 class ReadAnswer(Struct, frozen=True, array_like=True, tag="read!"):
-    """Whoever has applied `index` covers all that was acknowledged before the request; 0: the sender cannot say."""
+    """The read index, which covers every write acknowledged before the request, or 0 if the sender does not lead."""
 
     request_id: Index
     index: Index
 
 
 class Admission(Struct, frozen=True, array_like=True, tag="admitted"):
-    """The directory `instance` holds all that was committed up to `index` and may take part in majorities."""
+    """The leader's permission for directory `instance`, caught up to `index`, to count towards majorities."""
 
     term: Index
     instance: Name
@@ -156,7 +164,10 @@ class Admission(Struct, frozen=True, array_like=True, tag="admitted"):
 
 
 class Dismissal(Struct, frozen=True, array_like=True, tag="dismissed"):
-    """The receiver is not among the members as of the committed entry of `term` and `index`. `removed`: it was once."""
+    """Notice that the receiver is not in the committed membership at (`term`, `index`).
+
+    `removed` is True if it used to be a member, and False if it has yet to be added.
+    """
 
     index: Index
     removed: bool
@@ -195,12 +206,12 @@ _decoder = msgspec.msgpack.Decoder(Envelope)
 
 
 def encode(sender_term: int, message: Message) -> bytes:
-    """The bytes of a message in its envelope."""
+    """Encode a message in its envelope."""
     return _encoder.encode(Envelope(sender_term, message))
 
 
 def decode(data: bytes) -> Envelope:
-    """The envelope in these bytes; raises Malformed."""
+    """Decode an envelope. Raises Malformed."""
     try:
         return _decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
