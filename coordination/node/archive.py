@@ -1,7 +1,8 @@
-"""Backup of a cluster's state, its return into empty data directories, and a look into a journal.
+"""Backup and restore of a cluster's state, and inspection of a journal.
 
-A backup is the machine's whole state with a checksum. It is restored into every member's empty directory, so
-that all begin as one new cluster; its id follows from the backup and the name of the restore, so they recognise one another.
+A backup is the whole encoded state with a checksum. It is restored into the empty data directory of every
+member, which creates a new cluster. The cluster id is derived from the backup and the name of the restore, so
+the members recognise each other.
 """
 
 import hashlib
@@ -39,25 +40,25 @@ from coordination.machine.state import Snapshot
 MAGIC = b"GAIABACKUP1\n"
 DIGEST_BYTES = 32
 NO_DATA = frozenset({"lock", "lost+found"})
-"""What an empty data directory may have: from whoever had it open, and as the top of a file system."""
+"""Names allowed in an "empty" data directory: our own lock file, and `lost+found` if it is a mount point."""
 
 
 class BackupDamaged(Exception):
-    """The file is not a whole backup; the message says what is wrong."""
+    """The file is not an intact backup. The message says what is wrong."""
 
 
 class NotEmpty(Exception):
-    """The data directory holds something already; nothing was written."""
+    """The data directory is not empty, so nothing was written."""
 
 
 def packed(state: bytes) -> bytes:
-    """The content of a backup file."""
+    """Return the content of a backup file for an encoded state."""
     return MAGIC + hashlib.sha256(state).digest() + state
 
 
 def save(backup: bytes, path: Path) -> None:
-    """Make a new file that is on the disk and whole, or none. Raises OSError, also where there is one."""
-    path.touch(mode=0o600, exist_ok=False)  # it holds the tokens of all leases and claims
+    """Write `backup` to a new file and sync it, removing the file on failure. Raises OSError, also if it exists."""
+    path.touch(mode=0o600, exist_ok=False)  # private, as it holds the tokens of all leases and claims
     try:
         path.write_bytes(backup)
         for written in (path, path.parent):
@@ -72,7 +73,7 @@ def save(backup: bytes, path: Path) -> None:
 
 
 def unpacked(backup: bytes) -> bytes:
-    """The state in a backup. Raises BackupDamaged."""
+    """Return the encoded state in a backup. Raises BackupDamaged."""
     head = len(MAGIC) + DIGEST_BYTES
     if backup[: len(MAGIC)] != MAGIC:
         raise BackupDamaged("this is no backup of a cluster")
@@ -87,15 +88,16 @@ def unpacked(backup: bytes) -> bytes:
 
 
 def restore(backup: bytes, data_dir: Path, node_id: str, name: str = "") -> Snapshot:
-    """Make an empty data directory that of a member of the restored cluster; what it holds now.
+    """Initialise an empty data directory from `backup`, and return the restored state.
 
-    Members of restores with different names refuse one another. Raises BackupDamaged, NotEmpty, and what the disk
-    raises: then the directory is empty again.
+    Members restored with different values of `name` reject each other. Raises BackupDamaged, NotEmpty, or a
+    disk error, after which the directory is left empty.
     """
     state = unpacked(backup)
     if data_dir.exists() and any(path.name not in NO_DATA for path in data_dir.iterdir()):
         raise NotEmpty(f"{data_dir} is not empty")
-    # In the new log no term has begun: terms are counted anew, and the first leader lifts the revision before any command.
+    # Term 0 marks the state as not begun. The new log counts terms from the start, and its first leader
+    # raises the revision before it accepts any command.
     restored = msgspec.structs.replace(decode_snapshot(state), term=0)
     state = encode_snapshot(restored)
     cluster_id = hashlib.sha256(b"restored\0" + backup + name.encode()).hexdigest()[: 2 * identity.ID_BYTES]
@@ -121,14 +123,15 @@ def restore(backup: bytes, data_dir: Path, node_id: str, name: str = "") -> Snap
 _KINDS = {ENTRY: "entry", CUT: "cut", VOTE: "vote", RESET: "reset", SEGMENT: "segment"}
 TORN, DAMAGED, MISSING = "torn", "damaged", "missing"
 READS_MAX = 5
-"""Of the segment that a running node writes to."""
+"""How many times to read the last segment, which a running node may be writing to."""
 
 
 @dataclass(frozen=True, slots=True)
 class JournalLine:
-    """One record of a journal, as far as a person wants to know it; or, with a `note`, what is wrong there.
+    """One line of a journal listing: a summary of a record, or a problem described in `note`.
 
-    `torn`: a batch that was never whole, which a start cuts off. `damaged` and `missing`: a start is refused.
+    The kind `torn` is an incomplete batch, which the next start truncates. With `damaged` or `missing`, the
+    node refuses to start.
     """
 
     segment: str
@@ -142,10 +145,10 @@ class JournalLine:
 
 
 def inspected(data_dir: Path) -> Iterator[JournalLine]:
-    """The records of a journal in order, read without changing anything; the node may be running."""
+    """Yield a journal's records and problems in order. This changes nothing, so the node may be running."""
     segments = _segments(data_dir)
     numbers = list(segments)
-    batch, is_told = 0, False  # whether what is wrong before the next batch was said already
+    batch, is_told = 0, False  # `is_told` is True if a break before the next batch has already been reported.
     for position, number in enumerate(numbers):
         if position and number != numbers[position - 1] + 1:
             is_told = True
@@ -170,7 +173,10 @@ def inspected(data_dir: Path) -> Iterator[JournalLine]:
 
 
 def _segments(data_dir: Path) -> dict[int, bytes]:
-    """The content of each segment by its number, oldest first: all at once, for printing them takes long."""
+    """Return the content of each segment by number, oldest first.
+
+    All are read up front, because a running node may delete some during the slow printing.
+    """
     numbers = segment_numbers(path.name for path in data_dir.glob("*"))
     segments: dict[int, bytes] = {}
     for number in numbers:
@@ -178,12 +184,16 @@ def _segments(data_dir: Path) -> dict[int, bytes]:
         try:
             segments[number] = _read_growing(path) if number == numbers[-1] else path.read_bytes()
         except FileNotFoundError:
-            segments.clear()  # The node has just forgotten it, and all before it.
+            segments.clear()  # the node has just compacted away this segment and all earlier ones
     return segments
 
 
 def _read_growing(path: Path) -> bytes:
-    """A read that the writer overtakes finds reserved room with records behind it. Only real damage is found again."""
+    """Read a segment that may be growing, and read it again if its tail looks damaged.
+
+    A read that races with the writer can see preallocated zeros followed by records. Only real damage
+    persists.
+    """
     for _ in range(READS_MAX):
         data = path.read_bytes()
         whole = max((records[-1].end for records in read_batches(data)), default=0)
@@ -205,7 +215,7 @@ def _line(name: str, record: Record) -> JournalLine:
 
 
 def _what_is_wrong(name: str, data: bytes, at: int, batch: int, *, is_last: bool) -> Iterator[JournalLine]:
-    """What follows the last whole batch of a segment, if it is not only the room reserved for more."""
+    """Yield a problem if anything but preallocated zeros follows a segment's last complete batch."""
     behind = later_record(data, at, batch)
     if behind is not None:
         yield JournalLine(
@@ -223,7 +233,7 @@ def _what_is_wrong(name: str, data: bytes, at: int, batch: int, *, is_last: bool
 
 
 def _names(body: bytes) -> tuple[str, ...]:
-    """The names of the commands in an entry; the log's own entries have none of ours."""
+    """Return the names of the commands in an entry, or a label for the log's internal entries."""
     if body[:1] == NO_OP:
         return ("no-op",)
     if body[:1] == members.KIND:

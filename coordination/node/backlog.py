@@ -1,4 +1,4 @@
-"""Events that wait to be projected, bounded; and a bell that rings when there are new ones."""
+"""The bounded in-memory queue of events that have been applied but not yet projected."""
 
 import threading
 import time
@@ -8,26 +8,27 @@ from itertools import takewhile
 from coordination.machine.events import DependencyMet, Recorded, SessionRenewed
 
 EVENTS_MAX = 200_000
-"""Some 100 MB at the most. Beyond it the rows are reconciled from the state instead."""
+"""About 100 MB at most. On overflow, the projection is reconciled from the state instead."""
 
 
 class Backlog:
-    """A `replica.Listener`. Filled by the member's thread, emptied by the projection's."""
+    """A `replica.Listener` that queues events. The member's thread fills it, and the projection's drains it."""
 
     def __init__(self, events_max: int = EVENTS_MAX) -> None:
         self._events: deque[Recorded] = deque()
-        self._history: deque[int] = deque()  # the revision of each that is audited
+        self._history: deque[int] = deque()  # the revision of each audited event
         self._events_max = events_max
         self._lock = threading.Lock()
         self._bell = threading.Event()
         self._pressing_revision = 0
 
     def on_events(self, events: list[Recorded]) -> None:
-        """Keep events; where there are too many all of them go, which the projection sees as a gap."""
+        """Queue `events`. On overflow, drop the whole backlog, which the projection then sees as a gap."""
         is_pressing = any(type(recorded.event) is not SessionRenewed for recorded in events)
         history = []
         if is_pressing:
-            # No row shows these, none is alone in its revision, and one completion may make ten thousand.
+            # Skip DependencyMet. It changes no row and is never the only event of its revision, and one
+            # completion can produce ten thousand of them.
             events = [recorded for recorded in events if type(recorded.event) is not DependencyMet]
             history = [recorded.revision for recorded in events if recorded.event.audited]
         with self._lock:
@@ -43,19 +44,21 @@ class Backlog:
             self._bell.set()
 
     def on_restored(self) -> None:
-        """Events were missed: what is kept no longer joins what comes."""
+        """Drop the queued events, since the ones that follow a snapshot do not continue from them."""
         with self._lock:
             self._events.clear()
             self._history.clear()
         self._bell.set()
 
     def count_history(self) -> int:
-        """How many of its events are audited. Each of these costs a row of its own."""
+        """Return the number of queued audited events. Each needs its own row in the event history."""
         return len(self._history)
 
     def first(self, of_history: int) -> list[Recorded]:
-        """Whole revisions with about so many audited events, and however many others: of all the renewals of a lease or a
-        claim that come together only the last is written, so the further behind the rows are, the less each costs.
+        """Return the oldest whole revisions that contain about `of_history` audited events.
+
+        Other events are not limited. Of all renewals of a lease or claim in one batch only the last is
+        written, so the further the projection lags, the cheaper each one is.
         """
         with self._lock:
             if len(self._history) <= of_history:
@@ -64,7 +67,7 @@ class Backlog:
             return list(takewhile(lambda recorded: recorded.revision <= last, self._events))
 
     def drop_through(self, revision: int) -> None:
-        """Forget events up to a revision that is projected."""
+        """Drop the events up to and including `revision`, which has been projected."""
         with self._lock:
             while self._events and self._events[0].revision <= revision:
                 self._events.popleft()
@@ -72,8 +75,10 @@ class Backlog:
                 self._history.popleft()
 
     def wait(self, timeout_s: float, *, heartbeats_until_s: float) -> None:
-        """Return when new events came, or after a while. Heartbeats alone gather until that time of the monotonic clock:
-        a large fleet that does nothing would have a transaction for each.
+        """Block until new events arrive or `timeout_s` passes.
+
+        If only heartbeats are queued, let them accumulate until the monotonic time `heartbeats_until_s`.
+        Otherwise a large idle fleet would cost one transaction per heartbeat.
         """
         if not self._has_heartbeats_alone():
             self._await_bell(timeout_s)
@@ -89,7 +94,7 @@ class Backlog:
         self._bell.clear()
 
     def ring(self) -> None:
-        """Let whoever waits look again."""
+        """Wake the thread that is blocked in `wait`."""
         self._bell.set()
 
     def __len__(self) -> int:

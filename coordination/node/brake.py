@@ -1,8 +1,8 @@
-"""Back-pressure: while the rows are behind, tasks are handed out no faster than they are written.
+"""Backpressure: while the projection lags, tasks are handed out no faster than it can write them.
 
-The machine grants several times as many as PostgreSQL stores. Left alone, a long queue that is worked off in batches
-overflows the backlog, and its history is lost. Only new work waits here: a completion or a renewal that did could
-come too late for its claim.
+The state machine can grant tasks several times faster than PostgreSQL can store them. Without a brake,
+draining a long queue in batches would overflow the backlog and lose event history. Only claims and
+assignments wait here, because a delayed completion or renewal could arrive after its claim has expired.
 """
 
 import asyncio
@@ -15,23 +15,33 @@ from coordination.machine.outcomes import Accepted, ClaimAnswer, Outcome
 from coordination.node import meters
 
 BEHIND_EVENTS = 3_000
-"""Of the history: half a second of the projection's work."""
+"""The brake engages at this many unwritten audited events, which is half a second of projection work."""
 TRICKLE_RATE = 1_000
-"""Tasks a second that pass however far behind the rows are: work goes on while PostgreSQL is away."""
+"""Tasks per second that pass however far the projection lags, so that work continues while PostgreSQL is down."""
 CHARGED_MAX = TRICKLE_RATE
-"""Of one post: those behind a hundred long polls that are served at once would wait until they give up."""
+"""The most tokens charged for one batch.
+
+Otherwise, serving a hundred long polls at once would make the claims queued after them time out.
+"""
 FEW_TASKS = 10
 FEW_SHARE = 0.25
-"""Claims of few tasks, and pushes, have a line of their own with so much of a trickle: behind batches they would starve."""
+"""The share of TRICKLE_RATE for small claims and pushed tasks.
+
+They have their own queue, so that large batches cannot starve them.
+"""
 LOOK_EVERY_S = 0.01
 WAIT_MOST_S = 4.0
-"""Less than web waits for a node, which could not tell afterwards whether anything was granted."""
+"""The longest wait at the brake.
+
+It is shorter than the web process's timeout, after which that process could not tell whether anything was
+granted.
+"""
 
 Submit = Callable[[Sequence[AnyCommand]], Awaitable[list[Outcome]]]
 
 
 class _Line:
-    """Those who wait in order of arrival, and their token bucket."""
+    """A first-come, first-served queue of waiting requests, with its token bucket."""
 
     def __init__(self, rate: float) -> None:
         self.turn = asyncio.Lock()
@@ -46,19 +56,23 @@ class _Line:
 
 
 class Brake:
-    """Stands before `submit`, in the node's event loop. `unwritten` counts the events of the history that are in no row yet."""
+    """A wrapper around `submit` that delays grants while the projection lags. It runs in the event loop.
+
+    `unwritten` returns the number of audited events that are not projected yet.
+    """
 
     def __init__(self, submit: Submit, unwritten: Callable[[], int]) -> None:
         self._submit = submit
         self._unwritten = unwritten
         self._on_their_way = 0
-        self._waiting: dict[int, set[bytes]] = {}  # of each post, the request ids that are not withdrawn
+        self._waiting: dict[int, set[bytes]] = {}  # per waiting batch, the request ids not yet withdrawn
         self._few, self._many = _Line(TRICKLE_RATE * FEW_SHARE), _Line(TRICKLE_RATE)
 
     async def submit(self, commands: Sequence[AnyCommand], wait_s: float = 0.0) -> list[Outcome]:
-        """The outcomes, after a wait in order of arrival; HELD_BACK for what was withdrawn or has waited too long.
+        """Wait for a turn if necessary, then submit `commands` and return their outcomes.
 
-        Long polls may wait `wait_s` longer. Cancelled while they wait, the commands are never proposed.
+        A command that was withdrawn or waited too long gets HELD_BACK. Long polls may wait `wait_s` longer.
+        If the call is cancelled while it waits, the commands are never proposed.
         """
         tasks = grants_of(commands)
         if not tasks:
@@ -72,7 +86,7 @@ class Brake:
         return [next(outcomes) if command.request_id in wanted else HELD_BACK for command in commands]
 
     def withdraw(self, request_id: bytes) -> bool:
-        """Take a command out of a post that it shares with those of other callers; whether it was still waiting."""
+        """Remove one command from a waiting batch that other callers share. Return whether it was still waiting."""
         for wanted in self._waiting.values():
             if request_id and request_id in wanted:
                 wanted.remove(request_id)
@@ -82,7 +96,7 @@ class Brake:
     async def _wanted_in_turn(
         self, commands: Sequence[AnyCommand], line: _Line, timeout_s: float
     ) -> set[bytes]:
-        """Wait for their turn; the request ids of those that are to be proposed then."""
+        """Wait for this batch's turn, and return the request ids that should still be proposed."""
         wanted = {command.request_id for command in commands}
         self._waiting[id(wanted)] = wanted
         try:
@@ -106,7 +120,7 @@ class Brake:
             return outcomes
         finally:
             self._on_their_way -= tasks
-            if charged:  # most claims get fewer than they ask for
+            if charged:  # refund what was not granted: most claims get fewer tasks than they ask for
                 line.trickle += max(0, charged - sum(map(_granted, outcomes)))
 
     def _is_behind(self) -> bool:

@@ -1,9 +1,17 @@
-"""What a node does unasked, each duty a `step() -> bool` ("was there work?") called in a thread of its own.
+"""A node's background duties.
 
-begin: the first commands of a cluster, and of each leader. tick: the clock. stamp: the time of day. feed: rows the
-machine was not given yet. schedule: pushes tasks to sessions that take them. project: events into rows. forget: what
-is no longer kept. All but the last part of project are the leader's alone; a node that wrongly believes it leads does
-no harm.
+Each duty runs in its own thread, which calls its `step()` repeatedly and pauses whenever that returns False.
+
+    begin      propose the first commands of a new cluster, and of each leader's term
+    tick       advance the logical clock
+    stamp      correct the state machine's wall-clock time (its stamp) if it is ahead
+    feed       enqueue pending task rows that the state machine has not received
+    schedule   assign tasks to sessions that accept pushed tasks
+    project    write events to PostgreSQL
+    forget     delete rows that are past their retention period
+
+Only the leader does this work, except that followers trim their backlog in `project`. A node that wrongly
+believes it is the leader does no harm.
 """
 
 import logging
@@ -82,30 +90,39 @@ ROWS_TAKEN = (
 )
 TICK_MS = 200
 TICK_COUNTED_MS_MAX = 500
-"""The most time one tick adds: a process that stood still longer could hear no heartbeat meanwhile, and its
-silence must not end the leases of sessions that kept calling. What is granted just before a late tick loses all that
-the tick adds, so this is also the slack that every deadline has on top (`Policy.tick_slack_ms`)."""
+"""The most time that one tick can add to the logical clock.
+
+A leader that stalled for longer received no heartbeats meanwhile, and that must not expire the leases of
+sessions that kept sending them. A grant made just before a late tick loses all the time that the tick adds,
+so every deadline also gets this much slack (`Policy.tick_slack_ms`).
+"""
 UNCOUNTED_MS_MIN = 5_000
-"""What an election takes is not worth a command for each task that waits for its time."""
+"""Delayed tasks are adjusted only after an outage this long. A normal election is not worth a command for each."""
 STAMP_PAUSE_S = 30.0
 STAMP_AHEAD_MS = 60_000
-"""Less passes by itself, and may be no more than clocks that disagree."""
+"""The stamp is corrected only if it is this far ahead. Less resolves itself, and may be ordinary clock skew."""
 SHOW_LIFE_S = 2.0
 LIVES_S = 10.0
-"""A cluster whose leader was at the rows within so long still runs: no other takes them."""
+"""Another cluster that touched the watermark this recently counts as running, so its database is not taken over."""
 REFUSED_AFTER_S = 30.0
-"""A leader that has waited so long for another cluster to stop does not take the rows when that has its next outage."""
+"""After waiting this long for another cluster to stop, a leader gives up for the rest of its term.
+
+Otherwise it would take over the database during that cluster's next outage.
+"""
 FEED_ROWS_MAX = 1_000
 FEED_PAUSE_S = 1.0
 SCHEDULE_MAX = 100
 SCHEDULE_RECHECK_S = 2.0
 SCHEDULE_SHARE = 0.1
-"""Of the time, for planning: tasks that gather meanwhile share the next plan. They wait SCHEDULE_GATHER_S at most for that."""
+"""The share of time to spend on planning. Tasks accumulate for the next plan, for SCHEDULE_GATHER_S at most."""
 SCHEDULE_GATHER_S = 0.04
 PROJECT_HISTORY_MAX = BEHIND_EVENTS // 3
-"""Audited events of one transaction: so few that the next is ready while the brake holds claims back."""
+"""Audited events per transaction: few enough that the next batch is ready while the brake holds claims back."""
 CATCH_UP_EVENTS = 20_000
-"""Where so many of any kind wait, a transaction takes as many audited ones: what changed again and again is written once."""
+"""The backlog length at which transactions grow to this many audited events.
+
+In a larger batch, repeated changes to a row are written only once.
+"""
 TRIM_PAUSE_S = 1.0
 PROJECT_PERIOD_S = 0.1
 PROJECT_AT_ONCE_EVENTS = 20
@@ -113,19 +130,26 @@ PROJECT_AT_ONCE_RATE = 200.0
 FORGET_PAUSE_S = 2.0
 FORGET_REST_S = 60.0
 FORGET_TASKS_MOST = 500
-"""Of one step: 15,000 a minute, more than one machine finishes, while the projection waits for a tenth of a second."""
+"""Tasks deleted per step, which blocks the projection for about 0.1 s.
+
+That makes 15,000 a minute, more than one host can complete.
+"""
 FORGET_SESSIONS_MOST = 200
 FORGET_EVENTS_MOST = 5_000
 
 
 def leads(status: Belief) -> bool:
-    """Whether this node believes that it leads."""
+    """Return whether this node believes that it is the leader."""
     return status.role == LEADER
 
 
 @dataclass(frozen=True, slots=True)
 class RowsBefore:
-    """The watermark as the leader of a term found it, and what the logical clock would show had it never stood since."""
+    """The projection as the leader of `term` first found it.
+
+    `revision` is the watermark. `clock_ms` is what the logical clock would show if it had kept running since
+    the watermark was written.
+    """
 
     term: int
     revision: int
@@ -133,8 +157,10 @@ class RowsBefore:
 
 
 class BeginDuty:
-    """Makes the first revision of a new cluster, above the watermark, keeps the policy as configured, and takes from
-    tasks that wait for their time what has passed of it while nobody led.
+    """The duty that starts each leader's term.
+
+    It raises a new cluster's revision above the watermark, applies the configured policy, and shortens the
+    waits of delayed tasks by the time that passed without a leader.
     """
 
     def __init__(
@@ -160,9 +186,11 @@ class BeginDuty:
         self._refused_in_term = -1
 
     def rows_before(self, term: int) -> RowsBefore:
-        """Read once a term, by whichever thread asks first: the projection's first write wipes out how old they were.
+        """Return the projection's state before the first write of `term`.
 
-        Raises NotAvailable where they are those of another cluster that runs: both would hand out the same tasks.
+        It is read once per term, by whichever thread asks first, because that write resets the watermark's
+        age. Raises NotAvailable if another running cluster uses the database, since both would hand out the
+        same tasks.
         """
         with self._rows_lock:
             if self._has_database and self._rows_before.term < term:
@@ -182,28 +210,27 @@ class BeginDuty:
         raise NotAvailable(ROWS_TAKEN)
 
     def step(self) -> bool:
-        """Once a term, on its leader: raise the revision where the rows are ahead, set the policy, tick."""
+        """Once per term, on the leader: raise the revision if the projection is ahead, set the policy, and tick."""
         status = self._status()
         if not leads(status) or status.term == self._done_in_term:
             return False
         watermark = read_watermark() if self._has_database else None
         rows = self.rows_before(status.term)
-        self._barrier()  # from here on the state covers what those showed, whoever leads by now
+        self._barrier()  # Now our state covers everything this cluster had projected, whoever leads by now.
         with self._replica.reading() as state:
             revision, policy, has_begun = state.revision, state.policy, state.has_begun
             passed_ms = rows.clock_ms - state.clock_ms
             waits_ms = _waits_ms(state)
         waits_ms = _set_before(waits_ms, self._replica.events_after(rows.revision))
         shown = watermark.revision if watermark is not None else 0
-        is_restored = revision > 0 and not has_begun  # what was granted after the backup is known to nobody
+        is_restored = revision > 0 and not has_begun  # tokens granted after the backup are unknown
         commands: list[AnyCommand] = []
         if is_restored or (watermark is not None and _is_above(watermark, status.cluster_id, revision)):
             begin_at = max(revision, shown) + REVISION_MARGIN
             commands.append(RevisionRaise(revision=begin_at, actor=ACTOR))
             log.warning("revision_raised", extra={"to": begin_at, "rows_showed": shown})
-        if (
-            policy != self._policy or not has_begun
-        ):  # until the log has one, each member has that of its own settings
+        # Until the log has a policy, each member uses its own configured one.
+        if policy != self._policy or not has_begun:
             commands.append(PolicySet(policy=self._policy, actor=ACTOR))
         commands.append(Tick(elapsed_ms=0, term=status.term, actor=ACTOR))
         self._submit(commands)
@@ -223,16 +250,17 @@ class BeginDuty:
 
 
 def _waits_ms(state: State) -> dict[str, int]:
-    """What is left of each task's wait for its time."""
+    """Return the remaining wait of each delayed task, by task id."""
     return {
         task.task_id: task.run_after_ms - state.clock_ms for task in state.tasks.values() if task.run_after_ms
     }
 
 
 def _set_before(waits_ms: dict[str, int], later: list[Recorded] | None) -> dict[str, int]:
-    """Those that none of these events set: such a wait may be of a moment ago, or shortened already.
+    """Return the waits that no event in `later` has set, since those may be new or already shortened.
 
-    None at all where the events are not known any more: a task may run late, but not early.
+    If the events are no longer available (`later` is None), return none: a task may run late, but never
+    early.
     """
     if later is None:
         return {}
@@ -245,13 +273,13 @@ def _set_before(waits_ms: dict[str, int], later: list[Recorded] | None) -> dict[
 
 
 def _is_above(watermark: Watermark, cluster_id: str, revision: int) -> bool:
-    """Whether the rows show what this cluster does not have: it lost data, or another one was before it."""
+    """Return whether the projection has revisions that this cluster lacks, after data loss or from another cluster."""
     is_foreign = watermark.is_foreign_to(cluster_id)
     return watermark.revision > revision or (is_foreign and watermark.revision == revision)
 
 
 class TickDuty:
-    """Moves the machine's clock by what the leader's monotonic clock says, while anything waits for it."""
+    """The duty that advances the logical clock by the leader's monotonic time, while any deadline is pending."""
 
     def __init__(
         self,
@@ -269,7 +297,10 @@ class TickDuty:
         self._has_more = False
 
     def step(self) -> bool:
-        """Propose one tick if it is time, or if the last one left something to end: True says that this one did."""
+        """Propose a tick if one is due, or if the last tick left expired deadlines unprocessed.
+
+        Return True if this tick left some too.
+        """
         status = self._status()
         if not leads(status):
             self._ticked_s = None
@@ -278,7 +309,7 @@ class TickDuty:
             self._term, self._ticked_s = status.term, None
         is_outstanding, is_begun = self._replica.read(_tick_view)
         if not is_begun or not is_outstanding:
-            # Time stands still while nothing waits for it; the next tick begins a new measurement.
+            # The logical clock stops while no deadline is pending. The next tick starts a new measurement.
             self._ticked_s = None
             return False
         now_s = self._monotonic_s()
@@ -292,11 +323,12 @@ class TickDuty:
         if self._ticked_s is None or elapsed_ms > TICK_COUNTED_MS_MAX:
             measured_s, elapsed_ms = now_s, min(elapsed_ms, TICK_COUNTED_MS_MAX)
         else:
-            measured_s = self._ticked_s + elapsed_ms / 1000  # what is below a millisecond stays for the next
+            measured_s = self._ticked_s + elapsed_ms / 1000  # carry the sub-millisecond rest forward
         try:
             (outcome,) = self._submit([Tick(elapsed_ms=elapsed_ms, term=self._term, actor=ACTOR)])
         except CoordinationError as failure:
-            # Perhaps applied, perhaps not: counting that time as gone can only make a lease longer.
+            # The tick may or may not have been applied. Never count its time again: omitting it can only make
+            # a lease longer.
             self._ticked_s = measured_s
             meters.TICKS.labels("lost").inc()
             log.info("tick_lost", extra={"reason": str(failure)})
@@ -311,9 +343,10 @@ def _tick_view(state: State) -> tuple[bool, bool]:
 
 
 class StampDuty:
-    """Takes the machine's stamp back where it is ahead of this node's clock and of PostgreSQL's.
+    """The duty that sets the state machine's stamp back if it is ahead of both this node's and PostgreSQL's clock.
 
-    One clock is not enough: by one that is behind, what ends now would soon be taken for old, and deleted.
+    One clock is not enough. If it were behind, tasks that finish now would be backdated, and retention would
+    soon delete them.
     """
 
     def __init__(
@@ -325,7 +358,7 @@ class StampDuty:
         self._unix_s = unix_s
 
     def step(self) -> bool:
-        """Correct it if need be. Never True."""
+        """Correct the stamp if necessary. Always return False."""
         stamp_ms = self._replica.read(lambda state: state.stamp_ms)
         own_ms = int(self._unix_s() * 1000)
         if not leads(self._status()) or stamp_ms - own_ms < STAMP_AHEAD_MS:
@@ -339,26 +372,28 @@ class StampDuty:
 
 
 class FeedDuty:
-    """Offers to the machine the pending rows it does not know: after a crash between row and command, where
-    the queue was full, where a dependency was not known yet.
+    """The duty that enqueues pending task rows that the state machine does not know.
 
-    Page by page, then again from the first: rows that it refuses may be many, and wait for one of a later page.
+    Such rows remain after a crash between storing a row and submitting its command, when the queue was full,
+    or when a dependency was not known yet. The duty pages through all of them before it starts over, because
+    the rejected rows may be many, and may depend on a row in a later page.
     """
 
     def __init__(self, status: Status, submit: Submit) -> None:
         self._status = status
         self._submit = submit
         self._taken: dict[str, int] = {}
-        self._last: DistributedTask | None = None  # of the page before
+        self._last: DistributedTask | None = None  # the last row of the previous page
 
     def step(self) -> bool:
-        """Offer up to FEED_ROWS_MAX rows; True where the machine took so many, so there may be more."""
+        """Offer up to FEED_ROWS_MAX rows. Return True if there may be more to offer right away."""
         if not leads(self._status()):
             return False
-        seen_revision = read_watermark().revision  # before the rows are read
+        seen_revision = read_watermark().revision  # must be read before the rows
         self._take_back(seen_revision)
         unknown = DistributedTask.objects.unknown_to_machine(FEED_ROWS_MAX, after=self._last)
-        # A kept plan cannot know that these have an index of their own, and reads all that are pending.
+        # A cached generic plan cannot use the index dedicated to these rows, and would scan all pending
+        # tasks.
         with planned_anew():
             rows = list(
                 unknown.select_related("target_session").defer("task_data", "target_session__metadata")
@@ -368,14 +403,14 @@ class FeedDuty:
             return False
         dependencies = dependencies_of({row.pk for row in rows})
         if cancelled_among(dependencies):
-            return True  # the rows were read too early: again
+            return True  # some of these rows were just cancelled, so read them again
         offers = [
             offer_of(
                 row,
                 dependencies[row.pk],
                 request_id=b"",
                 actor=row.created_by or ACTOR,
-                seen_revision=max(1, seen_revision),  # 0 is for an id that was made just now
+                seen_revision=max(1, seen_revision),  # 0 would mean a newly generated id
             )
             for row in rows
         ]
@@ -383,7 +418,7 @@ class FeedDuty:
         told = Counter("taken" if isinstance(one, Accepted) else one.code.value for one in outcomes)
         for word, count in told.items():
             meters.TASKS_FED.labels(word).inc(count)
-        if told["taken"] < len(rows):  # one line: each second it may be the same thousand
+        if told["taken"] < len(rows):  # log one summary: the same thousand rows may be refused every second
             log.info("offers_refused", extra=dict(told))
         new = {
             str(row.pk): outcome.revision
@@ -393,11 +428,11 @@ class FeedDuty:
         self._taken |= new
         is_full = any(isinstance(one, Rejected) and one.detail.endswith(QUEUE_IS_FULL) for one in outcomes)
         if len(rows) == FEED_ROWS_MAX and not is_full:
-            self._last = rows[-1]  # else the first come first, as soon as there is room
+            self._last = rows[-1]  # if the queue is full, start over, so that the oldest rows get in first
         return len(new) == FEED_ROWS_MAX
 
     def _take_back(self, seen_revision: int) -> None:
-        """Cancel what somebody deleted after its row had been read and before it was offered."""
+        """Cancel the tasks whose rows were deleted between being read and being offered."""
         shown = {task_id for task_id, revision in self._taken.items() if revision <= seen_revision}
         if not shown:
             return
@@ -409,7 +444,7 @@ class FeedDuty:
 
 
 class ScheduleDuty:
-    """Assigns tasks to sessions that take pushed ones. A listener: it looks when something changed."""
+    """The duty that assigns tasks to sessions that accept pushed tasks. It listens for events to know when to plan."""
 
     def __init__(self, replica: Replica, status: Status, submit: Submit) -> None:
         self._replica = replica
@@ -421,28 +456,29 @@ class ScheduleDuty:
         self._bell = threading.Event()
 
     def await_change(self, timeout_s: float) -> None:
-        """Return when there may be work, or after a while."""
+        """Block until there may be work, or `timeout_s` passes."""
         self._bell.wait(timeout_s)
         self._bell.clear()
 
     def on_events(self, events: list[Recorded]) -> None:
-        """Look again where a task or a session became free; in a fleet that only pulls, where one begins to take pushes."""
+        """Wake up if a task or session became free or, while no session accepts pushes, if one starts to."""
         if not self._is_changed and (any(freed_by(events)) if self._has_takers else _bring_taker(events)):
             self._is_changed = True
             self._bell.set()
 
     def on_restored(self) -> None:
-        """Look again."""
+        """Wake up, since anything may have changed."""
         self._is_changed = True
         self._bell.set()
 
     def step(self) -> bool:
-        """Propose up to SCHEDULE_MAX assignments; True where one was made, so there may be more."""
+        """Propose up to SCHEDULE_MAX assignments. Return True if any succeeded, since there may be more."""
         if not leads(self._status()):
             return False
         if not self._is_changed and time.monotonic() - self._looked_s < SCHEDULE_RECHECK_S:
             return False
-        # In this duty's own thread, with no lock held: else a large fleet is scored anew for each single task.
+        # Let tasks accumulate, or a large fleet would be scored again for every single task. No lock is held
+        # during this sleep.
         time.sleep(max(0.0, self._looked_s + self._gather_s - time.monotonic()))
         self._is_changed, self._looked_s = False, time.monotonic()
         with self._replica.reading() as state:
@@ -452,7 +488,8 @@ class ScheduleDuty:
         self._planned += len(plan)
         if not plan:
             return False
-        self._is_changed = True  # also where it is refused: its session has changed since, and another may do
+        # Plan again even after a rejection: that session has changed, and another may fit.
+        self._is_changed = True
         outcomes = self._submit(
             [TaskAssign(task_id=task_id, session_name=name, actor=ACTOR) for task_id, name in plan.items()]
         )
@@ -469,11 +506,11 @@ def _bring_taker(events: list[Recorded]) -> bool:
 
 
 class Pace:
-    """When the next transaction may begin: at once while events are few, else one in PROJECT_PERIOD_S.
+    """A throttle for projection transactions: immediate while events are few, else one per PROJECT_PERIOD_S.
 
-    A transaction costs some milliseconds whatever it holds, so under load fewer and larger ones leave the
-    processor to those who wait for answers. Events count for as long as PROJECT_AT_ONCE_RATE takes to work
-    them off, a second at most.
+    A transaction costs a few milliseconds however small it is, so under load, fewer and larger ones leave
+    more CPU time for requests. Load is measured with a leaky bucket that drains at PROJECT_AT_ONCE_RATE
+    events per second, and holds at most one second's worth above the threshold.
     """
 
     def __init__(self) -> None:
@@ -482,17 +519,17 @@ class Pace:
 
     @property
     def period_ends_s(self) -> float:
-        """PROJECT_PERIOD_S after the latest transaction began."""
+        """The time PROJECT_PERIOD_S after the latest transaction began."""
         return self._began_s + PROJECT_PERIOD_S
 
     def note(self, events: int, now_s: float) -> None:
-        """A transaction of so many events began."""
+        """Record the start of a transaction with this many events."""
         left = max(0.0, self._debt - (now_s - self._began_s) * PROJECT_AT_ONCE_RATE)
         self._debt = min(left + events, PROJECT_AT_ONCE_EVENTS + PROJECT_AT_ONCE_RATE)
         self._began_s = now_s
 
     def rest_s(self, now_s: float) -> float:
-        """How long to gather events before the next one."""
+        """Return how long to let events accumulate before the next transaction."""
         passed_s = now_s - self._began_s
         if self._debt - passed_s * PROJECT_AT_ONCE_RATE < PROJECT_AT_ONCE_EVENTS:
             return 0.0
@@ -500,9 +537,10 @@ class Pace:
 
 
 class ProjectDuty:
-    """Writes events into PostgreSQL on the leader; elsewhere keeps those that are not written yet.
+    """The duty that writes events to PostgreSQL on the leader, and trims the written ones from a follower's backlog.
 
-    `has_rows`: when last seen they were this cluster's. Another's are neither fed nor deleted, and count as not written.
+    `has_rows` says whether the projection belonged to this cluster when last checked. Another cluster's rows
+    are neither fed nor deleted, and our own events then count as unwritten.
     """
 
     def __init__(
@@ -519,15 +557,18 @@ class ProjectDuty:
         self.has_rows = False
 
     def stuck_s(self) -> float:
-        """How long it has neither written the rows nor found them up to date: a second or so while all is well."""
+        """Return the time since the projection was last written or checked, normally about a second."""
         return 0.0 if self._noted_s is None else time.monotonic() - self._noted_s
 
     def rest_s(self) -> float:
-        """How long to wait, once there are events, before the next step."""
+        """Return how long to wait before the next step, once there are events."""
         return self.pace.rest_s(time.monotonic()) if leads(self._status()) else PROJECT_PERIOD_S
 
     def step(self) -> bool:
-        """One transaction; True where the next would be full. Database errors are raised after the connection closed."""
+        """Write one transaction, or trim on a follower. Return True if a full batch is already waiting.
+
+        A database error closes the connection and is raised again.
+        """
         status = self._status()
         self._noted_s = self._noted_s or time.monotonic()
         meters.PROJECTION_BACKLOG.set(len(self._backlog))
@@ -545,7 +586,8 @@ class ProjectDuty:
         try:
             self._before_writing(term)
         except NotAvailable:
-            # `BeginDuty` says why. To back off here would leave the term's first events to a gap.
+            # `BeginDuty` logs the reason. Raising would make this duty back off, and the term's first events
+            # could be lost to a gap.
             return False
         return True
 
@@ -572,7 +614,10 @@ class ProjectDuty:
         return self._backlog.count_history() >= PROJECT_HISTORY_MAX
 
     def _catch_up(self, status: Belief) -> bool:
-        """After a restart from a snapshot the state may be ahead of the rows with no event on its way."""
+        """With an empty backlog, close any gap between state and projection, or else refresh the watermark.
+
+        After a restart from a snapshot, the state can be ahead of the projection with no event queued.
+        """
         if time.monotonic() - self._trimmed_s < TRIM_PAUSE_S:
             return False
         self._trimmed_s = time.monotonic()
@@ -588,11 +633,12 @@ class ProjectDuty:
         return False
 
     def _close_gap(self, gap: Gap, author: Author) -> None:
-        """From the events the state itself still has, or else from the state."""
+        """Close a gap from the events that the state still holds, or else by reconciling from the whole state."""
         if gap.watermark.is_foreign_to(author.cluster_id):
             self.has_rows = False
             is_below = self._replica.read(lambda state: state.revision) <= gap.watermark.revision
-            if is_below or read_watermark().age_s < LIVES_S:  # two that began at once both found them free
+            # Check the age again: two clusters that start together can both find the database free.
+            if is_below or read_watermark().age_s < LIVES_S:
                 raise NotAvailable(ROWS_TAKEN)
         missed = self._replica.events_after(gap.watermark.revision)
         if missed and gap.watermark.cluster_id in ("", author.cluster_id):
@@ -612,7 +658,11 @@ class ProjectDuty:
         log.warning("projection_reconciled", extra={"from": gap.watermark.revision, "to": state.revision})
 
     def _trim(self, status: Belief) -> None:
-        """Once in a while; at each step where much waits, for the brake of this node goes by that."""
+        """Drop the events that the leader has projected.
+
+        This runs every TRIM_PAUSE_S, or at every step while the backlog is long, because this node's brake
+        depends on its length.
+        """
         if time.monotonic() - self._trimmed_s < TRIM_PAUSE_S and not self._is_next_full():
             return
         self._trimmed_s = time.monotonic()
@@ -633,8 +683,9 @@ class ProjectDuty:
 
 
 class ForgetDuty:
-    """Deletes finished tasks, sessions that left, and events that are older than they are kept: by PostgreSQL's clock, for
-    a node whose own is a year ahead would leave nothing.
+    """The retention duty, which deletes finished tasks, departed sessions and events that are older than `kept`.
+
+    It uses PostgreSQL's clock, because a node whose own clock was a year ahead would delete everything.
     """
 
     def __init__(self, replica: Replica, status: Status, kept: timedelta) -> None:
@@ -644,7 +695,7 @@ class ForgetDuty:
         self.pause_s = FORGET_PAUSE_S
 
     def step(self) -> bool:
-        """Delete some of each. Never True: however many wait, the next go after `pause_s`, which is long if none did."""
+        """Delete one batch of each kind, and lengthen `pause_s` if there was nothing to delete. Always return False."""
         if leads(self._status()):
             now = database_now()
             deleted = self._delete(now - self._kept) if is_believed(now) else 0

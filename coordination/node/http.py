@@ -1,6 +1,7 @@
-"""The node's private HTTP interface: commands in, outcomes out, and questions about the node itself.
+"""The node's private HTTP interface, for submitting commands and for inspecting and managing the node.
 
-Bodies are msgpack (`log.protocol`); every request is signed but those for probes and Prometheus.
+Bodies are msgpack (see `log.protocol`). Every request must be signed, except health probes and Prometheus
+scrapes.
 """
 
 import asyncio
@@ -37,22 +38,22 @@ log = logging.getLogger("gaia.node")
 UNSIGNED_PATHS = frozenset({"/healthz", "/readyz", "/metrics"})
 MSGPACK = "application/msgpack"
 OUTCOME_TIMEOUT_S = 6.0
-"""Longer than a member waits for an outcome."""
+"""Longer than the member's own command timeout, so that its outcome normally arrives first."""
 SHUTDOWN_S = 5.0
 
 Route = Callable[[str, bytes], Awaitable[Response]]
-"""What follows the route's name in the path, and the body."""
+"""A route handler. It takes the rest of the path after the route's name, and the request body."""
 
 
 class Gate:
-    """Whether the node takes commands yet: a new or restored cluster first learns where its revisions must begin."""
+    """A guard that rejects commands until a new or restored cluster has chosen its starting revision."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._is_open = False
 
     def check(self) -> None:
-        """Raise NotAvailable until the first term of this log has begun, which is the leader's first duty."""
+        """Raise NotAvailable until the cluster's first leader has run `BeginDuty`."""
         if not self._is_open:
             self._is_open = self._replica.read(lambda state: state.has_begun)
         if not self._is_open:
@@ -60,7 +61,7 @@ class Gate:
 
 
 class NodeInterface:
-    """The routes, over one member and its replica."""
+    """The HTTP routes of one node."""
 
     def __init__(
         self,
@@ -83,7 +84,7 @@ class NodeInterface:
         self._projected_revision = projected_revision
         self._projection_stuck_s = projection_stuck_s
         self._gate = Gate(replica)
-        # By method, name, and whether something follows the name.
+        # Keyed by method, route name, and whether the path continues after the name.
         self._routes: dict[tuple[str, str, bool], Route] = {
             ("POST", "commands", False): self._commands,
             ("POST", "withdraw", False): self._withdraw,
@@ -101,7 +102,7 @@ class NodeInterface:
         }
 
     async def answer(self, request: Request) -> Response:
-        """Authenticate, find the route, and say of an answer if it may be old: a full disk, no known leader."""
+        """Authenticate and route a request. Flag a GET as stale if the disk is full or no leader is known."""
         path = request.target.partition("?")[0]
         refusal = None if path in UNSIGNED_PATHS else self._refusal(request)
         if refusal is not None:
@@ -118,7 +119,11 @@ class NodeInterface:
         return response
 
     def _refusal(self, request: Request) -> Response | None:
-        """Why a request is not heard. One of another time is told ours, and comes again signed by that."""
+        """Return a 401 response if the signature is invalid or expired, else None.
+
+        If only the timestamp is off, the response carries our time, so that the client can sign again with
+        it.
+        """
         now_ms = time.time_ns() // 1_000_000
         at_ms = protocol.signed_at(
             self._key, request.authorization, request.method, request.target, request.body
@@ -151,7 +156,11 @@ class NodeInterface:
                 return await self._proposer.submit(commands)
 
     async def _admitted(self, asked: protocol.Submit) -> list[AnyCommand]:
-        """The commands as their owners may give them. Nothing is made void before this node has caught up."""
+        """Return the commands after the ownership check (see `owners`).
+
+        A lagging state could void a valid token, so the node first catches up if the check would change
+        anything, or if a command has no token.
+        """
         commands, owners = asked.commands, asked.owners or [""] * len(asked.commands)
         if not has_any_to_check(commands, owners):
             return commands
@@ -162,7 +171,7 @@ class NodeInterface:
         return self._replica.read(question)
 
     async def _withdraw(self, rest: str, body: bytes) -> Response:
-        """The body is the request id of a claim whose caller has left."""
+        """Withdraw a waiting claim whose caller has gone. The body is its request id."""
         return _packed(self._proposer.withdraw(body))
 
     async def _status(self, rest: str, body: bytes) -> Response:
@@ -172,7 +181,7 @@ class NodeInterface:
         return _packed({**status, **seen, **rows, "fingerprint": self._replica.fingerprint})
 
     async def _read_index(self, rest: str, body: bytes) -> Response:
-        """The revision that covers every write acknowledged before this call."""
+        """Return a revision that covers every write acknowledged before this call."""
         await self._committed(self._member.read_index)
         return _packed(protocol.ReadIndex(self._replica.read(lambda state: state.revision)))
 
@@ -183,7 +192,7 @@ class NodeInterface:
         return _packed(explained)
 
     async def _state(self, rest: str, body: bytes) -> Response:
-        """The whole state as a snapshot: for backup."""
+        """Return a snapshot of the whole state, for a backup."""
         snapshot = await asyncio.to_thread(self._replica.encoded)
         return Response(snapshot, content_type=MSGPACK)
 
@@ -206,12 +215,12 @@ class NodeInterface:
         )
 
     async def _snapshot(self, rest: str, body: bytes) -> Response:
-        """This node takes a snapshot now, on top of what it has."""
+        """Trigger a snapshot on this node."""
         applied_index = await self._committed(self._member.take_snapshot)
         return _packed({"node_id": self._member.status().node_id, "applied_index": applied_index})
 
     async def _committed(self, ask: Callable[[Answer], None]) -> object:
-        """What the member answers; raises NotAvailable where it does not do what it is asked."""
+        """Return the result of a request to the member. Raises NotAvailable for any outcome but `Committed`."""
         outcome = await self._outcome_of(ask)
         if not isinstance(outcome, Committed):
             raise NotAvailable(outcome.reason)
@@ -232,7 +241,7 @@ class NodeInterface:
         return _json({"status": "ok"})
 
     async def _readyz(self, rest: str, body: bytes) -> Response:
-        """200 while commands can be taken: a leader is known, the cluster has begun, the disk has room."""
+        """Respond with 200 if the cluster has begun, a leader is known and the disk has space, else with 503."""
         status = self._member.status()
         has_begun = self._replica.read(lambda state: state.has_begun)
         is_ready = has_begun and not status.stale
@@ -246,7 +255,7 @@ class NodeInterface:
 
 
 async def _with_refusals(answer: Awaitable[Response]) -> Response:
-    """Failures as a message the client can act on; a defect is a plain 500 that may have been applied."""
+    """Turn expected failures into a 503 `Refusal`. Any other exception becomes a 500, whose outcome is unknown."""
     try:
         return await answer
     except NotAvailable as refusal:
@@ -287,13 +296,13 @@ def _machine_view(state: State) -> dict[str, int]:
 
 
 def observe(member: Member, replica: Replica, projected_revision: int) -> None:
-    """Set the gauges that show a state rather than count what happens."""
+    """Update the gauges that are sampled from the current state at each scrape."""
     status = member.status()
     meters.RAFT_TERM.set(status.term)
     meters.RAFT_COMMIT_INDEX.set(status.commit_index)
     meters.RAFT_APPLIED_INDEX.set(status.applied_index)
     meters.RAFT_IS_LEADER.set(1 if status.leader == status.node_id else 0)
-    meters.RAFT_MEMBER_LAG.clear()  # or one that was removed while it was behind would stay so for ever
+    meters.RAFT_MEMBER_LAG.clear()  # otherwise a removed member would report its last lag forever
     for seat in status.members:
         meters.RAFT_MEMBER_LAG.labels(seat.id).set(seat.lag or 0)
     for kind, count in status.counters.items():
@@ -316,7 +325,7 @@ def observe(member: Member, replica: Replica, projected_revision: int) -> None:
 
 
 async def serve(interface: NodeInterface, address: str) -> Server:
-    """Listen at `host:port`; close the server to stop. A client that goes away cancels its long poll."""
+    """Start a server on `address` (`host:port`) and return it. A client that disconnects cancels its long poll."""
     server = Server(interface.answer, protocol.BODY_BYTES_MAX)
     await server.listen(*split_address(address))
     log.info("node_listening", extra={"address": address})

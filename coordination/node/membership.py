@@ -1,7 +1,7 @@
-"""Whom to ask first: the configured list, or DNS. Who really is a member stands in the log.
+"""Discovery of a node's initial peers, from the configured list or from DNS.
 
-An empty data directory with CLUSTER_BOOTSTRAP founds a cluster with exactly these members. Without it, and with a
-directory that knows its cluster, they are only addresses to begin with.
+With CLUSTER_BOOTSTRAP, a node with an empty data directory founds a cluster with exactly these members.
+Otherwise they are only the first addresses to contact, and the log defines the actual membership.
 """
 
 import time
@@ -16,13 +16,13 @@ DNS_PAUSE_S = 2.0
 
 
 class NotAMember(Exception):
-    """The configuration does not name this node among the members. The message is for the operator."""
+    """The configuration does not list this node correctly among the members. The message is for the operator."""
 
 
 def members_of(environment: Environment) -> tuple[Peer, ...]:
-    """Every configured member, this node among them if it may found a cluster; empty for a single node.
+    """Return the configured members, or an empty tuple for a single node.
 
-    Raises NotAMember.
+    Raises NotAMember if this node may found a cluster but is not among them.
     """
     if not environment.cluster_enabled:
         return ()
@@ -37,7 +37,7 @@ def members_of(environment: Environment) -> tuple[Peer, ...]:
 
 
 def static_members(nodes: Sequence[str], environment: Environment) -> tuple[Peer, ...]:
-    """Members from `ID=HOST:PORT` entries; one without an id is known by its address."""
+    """Parse `ID=HOST:PORT` entries. Without `ID=`, the id is the address, or CLUSTER_NODE_ID for our own address."""
     found = []
     for entry in nodes:
         node_id, _, address = entry.rpartition("=")
@@ -69,8 +69,9 @@ def require_member(members: Sequence[Peer], environment: Environment) -> None:
 
 
 def _by_dns(names: Sequence[str], node_id: str) -> tuple[Peer, ...]:
-    """Members by the SRV records of a name (id = first label of the target) or else by its addresses (id =
-    the address); asked again until this node, or without an id any node, is among them.
+    """Resolve the members from DNS, retrying for up to DNS_WAIT_S until `node_id` (or, if empty, any node) appears.
+
+    With SRV records, a member's id is the first label of the target. Otherwise it is the IP address.
     """
     asked = [split_address(entry.rpartition("=")[2]) for entry in names]
     ends_s = time.monotonic() + DNS_WAIT_S
@@ -83,7 +84,7 @@ def _by_dns(names: Sequence[str], node_id: str) -> tuple[Peer, ...]:
 
 
 def resolve(name: str, port: int) -> list[Peer]:
-    """The members a name stands for now, in a stable order; none where it does not resolve."""
+    """Return the members that `name` resolves to, in a stable order, or an empty list if it does not resolve."""
     services = _answers(name, "SRV")
     if services:
         targets = {(str(answer.target).rstrip("."), answer.port) for answer in services}
@@ -96,7 +97,7 @@ def resolve(name: str, port: int) -> list[Peer]:
 
 
 def _answers(name: str, kind: str) -> list:
-    import dns.resolver  # noqa: PLC0415  every process reads this module, few ever ask DNS
+    import dns.resolver  # noqa: PLC0415  every process imports this module, but few use DNS
 
     try:
         return list(dns.resolver.resolve(name, kind, lifetime=DNS_TIMEOUT_S))

@@ -1,4 +1,4 @@
-"""What a node measures of itself, for Prometheus."""
+"""The node's Prometheus metrics."""
 
 from prometheus_client import Counter, Gauge, Histogram
 

@@ -1,13 +1,18 @@
-"""A live session and its claims answer to their owner alone: what a node makes of commands before it proposes them.
+"""The ownership check: only its owner may act on a live session and its claims.
 
-The machine has no such rule, so members of two versions decide alike and old logs replay. Instead a token that is not the
-caller's to use is made void, by a minus, and the machine refuses it as it refuses every wrong one, in batches too.
-The services take the minus off where they word the answer: a repetition may be answered with one from the machine's memory
-though nothing was made void this time, so a node would have to search every outcome.
+A node applies the check before it proposes a command. It is not a rule of the state machine, so members of
+different versions still agree and old logs still replay (docs/decisions/0007). A token that the caller may
+not use is *voided* by negating it, and the state machine then rejects it like any other wrong token, in
+batches too.
 
-What is seen here still holds when the command is applied. A token is the revision that granted it: one that this state has
-reached is held now or never again, and by the same owner as long as it lasts. One that it has not reached is void, whoever
-is granted it a moment later. So a state that lags lets nothing more pass; it only makes void what is good.
+The services remove the minus sign when they build the response. A node cannot do that cheaply: a retry may
+get a remembered outcome with a voided token even if nothing was voided this time, so it would have to search
+every outcome.
+
+The result of the check is still valid when the command is applied, because a token is the revision that
+granted it. A token at or below this state's revision is either held now or will never be valid again, and its
+owner never changes. A token above that revision is voided, whoever is granted it a moment later. So a lagging
+state never lets more through; it can only void a valid token.
 """
 
 from collections.abc import Callable, Sequence
@@ -20,7 +25,7 @@ from coordination.machine.commands import AnyCommand
 from coordination.machine.state import Session, State
 
 VOID = -1
-"""In place of a token where the caller has shown none."""
+"""The invalid token to substitute when the caller supplied none."""
 
 _WITHOUT_TOKEN = frozenset({c.SessionUpdate, c.SessionTransition, c.SessionFailure})
 
@@ -29,7 +34,7 @@ _Held = TypeVar("_Held", c.TaskStart, c.TaskRenew, c.TaskComplete, c.TaskFail, c
 
 
 def admitted(state: State, commands: Sequence[AnyCommand], owners: Sequence[str]) -> list[AnyCommand]:
-    """The commands as they may be proposed, each for its owner; one without an owner is an admin's."""
+    """Return `commands` with each token voided that its owner may not use. An empty owner means an admin."""
     return [
         _ADMIT[kind](state, command, owner)
         if (kind := type(command)) in _ADMIT and (owner or kind is c.SessionRegister)
@@ -39,14 +44,20 @@ def admitted(state: State, commands: Sequence[AnyCommand], owners: Sequence[str]
 
 
 def has_any_to_check(commands: Sequence[AnyCommand], owners: Sequence[str]) -> bool:
-    """Whether `admitted` could change anything. Locks and new tasks have owners too, and need not wait for the state."""
+    """Return whether `admitted` could change any of `commands`.
+
+    Commands for locks and new tasks have owners too, but need no check and so need not wait for the state.
+    """
     if any(owners):
         return not _ADMIT.keys().isdisjoint(map(type, commands))
     return c.SessionRegister in map(type, commands)
 
 
 def has_any_without_token(commands: Sequence[AnyCommand]) -> bool:
-    """Whether one names its session and no lease: a state that lags may know an earlier owner of that name."""
+    """Return whether a command names its session without a lease token.
+
+    Checking it needs an up-to-date state, because a lagging one may show a previous owner of that name.
+    """
     return not _WITHOUT_TOKEN.isdisjoint(map(type, commands))
 
 
@@ -72,7 +83,7 @@ def _held(state: State, held: _Held, owner: str) -> _Held:
 
 
 def _register(state: State, command: c.SessionRegister, owner: str) -> c.SessionRegister:
-    """The machine gives a session to whoever resumes it: so that is done in the name of the owner it has."""
+    """Check a registration. Resuming a session would make the caller its owner, so keep the existing owner."""
     if not command.lease_token:
         return command
     command, session = _leased(state, command, owner), state.session_named(command.session_name)
@@ -81,7 +92,7 @@ def _register(state: State, command: c.SessionRegister, owner: str) -> c.Session
 
 
 def _heartbeat(state: State, command: c.SessionHeartbeat, owner: str) -> c.SessionHeartbeat:
-    """Progress renews a claim whichever session reports it."""
+    """Check the lease token and each progress report, since a report renews its claim whichever session sends it."""
     if command.progress:
         command = replace(command, progress=tuple(_held(state, step, owner) for step in command.progress))
     return _leased(state, command, owner)
@@ -92,7 +103,7 @@ def _completions(state: State, command: c.TasksComplete, owner: str) -> c.TasksC
 
 
 def _deregister(state: State, command: c.SessionDeregister, owner: str) -> c.SessionDeregister:
-    """Without a token it would end whoever has the name by then."""
+    """Check a deregistration. Fill in a missing token, or it would end whichever session has the name when applied."""
     if command.lease_token:
         return _leased(state, command, owner)
     return replace(command, lease_token=_own_lease(state, command.session_name, owner) or VOID)
@@ -101,9 +112,10 @@ def _deregister(state: State, command: c.SessionDeregister, owner: str) -> c.Ses
 def _without_token(
     state: State, command: c.SessionUpdate | c.SessionTransition | c.SessionFailure, owner: str
 ) -> AnyCommand:
-    """These have no token to make void, so a heartbeat is refused in their place; a repetition is still answered by its id.
+    """Check a command that has no token to void, and replace it with an invalid heartbeat if it is not allowed.
 
-    Also where the lease is over: anybody may have taken the name before the command is applied.
+    The heartbeat keeps the request id, so a retry still gets its original outcome. The command is also
+    replaced if the lease has ended, because anyone could take the name before the command is applied.
     """
     if _own_lease(state, command.session_name, owner):
         return command
@@ -116,7 +128,7 @@ def _without_token(
 
 
 def _own_lease(state: State, session_name: str, owner: str) -> int:
-    """The token of the session's lease; 0 where it has none, or is another's."""
+    """Return the session's lease token, or 0 if it has no lease or belongs to someone else."""
     session = state.session_named(session_name)
     return session.lease_token if session is not None and _is_open_to(session, owner) else 0
 

@@ -1,7 +1,8 @@
-"""Group commit: commands that arrive while entries are on their way share the next entry of the log.
+"""Group commit: commands that arrive while entries are in flight share the next log entry.
 
-Lives in the node's event loop; the member answers in its own thread. Heartbeats have a lane of their own:
-few of them go at once, more share an entry in HEARTBEAT_PERIOD_S, and what there is when other commands leave goes along.
+This runs in the node's event loop, while the member calls back from its own thread. Heartbeats have their own
+lane. At a low rate they are proposed immediately, and at a higher rate they share one entry per
+HEARTBEAT_PERIOD_S. Waiting heartbeats also piggyback on the entries of other commands.
 """
 
 import asyncio
@@ -26,13 +27,13 @@ HEARTBEAT_ENTRIES_IN_FLIGHT_MAX = 2
 ENTRY_COMMANDS_MAX = 2_000
 COMMANDS_WAITING_MAX = 50_000
 HEARTBEAT_PERIOD_S = 0.003
-"""An entry costs a hundred times what a heartbeat in it does: so many entries a second are the most."""
+"""The average minimum interval between heartbeat entries. An entry costs as much as a hundred heartbeats in it."""
 HEARTBEATS_AT_ONCE = 10
-"""Entries that may follow one another faster after as many quiet periods."""
+"""The burst size of that rate limit: each quiet period saves up one entry, up to this many."""
 HEARTBEAT_ENTRY_COMMANDS_MAX = 5_000
-"""Applied in less time than the shortest silence that starts an election."""
+"""Few enough to be applied within the shortest election timeout."""
 RIDERS_MAX = 100
-"""Heartbeats that go along with other commands, which are answered that much later."""
+"""The most heartbeats that piggyback on an entry of other commands, whose responses they delay."""
 
 Outcomes = list[Accepted | Rejected]
 
@@ -40,12 +41,12 @@ _ACCEPTED, _REJECTED = map(meters.COMMANDS.labels, ("accepted", "rejected"))
 
 
 class _TooLarge(Exception):
-    """A unit needs more than one entry."""
+    """A unit does not fit in one entry."""
 
 
 @dataclass(slots=True)
 class _Unit:
-    """Commands of one caller, applied next to one another, and where the answer goes."""
+    """One caller's commands, which are applied consecutively, and the future for their outcomes."""
 
     commands: Sequence[AnyCommand]
     weight: int
@@ -55,7 +56,7 @@ class _Unit:
 
 @dataclass(slots=True)
 class _Lane:
-    """Units that wait for an entry, and how many entries of this lane are on their way."""
+    """A queue of units that wait for an entry, with a count of its entries in flight."""
 
     in_flight_max: int
     in_flight: int = 0
@@ -67,9 +68,10 @@ class _Lane:
 
 
 class Proposer:
-    """Turns units of commands into entries. `submit` may be called from the loop's thread only.
+    """A batcher of callers' commands into log entries. Call `submit` only from the event loop's thread.
 
-    `unwritten` is what its `Brake` goes by; a node without rows has none.
+    `unwritten` returns the projection's backlog, for the `Brake`. The default, for a node without a database,
+    is always 0.
     """
 
     def __init__(
@@ -88,7 +90,7 @@ class Proposer:
         meters.COMMANDS_WAITING.set_function(lambda: self._waiting)
 
     async def submit(self, commands: Sequence[AnyCommand], wait_s: float = 0.0) -> Outcomes:
-        """One outcome a command, as `Brake.submit`. Raises NotAvailable (nothing was applied) or OutcomeUnknown."""
+        """Return one outcome per command; see `Brake.submit`. Raises NotAvailable (not applied) or OutcomeUnknown."""
         return await self._brake.submit(commands, wait_s) if commands else []
 
     async def _submit(self, commands: Sequence[AnyCommand]) -> Outcomes:
@@ -108,7 +110,7 @@ class Proposer:
         return outcomes
 
     async def _submit_halves(self, commands: Sequence[AnyCommand]) -> Outcomes:
-        """One after the other; where the second is not applied, the first was all the same."""
+        """Submit the two halves in turn. If the second fails, the first is already applied: the outcome is unknown."""
         middle = len(commands) // 2
         first = await self._submit(commands[:middle])
         with after_a_change():
@@ -122,7 +124,7 @@ class Proposer:
         self._schedule()
 
     def _schedule(self) -> None:
-        """Send at the end of this turn of the loop, so that what arrives in it goes together."""
+        """Schedule sending for the end of this loop iteration, so that commands arriving in it share an entry."""
         if not self._is_scheduled and self._others.may_send:
             self._is_scheduled = True
             self._loop.call_soon(self._send_next)
@@ -152,7 +154,7 @@ class Proposer:
         commands = [command for unit in units for command in unit.commands]
         payload = encode_batch(Batch(stamp_ms=time.time_ns() // 1_000_000, commands=commands))
         if len(payload) > PAYLOAD_BYTES_MAX and len(commands) > 1:
-            # The log would refuse all of them for the size of one.
+            # Split the batch, or the log would reject every command because of the total size.
             if len(units) == 1:
                 if not units[0].answer.done():
                     units[0].answer.set_exception(_TooLarge())
@@ -188,7 +190,7 @@ class Proposer:
 
 
 def _taken(units: deque[_Unit], limit: int) -> list[_Unit]:
-    """Units from the front, at least one, together of at most this weight if there is a choice."""
+    """Pop units from the front up to a total weight of `limit`, but always at least one."""
     taken = [units.popleft()]
     weight = taken[0].weight
     while units and weight + units[0].weight <= limit:

@@ -1,6 +1,6 @@
-"""The machine as one node holds it: applied by the member's thread, read by others under its lock.
+"""The node's copy of the state machine, updated by the member's thread and read by others under a lock.
 
-Nothing here decides anything. What was applied is handed on to listeners in the order of the log.
+This module makes no decisions. It passes the resulting events to its listeners, in log order.
 """
 
 import threading
@@ -22,19 +22,27 @@ PIECE_PAUSE_S = 0.0005
 
 
 class Listener(Protocol):
-    """Told of what was applied, in the member's thread: must return at once, and neither raise nor read the replica."""
+    """A subscriber to applied events.
+
+    It is called in the member's thread, so it must return quickly, must not raise, and must not read the
+    replica.
+    """
 
     def on_events(self, events: list[Recorded]) -> None:
-        """These events happened, and no others since the last call."""
+        """Handle all events since the previous call."""
         ...
 
     def on_restored(self) -> None:
-        """The state was replaced by a snapshot: events may have been missed."""
+        """Handle the replacement of the state by a snapshot, after which events may have been missed."""
         ...
 
 
 class Replica:
-    """What `log.raft.Member` drives; see `log.contract.Machine`. Who says `is_compared` calls `take_fingerprint`."""
+    """The `log.contract.Machine` that a node's Raft member drives.
+
+    With `is_compared`, the state is captured periodically for comparison with the other members, and the
+    owner must call `take_fingerprint` regularly.
+    """
 
     def __init__(self, policy: Policy, *, is_compared: bool = False) -> None:
         self._machine = Machine(policy)
@@ -49,23 +57,24 @@ class Replica:
         self._listeners.append(listener)
 
     def apply(self, payload: bytes) -> Applied:
-        """Apply one entry of the log; the result has one outcome a command."""
+        """Apply one log entry. The result has one outcome per command."""
         with self._lock:
             state = self._machine.state
             period = moment_of(state) // PERIOD_MS
             applied = self._machine.apply(payload)
             if self._is_compared and moment_of(state) // PERIOD_MS > period:
                 if self._held is not None:
-                    self._held[1].close()  # a replay passes many periods in a moment
+                    self._held[1].close()  # superseded; a replay passes many periods in quick succession
                 self._held = moment_of(state), self._machine.capture()
-            # Under the lock: a revision whose events are not in the backlog would be taken for a gap.
+            # Notify under the lock. Otherwise the projection could see a revision whose events are not in the
+            # backlog yet, and mistake that for a gap.
             if applied.events:
                 for listener in self._listeners:
                     listener.on_events(applied.events)
         return applied
 
     def snapshot(self) -> Iterator[bytes]:
-        """The whole state as it is now, encoded in pieces; to be taken in a thread that may wait."""
+        """Capture the state now, and return its encoding in pieces. Iterate only in a thread that may block."""
         with self._lock:
             capture = self._machine.capture()
         return self._pieces(capture)
@@ -78,14 +87,14 @@ class Replica:
                 if piece is None:
                     return
                 yield piece
-                # The lock is not fair: whoever applies shall have it between any two pieces.
+                # The lock is not fair, so sleep to let the member's thread take it between pieces.
                 time.sleep(PIECE_PAUSE_S)
         finally:
             with self._lock:
                 capture.close()
 
     def take_fingerprint(self) -> bool:
-        """Of the state that is held for it, if one is; in a thread that may wait."""
+        """Hash the state captured for comparison, and return whether there was one. This may block."""
         with self._lock:
             held, self._held = self._held, None
         if held is not None:
@@ -93,7 +102,7 @@ class Replica:
         return held is not None
 
     def encoded(self) -> bytes:
-        """The whole state in one piece; the member goes on meanwhile."""
+        """Return the whole encoded state, without blocking the member for the duration."""
         return b"".join(self.snapshot())
 
     def restore(self, data: bytes) -> None:
@@ -104,19 +113,19 @@ class Replica:
             listener.on_restored()
 
     def events_after(self, revision: int) -> list[Recorded] | None:
-        """The recorded events after this revision; None where the state no longer has them all."""
+        """Return the events after `revision`, or None if the state no longer holds them all."""
         with self._lock:
             events = self._machine.events_after(revision)
-        # Not under the lock: a whole ring takes 30 ms to decode.
+        # Decode outside the lock: a full ring buffer of events takes 30 ms.
         return None if events is None else list(events)
 
     @contextmanager
     def reading(self) -> Iterator[State]:
-        """The live state, for the caller alone while the block lasts: keep it short, and leave it as it was."""
+        """Lock and yield the live state. Keep the block short, and do not modify the state."""
         with self._lock:
             yield self._machine.state
 
     def read(self, question: Callable[[State], Answer]) -> Answer:
-        """The answer of a short question to the live state."""
+        """Return `question(state)`, called under the lock. It must be quick."""
         with self.reading() as state:
             return question(state)

@@ -1,7 +1,7 @@
-"""Puts one node together from its settings, runs it, and stops it in order.
+"""The life cycle of a node: assembling it from its settings, running it, and shutting it down cleanly.
 
-The event loop serves HTTP; the member and each duty have a thread of their own. If any of them ends by
-itself, the node ends, loudly: a restart recovers from what is on the disk.
+The event loop serves HTTP. The Raft member and each duty have a thread of their own. If any of them dies, the
+node logs the error and exits, and a restart recovers from what is on disk.
 """
 
 import asyncio
@@ -53,16 +53,18 @@ SUBMIT_TIMEOUT_S = 10.0
 BACK_OFF_MAX_S = 2.0
 STOP_S = 10.0
 SCHEDULE_WAIT_S = 0.25
-"""How long a new leader may take to see that it schedules now; what comes to be scheduled is told at once."""
+"""How long a new leader may take to start scheduling. New work wakes the scheduler immediately."""
 FINGERPRINT_PAUSE_S = 1.0
 BEGIN_PAUSE_S = 0.1
-"""A node that looks for a new term of its own more often would spend most of its idle time on that."""
+"""How often a node checks whether it leads a new term. More often would dominate its CPU use when idle."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """What a node needs: its seat, its private address, its policy, whether there are rows to write, and how long
-    they are kept once they are over.
+    """The configuration of one node.
+
+    `has_database` enables the projection. `kept` is the retention period of finished tasks, departed sessions
+    and events.
     """
 
     member: MemberSettings
@@ -74,7 +76,7 @@ class NodeSettings:
 
 
 def settings_of(environment: Environment) -> NodeSettings:
-    """The settings of the node this process shall be. Raises WrongSetting or NotAMember."""
+    """Build this node's settings from the environment. Raises WrongSetting or NotAMember."""
     environment.require("CLUSTER_SECRET")
     assert environment.cluster_secret is not None
     members = members_of(environment)
@@ -109,20 +111,20 @@ def settings_of(environment: Environment) -> NodeSettings:
 
 
 class _Ear:
-    """Hands what was applied from the member's thread to the event loop: only what a long poll may be waiting for."""
+    """A listener that passes the events relevant to long polls from the member's thread to the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, claims: WaitingClaims, locks: WaitingLocks) -> None:
         self._loop, self._claims, self._locks = loop, claims, locks
 
     def on_events(self, events: list[Recorded]) -> None:
-        """What became claimable, while anybody waits for that; and whose turn it is at a lock."""
+        """Pass on lock grants, expired lock waits and, if any claim is waiting, freed tasks and sessions."""
         task_ids, session_names = freed_by(events) if self._claims.is_anybody_waiting else ([], set())
         turns = [recorded for recorded in events if type(recorded.event) in _TURNS]
         if (task_ids or session_names or turns) and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._tell, task_ids, session_names, turns)
 
     def on_restored(self) -> None:
-        """Anything may have become claimable, and it may be anybody's turn."""
+        """Make all long polls check again, since the state was replaced by a snapshot."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._claims.note_restored)
             self._loop.call_soon_threadsafe(self._locks.note_restored)
@@ -138,7 +140,7 @@ _TURNS = frozenset({LockAcquired, LockWaitExpired})
 
 
 class Node:
-    """One running node. `run` returns the exit code."""
+    """One running node."""
 
     def __init__(self, settings: NodeSettings) -> None:
         self._settings = settings
@@ -150,12 +152,13 @@ class Node:
         self._threads: list[threading.Thread] = []
 
     async def run(self) -> int:
-        """Serve until SIGTERM or SIGINT, or until a part fails."""
+        """Serve until SIGTERM or SIGINT, or until a component fails. Return the exit code."""
         self._loop = asyncio.get_running_loop()
         self._ended = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._ended.set)
-        # With our own policy for the log of an earlier version, which may begin without one.
+        # Start with the configured policy, because a log written by an earlier version may not begin with
+        # one.
         replica = Replica(self._settings.policy, is_compared=self._settings.member.bind != "")
         backlog = Backlog()
         member = Member(self._settings.member, replica, on_stopped=self._on_stopped)
@@ -235,7 +238,7 @@ class Node:
         thread.start()
 
     def _repeat(self, name: str, step: Callable[[], bool], pause: Callable[[], object]) -> None:
-        """Call a step until the node stops. What can pass (no leader, no database) is waited out."""
+        """Call `step` until the node stops, retrying transient errors (no leader, no database) with backoff."""
         back_off_s = 0.05
         try:
             while not self._stopping.is_set():
@@ -246,14 +249,14 @@ class Node:
                         pause()
                     back_off_s = 0.05
                 except (CoordinationError, DatabaseError) as passing:
-                    # A connection that PostgreSQL ended stays broken until it is closed.
+                    # A connection that PostgreSQL has terminated stays broken until we close it.
                     connections.close_all()
                     log.warning(
                         "duty_waits", extra={"duty": name, "reason": f"{type(passing).__name__}: {passing}"}
                     )
                     self._stopping.wait(back_off_s)
                     back_off_s = min(BACK_OFF_MAX_S, back_off_s * 2)
-        except BaseException as failure:  # noqa: BLE001  the edge of a loop: it is logged and the node ends
+        except BaseException as failure:  # noqa: BLE001  top of the thread: log it and stop the node
             self._fail(f"duty {name}", failure)
         finally:
             connections.close_all()
@@ -283,7 +286,7 @@ class Node:
             self._loop.call_soon_threadsafe(self._ended.set)
 
     def _submit(self, commands: Sequence[AnyCommand]) -> list[Accepted | Rejected]:
-        """`Proposer.submit` for the duties' threads."""
+        """Call `Proposer.submit` from a duty's thread, and wait for the outcomes."""
         waiting = asyncio.run_coroutine_threadsafe(self._proposer.submit(commands), self._loop)
         try:
             return waiting.result(SUBMIT_TIMEOUT_S)
@@ -292,7 +295,7 @@ class Node:
             raise OutcomeUnknown("no answer in time") from error
 
     def _barrier(self) -> None:
-        """Return when the state here covers all that was acknowledged. Raises NotAvailable."""
+        """Block until the local state reflects every acknowledged write. Raises NotAvailable."""
         done = threading.Event()
         found: list[Outcome] = []
 
@@ -312,6 +315,6 @@ class Node:
 
 
 def run_node(environment: Environment) -> int:
-    """Run the node the environment describes until it is told to stop; the exit code."""
+    """Run the node that `environment` describes until it stops, and return the exit code."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(Node(settings_of(environment)).run())

@@ -1,6 +1,6 @@
-"""As much HTTP/1.1 as a node's private interface needs: kept connections, one request at a time on each.
+"""A minimal HTTP/1.1 server for the node's private interface: keep-alive, one request at a time per connection.
 
-A general server took longer for a command than the machine does.
+A general-purpose server spent more time on a command than the state machine does.
 """
 
 import asyncio
@@ -15,17 +15,20 @@ import msgspec
 log = logging.getLogger("gaia.node")
 
 HEAD_BYTES_MAX = 16 * 1024
-"""Of a head that does not come to its end."""
+"""The most bytes buffered for an incomplete request line and headers."""
 ARRIVING_BYTES_MAX = 256 * 1024 * 1024
-"""Of all bodies that have not come to their end. Who sends one is known only then, and a member's takes no time."""
+"""The most bytes buffered for incomplete bodies, across all connections.
+
+A request can be authenticated only once its body is complete. Legitimate bodies arrive almost at once.
+"""
 IDLE_S = 75.0
-"""How long a connection stays between two requests, and how long a request may take to arrive."""
+"""How long a connection may be idle between requests, and how long a request may take to arrive."""
 SWEEP_S = 5.0
 BACKLOG = 1024
 
 
 class Request(msgspec.Struct, gc=False):
-    """One whole request. `target` is the path with its query, as it was sent."""
+    """A complete request. `target` is the path and query string, exactly as sent."""
 
     method: str
     target: str
@@ -34,7 +37,7 @@ class Request(msgspec.Struct, gc=False):
 
 
 class Response(msgspec.Struct, gc=False):
-    """What is answered."""
+    """A response to send."""
 
     body: bytes
     status: int = 200
@@ -46,7 +49,7 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Server:
-    """Answers requests with a handler; one that raises is answered 500. Bodies have at most `body_bytes_max`."""
+    """A server that passes each request to `handler`, and responds with 500 if the handler raises."""
 
     def __init__(self, handler: Handler, body_bytes_max: int) -> None:
         self.handler = handler
@@ -58,14 +61,14 @@ class Server:
         self._sweep: asyncio.TimerHandle | None = None
 
     async def listen(self, host: str, port: int) -> None:
-        """Begin to accept connections."""
+        """Start accepting connections."""
         self._listening = await self._loop.create_server(
             lambda: _Connection(self, self._loop), host, port, backlog=BACKLOG, reuse_address=True
         )
         self._end_idle()
 
     async def close(self, patience_s: float) -> None:
-        """Accept no more; what is being answered has this long to end."""
+        """Stop accepting connections, and give the requests in progress `patience_s` to finish."""
         if self._listening is not None:
             self._listening.close()
         if self._sweep is not None:
@@ -80,7 +83,7 @@ class Server:
             connection.end()
 
     def make_room(self) -> None:
-        """End those whose bodies have been on their way for the longest."""
+        """Drop connections with incomplete bodies, oldest first, until they fit in ARRIVING_BYTES_MAX."""
         arriving = sorted(
             (one for one in self.connections if one.has_part_of_body), key=lambda one: one.quiet_since_s
         )
@@ -90,7 +93,7 @@ class Server:
             connection.drop()
 
     def _end_idle(self) -> None:
-        """One timer for all: one for each request would cost more than it keeps off."""
+        """Close idle connections. One periodic sweep is cheaper than a timer for each request."""
         before_s = self._loop.time() - IDLE_S
         for connection in tuple(self.connections):
             connection.end_if_quiet_since(before_s)
@@ -98,15 +101,15 @@ class Server:
 
 
 class _Connection(asyncio.Protocol):
-    """One client. When it goes away, what it asked for is cancelled."""
+    """One client connection. If the client disconnects, its request is cancelled."""
 
     def __init__(self, server: Server, loop: asyncio.AbstractEventLoop) -> None:
         self._server, self._loop = server, loop
         self._parser = httptools.HttpRequestParser(self)
         self._transport: asyncio.Transport
-        self._waiting: deque[tuple[Request, bool]] = deque()  # with whether another may follow
+        self._waiting: deque[tuple[Request, bool]] = deque()  # (request, keep-alive)
         self._answering: asyncio.Task[None] | None = None
-        self._has_room = asyncio.Event()  # for another answer: the client reads them
+        self._has_room = asyncio.Event()  # cleared while the write buffer is full
         self._has_room.set()
         self._is_ending = False
         self.quiet_since_s = loop.time()
@@ -127,40 +130,40 @@ class _Connection(asyncio.Protocol):
 
     @property
     def has_part_of_body(self) -> bool:
-        """Whether a body is on its way."""
+        """Whether a request body is partly received."""
         return self._body_bytes > 0
 
     def drop(self) -> None:
-        """End it now, with what has come."""
+        """Abort the connection and discard the partial body."""
         self._is_ending = True
         self._forget_body()
         self._transport.abort()
 
     def close_when_answered(self) -> "asyncio.Task[None] | None":
-        """End it now, or after the answer being made, whose task is returned."""
+        """Close the connection now, or after the response in progress. Return that response's task, if any."""
         self._is_ending = True
         if self._answering is None:
             self._transport.close()
         return self._answering
 
     def end(self) -> None:
-        """End it once what was written has left."""
+        """Close the connection once the write buffer is flushed."""
         self._transport.close()
 
     def end_if_quiet_since(self, moment_s: float) -> None:
-        """End it where nothing has come since, and nothing is being answered."""
+        """Close the connection if no request has started since `moment_s` and none is in progress."""
         if self._answering is None and self.quiet_since_s < moment_s:
             self._transport.close()
 
-    # what asyncio calls
+    # asyncio callbacks
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Ready for the first request."""
+        """Register the connection with the server."""
         self._transport = transport
         self._server.connections.add(self)
 
     def data_received(self, data: bytes) -> None:
-        """A part of a request."""
+        """Parse request data, and reject the request if it is malformed or too large."""
         if self._is_ending:
             return
         try:
@@ -174,15 +177,15 @@ class _Connection(asyncio.Protocol):
             self._bound_head(len(data))
 
     def pause_writing(self) -> None:
-        """Answers wait to be read."""
+        """Hold back further responses until the client has read the earlier ones."""
         self._has_room.clear()
 
     def resume_writing(self) -> None:
-        """Most of them were."""
+        """Resume sending responses."""
         self._has_room.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Nobody waits for an answer any more."""
+        """Cancel the request in progress, and drop the queued ones."""
         self._server.connections.discard(self)
         self._forget_body()
         self._is_ending = True
@@ -191,26 +194,26 @@ class _Connection(asyncio.Protocol):
             self._answering.cancel()
 
     def _bound_head(self, more: int) -> None:
-        """The parser keeps a header until its end comes, however long it is."""
+        """Enforce HEAD_BYTES_MAX. The parser would buffer an unterminated header of any length."""
         if self._has_head:
             return
         self._head_bytes += more
         if self._head_bytes > HEAD_BYTES_MAX:
             self._refuse(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
 
-    # what the parser calls
+    # Parser callbacks
 
     def on_message_begin(self) -> None:
-        """A new request."""
+        """Start a new request."""
         self.quiet_since_s = self._loop.time()
         self._begin()
 
     def on_url(self, url: bytes) -> None:
-        """A part of the target."""
+        """Collect part of the request target."""
         self._target += url
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Only who asks matters here. A body in chunks is not taken: what stands around them has no bound."""
+        """Keep Authorization and honour Expect. Reject chunked bodies, whose framing has no size limit."""
         if name.lower() == b"authorization":
             self._authorization = value.decode("latin-1")
         elif name.lower() == b"expect":
@@ -219,11 +222,11 @@ class _Connection(asyncio.Protocol):
             raise _Refused(HTTPStatus.LENGTH_REQUIRED)
 
     def on_headers_complete(self) -> None:
-        """Only the body may follow."""
+        """Note that the headers are complete."""
         self._has_head = True
 
     def on_body(self, body: bytes) -> None:
-        """A part of the body."""
+        """Collect part of the body, enforcing the per-request and server-wide limits."""
         self._body_bytes += len(body)
         self._server.arriving_bytes += len(body)
         if self._body_bytes > self._server.body_bytes_max:
@@ -235,7 +238,7 @@ class _Connection(asyncio.Protocol):
                 raise _Refused(HTTPStatus.SERVICE_UNAVAILABLE)
 
     def on_message_complete(self) -> None:
-        """All of it is here."""
+        """Queue the complete request for the handler."""
         body = self._body[0] if len(self._body) == 1 else b"".join(self._body)
         self._forget_body()
         method = self._parser.get_method().decode("ascii")
@@ -244,9 +247,9 @@ class _Connection(asyncio.Protocol):
         if self._answering is None:
             self._answering = self._loop.create_task(self._answer_waiting())
         else:
-            self._transport.pause_reading()  # a client that does not wait for answers is read no further
+            self._transport.pause_reading()  # backpressure for a client that pipelines requests
 
-    # answers
+    # Responses
 
     async def _answer_waiting(self) -> None:
         try:
@@ -274,14 +277,14 @@ class _Connection(asyncio.Protocol):
             return Response(b"", HTTPStatus.INTERNAL_SERVER_ERROR)
 
     def _refuse(self, status: HTTPStatus) -> None:
-        """What came is no request: nothing after it can be read either."""
+        """Reject an invalid request and close the connection, since nothing after it can be parsed."""
         self._is_ending = True
         if self._answering is None:
             self._write(Response(status.phrase.encode(), status))
             self._transport.close()
 
     def _write(self, response: Response, *, with_body: bool = True) -> None:
-        if self._transport.is_closing():  # the answer came in the moment in which its client went
+        if self._transport.is_closing():  # the client disconnected just as the response became ready
             return
         more = "".join(f"{name}: {value}\r\n" for name, value in response.headers.items())
         end = "Connection: close\r\n" if self._is_ending else ""
@@ -293,7 +296,7 @@ class _Connection(asyncio.Protocol):
 
 
 class _Refused(Exception):
-    """The parser passes it on as the context of its own error."""
+    """A rejection raised in a parser callback. httptools passes it on as the `__context__` of its own error."""
 
     def __init__(self, status: HTTPStatus) -> None:
         super().__init__(status)

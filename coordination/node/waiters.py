@@ -1,9 +1,11 @@
 """Long polls: claims that wait for a task, and lock requests that wait for their turn.
 
-A waiting claim is asked again, first come first served, when a task or its own session became free and this node's copy
-of the state has something for it: so a thousand idle agents cost those at work nothing in the log. The copy only says
-whom to ask; what is granted the log decides. A waiting lock request is queued in the machine itself; here its caller
-waits for the event that carries its request id.
+A waiting claim is proposed again, first come first served, when a task or its own session becomes free and
+the local state suggests that it would succeed. So a thousand idle agents do not burden the log that the busy
+ones use. The local state only selects which claims to propose; the log decides what is granted.
+
+A waiting lock request is queued in the state machine itself. Here its caller only waits for the event that
+carries its request id.
 """
 
 import asyncio
@@ -34,23 +36,25 @@ from coordination.node.replica import Replica
 
 CLAIMS_WAITING_MAX = 20_000
 AT_ONCE_MAX = 128
-"""Waiting claims that are looked at in one turn of the loop, and asked in one entry."""
+"""The most waiting claims examined in one loop iteration, and proposed in one entry."""
 GRACE_S = 5.0
-"""The machine's clock may run behind by this much before a waiter gives up by its own."""
+"""How far the logical clock may lag before a lock request times out by this node's own clock."""
 RECHECK_S = 5.0
-"""All waiting claims go through the log this often, for what no event announces: a time window that opens, a node that
-is cut off."""
+"""How often all waiting claims are proposed regardless, to catch changes that no event announces.
+
+Examples are a time window that opens, and this node being cut off from the cluster.
+"""
 
 _Demands = set[tuple[str, frozenset[str]]]
-"""The tiers and capabilities that some tasks ask of a session."""
+"""The (tier, capabilities) pairs that a group of tasks require of a session."""
 
 
 @dataclass(slots=True, eq=False)
 class _WaitingClaim:
-    """Each time it is asked under an id that follows from the first one and from how often it was asked.
+    """A long-polling claim. Each attempt's request id is derived from the original id and the attempt number.
 
-    So a client that lost the answer and asks again with its id goes through the same ids, and is given the
-    grants it was given before.
+    A client that lost the response and retries with its original id therefore goes through the same ids, and
+    gets the same grants as before.
     """
 
     command: TaskClaim
@@ -76,13 +80,16 @@ class _WaitingClaim:
         return msgspec.structs.replace(self.command, request_id=self.asked_id)
 
     def answered_before(self, state: State) -> Accepted | Rejected | None:
-        """What it was told before it was repeated, if anything; ids under which it found nothing are passed over."""
+        """Return the remembered outcome of this claim from before a retry, if any, skipping the empty attempts."""
         while (known := state.remembers(self.next_id)) is not None and _is_worth_waiting(known):
             self._advance()
         return known
 
     def meets_any(self, state: State, demands: _Demands) -> bool:
-        """Whether its session does. `is_worth_asking` goes through the demands of the whole queue."""
+        """Return whether the session meets any of `demands`.
+
+        This is a cheap filter before `is_worth_asking`, which considers the whole queue.
+        """
         session = state.session_named(self.command.session_name)
         if session is None:
             return False
@@ -90,12 +97,12 @@ class _WaitingClaim:
         return any(needed <= has and tier in ("", session.tier) for tier, needed in demands)
 
     def is_worth_asking(self, state: State) -> bool:
-        """Whether there is an answer for it."""
+        """Return whether proposing the claim now would give anything but an empty result."""
         return self.answered_before(state) is not None or not finds_nothing(state, self.command)
 
 
 class WaitingClaims:
-    """The claims that found nothing, oldest first. Used from the loop's thread only."""
+    """The claims that are waiting for a task, oldest first. Use it only from the event loop's thread."""
 
     def __init__(self, proposer: Proposer, replica: Replica, loop: asyncio.AbstractEventLoop) -> None:
         self._proposer = proposer
@@ -108,20 +115,21 @@ class WaitingClaims:
         self._wake = asyncio.Event()
 
     async def claim(self, command: TaskClaim, wait_ms: int) -> Accepted | Rejected:
-        """The outcome of a claim; an empty one only when `wait_ms` has passed."""
+        """Claim tasks, waiting up to `wait_ms` for some to become available."""
         ends_s = self._loop.time() + wait_ms / 1000
         (outcome,) = await self._proposer.submit([command], wait_ms / 1000)
         if wait_ms <= 0 or not _is_worth_waiting(outcome):
             return outcome
         waiting = _WaitingClaim(command, self._loop.create_future())
-        known = self._replica.read(waiting.answered_before)  # at once: its time could run out at the brake
+        # Check now, since another attempt could time out at the brake.
+        known = self._replica.read(waiting.answered_before)
         if known is not None or len(self._waiting) >= CLAIMS_WAITING_MAX:
             return known or outcome
         self._waiting[waiting] = None
         of_session = self._of_session.setdefault(command.session_name, set())
         of_session.add(waiting)
         meters.CLAIMS_WAITING.set(len(self._waiting))
-        # Something may have become claimable between the empty answer and this line.
+        # A task may have become claimable between the empty outcome and this line.
         self.note_freed([], [command.session_name])
         try:
             async with asyncio.timeout_at(ends_s):
@@ -129,14 +137,15 @@ class WaitingClaims:
         except TimeoutError:
             self._waiting.pop(waiting, None)
             if waiting.asking is not None and not self._proposer.withdraw(waiting.asked_id):
-                # It is being asked at this moment, and a grant that nobody is told of would be lost to everybody.
+                # An attempt is in flight. Wait for it, or it could grant a task that the caller never hears
+                # about.
                 await asyncio.shield(waiting.asking)
             return waiting.answer.result() if waiting.answer.done() else outcome
         except asyncio.CancelledError:
             self._proposer.withdraw(waiting.asked_id)
             raise
         finally:
-            waiting.answer.cancel()  # or asyncio logs a failure that comes when nobody listens any more
+            waiting.answer.cancel()  # otherwise asyncio logs a late exception as never retrieved
             self._waiting.pop(waiting, None)
             of_session.remove(waiting)
             if not of_session:
@@ -145,11 +154,11 @@ class WaitingClaims:
 
     @property
     def is_anybody_waiting(self) -> bool:
-        """May be asked from any thread: who begins to wait is looked after once anyway."""
+        """Whether any claim is waiting. Safe from any thread, since a new waiter is always checked once anyway."""
         return bool(self._waiting)
 
     def note_freed(self, task_ids: list[str], session_names: Iterable[str]) -> None:
-        """These tasks can be claimed now that could not before, and claims of these sessions may have an answer."""
+        """Note that `task_ids` became claimable, and that the claims of `session_names` may now succeed."""
         names = [name for name in session_names if name in self._of_session]
         if names or (task_ids and self._waiting):
             self._freed_tasks += task_ids
@@ -157,11 +166,11 @@ class WaitingClaims:
             self._wake.set()
 
     def note_restored(self) -> None:
-        """The state is another: any claim may have an answer."""
+        """Check every claim again, since the state was replaced by a snapshot."""
         self.note_freed([], self._of_session)
 
     async def run(self) -> None:
-        """Ask waiting claims again whenever there may be something for them; ends by cancellation."""
+        """Propose waiting claims again whenever they may succeed. This runs until it is cancelled."""
         recheck_s = self._loop.time() + RECHECK_S
         while True:
             with contextlib.suppress(TimeoutError):
@@ -180,7 +189,7 @@ class WaitingClaims:
                 recheck_s = self._loop.time() + RECHECK_S
 
     def _asking_for(self, task_ids: list[str]) -> list[_WaitingClaim]:
-        """Those whom the types and target sessions of these tasks do not rule out, oldest first."""
+        """Return the claims that these tasks' types and target sessions do not rule out, oldest first."""
         with self._replica.reading() as state:
             specs = [state.tasks[task_id].spec for task_id in task_ids if task_id in state.queue]
         types, targets = {spec.task_type for spec in specs}, {spec.target_session for spec in specs}
@@ -201,9 +210,10 @@ class WaitingClaims:
         return sorted(claims, key=attrgetter("since_s"))
 
     async def _offer(self, claims: list[_WaitingClaim], task_ids: list[str] | None = None) -> None:
-        """Ask those of these claims for which there is an answer, in order.
+        """Propose, in order, those of `claims` that the local state can satisfy.
 
-        On account of new tasks: as many as these at first, then twice as many each time, until they are all gone.
+        With `task_ids`, start with one claim per task and double the batch each time, until none of those
+        tasks is left in the queue.
         """
         left, at_once = iter(claims), len(task_ids) if task_ids else AT_ONCE_MAX
         demands = self._demands_of(task_ids) if task_ids else set()
@@ -226,7 +236,7 @@ class WaitingClaims:
                 await asyncio.sleep(0)
 
     async def _ask(self, claims: list[_WaitingClaim]) -> None:
-        """Ask those of these claims again that still wait, in one entry."""
+        """Propose again, in one entry, those of `claims` that are still waiting."""
         live = [claim for claim in claims if claim in self._waiting and not claim.answer.done()]
         if not live:
             return
@@ -242,10 +252,11 @@ class WaitingClaims:
 
     async def _ask_live(self, live: list[_WaitingClaim]) -> None:
         try:
-            # Each withdraws when its own time is over.
+            # Allow the maximum wait at the brake, since each claim withdraws itself at its own deadline.
             outcomes = await self._proposer.submit([claim.again() for claim in live], WAIT_MS_MAX / 1000)
         except CoordinationError as failure:
-            # A grant may exist that nobody was told of: the caller hears so and asks again by its request id.
+            # A task may have been granted without our knowing. Fail the claims, so that each caller retries
+            # with its request id.
             for claim in live:
                 if not claim.answer.done():
                     claim.answer.set_exception(failure)
@@ -261,7 +272,7 @@ def _is_worth_waiting(outcome: Accepted | Rejected) -> bool:
     )
 
 
-# Asked of every event in the member's thread: one look or two must do.
+# These are consulted for every event in the member's thread, so the checks must be cheap.
 _FREES_TASK: dict[type, Callable[[Any], bool]] = {
     happened.TaskEnqueued: lambda event: not (event.waiting_on or event.run_after_ms),
     happened.TaskRequeued: lambda event: not event.run_after_ms,
@@ -287,7 +298,7 @@ _FREES_SESSION = frozenset(
 
 
 def freed_by(events: list[Recorded]) -> tuple[list[str], set[str]]:
-    """The ids of the tasks that these events may have made claimable, and the names of the sessions whose claim may have an answer now."""
+    """Return the tasks that `events` may have made claimable, and the sessions whose claims may now succeed."""
     task_ids, session_names = [], set()
     for recorded in events:
         event = recorded.event
@@ -301,21 +312,21 @@ def freed_by(events: list[Recorded]) -> tuple[list[str], set[str]]:
 
 @dataclass(slots=True, eq=False)
 class _WaitingLock:
-    """`was_queued`: the log has given it a place, however long the machine remembers that."""
+    """A waiting lock request. `was_queued` records that it was queued, even after the machine forgets the outcome."""
 
     command: LockAcquire
     turn: "asyncio.Future[Accepted | Rejected]"
     was_queued: bool = False
 
     def has_left_queue(self, state: State) -> bool:
-        """Whether it was decided, and has no place any more."""
+        """Return whether the request was applied and is no longer in the lock's queue."""
         request_id, lock = self.command.request_id, state.locks.get(self.command.lock_key)
         is_queued = lock is not None and any(one.request_id == request_id for one in lock.waiters)
         return not is_queued and (self.was_queued or state.remembers(request_id) is not None)
 
 
 class WaitingLocks:
-    """Callers that wait in the queue of a lock, by the request id of their command."""
+    """The callers that are waiting in a lock's queue, keyed by request id."""
 
     def __init__(self, proposer: Proposer, replica: Replica, loop: asyncio.AbstractEventLoop) -> None:
         self._proposer = proposer
@@ -324,9 +335,9 @@ class WaitingLocks:
         self._waiting: dict[bytes, _WaitingLock] = {}
 
     async def acquire(self, command: LockAcquire) -> Accepted | Rejected:
-        """The outcome of a request that may wait: held, or refused when its time in the queue is over."""
+        """Wait for a lock. Return the grant, or a rejection once the wait has expired."""
         waiting = _WaitingLock(command, self._loop.create_future())
-        # Registered before the command is sent: the event may come before the outcome is looked at.
+        # Register before submitting, because the event can arrive before we see the outcome.
         self._waiting[command.request_id] = waiting
         meters.LOCKS_WAITING.set(len(self._waiting))
         try:
@@ -341,7 +352,8 @@ class WaitingLocks:
                 return await waiting.turn
         except TimeoutError:
             await self._leave(waiting)
-            # Its turn may have come unheard: in this very moment, or under a later request of its owner.
+            # The lock may have been granted without our noticing: just now, or to a later request by the same
+            # owner.
             return self._replica.read(lambda state: _held_by(state, command)) or self._refused(
                 command, outcome.revision
             )
@@ -356,15 +368,17 @@ class WaitingLocks:
     async def _leave(self, waiting: _WaitingLock) -> None:
         command = waiting.command
         if self._waiting.get(command.request_id) is not waiting:
-            return  # its repetition has taken its place
+            return  # a retry of this request has replaced it
         if self._replica.read(waiting.has_left_queue):
-            return  # a cancellation names the owner alone, and would end the wait of a later request of theirs
+            return  # A cancellation names only the owner, so it could end the wait of their later request.
         cancel = LockWaitCancel(lock_key=command.lock_key, owner_id=command.owner_id, actor=command.actor)
         leaving = asyncio.ensure_future(self._proposer.submit([cancel]))
-        # Where its caller has gone nobody hears that it failed; the wait then ends with its time.
+        # Retrieve any exception, since the caller may be gone. If the cancellation fails, the wait simply
+        # expires.
         leaving.add_done_callback(lambda done: done.cancelled() or done.exception())
-        await asyncio.wait([leaving])  # not `shield`, which in newer Pythons logs that failure
-        with after_a_change():  # without the cancellation the request keeps its place, and may get the lock
+        await asyncio.wait([leaving])  # not `shield`, which logs that failure in newer Python versions
+        # If the cancellation failed, the request is still queued and may get the lock.
+        with after_a_change():
             leaving.result()
 
     def _refused(self, command: LockAcquire, revision: int) -> Rejected:
@@ -377,13 +391,18 @@ class WaitingLocks:
         )
 
     def _was_over(self, command: LockAcquire, revision: int) -> Rejected:
-        """Web may ask anew. Here it may be a stray copy, whose caller has been refused and must get no lock."""
+        """Reject a retried request whose wait has already ended.
+
+        The rejection carries a flag that lets the web process start a new wait. The node must not do that
+        itself: the request may be a stray duplicate whose caller was already refused.
+        """
         refusal = self._refused(command, revision)
-        detail = "the wait of this request for its lock was over before it was repeated"  # an earlier web goes by this
+        # Older web processes match on this exact text.
+        detail = "the wait of this request for its lock was over before it was repeated"
         return msgspec.structs.replace(refusal, detail=detail, data=refusal.data | {WAIT_WAS_OVER: 1})
 
     def note(self, recorded: Recorded) -> None:
-        """A lock's event: it may be somebody's turn."""
+        """Wake the request that a lock event concerns, if it is waiting here."""
         event = recorded.event
         if not isinstance(event, happened.LockAcquired | happened.LockWaitExpired):
             return
@@ -393,11 +412,14 @@ class WaitingLocks:
 
     def _ended_by(self, recorded: Recorded, command: LockAcquire) -> Accepted | Rejected:
         if isinstance(recorded.event, happened.LockWaitExpired) and recorded.event.reason == CANCELLED:
-            return self._was_over(command, recorded.revision)  # by the node that had it before
+            return self._was_over(command, recorded.revision)  # cancelled by the node that had it before
         return _held(recorded) or self._refused(command, recorded.revision)
 
     def note_restored(self) -> None:
-        """The state is another: a turn may have come without its event, and the lock's time runs."""
+        """Wake the requests that hold their lock after a snapshot restore.
+
+        Their events were missed, and the TTL is running.
+        """
         with self._replica.reading() as state:
             for waiting in self._waiting.values():
                 outcome = _held_by(state, waiting.command) if waiting.was_queued else None
@@ -412,7 +434,7 @@ def _state_of(outcome: Accepted | Rejected) -> str:
 
 
 def _held(recorded: Recorded) -> Accepted | None:
-    """The outcome of a request whose turn came; None where its wait was over instead."""
+    """Return the outcome for a LockAcquired event, or None if the wait expired instead."""
     event = recorded.event
     if not isinstance(event, happened.LockAcquired):
         return None
@@ -428,7 +450,7 @@ def _held(recorded: Recorded) -> Accepted | None:
 
 
 def _held_by(state: State, command: LockAcquire) -> Accepted | None:
-    """The lock as it is, if it is held by who asked for it."""
+    """Return the current grant if the requester holds the lock, else None."""
     lock = state.locks.get(command.lock_key)
     if lock is None or lock.owner_id != command.owner_id:
         return None
