@@ -1,8 +1,8 @@
-"""The only writer of projected rows: events of the log become rows of PostgreSQL, exactly once.
+"""The projection: the only writer of the PostgreSQL rows that are derived from the log's events.
 
-`project` takes the events that follow the watermark, `reconcile` rewrites the rows from a whole state where
-events were missed. Either is one transaction that holds the watermark's row, so two projectors take turns.
-`delete_old_tasks`, `delete_old_sessions` and `delete_old_events` take out what is no longer kept.
+`project` writes the events after the watermark, exactly once. If events were missed, `reconcile` rewrites the
+rows from the whole state. Each runs in one transaction that locks the watermark's row, so concurrent
+projectors take turns. `delete_old_tasks`, `delete_old_sessions` and `delete_old_events` implement retention.
 """
 
 from coordination.projection.retention import delete_old_events, delete_old_sessions, delete_old_tasks

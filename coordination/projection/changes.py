@@ -1,7 +1,7 @@
-"""What a batch of events, or a whole state, comes to in rows: patches by table, no SQL.
+"""Translation of a batch of events, or a whole state, into row patches for each table. No SQL here.
 
-Events carry absolute values, so folding knows no rules: the last word about a column counts. Text that
-PostgreSQL would refuse is made storable here, so that no event can stop the projection.
+Events carry absolute values, so folding them needs no business rules: the last value for a column wins. Text
+that PostgreSQL would reject is sanitised here, so that no event can block the projection.
 """
 
 import json
@@ -23,7 +23,7 @@ _ROW_IDS = UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a02")
 _INT_MAX = 2**31 - 1
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
-"""For a client's own JSON, whose escapes may spell half of a surrogate pair."""
+"""The encoder for client-supplied JSON, whose escapes may contain a lone surrogate."""
 _SCALARS = (str, int)
 NO_CLAIM: Patch = {
     "claimed_by_id": None,
@@ -35,7 +35,7 @@ NO_CLAIM: Patch = {
 
 
 class Changes:
-    """Patches by what they are about. None in `locks` and `affinities` means: delete."""
+    """Pending row patches, grouped by table. None in `locks` or `affinities` means that the row is deleted."""
 
     def __init__(self) -> None:
         self.sessions: dict[str, Patch] = {}
@@ -61,13 +61,13 @@ class Changes:
             self.tasks.setdefault(task_id, {"id": task_id}).update(columns)
 
     def attempt_began(self, task_id: str, token: int, **columns: Any) -> None:
-        """A claim was granted."""
+        """Record the attempt that a granted claim starts."""
         if is_uuid(task_id):
             began = {"id": str(uuid7()), "task_id": task_id, "claim_token": token, "outcome": "running"}
             self.attempts[task_id, token] = began | {"error": "", "ended_at": None} | columns
 
     def attempt_ended(self, task_id: str, token: int, **columns: Any) -> None:
-        """A claim is over, whether it was granted in this batch or before."""
+        """Record the end of an attempt, whether it began in this batch or an earlier one."""
         if not token or not is_uuid(task_id):
             return
         begun = self.attempts.get((task_id, token))
@@ -81,47 +81,47 @@ class Changes:
 
 
 def is_uuid(value: str) -> bool:
-    """Whether a row can have this id: in its one canonical form, so that two spellings are not one row."""
+    """Return whether `value` is a UUID in canonical form. Other spellings would map two ids to one row."""
     return _UUID.fullmatch(value) is not None
 
 
 def uuid_or_none(value: str) -> str | None:
-    """The id, or None where there is none or no row can have it."""
+    """Return `value` if it is a canonical UUID, else None."""
     return value if value and is_uuid(value) else None
 
 
 def text(value: str, most: int = 0) -> str:
-    """Text that a column can hold."""
+    """Return `value` without NULs or lone surrogates, truncated to `most` characters unless that is 0."""
     storable = value.encode("utf-8", "replace").decode().replace("\0", "�")
     return storable[:most] if most else storable
 
 
 def json_text(value: object) -> str:
-    """JSON that a jsonb column can hold, of values that came through the log: its texts are whole Unicode."""
+    """Encode `value` for a jsonb column. Its strings must be valid Unicode, as those from the log are."""
     return _without_nul(msgspec.json.encode(value).decode())
 
 
 def _without_nul(encoded: str) -> str:
-    # Backslashes of the text itself are spelled another way first: what follows one is no escape.
+    # Respell escaped backslashes first, so that a literal backslash before "u0000" is not mistaken for a NUL.
     return encoded.replace("\\\\", "\\u005c").replace("\\u0000", "\\ufffd")
 
 
 def json_of(opaque: str) -> str:
-    """JSON text that came through the log, made storable; `{}` where it is no object, or cannot be stored."""
+    """Sanitise client-supplied JSON text for a jsonb column. Return `{}` if it is not a storable object."""
     try:
         parsed = json.loads(opaque, parse_constant=str)
         return _without_nul(text(_encode(parsed))) if isinstance(parsed, dict) else "{}"
-    except (ValueError, RecursionError):  # also a number beyond every float, and endless nesting
+    except (ValueError, RecursionError):  # includes float overflow and excessive nesting
         return "{}"
 
 
 def windows_json(windows: Iterable[TimeWindow]) -> str:
-    """Time windows as the rows have them."""
+    """Encode time windows for their jsonb column."""
     return json_text([msgspec.structs.asdict(window) for window in windows])
 
 
 def hull(windows: tuple[TimeWindow, ...]) -> Patch:
-    """The span from the first start to the last end; open where one window is."""
+    """Return the span from the earliest start to the latest end. A side is open (None) if any window's is."""
     starts, ends = [w.start_ms for w in windows], [w.end_ms for w in windows]
     return {
         "time_window_start": min(starts) if starts and all(starts) else None,
@@ -130,7 +130,7 @@ def hull(windows: tuple[TimeWindow, ...]) -> Patch:
 
 
 def average_s(busy_ms: int, completed: int) -> float | None:
-    """The mean time of a completed task in seconds; None before the first."""
+    """Return the mean duration of a completed task in seconds, or None if there is none yet."""
     return busy_ms / completed / 1000 if completed else None
 
 
@@ -143,7 +143,7 @@ def _count(value: int) -> int:
 
 
 def plain(value: Any) -> Any:
-    """A value of an event as JSON takes it; structs become objects with their fields' names."""
+    """Convert an event or one of its values to JSON-compatible types. Structs become dicts, and bytes hex."""
     if isinstance(value, msgspec.Struct):
         return {
             name: field if isinstance(field, _SCALARS) else plain(field)
@@ -162,7 +162,11 @@ def plain(value: Any) -> Any:
 
 
 def fold(recorded: Recorded, changes: Changes) -> None:
-    """Add one event. TermStarted and StampCorrected are not folded: they move rows that no event of the batch names."""
+    """Fold one event into `changes`.
+
+    The effects of TermStarted and StampCorrected are left to the writer, because they update rows that no
+    event names.
+    """
     event = recorded.event
     _FOLD.get(type(event), _nothing)(changes, event, recorded)
     if event.audited:
@@ -170,7 +174,7 @@ def fold(recorded: Recorded, changes: Changes) -> None:
 
 
 def history_of(recorded: Recorded) -> Patch:
-    """The row of the history an audited event is."""
+    """Return the event history row for an audited event."""
     return {
         "raft_index": recorded.revision,
         "sequence": recorded.sequence,
@@ -187,7 +191,7 @@ def _wall(recorded: Recorded, logical_ms: int) -> int:
 
 
 def _nothing(changes: Changes, event: Any, recorded: Recorded) -> None:
-    """For events that rows do not show."""
+    """Ignore an event that changes no row."""
 
 
 def _registered(changes: Changes, event: e.SessionRegistered, recorded: Recorded) -> None:
@@ -503,7 +507,7 @@ def _affinity_deleted(changes: Changes, event: e.AffinityDeleted, recorded: Reco
 
 
 def _has_row(affinity: "e.AffinityEvent | e.AffinityDeleted | Affinity") -> bool:
-    """Whether it can be a row: one for any work, or for a lesson whose id a row can have."""
+    """Return whether the affinity can be stored: it has no lesson, or its lesson id is a UUID."""
     return not affinity.lesson_id or is_uuid(affinity.lesson_id)
 
 
@@ -545,7 +549,7 @@ _FOLD: dict[type, Any] = {
 
 
 def changes_of(state: State) -> Changes:
-    """Every row a whole state comes to: what `fold` of all its events would have left."""
+    """Return the patches for a whole state, equivalent to folding all the events that led to it."""
     changes = Changes()
     for session in state.sessions.values():
         changes.registered.add(session.session_name)
@@ -567,7 +571,7 @@ def changes_of(state: State) -> Changes:
             changes.locks[key] = {
                 "lock_key": key,
                 "owner_id": text(lock.owner_id),
-                # The stamp may have been corrected since.
+                # The stamp may have been set back since the lock was acquired.
                 "acquired_at": min(lock.acquired_stamp_ms, state.stamp_ms, expires_at),
                 "expires_at": expires_at,
                 "renewed_count": _count(lock.renewed_count),

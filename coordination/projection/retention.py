@@ -1,6 +1,7 @@
-"""What is over and older than it is kept leaves the rows: tasks with their attempts and results, sessions, the history.
+"""Retention: deletion of old finished tasks (with their attempts and results), sessions and events.
 
-Each call deletes so many at most, in a turn with the projection. Counters of lessons stay: they tell what was done.
+Each call deletes a bounded batch while it holds the projection's lock. Lesson counters are left unchanged,
+since they record the work that was done.
 """
 
 import itertools
@@ -19,13 +20,16 @@ READ_AT_ONCE = 50
 
 
 def delete_old_tasks(before: datetime, most: int) -> int:
-    """Delete tasks that ended before this moment, the oldest first, but for those a live task depends on; how many."""
+    """Delete up to `most` tasks that ended before `before`, oldest first, and return how many.
+
+    Tasks that a live task depends on are kept.
+    """
     with transaction.atomic(), connection.cursor() as cursor:
         take_turn(cursor)
         old = DistributedTask.objects.ended_before(before)
         first = old.filter(pk__in=_first_unneeded(old.order_by("completed_at"), most))
         locked = list(first.select_for_update(skip_locked=True).values_list("pk", flat=True))
-        # Asked again: a task that depends on one may have been stored before it was locked.
+        # Check again, because a dependent task may have been stored before we took the locks.
         gone = [str(task_id) for task_id in _unneeded(locked)]
         delete_tasks(cursor, gone)
         return len(gone)
@@ -40,9 +44,10 @@ def _first_unneeded(tasks: QuerySet[DistributedTask], most: int) -> list[uuid.UU
 
 
 def _unneeded(task_ids: Sequence[uuid.UUID]) -> list[uuid.UUID]:
-    """Those that no live task depends on.
+    """Return those of `task_ids` that no live task depends on.
 
-    By no join: where statistics know of no live task, that holds each of these against the dependencies of all that live.
+    This avoids a join. If its statistics show no live tasks, the planner would compare each id with the
+    dependencies of every live task.
     """
     dependant = DistributedTask.objects.filter(pk=OuterRef("from_distributedtask_id"))
     needed = set(
@@ -57,9 +62,10 @@ def _unneeded(task_ids: Sequence[uuid.UUID]) -> list[uuid.UUID]:
 def delete_old_sessions(
     before: datetime, most: int, forgotten: Callable[[Sequence[str]], Sequence[str]]
 ) -> int:
-    """Delete sessions that were last heard before this moment, but for those a task or an attempt names; how many.
+    """Delete up to `most` offline sessions last heard from before `before`, and return how many.
 
-    `forgotten` tells which of these names the machine has forgotten: what it still knows stays in the rows.
+    Sessions that a task or an attempt refers to are kept. So are those that the state machine still knows:
+    `forgotten` filters a list of names down to the ones it does not.
     """
     with transaction.atomic(), connection.cursor() as cursor:
         take_turn(cursor)
@@ -73,15 +79,15 @@ def delete_old_sessions(
 
 
 def delete_old_events(before: datetime, most: int) -> int:
-    """Delete the history's first events as far as they are older than this moment; how many.
+    """Delete the leading events of the history that are older than `before`, about `most` at a time. Return how many.
 
-    In their place stands one that says so: whoever reads on from a cursor that is too old reads it first.
+    A marker event replaces them, so a reader that resumes from too old a cursor learns that it missed events.
     """
     with transaction.atomic(), connection.cursor() as cursor:
         take_turn(cursor)
         events = CoordinationEvent.objects.exclude(kind=EVENTS_FORGOTTEN)
         first = events.order_by("raft_index", "sequence").values_list("raft_index", "occurred_at")[:most]
-        # Read in parts: most of the time only few of them are old.
+        # Read in chunks, since usually only a few events are old enough.
         old = list(itertools.takewhile(_is_older_than(before), first.iterator(READ_AT_ONCE)))
         if not old:
             return 0
@@ -100,9 +106,10 @@ def delete_old_events(before: datetime, most: int) -> int:
 
 
 def _is_older_than(before: datetime) -> Callable[[tuple[int, datetime]], bool]:
-    """Asks it of an event's index and time. One whose time is still to come is as old as the correction that followed it.
+    """Return a predicate that tests whether an event's (index, time) is older than `before`.
 
-    Only such a one: the correction may itself have been made by a clock that was behind.
+    An event dated in the future counts as old if a stamp correction after it is old. That applies only to
+    future events, because the correction itself may have come from a clock that was behind.
     """
     corrections = CoordinationEvent.objects.filter(kind="stamp_corrected", occurred_at__lt=before)
     corrected_index = corrections.order_by("-raft_index").values_list("raft_index", flat=True).first() or 0

@@ -1,8 +1,8 @@
-"""Set-wise writes: many patches of one table by one statement for each set of columns they have.
+"""Bulk writes: one statement for all patches of a table that set the same columns.
 
-A patch is a dictionary of a row's key and the columns to set. Times are unix milliseconds, ids text; a
-reference is given by what the log knows (a session's name, the token of a result) and looked up in the statement,
-so a row that is gone becomes NULL rather than an error.
+A patch is a dict of a row's key and the columns to set. Times are Unix milliseconds and ids are text. A
+reference is given in the log's terms (a session's name, a result's claim token) and resolved inside the
+statement, so a missing row yields NULL instead of an error.
 """
 
 from collections import defaultdict
@@ -20,7 +20,7 @@ CHUNK = 5_000
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """`kind` is the element type the values are sent as, `value` the SQL that makes the column of `v.<name>`."""
+    """How a column is written: `kind` is the array element type, `value` the SQL expression over `v.<name>`."""
 
     kind: str
     value: str
@@ -52,11 +52,13 @@ def _user(name: str) -> Column:
 
 
 def result_under(claim_token: str) -> str:
-    """SQL for the result of the task `t`: the first that its session's owner or an admin handed in under this token.
+    """Return SQL for the result of task `t`: the first submitted under `claim_token` by the owner or an admin.
 
-    Anybody's counts where no owner is known: the session has none, or the claim fell into a gap.
+    Anyone's result counts if the session's owner is unknown: it has none, or the claim was lost in a
+    projection gap.
     """
-    # No joins: where one session made most attempts, a join goes through the sessions for each result of a newer one.
+    # Use subqueries instead of joins. If one session made most attempts, a join scans the sessions for every
+    # result of a newer session.
     return (
         "coalesce((SELECT h.result FROM coordination_taskresult AS h"  # noqa: S608  a column's name
         f" WHERE h.task_id = t.id AND h.claim_token = {claim_token}"
@@ -69,7 +71,7 @@ def result_under(claim_token: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table as the projection sees it. `identity` are the columns an upsert sets at insertion only."""
+    """A projected table. An upsert sets the `identity` columns only when it inserts."""
 
     name: str
     key: tuple[str, ...]
@@ -206,7 +208,7 @@ HISTORY = Table(
 
 
 def update(cursor: CursorWrapper, table: Table, patches: Iterable[Patch]) -> None:
-    """Set the given columns of rows that exist."""
+    """Apply `patches` to the rows that exist."""
     for names, group in _grouped(patches):
         set_names = [name for name in names if name not in table.key]
         if not set_names:
@@ -225,9 +227,10 @@ def update(cursor: CursorWrapper, table: Table, patches: Iterable[Patch]) -> Non
 def upsert(
     cursor: CursorWrapper, table: Table, patches: Iterable[Patch], *, only_if: str = "", keep: bool = False
 ) -> None:
-    """Insert rows, or set the given columns (but for the identity) of those that exist.
+    """Insert rows, or update the existing ones except for their identity columns.
 
-    `only_if` is SQL over `v` that leaves rows out; `keep` leaves existing rows as they are.
+    `only_if` is an SQL condition on `v` that filters the patches. With `keep`, existing rows are left
+    unchanged.
     """
     for names, group in _grouped(patches):
         values = [table.columns[name].value for name in names]
@@ -257,7 +260,7 @@ def delete(cursor: CursorWrapper, table: Table, keys: Iterable[Patch]) -> None:
 
 
 def _grouped(patches: Iterable[Patch]) -> Iterable[tuple[tuple[str, ...], list[Patch]]]:
-    """Patches with the same columns together, at most CHUNK at a time."""
+    """Group patches by their set of columns, in chunks of at most CHUNK."""
     groups: dict[tuple[str, ...], list[Patch]] = defaultdict(list)
     for patch in patches:
         groups[tuple(sorted(patch))].append(patch)
@@ -273,10 +276,10 @@ def _source(table: Table, names: Sequence[str], group: Sequence[Patch]) -> tuple
 
 
 def array_of(kind: str, values: Sequence[Any]) -> str:
-    """The values as PostgreSQL reads an array of that element type (its manual, "Array Input and Output Syntax").
+    """Return `values` as a PostgreSQL array literal (see "Array Input and Output Syntax" in its manual).
 
-    psycopg looks at each element in Python, which was half of the projection's work. JSON spells ids, finite numbers,
-    truth values and None as an array does.
+    psycopg adapts each element in Python, which took half of the projection's time. For UUIDs, finite
+    numbers, booleans and None, the JSON spelling is also valid in an array.
     """
     if kind != "text":
         return "{" + msgspec.json.encode(values)[1:-1].decode() + "}"

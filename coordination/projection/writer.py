@@ -1,4 +1,4 @@
-"""Transactions of the projection: the watermark's row is locked, changes are written set-wise, it moves on."""
+"""The projection's transactions: lock the watermark's row, write the changes in bulk, and advance the watermark."""
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -23,19 +23,22 @@ from coordination.projection.changes import Changes, changes_of, fold, history_o
 from coordination.projection.tables import Patch
 
 GAP_SEQUENCE = 2_000_000_000
-"""Where the note of a gap stands in the history: after every event of its revision."""
+"""The sequence number of a gap marker in the history, which sorts it after every event of its revision."""
 REVISION_MARGIN = 10_000_000_000
-"""How far above what rows and backup show a new cluster begins: more than was granted since. The heartbeats of 20,000
-sessions take 170 million revisions a day."""
+"""How far above the projection's and the backup's revision a new cluster starts.
+
+It must exceed any token granted since then. The heartbeats of 20,000 sessions use 170 million revisions a
+day.
+"""
 OFFERED_WITHIN_MS = 10_000
-"""A younger row may be on its way to the machine, and cannot have been finished and forgotten yet."""
+"""A task row younger than this may still be on its way to the machine, and cannot be finished and forgotten yet."""
 HANGS_AFTER = "30s"
-"""Between two statements of a turn. Far more than it takes to prepare the rows of the largest state."""
+"""The idle timeout within a projection transaction. Preparing the rows of the largest state takes far less."""
 
 
 @dataclass(frozen=True, slots=True)
 class Author:
-    """Who projects: kept beside the watermark."""
+    """The node that writes the projection, recorded with the watermark."""
 
     node_id: str
     cluster_id: str
@@ -44,19 +47,19 @@ class Author:
 
 @dataclass(frozen=True, slots=True)
 class Watermark:
-    """The last revision in the rows, the cluster it is one of, and how long ago its leader was last here."""
+    """The last projected revision, the cluster that wrote it, and the time since its leader last touched it."""
 
     revision: int
     cluster_id: str
     age_s: float = math.inf
 
     def is_foreign_to(self, cluster_id: str) -> bool:
-        """Whether another cluster than this one wrote the rows."""
+        """Return whether a cluster other than `cluster_id` wrote the projection."""
         return self.revision > 0 and self.cluster_id != cluster_id
 
 
 class Gap(Exception):
-    """The events offered do not follow the watermark: rows must be reconciled from a state."""
+    """The events do not continue from the watermark, so the projection must be reconciled from a state."""
 
     def __init__(self, watermark: Watermark, offered: int) -> None:
         super().__init__(f"the rows show revision {watermark.revision}, the events begin at {offered}")
@@ -64,14 +67,14 @@ class Gap(Exception):
 
 
 class Behind(Exception):
-    """The state offered is older than the rows: whoever has it must catch up first."""
+    """The state is not ahead of the projection, so it must catch up before it can be reconciled."""
 
 
 def read_watermark() -> Watermark:
-    """The watermark, without taking a turn."""
+    """Return the watermark without locking it."""
     with connection.cursor() as cursor:
         cursor.execute(
-            # A time to come is of a clock that has been set back since.
+            # `abs`, because the timestamp is in the future if the clock has been set back since.
             "SELECT revision, cluster_id, abs(extract(epoch FROM now() - updated_at))::float8"
             " FROM coordination_projectionstate WHERE id = 1"
         )
@@ -80,7 +83,7 @@ def read_watermark() -> Watermark:
 
 
 def show_life(cluster_id: str) -> None:
-    """Make the watermark of a cluster young that has nothing to write. `uncounted_ms` stays what it is."""
+    """Touch the watermark to show that an idle cluster is still running. `uncounted_ms` is unaffected."""
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE coordination_projectionstate SET updated_at = now(),"
@@ -91,7 +94,7 @@ def show_life(cluster_id: str) -> None:
 
 
 def database_now() -> datetime:
-    """The time by the one clock that all nodes share."""
+    """Return the time by PostgreSQL's clock, the only one that all nodes share."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT now()")
         found: datetime = cursor.fetchone()[0]
@@ -99,8 +102,9 @@ def database_now() -> datetime:
 
 
 def uncounted_ms(clock_ms: int) -> int:
-    """How much more time has passed in the world since the watermark last moved than on the machine's clock, which shows
-    `clock_ms`: nobody counts it while no node leads.
+    """Return how far the logical clock, now at `clock_ms`, has fallen behind real time since the watermark moved.
+
+    The logical clock stops while there is no leader.
     """
     with connection.cursor() as cursor:
         cursor.execute(
@@ -113,10 +117,10 @@ def uncounted_ms(clock_ms: int) -> int:
 
 
 def project(events: Sequence[Recorded], author: Author) -> int:
-    """Write the events above the watermark; the watermark afterwards.
+    """Write the events above the watermark, and return the new watermark.
 
-    `events` are in order and whole: every event of each revision among them. Those at or below the watermark
-    are dropped, so projecting twice is projecting once. Raises Gap where the next revision is missing.
+    `events` must be in order, and include every event of each revision they cover. Those at or below the
+    watermark are skipped, so the call is idempotent. Raises Gap if a revision is missing.
     """
     with transaction.atomic(), connection.cursor() as cursor:
         watermark = take_turn(cursor)
@@ -130,7 +134,10 @@ def project(events: Sequence[Recorded], author: Author) -> int:
 
 
 def take_turn(cursor: CursorWrapper) -> Watermark:
-    """The watermark with its row locked until the transaction ends. PostgreSQL ends it if this node hangs."""
+    """Lock the watermark's row for this transaction, and return the watermark.
+
+    If this node hangs, PostgreSQL ends the transaction after HANGS_AFTER.
+    """
     select = (
         "SELECT revision, cluster_id, set_config('idle_in_transaction_session_timeout', %s, true)"
         " FROM coordination_projectionstate WHERE id = 1 FOR UPDATE"
@@ -166,7 +173,7 @@ def _move(
 
 
 def _write_in_parts(cursor: CursorWrapper, events: Iterable[Recorded]) -> None:
-    """Write up to each event that touches rows by a condition, then that one, then go on."""
+    """Fold and write `events`, flushing the batch at each event whose effect depends on what is already written."""
     changes = Changes()
     for recorded in events:
         event = recorded.event
@@ -185,7 +192,10 @@ def _write_in_parts(cursor: CursorWrapper, events: Iterable[Recorded]) -> None:
 
 
 def _hides_an_owner(recorded: Recorded, changes: Changes) -> bool:
-    """Whether a name may pass to another user while results wait that are taken by who had it."""
+    """Return whether this event may give a session's name to another user while completions are unwritten.
+
+    The batch must then be flushed first, because a task's result is selected by its session's owner.
+    """
     event = recorded.event
     return (
         type(event) is SessionRegistered
@@ -196,7 +206,7 @@ def _hides_an_owner(recorded: Recorded, changes: Changes) -> bool:
 
 
 def _extend_deadlines(cursor: CursorWrapper, extended_ms: int) -> None:
-    """A new term moved every deadline of a session, claim and lock."""
+    """Extend the deadline of every lease, claim and lock, as the start of a new term does in the state machine."""
     by = [extended_ms / 1000]
     cursor.execute(
         "UPDATE coordination_claudesession SET lease_expires_at = lease_expires_at + make_interval(secs => %s)"
@@ -214,7 +224,10 @@ def _extend_deadlines(cursor: CursorWrapper, extended_ms: int) -> None:
 
 
 def _date_locks_back(cursor: CursorWrapper, stamp_ms: int) -> None:
-    """Or its next renewal would make a lock end before it began, which its table refuses."""
+    """Cap each lock's `acquired_at` at the corrected stamp.
+
+    Otherwise a renewal could make the lock expire before it was acquired, which violates a constraint.
+    """
     cursor.execute(
         "UPDATE coordination_distributedlock SET acquired_at = LEAST(acquired_at, to_timestamp(%s / 1000.0))",
         [stamp_ms],
@@ -222,7 +235,7 @@ def _date_locks_back(cursor: CursorWrapper, stamp_ms: int) -> None:
 
 
 def _write(cursor: CursorWrapper, changes: Changes) -> None:
-    """All patches. What is looked up goes first, sessions by name and attempts for a result's owner; deletions go last."""
+    """Write all patches. Sessions and attempts go first, because later statements look them up. Deletions go last."""
     registered = [patch for name, patch in changes.sessions.items() if name in changes.registered]
     tables.upsert(cursor, tables.SESSIONS, registered)
     tables.update(
@@ -252,11 +265,12 @@ _BOTH_EXIST = (
 
 @contextmanager
 def _taking_results(cursor: CursorWrapper, task_ids: Collection[str]) -> Iterator[None]:
-    """Around statements that give these tasks their results; afterwards all that was handed in for them goes."""
+    """Wrap the statements that copy these tasks' results, and afterwards delete all their submitted results."""
     if not task_ids:
         yield
         return
-    # Vacuum mostly leaves that table empty, and a plan that is kept from then would read all of it for each task.
+    # The results table is usually empty after a vacuum, and a plan cached at that time would scan the whole
+    # table for each task.
     cursor.execute("SET LOCAL enable_seqscan = off")
     yield
     cursor.execute(
@@ -297,14 +311,15 @@ def _write_affinities(cursor: CursorWrapper, changes: Changes) -> None:
 
 
 def cancel_unqueued_dependants(cursor: CursorWrapper, task_ids: Iterable[str]) -> None:
-    """Before these tasks' rows are deleted: end those that would fail with one, and of which the machine does not know.
+    """Cancel the unqueued tasks that would fail with one of `task_ids`. Call this before deleting those rows.
 
-    They would lose the dependency with its row, and run. Cancelled, not failed: no lesson has counted them.
+    The state machine does not know these dependants, so they would lose the dependency with its row, and then
+    run. They are cancelled instead of failed because no lesson has counted them.
     """
     gone = sorted(task_ids)
     if not gone:
         return
-    # One that is stored from here on waits, and then finds no dependency.
+    # Lock the rows, so that a dependant stored from now on blocks, and then finds its dependency gone.
     cursor.execute(
         "SELECT id FROM coordination_distributedtask WHERE id = ANY(%s::uuid[]) FOR UPDATE", [gone]
     )
@@ -320,7 +335,7 @@ def cancel_unqueued_dependants(cursor: CursorWrapper, task_ids: Iterable[str]) -
 
 
 def delete_tasks(cursor: CursorWrapper, task_ids: Iterable[str]) -> None:
-    """Delete tasks with their attempts, results and dependencies."""
+    """Delete tasks with their attempts, results and dependency links."""
     gone = sorted(task_ids)
     if not gone:
         return
@@ -347,14 +362,15 @@ def _delete_lessons(cursor: CursorWrapper, lesson_ids: Iterable[str]) -> None:
         cursor.execute(statement, [gone])
 
 
-# After a gap
+# Reconciliation after a gap
 
 
 def reconcile(state: State, author: Author) -> int:
-    """Rewrite the rows from a whole state, and note the gap in the history; the watermark afterwards.
+    """Rewrite the rows from `state`, record the gap in the history, and return the new watermark.
 
-    A state of the same cluster that is no newer than the rows changes nothing. Raises Behind where the rows
-    are of another cluster and newer: that cluster was lost, and this one must begin above them first.
+    A state that is not ahead of its own cluster's projection changes nothing. Raises Behind if the projection
+    is from another cluster and the state is not ahead of it: this cluster must first raise its revision above
+    that of the lost one.
     """
     with transaction.atomic(), connection.cursor() as cursor:
         watermark = take_turn(cursor)
@@ -383,7 +399,7 @@ def _rewrite(cursor: CursorWrapper, state: State, watermark: Watermark, *, is_lo
         [sorted(changes.sessions)],
     )
     if is_lost:
-        # The new cluster counts from nothing; the rows know more.
+        # The new cluster's lesson counters start at zero, so keep the more complete ones in the rows.
         changes.lessons.clear()
     changes.history = [
         history_of(recorded)
@@ -399,7 +415,7 @@ def _live_claims(state: State) -> tuple[list[str], list[int]]:
 
 
 def _end_unknown_attempts(cursor: CursorWrapper, state: State) -> None:
-    """Attempts that run in the rows but not in the state ended while nobody wrote it down."""
+    """End the attempts that are running in the rows but not in the state, since they ended during the gap."""
     cursor.execute(
         "UPDATE coordination_taskattempt AS a SET outcome = CASE WHEN f.status = 'completed' THEN 'completed'"
         " WHEN f.status = 'cancelled' THEN 'cancelled' WHEN f.status = 'failed' THEN 'failed' ELSE 'expired' END,"
@@ -416,7 +432,7 @@ def _end_unknown_attempts(cursor: CursorWrapper, state: State) -> None:
 
 
 def _finals(state: State) -> tuple[list[str], list[int], list[str], list[int]]:
-    """Id, claim token, status and retries of what the machine remembers of tasks that can have a row."""
+    """Return the ids, claim tokens, statuses and retry counts of the finished tasks that the machine remembers."""
     finals = [final for final in state.finals.values() if is_uuid(final.task_id)]
     return (
         [final.task_id for final in finals],
@@ -427,7 +443,10 @@ def _finals(state: State) -> tuple[list[str], list[int], list[str], list[int]]:
 
 
 def _settle_finals(cursor: CursorWrapper, state: State) -> None:
-    """Tasks that ended in the gap, as far as the machine remembers them. A backup may not know that one was completed since."""
+    """Update the tasks that ended during the gap, as far as the machine remembers them.
+
+    A completed row is never changed, because a restored backup may predate the completion.
+    """
     completed = [
         task_id for task_id, final in state.finals.items() if final.status == "completed" and is_uuid(task_id)
     ]
@@ -448,13 +467,16 @@ def _settle_finals(cursor: CursorWrapper, state: State) -> None:
 def _settle_unknown_tasks(
     cursor: CursorWrapper, state: State, watermark: Watermark, *, is_lost: bool
 ) -> None:
-    """Live rows the machine does not hold.
+    """Resolve the live task rows that the state machine does not hold.
 
-    Where it has forgotten what it finished since the watermark, one may have finished unseen, also one that the rows never
-    showed as queued. It must not run again by itself: failed, for a person to decide.
-
-    Else those it was never given stay. Where a cluster was lost, or began again above the rows, the others did not finish:
-    back to pending, for the feeder. Or they were deleted, by an earlier log: cancelled, as which no lesson counts them.
+    - If the machine has forgotten tasks that finished after the watermark, any such row may have finished
+      unseen, even one never marked as queued. It must not run again automatically, so it is failed and left
+      for a person to decide.
+    - Otherwise, rows that were never queued are left alone.
+    - If the cluster was lost, or restarted above the watermark, the queued rows did not finish. They go back
+      to pending for the feed duty.
+    - In the remaining case they were deleted, in a log from an earlier version. They are cancelled, so that
+      no lesson counts them.
     """
     known = [*state.tasks, *state.finals]
     has_forgotten = not is_lost and state.forgotten_revision > watermark.revision
