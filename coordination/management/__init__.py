@@ -1,1 +1,1 @@
-"""Management commands of coordination."""
+"""Management commands of the coordination app."""

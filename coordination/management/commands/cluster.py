@@ -1,4 +1,4 @@
-"""`manage.py cluster …`: operating the consensus from a terminal. `--json` prints one JSON object a line."""
+"""`manage.py cluster …`: operate the Raft cluster from a terminal. `--json` prints one JSON object per line."""
 
 import argparse
 from collections.abc import Callable, Iterable
@@ -36,7 +36,7 @@ from gaia_site.arguments import add_notes, not_empty
 
 OF_FILES = (BackupDamaged, NotEmpty, DirectoryInUse, DiskFull, DiskFailed, OSError)
 
-# Of each subcommand: its line in the list, and what its own help says.
+# For each subcommand: its summary in the list of commands, and the description in its own help.
 HELP = {
     "status": (
         "show the cluster's leader, term and health",
@@ -111,7 +111,7 @@ node with an empty data directory instead. See docs/cluster.md.
 
 
 class Command(BaseCommand):
-    """One subcommand a task; each prints what it found or did, or fails with the reason."""
+    """The `cluster` command. Each subcommand prints its result, or fails with the reason."""
 
     help = "Inspect and manage the coordination cluster: its Raft nodes, members and backups."
     requires_system_checks = ()
@@ -121,7 +121,7 @@ class Command(BaseCommand):
         add_notes(parser, NOTES)
         about = "print JSON, one object per line"
         parser.add_argument("--json", action="store_true", help=about)
-        # A subcommand's default would take back what was said before it.
+        # SUPPRESS, because a subcommand's default would override a `--json` given before the subcommand.
         json_flag = argparse.ArgumentParser(add_help=False, argument_default=argparse.SUPPRESS)
         json_flag.add_argument("--json", action="store_true", help=about)
         parts = parser.add_subparsers(title="commands", dest="part", required=True, metavar="COMMAND")
@@ -161,7 +161,7 @@ class Command(BaseCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Do it."""
+        """Run the subcommand and print its results."""
         parts: dict[str, Callable[[dict[str, Any]], Iterable[dict[str, Any]]]] = {
             "status": _status,
             "members": _members,
@@ -183,7 +183,7 @@ class Command(BaseCommand):
 
 
 def _as_text(found: dict[str, Any]) -> str:
-    """One line, without what has lines of its own: the members of a status."""
+    """Format a result as one line, leaving out a status's members, which have their own subcommand."""
     return "  ".join(f"{name}={value}" for name, value in found.items() if name != "members")
 
 
@@ -192,7 +192,7 @@ def _status(options: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _members_of(status: ClusterStatus) -> list[dict[str, Any]]:
-    """Only a leader knows how far they are: the 0 of another would read as "has caught up"."""
+    """Return the members. Only a leader knows their lag, so otherwise give None: 0 would read as "caught up"."""
     unknown = {} if status.role == "leader" else {"match_index": None, "lag": None}
     return [asdict(member) | unknown for member in status.members]
 
@@ -222,7 +222,7 @@ def _transfer(options: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _backup(options: dict[str, Any]) -> list[dict[str, Any]]:
-    """Of the node that knows most: one that was removed, wiped or cut off answers too."""
+    """Back up the most up-to-date node, since a node that was removed, wiped or cut off also responds."""
     each = node_client().statuses(ATTEMPT_TIMEOUT_S)
     seen = {url: status for url, status in each.items() if status["revision"]}
     if not seen:

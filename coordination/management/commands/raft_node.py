@@ -14,12 +14,14 @@ from coordination.node.runner import run_node
 from gaia_site.runtime import allow_all_files, spare_the_collector
 
 SWITCH_S = 0.0005
-"""How long the event loop, which has an answer to give, waits for the member's thread, which still applies; and the other
-way round. Python's own 5 ms are longer than a claim takes."""
+"""The GIL switch interval: how long the event loop and the member's thread can keep each other waiting.
+
+Python's default of 5 ms is longer than a whole claim takes.
+"""
 
 
 class Command(BaseCommand):
-    """Runs until SIGTERM; exits non-zero if a part of it fails."""
+    """The `raft_node` command. It runs until SIGTERM, and exits non-zero if a component fails."""
 
     help = (
         "Run one Raft node of the coordination cluster until SIGTERM. The node replicates the log and applies it to"

@@ -1,4 +1,4 @@
-"""`manage.py verify`: traffic and faults against a throw-away cluster, and a checker that judges what was answered."""
+"""`manage.py verify`: run traffic and faults against a throw-away cluster, and check every response."""
 
 import argparse
 import asyncio
@@ -40,7 +40,7 @@ the faults and the checks.
 
 
 class Command(BaseCommand):
-    """Exits 0 only if every check held."""
+    """The `verify` command. It exits with 0 only if every check passes."""
 
     help = (
         "Test the cluster's guarantees: start a throw-away system, send traffic through its API, inject faults, and"
@@ -49,7 +49,7 @@ class Command(BaseCommand):
     requires_system_checks = ()
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
-        """What a run is told."""
+        """Declare the options."""
         add_notes(parser, NOTES)
         parser.add_argument(
             "--nodes",
@@ -109,7 +109,7 @@ class Command(BaseCommand):
         parser.add_argument("--json", action="store_true", help="print only the verdict, as one JSON object")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run, print, and exit with the verdict."""
+        """Run the test, print the verdict, and exit with its status."""
         try:
             found = self._found(options)
         except (NotStarted, NetworkFailed, EmbeddedServerError, Refused, HistoryDamaged, OSError) as error:
@@ -174,4 +174,4 @@ def _version_in(checkout: Path) -> Version:
 
 
 def _say_nothing(line: str) -> None:
-    """Where the verdict alone is wanted."""
+    """Discard a progress line, for when only the verdict is wanted."""
