@@ -213,7 +213,7 @@ class Changes(Elections):
                     "node": self.identity.node_id,
                     "peer": node.id,
                     "entry": message.index,
-                    "consequence": "it takes no part any more; stop it, or add it again",
+                    "consequence": "this node is now idle; stop it, or add it again",
                 },
             )
 
@@ -252,7 +252,7 @@ class Changes(Elections):
         if self._commit < self._noop:
             return "this leader has not yet committed an entry of its own"
         if not self._is_settled:
-            return "another change is under way"
+            return "another membership change is under way"
         return "leadership is being handed over" if self._transfer is not None else ""
 
     def _propose_members(self, held: Members, waiting: Waiting) -> None:
@@ -298,7 +298,9 @@ class Changes(Elections):
     def _leads_changes(self, waiting: Waiting) -> bool:
         if self._state != LEADER:
             waiting.settle(
-                NotApplied("only the leader changes the members; this member does not lead", NOT_LEADER)
+                NotApplied(
+                    "only the leader can change the membership, and this member is not the leader", NOT_LEADER
+                )
             )
             return False
         reason = self._may_change()

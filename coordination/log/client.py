@@ -340,7 +340,7 @@ class NodeClient:
     ) -> bytes:
         """Probe the node, and send the request only if it responds. This is for requests that are sent only once."""
         if not self._is_there(url):
-            raise NotAvailable("it hangs or is down, and was not asked")
+            raise NotAvailable("the node is hung or down, so the request was not sent")
         return self._ask_one(url, method, path, body, timeout_s, none_at_404=none_at_404)
 
     def _is_there(self, url: str) -> bool:
@@ -496,7 +496,7 @@ class AsyncNodeClient:
             )
         lane = self._lane_of(commands)
         if lane.unanswered + len(commands) > COMMANDS_WAITING_MAX:
-            raise NotAvailable(f"{lane.unanswered} commands wait already")
+            raise NotAvailable(f"{lane.unanswered} commands are already waiting")
         unit = _Unit(commands, owner, asyncio.get_running_loop().create_future(), time.monotonic())
         lane.units.append(unit)
         lane.unanswered += len(commands)

@@ -77,8 +77,8 @@ class Disk(Protocol):
 
 def _failure(error: OSError, what: str) -> RuntimeError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return DiskFull(f"{what}: the disk is full; free some space and the node goes on by itself")
-    return DiskFailed(f"{what}: {error}; restart to see what is durable")
+        return DiskFull(f"{what}: the disk is full; free some space and the node resumes by itself")
+    return DiskFailed(f"{what}: {error}; check the disk, then restart the node")
 
 
 class OpenFile:
@@ -114,7 +114,9 @@ class OpenFile:
         try:
             os.fdatasync(self._descriptor)
         except OSError as error:
-            raise DiskFailed(f"syncing {self._path.name}: {error}; restart to see what is durable") from error
+            raise DiskFailed(
+                f"syncing {self._path.name}: {error}; check the disk, then restart the node"
+            ) from error
 
     def close(self) -> None:
         """Close the file."""
@@ -132,7 +134,7 @@ class Folder:
             path.mkdir(parents=True, exist_ok=True, mode=0o700)
             self._lock = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            raise DirectoryUnusable(f"nothing can be kept in {path} ({error.strerror})") from error
+            raise DirectoryUnusable(f"cannot create or write to {path} ({error.strerror})") from error
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:

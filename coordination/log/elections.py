@@ -122,7 +122,9 @@ class Elections(Seat):
         """Start a leadership transfer to `node_id`."""
         target = self._voters.get(node_id)
         if self._state != LEADER:
-            waiting.settle(NotApplied("only the leader can hand over; this member does not lead"))
+            waiting.settle(
+                NotApplied("only the leader can transfer leadership, and this member is not the leader")
+            )
         elif node_id == self.identity.node_id:
             waiting.settle(Committed(node_id))
         elif target is None or target not in self._connected:
@@ -136,11 +138,11 @@ class Elections(Seat):
     def hand_over(self, waiting: Waiting) -> None:
         """Start a leadership transfer to the connected voter with the highest match index."""
         if self._state != LEADER:  # only a leader knows the match indexes
-            waiting.settle(NotApplied("this member does not lead"))
+            waiting.settle(NotApplied("this member is not the leader"))
             return
         there = [node for node in self._others & self._connected if self._match[node]]
         if not there:
-            waiting.settle(NotApplied("there is no other voting member to lead"))
+            waiting.settle(NotApplied("no other voting member is available to take over"))
         else:
             self.transfer(max(there, key=lambda node: (self._match[node], node.id)).id, waiting)
 

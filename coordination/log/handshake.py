@@ -133,7 +133,7 @@ class Handshake:
             raise Refused(WRONG_VERSION, f"it speaks version {version}, this member {PROTOCOL_VERSION}")
         names = hello[FIXED.size :]
         if len(names) != me_bytes + whom_bytes:
-            raise Refused(BAD_FRAME, "the names in the hello have other lengths than it says")
+            raise Refused(BAD_FRAME, "the node ids in the hello do not match their declared lengths")
         who, whom = (part.decode("utf-8", "replace") for part in (names[:me_bytes], names[me_bytes:]))
         if whom != self._node_id or who in ("", self._node_id) or (self._dials and who != self.peer):
             raise Refused(NOT_A_PEER, f"{who!r} greets {whom!r}; this is {self._node_id!r}")
@@ -171,7 +171,7 @@ class Handshake:
         try:
             shared = self._key.exchange(X25519PublicKey.from_public_bytes(self._theirs))
         except ValueError as error:
-            raise Refused(BAD_FRAME, "its ephemeral key is no key") from error
+            raise Refused(BAD_FRAME, "its ephemeral key is invalid") from error
         salt = hashlib.sha256(self._transcript).digest()
         keys = _derive(shared + self._secret, salt, b"gaia peers 1 session", 64)
         dialing, accepting = keys[:32], keys[32:]

@@ -90,8 +90,8 @@ def _taken_over(identity: Identity, disk: Disk) -> Identity:
     if identity.version > PROTOCOL_VERSION:
         raise WrongIdentity(
             f"a newer GAIA has written to this data directory (protocol {identity.version}, this one speaks "
-            f"{PROTOCOL_VERSION}): start that one again; or restore a backup of before the upgrade on all nodes; or, "
-            "where the other members speak this one's, empty the directory"
+            f"{PROTOCOL_VERSION}): run the newer version again, or restore a backup from before the upgrade on all "
+            "nodes, or, if the other members run this older version, empty the directory"
         )
     if identity.version < PROTOCOL_VERSION:
         identity = msgspec.structs.replace(identity, version=PROTOCOL_VERSION)

@@ -37,8 +37,8 @@ CHECKED = struct.Struct("<QBQQ")
 OVERHEAD_BYTES = PREFIX.size + CHECKED.size
 SEGMENT_BYTES = 16 * 1024 * 1024
 WHAT_TO_DO = (
-    "Move the directory away and start with an empty one: the other members send a snapshot. Only where there are none, "
-    "restore this directory from a backup: among others an older copy can undo what was acknowledged"
+    "Move the data directory away and start with an empty one: the other members will send a snapshot. Restore it from "
+    "a backup only if this is the only member, because in a larger cluster an older copy can lose acknowledged writes"
 )
 """Advice for the operator.
 
@@ -183,7 +183,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self._file: Appending = self._disk.append(segment_name(number), good)
 
     def _damage(self, number: int, good: int, behind: int | None) -> str:
-        where = f" (whole records follow at {behind})" if behind is not None else ""
+        where = f" (intact records follow at byte {behind})" if behind is not None else ""
         return (
             f"{segment_name(number)} is damaged at byte {good}{where}: bytes that were synced have changed. "
             f"{WHAT_TO_DO}"

@@ -203,7 +203,7 @@ class _Link(asyncio.Protocol):
     def on_message_begin(self) -> None:
         """Reject a response if no request is in flight."""
         if self._answer is None:
-            raise ValueError("an answer without a question")
+            raise ValueError("received a response without a request")
 
     def on_body(self, body: bytes) -> None:
         """Collect part of the body, up to the size limit."""

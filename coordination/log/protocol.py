@@ -30,7 +30,7 @@ WAIT_MS_MAX = 60_000
 HELD_BACK = Rejected(
     revision=0,
     code=RejectionCode.OVERLOADED,
-    detail="too many claims were waiting before this one: ask again, with the same Idempotency-Key",
+    detail="too many claims were waiting ahead of this one: retry with the same Idempotency-Key",
 )
 """The outcome of a claim that timed out under backpressure. It never reached the log, so a retry is decided afresh.
 """

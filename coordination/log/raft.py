@@ -196,7 +196,7 @@ class Member:
             if not self._is_running:
                 refusal = "the member is not running"
             elif len(self._work) + len(self._open) >= self._settings.max_waiting:
-                refusal = f"{self._settings.max_waiting} callers are waiting already"
+                refusal = f"{self._settings.max_waiting} callers are already waiting"
             else:
                 self._work.append((work, waiting))
                 is_first, self._is_woken = not self._is_woken, True

@@ -43,7 +43,7 @@ class Reads(Seat):
         if message.index:
             self._reads_ready.append((message.index, waiting))
         else:
-            waiting.settle(NotApplied("the member asked does not lead any more"))
+            waiting.settle(NotApplied("the member that was asked is no longer the leader"))
 
     def _serve_reads(self) -> None:
         """Release the reads whose round a majority has acknowledged."""

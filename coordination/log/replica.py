@@ -106,8 +106,8 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         first = self.journal.first_index if len(self.journal) else 1
         if first > (newest.index if newest else 1):
             raise JournalDamaged(
-                f"the journal begins at entry {first}, the newest whole snapshot ends at {newest.index if newest else 0}: "
-                f"entries between are missing. {WHAT_TO_DO}"
+                f"the journal begins at entry {first}, but the newest intact snapshot ends at {newest.index if newest else 0}: "
+                f"the entries between are missing. {WHAT_TO_DO}"
             )
         if newest is not None and self.journal.term_at(newest.index) != newest.term:
             # We crashed after storing a snapshot but before resetting the journal. Any conflicting entries in
@@ -206,7 +206,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         except wire.Malformed as error:
             self._count("refused_malformed")
             log.warning("peer_sent_no_message", extra={"peer": peer, "reason": str(error)})
-            self._links.drop(peer, "it sent something that is no message")
+            self._links.drop(peer, "it sent a malformed message")
             return
         self._receive(self._node(peer), envelope.sender_term, envelope.message)
 
@@ -217,7 +217,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
             self._no_room(error)
             if isinstance(message, wire.Greeting):
                 # It will reconnect and greet again.
-                self._links.drop(node.id, "its greeting found no room on our disk")
+                self._links.drop(node.id, "our disk is too full to handle its greeting")
 
     def _handle(self, node: Node, sender_term: int, message: wire.Message) -> None:
         if isinstance(message, wire.Greeting):

@@ -97,9 +97,9 @@ class Replication(Changes):
         is_other = term > self.journal[0][2] if held is None else term != held
         if is_other:
             raise JournalDamaged(
-                f"the leader's entry {index} is not the one that was committed here: acknowledged commands are lost, as "
-                "they can be when an older copy of a member's directory is put back. Keep a copy of this directory, "
-                "which has them, and start with an empty one"
+                f"the leader's entry {index} is not the one that was committed here: acknowledged commands are lost, which "
+                "can happen when an older copy of a member's data directory is put back. Keep a copy of this node's data "
+                "directory, which still has those commands, and restart the node with an empty one"
             )
 
     def _on_append_answer(self, node: Node, sender_term: int, message: wire.AppendAnswer) -> None:

@@ -72,7 +72,9 @@ def check(data: bytes, cluster_id: bytes) -> tuple[int, int, int]:
     if magic != MAGIC or version != VERSION:
         raise SnapshotDamaged(f"expected format {MAGIC!r} {VERSION}, found {magic!r} {version}")
     if len(data) != HEADER.size + packed_bytes + CHECKSUM.size:
-        raise SnapshotDamaged(f"{len(data)} bytes, but the header tells of {packed_bytes} packed ones")
+        raise SnapshotDamaged(
+            f"{len(data)} bytes, but the header declares {packed_bytes} bytes of compressed state"
+        )
     if (
         google_crc32c.value(data[: -CHECKSUM.size])
         != CHECKSUM.unpack_from(data, len(data) - CHECKSUM.size)[0]
@@ -97,7 +99,7 @@ def _unpack(packed: bytes, state_bytes: int) -> bytes:
     except zstandard.ZstdError as error:
         raise SnapshotDamaged(f"it cannot be unpacked: {error}") from error
     if len(state) != state_bytes:
-        raise SnapshotDamaged(f"unpacked {len(state)} bytes, the header tells of {state_bytes}")
+        raise SnapshotDamaged(f"unpacked {len(state)} bytes, but the header declares {state_bytes}")
     return state
 
 

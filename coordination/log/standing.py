@@ -160,7 +160,7 @@ class Standing(Seat):
                 "peer": leader.id,
                 "acknowledged": acknowledged,
                 "last_entry": self.journal.last_index,
-                "consequence": "it votes again when it has been brought up to date",
+                "consequence": "this node does not vote until it has caught up",
             },
         )
 

@@ -144,7 +144,7 @@ class PeerLinks:
         if bind and len(secret) < MIN_SECRET_CHARACTERS:
             raise ValueError(f"CLUSTER_SECRET must have at least {MIN_SECRET_CHARACTERS} characters")
         if any(peer.node_id == node_id for peer in peers) or len({p.node_id for p in peers}) != len(peers):
-            raise ValueError("each peer has a node id of its own, other than this member's")
+            raise ValueError("peers must have distinct node ids, different from this member's")
         self._node_id, self._secret, self._clock = node_id, secret, clock
         self._ping_s, self._silence_s = ping_s, silence_s
         self._listed = {peer.node_id: peer for peer in listed}
@@ -284,7 +284,7 @@ class PeerLinks:
         for link in list(self._links):
             if link.session is None:
                 if now - link.since > HANDSHAKE_S:
-                    self._close(link, "no proof within the time limit")
+                    self._close(link, "it did not authenticate in time")
             elif now - link.heard > self._silence_s:
                 self._close(link, "silent for too long")
             elif now - link.spoke >= self._ping_s:
@@ -358,9 +358,12 @@ class PeerLinks:
                 if len(strangers) >= MAX_STRANGERS:
                     # Evict the oldest. If we rejected the newest, a client that held every slot could lock
                     # the members out.
-                    told = f"{len(strangers)} connections have not proved themselves"
+                    told = f"{len(strangers)} connections have not authenticated yet"
                     self._note("too_many_strangers", "", told)
-                    self._close(min(strangers, key=lambda link: link.number), "newer ones want its place")
+                    self._close(
+                        min(strangers, key=lambda link: link.number),
+                        "evicted for a newer unauthenticated connection",
+                    )
                 accepted.setblocking(False)
                 self._add(accepted, Handshake(self._secret, self._node_id), "", self._clock())
         except BlockingIOError:

@@ -11,13 +11,13 @@ log = logging.getLogger(__name__)
 NOT_APPLIED = {
     FAIL_REASON.QUEUE_FULL: "the queue of waiting commands is full",
     FAIL_REASON.MISSING_LEADER: "no leader is known at the moment",
-    FAIL_REASON.DISCARDED: "another leader's entry took its place",
-    FAIL_REASON.NOT_LEADER: "the member asked is not the leader any more",
+    FAIL_REASON.DISCARDED: "its log entry was overwritten by another leader",
+    FAIL_REASON.NOT_LEADER: "the member that was asked is no longer the leader",
     FAIL_REASON.REQUEST_DENIED: "the leader refused it",
 }
 UNKNOWN = {
     FAIL_REASON.LEADER_CHANGED: "the leader changed before it answered",
-    FAIL_REASON.UNKNOWN_OUTCOME: "its place in the log was covered by a snapshot or by a change of leader",
+    FAIL_REASON.UNKNOWN_OUTCOME: "the leader changed, or a snapshot replaced its log entry, before the outcome was known",
 }
 
 

@@ -76,14 +76,14 @@ def unpacked(backup: bytes) -> bytes:
     """Return the encoded state in a backup. Raises BackupDamaged."""
     head = len(MAGIC) + DIGEST_BYTES
     if backup[: len(MAGIC)] != MAGIC:
-        raise BackupDamaged("this is no backup of a cluster")
+        raise BackupDamaged("this file is not a cluster backup")
     state = backup[head:]
     if hashlib.sha256(state).digest() != backup[len(MAGIC) : head]:
-        raise BackupDamaged("its checksum does not fit: the file was changed or cut")
+        raise BackupDamaged("the backup's checksum does not match: the file was changed or truncated")
     try:
         decode_snapshot(state)
     except Undecodable as error:
-        raise BackupDamaged(f"its state is not of this version: {error}") from error
+        raise BackupDamaged(f"this version of GAIA cannot read the backup's state: {error}") from error
     return state
 
 
@@ -159,13 +159,19 @@ def inspected(data_dir: Path) -> Iterator[JournalLine]:
         for records in read_batches(data):
             is_elsewhere = not is_told and not follows(records, batch)
             if is_elsewhere:
-                yield JournalLine(name, at, DAMAGED, note="synced bytes have changed: this belongs elsewhere")
+                yield JournalLine(
+                    name, at, DAMAGED, note="synced bytes have changed: this batch is out of sequence"
+                )
             for record in records:
                 if record.kind in _KINDS:
                     yield _line(name, record)
             at, batch, is_told = records[-1].end, records[0].batch, is_elsewhere
         if not at and not position and number > 1:
-            wrong = [JournalLine(name, 0, DAMAGED, note="synced bytes have changed: the journal began here")]
+            wrong = [
+                JournalLine(
+                    name, 0, DAMAGED, note="synced bytes have changed: the oldest segment has no intact batch"
+                )
+            ]
         else:
             wrong = list(_what_is_wrong(name, data, at, batch, is_last=position == len(numbers) - 1))
         yield from wrong
@@ -219,16 +225,24 @@ def _what_is_wrong(name: str, data: bytes, at: int, batch: int, *, is_last: bool
     behind = later_record(data, at, batch)
     if behind is not None:
         yield JournalLine(
-            name, at, DAMAGED, note=f"synced bytes have changed: whole records follow at {behind}"
+            name, at, DAMAGED, note=f"synced bytes have changed: intact records follow at byte {behind}"
         )
     elif rest := len(data[at:].rstrip(b"\0")):
         if is_last:
             yield JournalLine(
-                name, at, TORN, body_bytes=rest, note="never whole, never answered for: will be cut"
+                name,
+                at,
+                TORN,
+                body_bytes=rest,
+                note="incomplete write, never acknowledged: the next start truncates it",
             )
         else:
             yield JournalLine(
-                name, at, DAMAGED, body_bytes=rest, note="synced bytes have changed: a segment follows"
+                name,
+                at,
+                DAMAGED,
+                body_bytes=rest,
+                note="synced bytes have changed: incomplete batch before the next segment",
             )
 
 

@@ -85,8 +85,8 @@ Status = Callable[[], Belief]
 
 ACTOR = "coordinator"
 ROWS_TAKEN = (
-    "another cluster has written to this database: see to DATABASE_URL, CLUSTER_ENABLED and CLUSTER_DATA_DIR;"
-    " to take its place, stop it and start this node again"
+    "another cluster has written to this database: check DATABASE_URL, CLUSTER_ENABLED and CLUSTER_DATA_DIR;"
+    " to replace that cluster, stop it and then restart this node"
 )
 TICK_MS = 200
 TICK_COUNTED_MS_MAX = 500

@@ -16,7 +16,7 @@ ENTRY_COMMANDS = Histogram(
 COMMANDS_WAITING = Gauge("gaia_node_commands_waiting", "Commands not yet answered")
 CLAIMS_WAITING = Gauge("gaia_node_claims_waiting", "Claims that wait for a task")
 LOCKS_WAITING = Gauge("gaia_node_locks_waiting", "Lock requests that wait for their turn")
-BRAKED_SECONDS = Counter("gaia_node_braked_seconds_total", "Time in which claims waited for the rows")
+BRAKED_SECONDS = Counter("gaia_node_braked_seconds_total", "Time that claims waited for the projection")
 REQUESTS_REFUSED = Counter("gaia_node_requests_refused_total", "Requests not carried out", ["reason"])
 
 RAFT_TERM = Gauge("gaia_raft_term", "The term this node is in")
@@ -25,7 +25,7 @@ RAFT_APPLIED_INDEX = Gauge("gaia_raft_applied_index", "The last index applied he
 RAFT_IS_LEADER = Gauge("gaia_raft_is_leader", "1 on the leader, 0 elsewhere")
 RAFT_EVENTS = Gauge(
     "gaia_raft_events",
-    "What befell this node's seat since it started: refused peers, elections, ...",
+    "Raft events since this node started, such as refused peers and elections",
     ["kind"],
 )
 RAFT_MEMBER_LAG = Gauge(
@@ -33,10 +33,12 @@ RAFT_MEMBER_LAG = Gauge(
 )
 
 REVISION = Gauge("gaia_machine_revision", "The machine's revision here")
-FINGERPRINT = Gauge("gaia_machine_fingerprint", "Stands for the whole state after one entry", ["layout"])
-FINGERPRINT_TIME = Gauge("gaia_machine_fingerprint_time_seconds", "That entry's stamp plus logical time")
+FINGERPRINT = Gauge("gaia_machine_fingerprint", "Hash of the whole state, to compare nodes", ["layout"])
+FINGERPRINT_TIME = Gauge(
+    "gaia_machine_fingerprint_time_seconds", "Stamp plus logical time of the fingerprinted state"
+)
 SESSIONS_ONLINE = Gauge("gaia_machine_sessions_online", "Sessions with a live lease")
-SESSIONS_FAILED = Gauge("gaia_machine_sessions_failed", "Those of them that take no task until resumed")
+SESSIONS_FAILED = Gauge("gaia_machine_sessions_failed", "Failed sessions, which take no task until resumed")
 TASKS_LIVE = Gauge("gaia_machine_tasks_live", "Tasks that are not final", ["state"])
 LOCKS_HELD = Gauge("gaia_machine_locks_held", "Locks held")
 

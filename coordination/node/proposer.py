@@ -96,7 +96,7 @@ class Proposer:
     async def _submit(self, commands: Sequence[AnyCommand]) -> Outcomes:
         weight = weight_of(commands)
         if self._waiting + weight > COMMANDS_WAITING_MAX:
-            raise NotAvailable(f"{self._waiting} commands wait already")
+            raise NotAvailable(f"{self._waiting} commands are already waiting")
         unit = _Unit(commands, weight, self._loop.create_future())
         self._waiting += weight
         try:

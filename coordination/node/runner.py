@@ -305,7 +305,7 @@ class Node:
 
         self._member.read_index(answered)
         if not done.wait(SUBMIT_TIMEOUT_S) or not isinstance(found[0], Committed):
-            raise NotAvailable("the leader cannot confirm itself")
+            raise NotAvailable("a majority has not confirmed the leader")
 
     def _stop_threads(self, member: Member) -> None:
         ends_s = time.monotonic() + STOP_S

@@ -386,7 +386,7 @@ class WaitingLocks:
         return Rejected(
             revision=revision,
             code=RejectionCode.CONFLICT,
-            detail=f"waited for lock {command.lock_key} in vain",
+            detail=f"timed out waiting for lock {command.lock_key}",
             data={"lock_key": command.lock_key, **holder},
         )
 

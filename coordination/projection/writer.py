@@ -420,7 +420,7 @@ def _end_unknown_attempts(cursor: CursorWrapper, state: State) -> None:
         "UPDATE coordination_taskattempt AS a SET outcome = CASE WHEN f.status = 'completed' THEN 'completed'"
         " WHEN f.status = 'cancelled' THEN 'cancelled' WHEN f.status = 'failed' THEN 'failed' ELSE 'expired' END,"
         " ended_at = to_timestamp(%s / 1000.0), updated_at = now(),"
-        " error = CASE WHEN f.status IS NULL THEN 'ended while the projection was away' ELSE '' END"
+        " error = CASE WHEN f.status IS NULL THEN 'ended during a gap in the projection' ELSE '' END"
         " FROM coordination_taskattempt AS running"
         " LEFT JOIN unnest(%s::text[], %s::bigint[]) AS live (task_id, token)"
         " ON live.task_id = running.task_id::text AND live.token = running.claim_token"
@@ -495,9 +495,12 @@ def _settle_unknown_tasks(
         )
         return
     ending = (
-        ("failed", "ended while the projection was away longer than the cluster remembers")
+        (
+            "failed",
+            "outcome unknown: the projection lagged for longer than the cluster remembers finished tasks",
+        )
         if has_forgotten
-        else ("cancelled", "deleted while the projection was away")
+        else ("cancelled", "deleted during a gap in the projection")
     )
     cursor.execute(
         "UPDATE coordination_distributedtask SET status = %s, error_message = %s, claimed_by_id = NULL,"  # noqa: S608

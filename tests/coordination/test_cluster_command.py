@@ -165,7 +165,7 @@ def test_a_damaged_backup_is_refused(tmp_path):
     file = tmp_path / "backup"
     file.write_bytes(os.urandom(100))
 
-    with pytest.raises(CommandError, match="no backup"):
+    with pytest.raises(CommandError, match="not a cluster backup"):
         said("restore", str(file))
 
 

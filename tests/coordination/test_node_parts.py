@@ -1200,7 +1200,7 @@ def test_a_data_directory_that_cannot_be_made_is_named_in_one_line(tmp_path, var
 
     (line,) = refusal_of_a_node(**{variable: str(tmp_path / "file")}).splitlines()
 
-    assert f"nothing can be kept in {tmp_path / 'file'}" in line
+    assert f"cannot create or write to {tmp_path / 'file'}" in line
     assert variable in line
 
 

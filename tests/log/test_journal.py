@@ -102,7 +102,7 @@ def test_any_changed_bit_before_the_last_batch_is_refused_with_its_place() -> No
             disk.files[name] = SimFile(disk, data[:at] + bytes([data[at] ^ 1 << bit]) + data[at + 1 :])
 
             with pytest.raises(
-                JournalDamaged, match=rf"{name} is damaged at byte \d+.*restore this directory"
+                JournalDamaged, match=rf"{name} is damaged at byte \d+.*Restore it from a backup"
             ):
                 Journal(disk)
 
@@ -161,7 +161,9 @@ def test_a_missing_segment_is_refused() -> None:
 
     del disk.files[names[len(names) // 2]]
 
-    with pytest.raises(JournalDamaged, match=r"is missing.*empty one.*Only where there are none, restore"):
+    with pytest.raises(
+        JournalDamaged, match=r"is missing.*empty one.*backup only if this is the only member"
+    ):
         Journal(disk)
 
 
@@ -454,7 +456,7 @@ def test_a_failed_sync_is_never_retried(tmp_path, monkeypatch) -> None:
 
     with monkeypatch.context() as patch:
         patch.setattr("os.fdatasync", broken)
-        with pytest.raises(DiskFailed, match="restart to see what is durable"):
+        with pytest.raises(DiskFailed, match="check the disk, then restart the node"):
             journal.sync()
     folder.close()
 

@@ -195,7 +195,7 @@ def test_callers_beyond_the_bound_are_refused_at_once(started, monkeypatch) -> N
         may_sync.set()
 
     assert len(refused) >= 20
-    assert "10 callers are waiting already" in refused[0].reason
+    assert "10 callers are already waiting" in refused[0].reason
     eventually(lambda: len(outcomes) == 40, "an outcome for each")
 
 

@@ -79,7 +79,7 @@ def test_a_follower_refuses_what_its_leader_could_not_confirm(monkeypatch) -> No
 
     following.hear("n2", 1, wire.ReadAnswer(following.told("n2")[-1].request_id, 0))
 
-    assert outcomes == [NotApplied("the member asked does not lead any more")]
+    assert outcomes == [NotApplied("the member that was asked is no longer the leader")]
 
 
 def test_a_late_answer_to_a_command_from_before_a_restart_is_not_taken_for_a_new_one(monkeypatch) -> None:

@@ -423,7 +423,7 @@ def test_a_member_that_never_led_has_nothing_to_hand_over() -> None:
 
         world.members[follower].live.hand_over(Waiting(outcomes.append, world.now + 1))
 
-        assert outcomes == [NotApplied("this member does not lead")]
+        assert outcomes == [NotApplied("this member is not the leader")]
 
 
 @pytest.fixture
