@@ -213,7 +213,7 @@ class NodeClient:
         failures = []
         for url in self._nodes.urls:
             try:
-                self._ask_if_there(
+                self._ask_if_alive(
                     url, "POST", f"/transfer/{quote(node_id, safe='')}", b"", ATTEMPT_TIMEOUT_S
                 )
             except (NotAvailable, OutcomeUnknown) as failure:
@@ -261,7 +261,7 @@ class NodeClient:
                 break
             try:
                 answer = protocol.decode_changed(
-                    self._ask_if_there(url, method, path, body, _attempt_s(left_s, ATTEMPT_TIMEOUT_S + 1.0))
+                    self._ask_if_alive(url, method, path, body, _attempt_s(left_s, ATTEMPT_TIMEOUT_S + 1.0))
                 )
             except NotAvailable as failure:
                 reasons.append(f"{url}: {failure.detail}")
@@ -326,24 +326,24 @@ class NodeClient:
         that way, so its node is probed beforehand instead.
         """
         if timeout_s > ATTEMPT_TIMEOUT_S:
-            return self._ask_if_there(url, method, path, body, timeout_s, none_at_404=none_at_404)
+            return self._ask_if_alive(url, method, path, body, timeout_s, none_at_404=none_at_404)
         try:
             return self._ask_one(url, method, path, body, SILENT_S, none_at_404=none_at_404)
         except _Silent:
-            if not self._is_there(url):
+            if not self._is_alive(url):
                 raise
         with after_a_change("no answer, then: "):  # the first request may already be in the log
             return self._ask_one(url, method, path, body, timeout_s - SILENT_S, none_at_404=none_at_404)
 
-    def _ask_if_there(
+    def _ask_if_alive(
         self, url: str, method: str, path: str, body: bytes, timeout_s: float, *, none_at_404: bool = False
     ) -> bytes:
         """Probe the node, and send the request only if it responds. This is for requests that are sent only once."""
-        if not self._is_there(url):
+        if not self._is_alive(url):
             raise NotAvailable("the node is hung or down, so the request was not sent")
         return self._ask_one(url, method, path, body, timeout_s, none_at_404=none_at_404)
 
-    def _is_there(self, url: str) -> bool:
+    def _is_alive(self, url: str) -> bool:
         """Return whether the node responds to a liveness probe."""
         try:
             self._pool.request("GET", url + LOOK_PATH, timeout=urllib3.Timeout(LOOK_TIMEOUT_S))

@@ -16,7 +16,7 @@ RESERVE_BYTES = 1024 * 1024
 """Files are preallocated in steps of this size. On ext4, a sync takes half as long if the length is unchanged."""
 
 
-BESIDE = ".new"
+TEMPORARY_SUFFIX = ".new"
 
 
 class DirectoryInUse(RuntimeError):
@@ -143,7 +143,7 @@ class Folder:
             raise DirectoryInUse(
                 f"{path} is in use by another process: stop it, or give this node a directory of its own"
             ) from error
-        for unfinished in path.glob(f"*{BESIDE}"):
+        for unfinished in path.glob(f"*{TEMPORARY_SUFFIX}"):
             unfinished.unlink()  # left by a crash during `replace`
 
     def names(self) -> list[str]:
@@ -184,16 +184,16 @@ class Folder:
 
     def replace(self, name: str, data: bytes) -> None:
         """Replace a file's content atomically: write a temporary file, sync, rename, and sync the directory."""
-        beside = self._path / f"{name}{BESIDE}"
+        temporary = self._path / f"{name}{TEMPORARY_SUFFIX}"
         try:
-            with beside.open("wb") as file:
+            with temporary.open("wb") as file:
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())
-            beside.rename(self._path / name)
+            temporary.rename(self._path / name)
         except OSError as error:
             with contextlib.suppress(OSError):
-                beside.unlink()
+                temporary.unlink()
             raise _failure(error, f"replacing {name}") from error
         self._sync_names()
 

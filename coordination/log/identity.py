@@ -79,10 +79,10 @@ def load(disk: Disk, node_id: str) -> Identity:
         )
     if identity.standing != NEW and not any(name.startswith("journal-") for name in names):
         raise WrongIdentity(f"the journal is missing beside the identity. {WHAT_TO_DO}")
-    return _taken_over(identity, disk)
+    return _with_our_version(identity, disk)
 
 
-def _taken_over(identity: Identity, disk: Disk) -> Identity:
+def _with_our_version(identity: Identity, disk: Disk) -> Identity:
     """Record our protocol version in the directory, or raise WrongIdentity if a newer version has written to it.
 
     An older version must not start here, because it would skip the entries it does not know.

@@ -37,7 +37,7 @@ class Links:
         self._idle: dict[str, deque[_Link]] = {}
         self._open: set[_Link] = set()
         self._silent: dict[str, set[_Link]] = {}
-        self._looking: dict[str, asyncio.Task[None]] = {}
+        self._probes: dict[str, asyncio.Task[None]] = {}
 
     async def ask(
         self,
@@ -59,7 +59,7 @@ class Links:
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + timeout_s
         link = self._kept(url) or await self._connect(url, min(CONNECT_TIMEOUT_S, timeout_s))
-        doubt = loop.call_later(SILENT_S, self._doubt, url, link) if may_leave else None
+        suspicion = loop.call_later(SILENT_S, self._suspect, url, link) if may_leave else None
         deadline = loop.call_at(ends_s, link.give_up, TimeoutError)
         try:
             answer = await link.ask(method, path, authorization, body)
@@ -67,19 +67,19 @@ class Links:
             raise OutcomeUnknown(f"no answer ({type(error).__name__})") from error
         finally:
             deadline.cancel()
-            if doubt is not None:
-                doubt.cancel()
+            if suspicion is not None:
+                suspicion.cancel()
                 self._silent.get(url, set()).discard(link)
             self._give_back(url, link)
         return answer
 
-    def _doubt(self, url: str, link: "_Link") -> None:
+    def _suspect(self, url: str, link: "_Link") -> None:
         """Mark `link` as slow to respond, and start probing its node. All slow requests share one probe."""
         self._silent.setdefault(url, set()).add(link)
-        if url not in self._looking:
-            self._looking[url] = asyncio.get_running_loop().create_task(self._look(url))
+        if url not in self._probes:
+            self._probes[url] = asyncio.get_running_loop().create_task(self._probe(url))
 
-    async def _look(self, url: str) -> None:
+    async def _probe(self, url: str) -> None:
         """Probe the node while slow requests are waiting for it, and fail them all if a probe gets no response."""
         silent = self._silent[url]
         try:
@@ -93,12 +93,12 @@ class Links:
                 else:
                     await asyncio.sleep(LOOK_EVERY_S)
         finally:
-            del self._looking[url]
+            del self._probes[url]
 
     def close(self) -> None:
         """Close all connections. Requests in flight end with OutcomeUnknown."""
-        for look in tuple(self._looking.values()):
-            look.cancel()
+        for probe in tuple(self._probes.values()):
+            probe.cancel()
         for link in tuple(self._open):
             link.end()
         self._open.clear()

@@ -34,18 +34,18 @@ class Room(Seat):
             log.error("disk_full", extra={"node": self.identity.node_id, "reason": str(error)})
         self.full = str(error)
         self._full_retry_at = core.monotonicTime() + RETRY_S
-        heir = self._heir() if self._state == LEADER else None
+        successor = self._successor() if self._state == LEADER else None
         self._SyncObj__setState(FOLLOWER)
         self._leader = None
         self._forwards_unknown()
         self._reads_lost()
         self._commits_unknown()
         self._outbox.discard()
-        if heir is not None:
-            self._outbox.send(heir, wire.TimeoutNow(self.raftCurrentTerm))
+        if successor is not None:
+            self._outbox.send(successor, wire.TimeoutNow(self.raftCurrentTerm))
             self._outbox.flush()
 
-    def _heir(self) -> Node | None:
+    def _successor(self) -> Node | None:
         """Return the connected follower with the highest match index, if any."""
         able = [node for node in self._connected & self._others if self.counts(node)]
         return max(able, key=lambda node: self._match[node], default=None)

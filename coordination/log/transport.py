@@ -249,7 +249,7 @@ class PeerLinks:
                 self._ready(key.data, events)
         now = self._clock()
         if self._quiet_until <= now:
-            self._look_after(now)
+            self._run_timers(now)
             self._quiet_until = 0.0
 
     def _ready(self, link: _Link, events: int) -> None:
@@ -276,7 +276,7 @@ class PeerLinks:
             timers.append(self._accept_from)
         return min(timers, default=float("inf"))
 
-    def _look_after(self, now: float) -> None:
+    def _run_timers(self, now: float) -> None:
         """Run the timers: timeouts, pings and dialling.
 
         Call this after reading, or unread data would look like silence.

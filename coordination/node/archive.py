@@ -148,16 +148,16 @@ def inspected(data_dir: Path) -> Iterator[JournalLine]:
     """Yield a journal's records and problems in order. This changes nothing, so the node may be running."""
     segments = _segments(data_dir)
     numbers = list(segments)
-    batch, is_told = 0, False  # `is_told` is True if a break before the next batch has already been reported.
+    batch, is_reported = 0, False  # Whether a break before the next batch has already been reported.
     for position, number in enumerate(numbers):
         if position and number != numbers[position - 1] + 1:
-            is_told = True
+            is_reported = True
             name = segment_name(numbers[position - 1] + 1)
             yield JournalLine(name, 0, MISSING, note=f"the file is not there. {WHAT_TO_DO}")
         name, at = segment_name(number), 0
         data = segments[number]
         for records in read_batches(data):
-            is_elsewhere = not is_told and not follows(records, batch)
+            is_elsewhere = not is_reported and not follows(records, batch)
             if is_elsewhere:
                 yield JournalLine(
                     name, at, DAMAGED, note="synced bytes have changed: this batch is out of sequence"
@@ -165,7 +165,7 @@ def inspected(data_dir: Path) -> Iterator[JournalLine]:
             for record in records:
                 if record.kind in _KINDS:
                     yield _line(name, record)
-            at, batch, is_told = records[-1].end, records[0].batch, is_elsewhere
+            at, batch, is_reported = records[-1].end, records[0].batch, is_elsewhere
         if not at and not position and number > 1:
             wrong = [
                 JournalLine(
@@ -173,9 +173,9 @@ def inspected(data_dir: Path) -> Iterator[JournalLine]:
                 )
             ]
         else:
-            wrong = list(_what_is_wrong(name, data, at, batch, is_last=position == len(numbers) - 1))
+            wrong = list(_tail_problems(name, data, at, batch, is_last=position == len(numbers) - 1))
         yield from wrong
-        is_told |= bool(wrong)
+        is_reported |= bool(wrong)
 
 
 def _segments(data_dir: Path) -> dict[int, bytes]:
@@ -220,7 +220,7 @@ def _line(name: str, record: Record) -> JournalLine:
     )
 
 
-def _what_is_wrong(name: str, data: bytes, at: int, batch: int, *, is_last: bool) -> Iterator[JournalLine]:
+def _tail_problems(name: str, data: bytes, at: int, batch: int, *, is_last: bool) -> Iterator[JournalLine]:
     """Yield a problem if anything but preallocated zeros follows a segment's last complete batch."""
     behind = later_record(data, at, batch)
     if behind is not None:

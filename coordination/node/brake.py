@@ -64,7 +64,7 @@ class Brake:
     def __init__(self, submit: Submit, unwritten: Callable[[], int]) -> None:
         self._submit = submit
         self._unwritten = unwritten
-        self._on_their_way = 0
+        self._in_flight = 0
         self._waiting: dict[int, set[bytes]] = {}  # per waiting batch, the request ids not yet withdrawn
         self._few, self._many = _Line(TRICKLE_RATE * FEW_SHARE), _Line(TRICKLE_RATE)
 
@@ -113,18 +113,18 @@ class Brake:
     async def _let_pass(self, commands: Sequence[AnyCommand], tasks: int, line: _Line) -> list[Outcome]:
         charged = min(tasks, CHARGED_MAX) if self._is_behind() else 0
         line.trickle -= charged
-        self._on_their_way += tasks
+        self._in_flight += tasks
         outcomes: list[Outcome] = []
         try:
             outcomes = await self._submit(commands)
             return outcomes
         finally:
-            self._on_their_way -= tasks
+            self._in_flight -= tasks
             if charged:  # refund what was not granted: most claims get fewer tasks than they ask for
                 line.trickle += max(0, charged - sum(map(_granted, outcomes)))
 
     def _is_behind(self) -> bool:
-        return self._unwritten() + self._on_their_way >= BEHIND_EVENTS
+        return self._unwritten() + self._in_flight >= BEHIND_EVENTS
 
 
 def _granted(outcome: Outcome) -> int:

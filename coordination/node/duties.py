@@ -390,7 +390,7 @@ class FeedDuty:
         if not leads(self._status()):
             return False
         seen_revision = read_watermark().revision  # must be read before the rows
-        self._take_back(seen_revision)
+        self._cancel_deleted(seen_revision)
         unknown = DistributedTask.objects.unknown_to_machine(FEED_ROWS_MAX, after=self._last)
         # A cached generic plan cannot use the index dedicated to these rows, and would scan all pending
         # tasks.
@@ -431,7 +431,7 @@ class FeedDuty:
             self._last = rows[-1]  # if the queue is full, start over, so that the oldest rows get in first
         return len(new) == FEED_ROWS_MAX
 
-    def _take_back(self, seen_revision: int) -> None:
+    def _cancel_deleted(self, seen_revision: int) -> None:
         """Cancel the tasks whose rows were deleted between being read and being offered."""
         shown = {task_id for task_id, revision in self._taken.items() if revision <= seen_revision}
         if not shown:
@@ -450,7 +450,7 @@ class ScheduleDuty:
         self._replica = replica
         self._status = status
         self._submit = submit
-        self._is_changed = self._has_takers = True
+        self._is_changed = self._has_push_sessions = True
         self._planned = 0
         self._looked_s = self._gather_s = 0.0
         self._bell = threading.Event()
@@ -462,7 +462,9 @@ class ScheduleDuty:
 
     def on_events(self, events: list[Recorded]) -> None:
         """Wake up if a task or session became free or, while no session accepts pushes, if one starts to."""
-        if not self._is_changed and (any(freed_by(events)) if self._has_takers else _bring_taker(events)):
+        if not self._is_changed and (
+            any(freed_by(events)) if self._has_push_sessions else _enables_push(events)
+        ):
             self._is_changed = True
             self._bell.set()
 
@@ -482,7 +484,9 @@ class ScheduleDuty:
         time.sleep(max(0.0, self._looked_s + self._gather_s - time.monotonic()))
         self._is_changed, self._looked_s = False, time.monotonic()
         with self._replica.reading() as state:
-            self._has_takers = any(one.accepts_push and one.is_online for one in state.sessions.values())
+            self._has_push_sessions = any(
+                one.accepts_push and one.is_online for one in state.sessions.values()
+            )
             plan = plan_assignments(state, SCHEDULE_MAX, self._planned) if state.has_begun else {}
         self._gather_s = min(SCHEDULE_GATHER_S, (time.monotonic() - self._looked_s) / SCHEDULE_SHARE)
         self._planned += len(plan)
@@ -499,7 +503,7 @@ class ScheduleDuty:
         return made > 0
 
 
-def _bring_taker(events: list[Recorded]) -> bool:
+def _enables_push(events: list[Recorded]) -> bool:
     return any(
         type(one.event) in (SessionRegistered, SessionUpdated) and one.event.accepts_push for one in events
     )

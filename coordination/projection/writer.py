@@ -177,7 +177,9 @@ def _write_in_parts(cursor: CursorWrapper, events: Iterable[Recorded]) -> None:
     changes = Changes()
     for recorded in events:
         event = recorded.event
-        if type(event) in (TermStarted, StampCorrected, LessonDeleted) or _hides_an_owner(recorded, changes):
+        if type(event) in (TermStarted, StampCorrected, LessonDeleted) or _may_change_owner(
+            recorded, changes
+        ):
             _write(cursor, changes)
             changes = Changes()
         if type(event) is TermStarted:
@@ -191,7 +193,7 @@ def _write_in_parts(cursor: CursorWrapper, events: Iterable[Recorded]) -> None:
     _write(cursor, changes)
 
 
-def _hides_an_owner(recorded: Recorded, changes: Changes) -> bool:
+def _may_change_owner(recorded: Recorded, changes: Changes) -> bool:
     """Return whether this event may give a session's name to another user while completions are unwritten.
 
     The batch must then be flushed first, because a task's result is selected by its session's owner.

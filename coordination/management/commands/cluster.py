@@ -34,7 +34,7 @@ from coordination.services import (
 )
 from gaia_site.arguments import add_notes, not_empty
 
-OF_FILES = (BackupDamaged, NotEmpty, DirectoryInUse, DiskFull, DiskFailed, OSError)
+FILE_ERRORS = (BackupDamaged, NotEmpty, DirectoryInUse, DiskFull, DiskFailed, OSError)
 
 # For each subcommand: its summary in the list of commands, and the description in its own help.
 HELP = {
@@ -178,7 +178,7 @@ class Command(BaseCommand):
                 self.stdout.write(msgspec.json.encode(found).decode() if options["json"] else _as_text(found))
         except OutcomeUnknown as error:
             raise CommandError(f"it is not known whether this was done: {error}") from error
-        except (CoordinationError, DatabaseError, *OF_FILES) as error:
+        except (CoordinationError, DatabaseError, *FILE_ERRORS) as error:
             raise CommandError(str(error)) from error
 
 
