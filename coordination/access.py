@@ -1,8 +1,9 @@
-"""Who may see and change which rows of coordination: the one place that decides.
+"""Access control for coordination: who may read and change which rows.
 
-Agents share one fleet: whoever may use coordination at all reads all of it. A live session and its claims are
-changed by their owner, with their tokens, and by operators, who need `admin`. Rows lag, so here it is only said who asks:
-the node holds that against its state (`node.owners`).
+All agents share one fleet, so anyone who may use coordination can read all of it. A live session and its
+claims can be changed by their owner, using their tokens, and by operators, who need the `admin` scope. The
+projected rows lag behind the log, so this module only identifies the caller. The node checks ownership
+against its own state (`node.owners`).
 """
 
 from typing import Protocol
@@ -28,30 +29,31 @@ AGENT = "agent"
 
 
 class Asker(Protocol):
-    """Whoever asks: the site's Principal."""
+    """The authenticated party behind a request. The site's `Principal` implements this protocol."""
 
     @property
     def actor(self) -> str:
-        """How the history names it."""
+        """The name recorded in the event history."""
         ...
 
     @property
     def scopes(self) -> frozenset[str]:
-        """What the key or login may do."""
+        """The scopes granted to the API key or login."""
         ...
 
     @property
     def user(self) -> AbstractBaseUser | None:
-        """Whom it acts for."""
+        """The user that the key or login belongs to, if any."""
         ...
 
 
 class Caller(msgspec.Struct, frozen=True, kw_only=True):
-    """For whom a service acts; made by `caller_of` or `caller_in_admin`.
+    """The identity on whose behalf a service acts. Build one with `caller_of` or `caller_in_admin`.
 
-    `actor` is its name in the history. `owner` is whose sessions and claims it may change, as the machine names users;
-    "" for everybody's. `request_id` is 16 bytes, the same for every repetition of a request: with one it is good for one
-    call of a service, for a second would be taken for a repetition.
+    - `actor` is the name recorded in the event history.
+    - `owner` is the id of the user whose sessions and claims may be changed, or "" for those of any user.
+    - `request_id` is 16 bytes that stay the same across retries of a request. A caller that has one is good
+      for only one service call, because the log would deduplicate a second call as a retry.
     """
 
     actor: str
@@ -60,17 +62,17 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def may_use(asker: Asker) -> bool:
-    """Whether sessions, tasks and locks may be read and asked for at all."""
+    """Return whether `asker` may read and request sessions, tasks and locks at all."""
     return bool(asker.scopes & {AGENT, ADMIN})
 
 
 def may_operate(asker: Asker) -> bool:
-    """Whether others' sessions, tasks and locks may be changed without their tokens."""
+    """Return whether `asker` may change other users' sessions, tasks and locks without their tokens."""
     return ADMIN in asker.scopes
 
 
 def caller_of(asker: Asker, request_id: bytes = b"") -> Caller:
-    """The caller behind a request to the API."""
+    """Return the caller for an API request."""
     if may_operate(asker):
         return Caller(actor=asker.actor, owner="", request_id=request_id)
     assert asker.user is not None, "whoever may use coordination acts for a user"
@@ -78,30 +80,30 @@ def caller_of(asker: Asker, request_id: bytes = b"") -> Caller:
 
 
 def caller_in_admin(user: AbstractBaseUser) -> Caller:
-    """The operator behind an action of the admin, which has checked their permission."""
+    """Return the caller for an admin action. The admin has already checked the user's permission."""
     return Caller(actor=f"admin:{user.get_username()}", owner="")
 
 
 def sessions(asker: Asker) -> ClaudeSessionQuerySet:
-    """The sessions the asker may see."""
+    """Return the sessions that `asker` may see."""
     return ClaudeSession.objects.all() if may_use(asker) else ClaudeSession.objects.none()
 
 
 def tasks(asker: Asker) -> DistributedTaskQuerySet:
-    """The tasks the asker may see."""
+    """Return the tasks that `asker` may see."""
     return DistributedTask.objects.all() if may_use(asker) else DistributedTask.objects.none()
 
 
 def lessons(asker: Asker) -> LessonQuerySet:
-    """The lessons the asker may see."""
+    """Return the lessons that `asker` may see."""
     return Lesson.objects.all() if may_use(asker) else Lesson.objects.none()
 
 
 def locks(asker: Asker) -> DistributedLockQuerySet:
-    """The locks the asker may see."""
+    """Return the locks that `asker` may see."""
     return DistributedLock.objects.all() if may_use(asker) else DistributedLock.objects.none()
 
 
 def affinities(asker: Asker) -> SessionAffinityQuerySet:
-    """The affinities the asker may see."""
+    """Return the affinities that `asker` may see."""
     return SessionAffinity.objects.all() if may_use(asker) else SessionAffinity.objects.none()

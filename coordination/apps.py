@@ -4,7 +4,7 @@ from django.apps import AppConfig
 
 
 class CoordinationConfig(AppConfig):
-    """Names the app; does no work when it is ready (loops live in management commands)."""
+    """The app's configuration. It starts no background work: loops run in management commands."""
 
     name = "coordination"
     verbose_name = "Coordination"

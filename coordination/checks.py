@@ -1,4 +1,4 @@
-"""System checks: what an operator should know before anything is started."""
+"""Django system checks that catch a misconfigured cluster before it is started."""
 
 from typing import Any
 
@@ -10,14 +10,17 @@ from gaia_site.env import DiscoveryType, Environment
 
 
 def _lists_founders(environment: Environment) -> bool:
-    """For a node that is added later the list is only whom to ask first."""
+    """Return whether CLUSTER_DISCOVERY_NODES is a static list of the cluster's founding members.
+
+    For a node that joins later, the list only says which nodes to contact first.
+    """
     is_static = environment.cluster_discovery_type is not DiscoveryType.DNS
     return environment.cluster_enabled and environment.cluster_bootstrap and is_static
 
 
 @register()
 def check_membership(app_configs: Any, **kwargs: Any) -> list[CheckMessage]:
-    """The configured members must name this node; an even number of them tolerates no more failures."""
+    """Warn about an even number of members, which tolerates no more failures than one member fewer."""
     environment = settings.GAIA
     if not _lists_founders(environment):
         return []
@@ -34,7 +37,7 @@ def check_membership(app_configs: Any, **kwargs: Any) -> list[CheckMessage]:
 
 @register(deploy=True)
 def check_node(app_configs: Any, **kwargs: Any) -> list[CheckMessage]:
-    """This process's node, if it is one, must be a member."""
+    """Report an error if this node is not among the configured members."""
     environment = settings.GAIA
     if not _lists_founders(environment):
         return []

@@ -1,8 +1,9 @@
-"""`/ws/coordination/`: coordination events as they happen, for admins and agents.
+"""The WebSocket at `/ws/coordination/`, which streams coordination events to admins and agents.
 
-Rows are the truth and hints make it quick: after each hint, and every second anyway, the socket sends what
-came after its cursor. A client that reconnects with `?after=CURSOR` (or `?after_index=CURSOR`, as the list calls
-it) misses nothing, and sees twice at most the events of the one index in whose middle it was cut off.
+Events are always read from the database. After each change hint (see `push`), and at least once a second, the
+socket sends the events after its cursor. A client that reconnects with `?after=CURSOR` (or
+`?after_index=CURSOR`, the list endpoint's name for it) misses nothing. If it was cut off between events with
+the same index, it receives that index's events again.
 """
 
 from __future__ import annotations
@@ -32,16 +33,22 @@ def _greetings(sockets: list[None]) -> list[tuple[int, dict[str, Any]]]:
 
 
 _greeting = Folded(_greetings)
-"""The revision of the rows and the state of the fleet. After a restart all sockets come back at once."""
+"""The watermark and fleet counts for the `hello` message.
+
+Concurrent callers share one set of queries, because after a restart all sockets reconnect at once.
+"""
 
 
 class CoordinationConsumer(Socket):
-    """One socket."""
+    """One client's subscription to the event stream."""
 
     _sending: asyncio.Task[None] | None = None
 
     async def connect(self) -> None:
-        """Accepts, then closes with the reason where there is one: a refused handshake has no code."""
+        """Accept the socket, then authenticate it and start sending.
+
+        Accepting comes first because a rejected handshake cannot carry a close code.
+        """
         await self.accept()
         try:
             self._principal = await self.who()
@@ -55,14 +62,14 @@ class CoordinationConsumer(Socket):
         self._sending = asyncio.create_task(self._send_while_possible(after))
 
     async def disconnect(self, code: int) -> None:
-        """Ends the sending."""
+        """Cancel the sending task."""
         if self._sending is not None:
             self._sending.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await self._sending
 
     async def _send_while_possible(self, after: int | None) -> None:
-        """Sends until the client leaves; without the database it closes, and the client comes back later."""
+        """Send events until the client leaves. On a database error, close and let the client reconnect later."""
         try:
             await self._send_from(after)
         except DatabaseError as error:
@@ -84,13 +91,17 @@ class CoordinationConsumer(Socket):
                     return
 
     async def _send_after(self, cursor: int) -> tuple[int, bool]:
-        """Sends the next events; the new cursor, and whether more wait."""
+        """Send the next page of events. Return the new cursor and whether more events are waiting."""
         news = await news_after(cursor)
         await self.say_all(news.to(self._principal, EVENT))
         return news.cursor, news.has_more
 
     async def _is_still_welcome(self) -> bool:
-        """False once the key was revoked or is over, the browser signed out, or its person may no longer operate."""
+        """Authenticate again and return whether the client may still listen.
+
+        It may not once its key is revoked or expired, the browser has signed out, or the user has lost
+        access.
+        """
         try:
             self._principal = await self.who()
         except Problem as problem:

@@ -1,6 +1,6 @@
-"""What a service may raise: the refusals and failures of the coordination half, as one small family.
+"""The exceptions that coordination services raise.
 
-The API turns these into problem documents in one place; nothing here knows HTTP.
+Nothing here knows about HTTP. `api.refusals` turns these exceptions into problem documents.
 """
 
 import uuid
@@ -9,19 +9,22 @@ from contextlib import contextmanager
 from typing import Any
 
 WAIT_WAS_OVER = "wait_was_over"
-"""In the `data` of a refusal: the wait for a lock was over before the request was repeated, and web may ask anew. No
-`RejectionCode`, for an earlier web cannot read an answer with one that it does not know."""
+"""A key in a rejection's `data`: the wait for a lock had already ended when the request was retried.
+
+The web process may then start a new wait. This is not a `RejectionCode`, because web processes of an older
+version cannot decode a response with an unknown code.
+"""
 
 
 class CoordinationError(Exception):
-    """The family."""
+    """The base class of all errors that coordination services raise."""
 
 
 class RejectedError(CoordinationError):
-    """A rule refused the command: nothing changed, and the same command will be refused again as things stand.
+    """A rule rejected the command. Nothing changed, and a retry against the same state fails again.
 
-    `code` is a value of `machine.kinds.RejectionCode`; `data` has what the refusal is about (the holder of a
-    lock, the current token); `revision` is the state it was decided against.
+    `code` is a `machine.kinds.RejectionCode` value. `data` holds details, such as a lock's holder or the
+    current token. `revision` identifies the state that the command was checked against.
     """
 
     def __init__(
@@ -35,7 +38,7 @@ class RejectedError(CoordinationError):
 
 
 class InvalidError(CoordinationError):
-    """An argument is out of its bounds; `field` names it. Nothing was sent to the log."""
+    """The argument named by `field` is invalid. Nothing was sent to the log."""
 
     def __init__(self, field: str, detail: str) -> None:
         super().__init__(f"{field}: {detail}")
@@ -44,7 +47,7 @@ class InvalidError(CoordinationError):
 
 
 class NotFound(CoordinationError):
-    """There is no such object, or the asker may not know of it."""
+    """The object does not exist, or the caller is not allowed to know that it does."""
 
     def __init__(self, kind: str, name: object) -> None:
         super().__init__(f"there is no {kind} {name}")
@@ -53,7 +56,7 @@ class NotFound(CoordinationError):
 
 
 class NotAvailable(CoordinationError):
-    """The command was certainly not applied (no leader, queue full, no node reachable): try again later."""
+    """The command was definitely not applied (no leader, queue full, no node reachable). Retry later."""
 
     def __init__(self, detail: str) -> None:
         super().__init__(detail)
@@ -61,7 +64,7 @@ class NotAvailable(CoordinationError):
 
 
 class OutcomeUnknown(CoordinationError):
-    """The command may or may not have been applied, or may still be: ask again with the same request id."""
+    """The command may have been applied, or may still be. Retry with the same request id."""
 
     def __init__(self, detail: str) -> None:
         super().__init__(detail)
@@ -70,7 +73,11 @@ class OutcomeUnknown(CoordinationError):
 
 @contextmanager
 def after_a_change(preamble: str = "") -> Iterator[None]:
-    """Around a later step of a call that may have changed something: its NotAvailable would say that nothing was."""
+    """Turn NotAvailable into OutcomeUnknown, with `preamble` in front of its detail.
+
+    Use this around a step that follows a possible change, where NotAvailable would wrongly tell the caller
+    that nothing was changed.
+    """
     try:
         yield
     except NotAvailable as failure:
@@ -78,9 +85,10 @@ def after_a_change(preamble: str = "") -> Iterator[None]:
 
 
 class Stored(OutcomeUnknown):
-    """Tasks are rows, and the log did not take them: the leader queues them as soon as there is one.
+    """The tasks are stored in PostgreSQL, but the log has not confirmed that they are queued.
 
-    The same call with the same idempotency keys answers them.
+    The leader queues them as soon as there is one. A retry with the same idempotency keys returns the same
+    tasks.
     """
 
     def __init__(self, failure: NotAvailable | OutcomeUnknown, task_ids: Sequence[uuid.UUID]) -> None:

@@ -1,7 +1,8 @@
-"""Rows of the coordination half: what the projection of the replicated log writes and what reads read.
+"""The coordination tables: a projection of the replicated log, which serves all reads.
 
-The state machine decides; these tables are its projection (`coordination.projection` is their only writer),
-but for lessons' and projects' descriptions and for tasks' payloads and results, which live here alone.
+The state machine makes the decisions, and `coordination.projection` alone writes them here. The exceptions
+are the descriptions of lessons and projects and the payloads and results of tasks, which never enter the log
+and exist only in these tables.
 """
 
 import json
@@ -30,12 +31,12 @@ TAKES_NO_TASK = ("paused", "draining", "failed", "offline")
 
 
 def new_id() -> uuid.UUID:
-    """A fresh UUIDv7, so that ids sort by time."""
+    """Return a new UUIDv7, so that ids sort by creation time."""
     return uuid_utils.compat.uuid7()
 
 
 def _choices(kind: type[StrEnum]) -> type[models.TextChoices]:
-    """The machine's vocabulary as Django choices: one list of values for rules, rows and forms."""
+    """Convert a state machine enum to Django choices, so that rules, rows and forms share its values."""
     members = [(member.name, (member.value, member.value.replace("_", " "))) for member in kind]
     return models.TextChoices(kind.__name__, members, module=__name__)
 
@@ -64,14 +65,14 @@ def _one_of(field: str, choices: type[models.TextChoices], name: str) -> models.
 
 
 def _known(value: str, choices: type[models.TextChoices]) -> str:
-    """`value` if it is one of `choices`; ValueError names what is allowed otherwise."""
+    """Return `value` if it is one of `choices`. Otherwise raise a ValueError that lists them."""
     if value not in choices.values:
         raise ValueError(f"{value!r} is not one of {', '.join(choices.values)}")
     return value
 
 
 class Stamped(models.Model):
-    """Identity and stamps every row has."""
+    """An abstract model with a UUID primary key and creation and update times."""
 
     id = models.UUIDField(primary_key=True, default=new_id, editable=False)
     created_at = models.DateTimeField(default=timezone.now, editable=False, db_default=Now())
@@ -95,26 +96,26 @@ class Project(Stamped):
 
 
 class LessonQuerySet(models.QuerySet["Lesson"]):
-    """Questions about lessons."""
+    """Queries on lessons."""
 
     def by_id(self, lesson_id: uuid.UUID) -> "Lesson":
-        """One lesson; Lesson.DoesNotExist where there is none."""
+        """Return one lesson with its project. Raises Lesson.DoesNotExist."""
         return self.select_related("project").get(pk=lesson_id)
 
     def listed(self) -> "LessonQuerySet":
-        """All, most important first, then the oldest."""
+        """Return the lessons, highest priority first, then oldest first."""
         return self.select_related("project").order_by("-priority", "created_at", "id")
 
     def for_project(self, project_id: uuid.UUID) -> "LessonQuerySet":
-        """Those of one project."""
+        """Return the lessons of one project."""
         return self.listed().filter(project_id=project_id)
 
     def with_status(self, status: str) -> "LessonQuerySet":
-        """Those in one status; ValueError for a status that does not exist."""
+        """Return the lessons with `status`. Raises ValueError for an unknown status."""
         return self.listed().filter(status=_known(status, LessonStatus))
 
     def with_progress(self) -> "LessonQuerySet":
-        """Each with counts of its tasks by status: `tasks_pending`, `tasks_running`, `tasks_cancelled`."""
+        """Annotate each lesson with the counts `tasks_pending`, `tasks_running` and `tasks_cancelled`."""
         return self.annotate(
             tasks_pending=Count("tasks", filter=Q(tasks__status="pending")),
             tasks_running=Count("tasks", filter=Q(tasks__status__in=LIVE_CLAIM)),
@@ -122,9 +123,10 @@ class LessonQuerySet(models.QuerySet["Lesson"]):
         )
 
     def refresh_progress(self, now: datetime | None = None) -> int:
-        """Count each lesson's tasks again and set counters and status by them; how many lessons drifted.
+        """Recount each lesson's tasks and repair its counters and status. Return how many had drifted.
 
-        But for lessons older than COORDINATION_KEPT: of their tasks some may be deleted, which still count.
+        Archived lessons are skipped. So are lessons older than COORDINATION_KEPT, because retention may have
+        deleted tasks that still count.
         """
         changed = 0
         kept = timedelta(milliseconds=settings.GAIA.coordination_kept_ms)
@@ -155,16 +157,16 @@ class LessonQuerySet(models.QuerySet["Lesson"]):
 
 
 def status_by_counts(*, total: int, done: int, begun: int) -> str:
-    """The status a lesson has by its tasks: completed when all are, in progress once one was claimed."""
+    """Derive a lesson's status: completed once all its tasks are done, in progress once one is claimed."""
     if total and done == total:
         return "completed"
     return "in_progress" if begun or done else "pending"
 
 
 class Lesson(Stamped):
-    """A group of tasks with one objective. Counters and status follow its tasks; no caller writes them.
+    """A group of tasks with one objective. Its counters and status are derived from its tasks.
 
-    `tasks_total` counts live, completed and failed tasks; a cancelled one does not count.
+    `tasks_total` counts live, completed and failed tasks, but not cancelled ones.
     """
 
     project = models.ForeignKey(
@@ -202,14 +204,17 @@ class Lesson(Stamped):
         return self.title
 
     def progress_percentage(self) -> float:
-        """Completed tasks in percent of all, 0 to 100; 0 where there are none."""
+        """Return the percentage of tasks that are completed, from 0 to 100. It is 0 if there are no tasks."""
         if not self.tasks_total:
             return 0.0
         return min(100.0, 100.0 * self.tasks_completed / self.tasks_total)
 
 
 class AnyWindowOpen(Func):
-    """Whether a session's windows (see `machine.commands.TimeWindow`) let it work at `moment`; none: always."""
+    """An SQL condition: the session has no time windows, or one is open at `moment`.
+
+    See `machine.commands.TimeWindow` for the fields of a window.
+    """
 
     output_field = models.BooleanField()
     template = """(jsonb_array_length(%(expressions)s) = 0 OR EXISTS (
@@ -230,48 +235,48 @@ class AnyWindowOpen(Func):
 
 
 class ClaudeSessionQuerySet(models.QuerySet["ClaudeSession"]):
-    """Questions about sessions. Each agrees with the method of the same meaning on the row."""
+    """Queries on sessions. Each filter agrees with the corresponding `ClaudeSession` method."""
 
     def by_name(self, session_name: str) -> "ClaudeSession":
-        """One session by its unique name; ClaudeSession.DoesNotExist where there is none."""
+        """Return the session with this unique name. Raises ClaudeSession.DoesNotExist."""
         return self.get(session_name=session_name)
 
     def by_id(self, session_id: uuid.UUID) -> "ClaudeSession":
-        """One session by id; ClaudeSession.DoesNotExist where there is none."""
+        """Return the session with this id. Raises ClaudeSession.DoesNotExist."""
         return self.get(pk=session_id)
 
     def listed(self) -> "ClaudeSessionQuerySet":
-        """All in a stable order, oldest first."""
+        """Return the sessions in a stable order, oldest first."""
         return self.order_by("created_at", "id")
 
     def with_status(self, status: str) -> "ClaudeSessionQuerySet":
-        """Those in one status; ValueError for a status that does not exist."""
+        """Return the sessions with `status`. Raises ValueError for an unknown status."""
         return self.listed().filter(status=_known(status, SessionStatus))
 
     def of_tier(self, tier: str) -> "ClaudeSessionQuerySet":
-        """Those of one tier; ValueError for a tier that does not exist."""
+        """Return the sessions of `tier`. Raises ValueError for an unknown tier."""
         return self.listed().filter(tier=_known(tier, Tier))
 
     def of_provider(self, provider: str) -> "ClaudeSessionQuerySet":
-        """Those of one provider; ValueError for a provider that does not exist."""
+        """Return the sessions of `provider`. Raises ValueError for an unknown provider."""
         return self.listed().filter(provider=_known(provider, Provider))
 
     def for_lesson(self, lesson_id: uuid.UUID) -> "ClaudeSessionQuerySet":
-        """Those bound to a lesson now."""
+        """Return the sessions currently bound to a lesson."""
         return self.listed().filter(lesson_id=lesson_id)
 
     def active(self, now: datetime | None = None) -> "ClaudeSessionQuerySet":
-        """Those whose lease runs and that are neither failed nor offline."""
+        """Return the sessions that have an unexpired lease and are neither failed nor offline."""
         return self.filter(lease_expires_at__gt=now or timezone.now()).exclude(
             status__in=("failed", "offline")
         )
 
     def healthy(self) -> "ClaudeSessionQuerySet":
-        """Those without a missed heartbeat and without a failure since their last success."""
+        """Return the sessions with no missed heartbeat and no task failure since their last success."""
         return self.filter(health_status="healthy", consecutive_failures=0)
 
     def available(self, now: datetime | None = None) -> "ClaudeSessionQuerySet":
-        """Those that can take a task at `now`: the query form of `can_take_task`."""
+        """Return the sessions that can take a task at `now`. This is the query form of `can_take_task`."""
         now = now or timezone.now()
         return (
             self.active(now)
@@ -282,13 +287,13 @@ class ClaudeSessionQuerySet(models.QuerySet["ClaudeSession"]):
         )
 
     def expired(self, now: datetime | None = None) -> "ClaudeSessionQuerySet":
-        """Those whose lease is over but that are not yet offline or failed: due at the next tick."""
+        """Return the sessions whose lease has expired, but which no tick has marked offline or failed yet."""
         return self.filter(lease_expires_at__lte=now or timezone.now()).exclude(
             status__in=("failed", "offline")
         )
 
     def left_before(self, moment: datetime) -> "ClaudeSessionQuerySet":
-        """Offline ones that were last heard before then and that no task or attempt names."""
+        """Return the offline sessions last seen before `moment` that no task or attempt refers to."""
         return self.filter(
             ~Exists(TaskAttempt.objects.filter(session=OuterRef("pk"))),
             ~Exists(DistributedTask.objects.filter(target_session=OuterRef("pk"))),
@@ -298,7 +303,7 @@ class ClaudeSessionQuerySet(models.QuerySet["ClaudeSession"]):
         )
 
     def recount_tasks(self) -> int:
-        """Set `current_task_count` to the number of live claims where it drifted; how many rows did."""
+        """Reset `current_task_count` to the number of live claims. Return how many rows had drifted."""
         live = (
             DistributedTask.objects.filter(claimed_by=OuterRef("pk"), status__in=LIVE_CLAIM)
             .order_by()
@@ -323,7 +328,7 @@ def _window_open_at(now: datetime) -> Q:
 
 
 class Windowed(models.Model):
-    """A span of time in which the row counts; an end that is null is open."""
+    """An abstract model for rows that apply only within a time window. A null bound means no limit."""
 
     time_window_start = models.DateTimeField(null=True, blank=True)
     time_window_end = models.DateTimeField(null=True, blank=True)
@@ -342,9 +347,10 @@ def _window_in_order(name: str) -> models.CheckConstraint:
 
 
 class ClaudeSession(Stamped, Windowed):
-    """One worker known to the cluster, of whatever provider.
+    """One worker known to the cluster, from any provider.
 
-    `time_windows` says when it works; `time_window_start` and `time_window_end` are the hull of their spans.
+    `time_windows` says when it takes tasks. `time_window_start` and `time_window_end` are the earliest start
+    and the latest end among those windows.
     """
 
     session_name = models.CharField(
@@ -416,20 +422,21 @@ class ClaudeSession(Stamped, Windowed):
         return self.session_name
 
     def is_active(self, now: datetime | None = None) -> bool:
-        """Whether the last heartbeat is younger than the lease and the session neither failed nor left."""
+        """Return whether the lease is unexpired and the session is neither failed nor offline."""
         if self.lease_expires_at is None or self.status in ("failed", "offline"):
             return False
         return self.lease_expires_at > (now or timezone.now())
 
     def is_healthy(self) -> bool:
-        """Whether no heartbeat was missed and no task failed since the last success."""
+        """Return whether no heartbeat was missed and no task has failed since the last success."""
         return self.health_status == "healthy" and self.consecutive_failures == 0
 
     def can_take_task(self, now: datetime | None = None) -> bool:
-        """Whether it is active, healthy, has room, is in its time window, and not paused or draining.
+        """Return whether the session is active, healthy, below capacity and in a time window.
 
-        The machine's own rule (`machine.scoring.why_unavailable`); task failures count once they reach the
-        threshold, when the status is failed.
+        It must not be paused or draining either. This mirrors the state machine's rule
+        (`machine.scoring.why_unavailable`). Task failures matter only once they reach the threshold that sets
+        the status to failed.
         """
         now = now or timezone.now()
         return (
@@ -441,7 +448,7 @@ class ClaudeSession(Stamped, Windowed):
         )
 
     def any_window_open(self, now: datetime) -> bool:
-        """Whether one of `time_windows` is open at `now`; a session without windows always works."""
+        """Return whether one of `time_windows` is open at `now`. Having no windows means always open."""
         utc = now.astimezone(UTC)
         now_ms, day_bit, minute = int(utc.timestamp() * 1000), 1 << utc.weekday(), utc.hour * 60 + utc.minute
         return not self.time_windows or any(
@@ -454,28 +461,29 @@ class ClaudeSession(Stamped, Windowed):
 
 
 class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
-    """Questions about tasks."""
+    """Queries on tasks."""
 
     def by_id(self, task_id: uuid.UUID) -> "DistributedTask":
-        """One task; DistributedTask.DoesNotExist where there is none."""
+        """Return the task with this id. Raises DistributedTask.DoesNotExist."""
         return self.get(pk=task_id)
 
     def by_idempotency_key(self, idempotency_key: str) -> "DistributedTask":
-        """One task by the key its creator gave; DistributedTask.DoesNotExist where there is none."""
+        """Return the task enqueued with this key. Raises DistributedTask.DoesNotExist."""
         return self.get(idempotency_key=idempotency_key)
 
     def listed(self) -> "DistributedTaskQuerySet":
-        """All, newest first."""
+        """Return the tasks, newest first."""
         return self.select_related("claimed_by", "target_session").order_by("-created_at", "-id")
 
     def with_status(self, status: str) -> "DistributedTaskQuerySet":
-        """Those in one status; ValueError for a status that does not exist."""
+        """Return the tasks with `status`. Raises ValueError for an unknown status."""
         return self.listed().filter(status=_known(status, TaskStatus))
 
     def pending(self, limit: int, now: datetime | None = None) -> "DistributedTaskQuerySet":
-        """At most `limit` claimable ones, most important first, then the oldest.
+        """Return up to `limit` claimable tasks, highest priority first, then oldest first.
 
-        Claimable: pending, `run_after` reached, every task it depends on completed.
+        A task is claimable if it is pending, its `run_after` has passed and all its dependencies are
+        completed.
         """
         if limit <= 0:
             raise ValueError(f"limit is {limit}, must be at least 1")
@@ -485,14 +493,15 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
         return self.due(now).filter(~Exists(waiting)).order_by("-priority", "created_at", "id")[:limit]
 
     def due(self, now: datetime | None = None) -> "DistributedTaskQuerySet":
-        """Pending ones that are not held back until later."""
+        """Return the pending tasks that are not delayed beyond `now`."""
         is_due = Q(run_after__isnull=True) | Q(run_after__lte=now or timezone.now())
         return self.filter(is_due, status="pending")
 
     def suiting_no_session(self, now: datetime | None = None) -> "DistributedTaskQuerySet":
-        """Due ones whose target, tier and capabilities no active session has, whether it is free or not.
+        """Return the due tasks whose target, tier and capabilities match no active session, busy or not.
 
-        Kinds of tasks are held against kinds of sessions: row against row would be billions of comparisons.
+        This compares distinct task requirements with distinct session profiles. Comparing every task with
+        every session could take billions of comparisons.
         """
         due, active = self.due(now), ClaudeSession.objects.active(now)
         of_tier, having = defaultdict[str, set[int]](set), defaultdict[str, set[int]](set)
@@ -511,27 +520,27 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
             required_capabilities__contained_by=F("target_session__capabilities"),
         )
         for wanted, kinds_of_needs in unmet.items():
-            # As one parameter: a statement takes 65,535.
+            # Pass the lists as one JSON parameter, because a statement can have at most 65,535 parameters.
             kinds_given = RawSQL("SELECT jsonb_array_elements(%s::jsonb)", [json.dumps(kinds_of_needs)])
             found |= Q(required_tier=wanted, required_capabilities__in=kinds_given)
         return due.filter(found)
 
     def for_lesson(self, lesson_id: uuid.UUID) -> "DistributedTaskQuerySet":
-        """Those of one lesson."""
+        """Return the tasks of one lesson."""
         return self.listed().filter(lesson_id=lesson_id)
 
     def for_session(self, session_id: uuid.UUID) -> "DistributedTaskQuerySet":
-        """Live claims of one session; what it finished is in the attempts."""
+        """Return the tasks that a session holds now. Its finished work is recorded in `TaskAttempt`."""
         return self.listed().filter(claimed_by_id=session_id, status__in=LIVE_CLAIM)
 
     def unqueued(self) -> "DistributedTaskQuerySet":
-        """Pending rows that are stored, and that the log has not taken as far as the rows show."""
+        """Return the pending tasks that are stored but, as far as the projection shows, not queued in the log."""
         return self.filter(status="pending", enqueued_revision__isnull=True)
 
     def unknown_to_machine(
         self, limit: int, after: "DistributedTask | None" = None
     ) -> "DistributedTaskQuerySet":
-        """At most `limit` pending rows the log never took, in the order it shall take them; from behind `after` on."""
+        """Return up to `limit` unqueued tasks in the order to queue them, continuing from the task `after`."""
         rows = self.unqueued()
         if after is not None:
             is_younger = Q(created_at__gt=after.created_at) | Q(created_at=after.created_at, id__gt=after.pk)
@@ -539,18 +548,18 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
         return rows.order_by("-priority", "created_at", "id")[:limit]
 
     def ended_before(self, moment: datetime) -> "DistributedTaskQuerySet":
-        """Final ones that have not changed since then."""
+        """Return the tasks that finished before `moment` and have not changed since."""
         return self.filter(status__in=FINAL, completed_at__lt=moment, updated_at__lt=moment)
 
     def expired_claims(self, now: datetime | None = None) -> "DistributedTaskQuerySet":
-        """Live claims past their time: due at the next tick."""
+        """Return the tasks whose claim has expired, but which no tick has released yet."""
         return self.filter(status__in=LIVE_CLAIM, claim_expires_at__lte=now or timezone.now())
 
     def release_expired_claims(self, now: datetime | None = None, grace_s: float = 60.0) -> int:
-        """Repair rows whose live claim ended more than `grace_s` ago and was never projected; how many.
+        """Reset to pending the tasks whose claim expired more than `grace_s` ago. Return how many.
 
-        The machine releases claims itself at its ticks; a row that still shows one so long after its end
-        has drifted. Final rows are never touched, and the lost claim counts as a retry.
+        This is a repair. The state machine releases expired claims on its ticks, so a row that still shows
+        one this late has drifted. The lost claim counts as a retry. Finished tasks are never touched.
         """
         due = (now or timezone.now()) - timedelta(seconds=grace_s)
         return self.expired_claims(due).update(
@@ -565,7 +574,7 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
 
 
 class DistributedTask(Stamped):
-    """One unit of work. Its payload and result live here, its ownership in the machine."""
+    """One unit of work. The row holds its payload and result; the state machine decides who holds it."""
 
     idempotency_key = models.CharField(max_length=255)
     body_digest = models.BinaryField(max_length=32, editable=False, default=b"")
@@ -601,7 +610,8 @@ class DistributedTask(Stamped):
     )
     claimed_at = models.DateTimeField(null=True, blank=True)
     claim_expires_at = models.DateTimeField(null=True, blank=True)
-    claim_token = models.BigIntegerField(default=0, db_default=0)  # the last one granted; it stays
+    # The last token granted, kept after the claim ends.
+    claim_token = models.BigIntegerField(default=0, db_default=0)
     on_dependency_failure = models.CharField(
         max_length=20, choices=DependencyPolicy.choices, default="fail", db_default="fail"
     )
@@ -623,7 +633,8 @@ class DistributedTask(Stamped):
     class Meta:
         verbose_name = "task"
         constraints = (
-            # Not the field's `unique`, which makes two indexes. This one compares bytes, whatever the database's language.
+            # `unique=True` on the field would create two indexes. This one compares bytes, whatever the
+            # database's collation.
             models.UniqueConstraint(
                 fields=("idempotency_key",), name="task_once_a_key", opclasses=("varchar_pattern_ops",)
             ),
@@ -666,7 +677,8 @@ class DistributedTask(Stamped):
             models.Index(fields=("task_type", "-created_at"), name="task_by_type"),
             models.Index(fields=("priority", "id"), name="task_by_priority"),
             models.Index(fields=("updated_at", "id"), name="task_by_change"),
-            # Most rows have none of these, and each step of a task enters its row anew into every index that has it.
+            # These indexes are partial because the columns are null in most rows, and every update of a task
+            # adds an entry to each index that covers its row.
             models.Index(
                 fields=("lesson", "status"), name="task_of_lesson", condition=Q(lesson__isnull=False)
             ),
@@ -682,18 +694,18 @@ class DistributedTask(Stamped):
         return f"{self.task_type} {self.idempotency_key}"
 
     def is_expired(self, now: datetime | None = None) -> bool:
-        """Whether a live claim is past its time."""
+        """Return whether the task has a claim that has expired."""
         return self.claim_expires_at is not None and self.claim_expires_at <= (now or timezone.now())
 
     def is_final(self) -> bool:
-        """Whether it is completed, failed or cancelled, and so never changes by itself again."""
+        """Return whether the task is completed, failed or cancelled, and so will not change on its own."""
         return self.status in FINAL
 
 
 class TaskResult(models.Model):
-    """What a holder of a claim handed in, stored before the log is asked whether the claim still counts.
+    """A submitted result, stored before the log decides whether the claim is still valid.
 
-    `owner` is the id of the user who did, empty for an admin.
+    `owner` is the id of the user who submitted it, or empty for an admin.
     """
 
     pk = models.CompositePrimaryKey("task_id", "claim_token", "owner")
@@ -744,36 +756,40 @@ class TaskAttempt(Stamped):
 
 
 class DistributedLockQuerySet(models.QuerySet["DistributedLock"]):
-    """Questions about locks."""
+    """Queries on locks."""
 
     def listed(self) -> "DistributedLockQuerySet":
-        """All rows by key, also those past their time."""
+        """Return the locks ordered by key, including expired ones."""
         return self.order_by("lock_key")
 
     def expired(self, now: datetime | None = None) -> "DistributedLockQuerySet":
-        """Those past their time: due at the next tick."""
+        """Return the locks that have expired, but which no tick has released yet."""
         return self.filter(expires_at__lte=now or timezone.now())
 
     def is_locked(self, lock_key: str, now: datetime | None = None) -> bool:
-        """Whether somebody holds the lock."""
+        """Return whether somebody holds the lock."""
         return self.filter(lock_key=lock_key, expires_at__gt=now or timezone.now()).exists()
 
     def owner_of(self, lock_key: str, now: datetime | None = None) -> str | None:
-        """Who holds the lock; None where nobody does."""
+        """Return the `owner_id` of the lock's holder, or None if it is free."""
         live = self.filter(lock_key=lock_key, expires_at__gt=now or timezone.now())
         return live.values_list("owner_id", flat=True).first()
 
     def release_expired(self, now: datetime | None = None, grace_s: float = 60.0) -> int:
-        """Delete rows of locks over for more than `grace_s` and never projected; how many.
+        """Delete the rows of locks that expired more than `grace_s` ago. Return how many.
 
-        The machine frees locks itself at its ticks; a row left so long has drifted.
+        This is a repair. The state machine releases expired locks on its ticks, so a row that remains this
+        long has drifted.
         """
         count, _ = self.expired((now or timezone.now()) - timedelta(seconds=grace_s)).delete()
         return count
 
 
 class DistributedLock(models.Model):
-    """A held lock; a released one has no row. Its next token is greater all the same, for tokens are revisions."""
+    """A held lock. Releasing it deletes the row.
+
+    The next holder still gets a greater fencing token, because tokens are revisions.
+    """
 
     lock_key = models.CharField(max_length=255, primary_key=True)
     owner_id = models.CharField(max_length=255)
@@ -806,31 +822,31 @@ class DistributedLock(models.Model):
         return self.lock_key
 
     def is_expired(self, now: datetime | None = None) -> bool:
-        """Whether its time is over; a lock ends at its expiry, not after it."""
+        """Return whether the lock has expired, which it has at exactly `expires_at`."""
         return self.expires_at <= (now or timezone.now())
 
 
 class SessionAffinityQuerySet(models.QuerySet["SessionAffinity"]):
-    """Questions about affinities."""
+    """Queries on affinities."""
 
     def for_session(self, session_id: uuid.UUID) -> "SessionAffinityQuerySet":
-        """Rows of a session, best score first."""
+        """Return a session's affinities, highest score first."""
         return self.filter(session_id=session_id).order_by("-affinity_score", "id")
 
     def for_lesson(self, lesson_id: uuid.UUID) -> "SessionAffinityQuerySet":
-        """Rows of a lesson, best score first."""
+        """Return a lesson's affinities, highest score first."""
         return self.filter(lesson_id=lesson_id).order_by("-affinity_score", "id")
 
     def open_at(self, moment: datetime) -> "SessionAffinityQuerySet":
-        """Rows whose window is open at `moment` or absent."""
+        """Return the affinities that have no time window or one that is open at `moment`."""
         return self.filter(_window_open_at(moment)).order_by("-affinity_score", "id")
 
     def best_session_for_lesson(
         self, lesson_id: uuid.UUID, now: datetime | None = None
     ) -> "ClaudeSession | None":
-        """The available session with the highest score for a lesson; None where there is none.
+        """Return the available session with the highest score for a lesson, or None.
 
-        Ties go to the least loaded, then the most recently used, then the first by name.
+        Ties go to the least loaded session, then the most recently used, then the first by name.
         """
         now = now or timezone.now()
         load = ExpressionWrapper(
@@ -887,15 +903,15 @@ class SessionAffinity(Stamped, Windowed):
 
 
 class CoordinationEventQuerySet(models.QuerySet["CoordinationEvent"]):
-    """Questions about the ordered history."""
+    """Queries on the event history."""
 
     def after(self, revision: int, limit: int) -> "CoordinationEventQuerySet":
-        """At most `limit` events with a revision above `revision`, in the order they happened."""
+        """Return up to `limit` events after `revision`, in the order they happened."""
         return self.filter(raft_index__gt=revision).order_by("raft_index", "sequence")[:limit]
 
 
 class CoordinationEvent(models.Model):
-    """One fact, as decided by the log: the ordered audit history."""
+    """One event produced by the state machine. Together these rows are the ordered audit history."""
 
     pk = models.CompositePrimaryKey("raft_index", "sequence")
     raft_index = models.BigIntegerField()
@@ -920,7 +936,7 @@ class CoordinationEvent(models.Model):
 
 
 class ProjectionState(models.Model):
-    """The watermark: the last revision written to these tables, by whom, and in which cluster."""
+    """The watermark: the last revision written to these tables, and the node and cluster that wrote it."""
 
     id = models.SmallIntegerField(primary_key=True, default=1)
     cluster_id = models.CharField(max_length=64, blank=True, default="", db_default="")
@@ -941,5 +957,8 @@ class ProjectionState(models.Model):
 
     @classmethod
     def hold(cls) -> None:
-        """Wait for the projection's step to end; it begins no other until the caller's transaction has."""
+        """Lock the watermark row, which pauses the projection until the caller's transaction ends.
+
+        This first waits for the projection's current step to finish.
+        """
         cls.objects.select_for_update().filter(pk=1).first()

@@ -1,4 +1,8 @@
-"""A task's row as the machine is offered it: shared by enqueue, retry and the feeder."""
+"""Conversion of task rows to the commands that queue them.
+
+To "offer" a task is to send the state machine a `TaskEnqueue` for its stored row. This module is shared by
+enqueue, retry and the feeder, the leader's duty that offers rows that are still unqueued.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
@@ -13,7 +17,7 @@ FINAL_OTHERWISE = ("failed", "cancelled")
 
 
 def spec_of(task: DistributedTask) -> TaskSpec:
-    """What the machine must know of a task. `target_session` must have been selected with the row."""
+    """Return what the state machine needs to know of `task`. Load `target_session` with the row."""
     return TaskSpec(
         task_type=task.task_type,
         priority=task.priority,
@@ -37,7 +41,7 @@ def offer_of(
     now: datetime | None = None,
     seen_revision: int = 0,
 ) -> TaskEnqueue:
-    """The command that offers a row. `dependencies` are ids with the status their rows have."""
+    """Build the command that queues `task`. `dependencies` holds (task id, status of its row) pairs."""
     now = now or datetime.now(UTC)
     delay_ms = 0 if task.run_after is None else max(0, round((task.run_after - now).total_seconds() * 1000))
     return TaskEnqueue(
@@ -52,7 +56,7 @@ def offer_of(
 
 
 def depends_of(dependencies: Sequence[tuple[UUID, str]]) -> dict[str, Any]:
-    """The fields by which a command tells of these dependencies."""
+    """Return the command fields that describe `dependencies`."""
     return {
         "depends_on": tuple(str(pk) for pk, _ in dependencies),
         "done_depends": tuple(str(pk) for pk, status in dependencies if status == "completed"),
@@ -61,7 +65,7 @@ def depends_of(dependencies: Sequence[tuple[UUID, str]]) -> dict[str, Any]:
 
 
 def dependencies_of(task_ids: Iterable[UUID]) -> Mapping[UUID, list[tuple[UUID, str]]]:
-    """For each task, the tasks it depends on with the status their rows have, by one query."""
+    """Return each task's dependencies as (task id, status) pairs, using one query."""
     found: dict[UUID, list[tuple[UUID, str]]] = {task_id: [] for task_id in task_ids}
     through = DistributedTask.depends_on.through.objects
     rows = through.filter(from_distributedtask_id__in=list(found)).values_list(
@@ -73,7 +77,11 @@ def dependencies_of(task_ids: Iterable[UUID]) -> Mapping[UUID, list[tuple[UUID, 
 
 
 def cancelled_among(task_ids: Iterable[UUID]) -> set[UUID]:
-    """To be asked after `dependencies_of`: a task is cancelled in the transaction in which it loses a dependency."""
+    """Return the ids of the cancelled tasks among `task_ids`.
+
+    Call this after `dependencies_of`. Deleting a dependency cancels its unqueued dependants in the same
+    transaction, so in this order a task that was read without the dependency is also seen as cancelled.
+    """
     statuses = DistributedTask.objects.filter(pk__in=task_ids).values_list("pk", "status")
     return {task_id for task_id, status in statuses if status == "cancelled"}
 

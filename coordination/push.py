@@ -1,10 +1,11 @@
-"""Hints that rows of coordination have changed, for sockets and streams of this process.
+"""Hints that wake this process's sockets and streams when the coordination tables change.
 
-One watcher an event loop asks for the watermark a few times a second, however many listen, and only while
-somebody does; each listener then reads what came after its own cursor. The watermark is the truth already,
-so no broker carries the hints: one that is away costs nothing, and the nodes need to know nobody.
+Each event loop has one watcher, which polls the watermark a few times a second while there are listeners.
+When the watermark moves, each listener reads the events after its own cursor. Hints need no message broker,
+so a broker outage does not affect them and the nodes need not know who is listening.
 
-What no row tells goes through the broker: that a client gave up a call, perhaps to another web process than it asked.
+The broker carries only what no row records: that a client has cancelled a call. The cancellation may arrive
+at a different web process from the one that is running the call.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ BROKER_TIMEOUT_S = 1.0
 
 @dataclass(slots=True)
 class _Watch:
-    """The listeners of one event loop and the task that watches for them."""
+    """The listeners of one event loop, and the task that polls on their behalf."""
 
     listeners: set[asyncio.Event] = field(default_factory=set)
     task: asyncio.Task[None] | None = None
@@ -45,7 +46,7 @@ _watches: WeakKeyDictionary[asyncio.AbstractEventLoop, _Watch] = WeakKeyDictiona
 
 @asynccontextmanager
 async def hints(look_anyway_s: float = LOOK_ANYWAY_S) -> AsyncIterator[Callable[[], Awaitable[None]]]:
-    """A wait that ends with the next change of the rows, and after `look_anyway_s` without one."""
+    """Subscribe to changes. Yield a function that waits for the next one, for at most `look_anyway_s`."""
     loop = asyncio.get_running_loop()
     watch = _watches.setdefault(loop, _Watch())
     changed = asyncio.Event()
@@ -68,7 +69,7 @@ async def hints(look_anyway_s: float = LOOK_ANYWAY_S) -> AsyncIterator[Callable[
 
 
 async def _watch(watch: _Watch) -> None:
-    """Wakes the listeners when the watermark has moved; ends with the last of them."""
+    """Poll the watermark and wake the listeners when it moves. Return once no listener is left."""
     seen = 0
     try:
         while watch.listeners:
@@ -87,7 +88,10 @@ async def _watch(watch: _Watch) -> None:
 
 
 async def tell_given_up(call: str) -> None:
-    """Tell every web process that the client of this call gave it up. Never raises: then the call goes on."""
+    """Broadcast to all web processes that the client has cancelled `call`.
+
+    A broker failure is logged, not raised. The call then keeps running.
+    """
     try:
         async with asyncio.timeout(BROKER_TIMEOUT_S):
             await get_channel_layer().group_send(GIVEN_UP, {"type": GIVEN_UP, "call": call})
@@ -96,12 +100,12 @@ async def tell_given_up(call: str) -> None:
 
 
 async def given_up() -> AsyncIterator[str]:
-    """The calls that are given up from now on, whichever web process was told."""
+    """Yield the name of each call that is cancelled from now on, through any web process."""
     layer = get_channel_layer()
     channel = await new_channel_in(layer, GIVEN_UP)
     while True:
         try:
             call = str((await layer.receive(channel))["call"])
-        except (KeyError, TypeError, ValueError):  # not of our sending
+        except (KeyError, TypeError, ValueError):  # not a message from `tell_given_up`
             continue
         yield call

@@ -1,7 +1,8 @@
-"""The questions of coordination, answered from the projected rows.
+"""Read-only queries on the projected coordination tables.
 
-A read carries the watermark it was made at (`projected_revision`); `wait_until_projected` gives read your
-writes, `linearizable_revision` the revision a linearizable read must wait for.
+The tables lag behind the log, and `projected_revision` (the watermark) says how far they have got. To read
+your own writes, pass the write's revision to `wait_until_projected`. For a linearizable read, wait for
+`linearizable_revision`.
 """
 
 import asyncio
@@ -33,7 +34,7 @@ from gaia_site.background import Folded, hand_back_connection
 from gaia_site.statements import Statement
 
 WRITE_SHOWN_S = 1.0
-"""How long the answer to a write waits for the rows to show it."""
+"""How long the response to a write waits for the projection to include that write."""
 PROJECTION_WAIT_S = 5.0
 _POLL_S = 0.005
 
@@ -44,12 +45,12 @@ Row = TypeVar("Row")
 
 
 def projected_revision() -> int:
-    """The watermark: every row shows at least what had happened up to this revision."""
+    """Return the watermark. The tables reflect every event up to this revision."""
     return ProjectionState.objects.values_list("revision", flat=True).first() or 0
 
 
 def wait_until_projected(revision: int, timeout_s: float = PROJECTION_WAIT_S) -> int:
-    """The watermark once it is at least `revision`. Raises NotAvailable where that takes too long."""
+    """Wait until the watermark reaches `revision`, and return it. Raises NotAvailable on timeout."""
     ends_s = time.monotonic() + timeout_s
     pause_s = _POLL_S
     while True:
@@ -64,7 +65,7 @@ def wait_until_projected(revision: int, timeout_s: float = PROJECTION_WAIT_S) ->
 
 
 async def wait_until_projected_async(revision: int, timeout_s: float) -> None:
-    """As `wait_until_projected`, from an event loop; those who wait together share their queries."""
+    """Wait like `wait_until_projected`, on an event loop. Concurrent waiters share their queries."""
     ends_s = time.monotonic() + timeout_s
     while (projected := await _watermark_together(None)) < revision:
         if time.monotonic() >= ends_s:
@@ -80,17 +81,20 @@ _watermark_together = Folded(_watermarks)
 
 
 def linearizable_revision() -> int:
-    """The revision at which a read started now sees every acknowledged write. Raises NotAvailable."""
+    """Return a revision that includes every write acknowledged so far. Raises NotAvailable."""
     return node_client().read_index()
 
 
 def applied_revision() -> int:
-    """The revision of the node that answers, which needs no leader. Raises NotAvailable."""
+    """Return the revision of whichever node responds. This needs no leader. Raises NotAvailable."""
     return int(node_client().status()["revision"])
 
 
 def _found(read: Callable[[], Row], kind: str, name: object) -> Row:
-    """The row; one that was made a moment ago may not be projected yet, so a miss is looked at twice."""
+    """Return the result of `read`, or raise NotFound.
+
+    A new object may not be projected yet, so after a miss this lets the projection catch up and reads again.
+    """
     try:
         return read()
     except ObjectDoesNotExist:
@@ -109,15 +113,16 @@ def _found(read: Callable[[], Row], kind: str, name: object) -> Row:
 
 
 def session(session_name: str) -> ClaudeSession:
-    """One session by name. Raises NotFound."""
+    """Return the session with this name. Raises NotFound."""
     query = ClaudeSession.objects.select_related("lesson", "user")
     return _found(lambda: query.all().by_name(session_name), "session", session_name)
 
 
 def is_lease_of(session: ClaudeSession, lease_token: int) -> bool:
-    """Whether this is the token of the session's lease.
+    """Return whether `lease_token` is the token of the session's lease.
 
-    One that a takeover granted a moment ago may not be projected yet, so another than the row's is looked at twice.
+    A token from a recent takeover may not be projected yet, so after a mismatch this lets the projection
+    catch up and checks again.
     """
     if lease_token == session.lease_token:
         return True
@@ -130,7 +135,7 @@ def is_lease_of(session: ClaudeSession, lease_token: int) -> bool:
 
 
 def task(task_id: uuid.UUID) -> DistributedTask:
-    """One task with its attempts and sessions, and of its dependencies the ids alone. Raises NotFound."""
+    """Return a task with its attempts, its sessions and the ids of its dependencies. Raises NotFound."""
     query = DistributedTask.objects.select_related("claimed_by", "target_session").prefetch_related(
         Prefetch("attempts", TaskAttempt.objects.select_related("session")),
         Prefetch("depends_on", DistributedTask.objects.only("id")),
@@ -142,7 +147,7 @@ def task(task_id: uuid.UUID) -> DistributedTask:
 
 
 def lesson(lesson_id: uuid.UUID) -> Lesson:
-    """One lesson with its project. Raises NotFound."""
+    """Return a lesson with its project. Raises NotFound."""
     try:
         return Lesson.objects.by_id(lesson_id)
     except Lesson.DoesNotExist:
@@ -150,29 +155,29 @@ def lesson(lesson_id: uuid.UUID) -> Lesson:
 
 
 def lock(lock_key: str) -> DistributedLock:
-    """One held lock. Raises NotFound where nobody holds it."""
+    """Return a held lock. Raises NotFound if nobody holds it."""
     read = lambda: DistributedLock.objects.get(pk=lock_key)  # noqa: E731
     return _found(read, "lock", lock_key)
 
 
 def affinity(affinity_id: uuid.UUID) -> SessionAffinity:
-    """One affinity with its session and lesson. Raises NotFound."""
+    """Return an affinity with its session and lesson. Raises NotFound."""
     query = SessionAffinity.objects.select_related("session", "lesson")
     return _found(lambda: query.all().get(pk=affinity_id), "affinity", affinity_id)
 
 
 def affinity_id(session_name: str, lesson_id: uuid.UUID | None) -> uuid.UUID | None:
-    """The id of the affinity that a session has for a lesson, or for any work; None where it has none."""
+    """Return the id of a session's affinity for a lesson, or None. No `lesson_id` means "for any work"."""
     rows = SessionAffinity.objects.filter(session__session_name=session_name, lesson_id=lesson_id)
     return rows.values_list("id", flat=True).first()
 
 
-# Questions
+# Summaries and history
 
 
 @dataclass(frozen=True, slots=True)
 class LessonProgress:
-    """Counts of a lesson's tasks, the completed ones in percent, and when the rest may be done."""
+    """A lesson's task counts, the percentage completed, and the estimated seconds left."""
 
     tasks_total: int
     tasks_completed: int
@@ -184,10 +189,10 @@ class LessonProgress:
 
 
 def lesson_progress(lesson_id: uuid.UUID) -> LessonProgress:
-    """How far a lesson is. Raises NotFound.
+    """Return a lesson's progress. Raises NotFound.
 
-    The estimate: what is left, at the mean time of the attempts completed so far, shared by the tasks that
-    run now (at least one); None before the first completion.
+    The estimate is the number of tasks left, times the mean duration of the completed attempts, divided by
+    the number of tasks running now (at least one). It is None until the first task completes.
     """
     found = Lesson.objects.filter(pk=lesson_id).with_progress().first()
     if found is None:
@@ -207,7 +212,7 @@ def lesson_progress(lesson_id: uuid.UUID) -> LessonProgress:
 def _eta_s(lesson_id: uuid.UUID, left: int, running: int) -> float | None:
     if not left:
         return 0.0
-    # One that began while a clock was ahead may end before that.
+    # Skip negative durations: an attempt that began while a clock was ahead can end before its start.
     done = TaskAttempt.objects.filter(
         task__lesson_id=lesson_id, outcome="completed", ended_at__gte=F("started_at")
     )
@@ -216,14 +221,16 @@ def _eta_s(lesson_id: uuid.UUID, left: int, running: int) -> float | None:
 
 
 def events_after(revision: int, limit: int = 500) -> CoordinationEventQuerySet:
-    """At most `limit` events of the history with a revision above `revision`, in order."""
+    """Return up to `limit` events after `revision`, in order."""
     return CoordinationEvent.objects.after(revision, limit)
 
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """Counts for an overview, as the rows show them at `revision`; of tasks only those that are live or failed: of the
-    others there may be millions. The oldest pending one is of those that are due.
+    """Counts for the fleet overview, as of `revision`.
+
+    `tasks_by_status` covers only live and failed tasks, because there may be millions of the others.
+    `oldest_pending_s` considers only tasks that are due.
     """
 
     sessions_active: int
@@ -238,7 +245,7 @@ class Fleet:
 
 
 def fleet(now: datetime | None = None) -> Fleet:
-    """What goes on now."""
+    """Return the current counts of sessions, tasks and locks."""
     now = now or datetime.now(UTC)
     due = DistributedTask.objects.due(now).aggregate(count=Count("*"), oldest=Min("created_at"))
     return Fleet(
@@ -267,4 +274,4 @@ async def _are_lessons(lesson_ids: list[uuid.UUID]) -> list[bool]:
 
 
 is_lesson = Folded(_are_lessons)
-"""Whether there is a lesson of that id, for an event loop."""
+"""An async check of whether a lesson id exists. Concurrent calls share one query."""
