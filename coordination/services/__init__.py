@@ -1,11 +1,16 @@
-"""The verbs of coordination: every change of coordination state goes through one of these.
+"""The write operations of coordination. Every change to its state goes through one of these.
 
-Each takes plain arguments, sends commands to the log, and returns what the log answered (with its
-`revision`), or a row. They raise the family of `coordination.errors`: RejectedError (a rule refused),
-InvalidError (an argument is out of bounds), NotFound, NotAvailable (not applied), OutcomeUnknown (perhaps
-applied: repeat with the same `request_id`).
+A service takes plain arguments, submits commands to the log, and returns either the log's answer, with its
+`revision`, or a row. It raises the exceptions in `coordination.errors`:
 
-`by` is for whom it is done (`access.Caller`): another user's session or claim is refused as if its token were wrong.
+- RejectedError: a rule rejected the command.
+- InvalidError: an argument is invalid.
+- NotFound: the object does not exist.
+- NotAvailable: the command was not applied.
+- OutcomeUnknown: the command may have been applied. Retry with the same `request_id`.
+
+`by` is the `access.Caller` on whose behalf the service acts. A command on another user's session or claim is
+rejected as if its token were wrong.
 """
 
 from coordination.services.affinities import (

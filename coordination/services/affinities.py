@@ -26,10 +26,10 @@ def set_affinity(
     time_window_start: datetime | None = None,
     time_window_end: datetime | None = None,
 ) -> tuple[uuid.UUID, int]:
-    """Insert the affinity of a session for a lesson, or change the one there is: its id and the revision.
+    """Create or replace a session's affinity for a lesson. Return its id and the revision.
 
-    Without a lesson it is for any work, where the session has no affinity for its lesson. Raises RejectedError
-    `conflict` where the session has as many as it can have.
+    An affinity without a lesson applies to any task for whose lesson the session has no affinity. Raises
+    RejectedError `conflict` if the session already has the maximum number of affinities.
     """
     _check(affinity_score, time_window_start, time_window_end)
     affinity_id = selectors.affinity_id(session_name, lesson_id) or new_id()
@@ -49,8 +49,8 @@ def set_affinity(
     except RejectedError as refused:
         if refused.code != RejectionCode.OVERLOADED:
             raise
-        # The session has all it can have, and no time makes room: one has to be deleted. The machine remembers its own
-        # word for it, which older logs replay to.
+        # The session is at its limit. Waiting will not help, so report a conflict. The state machine has to
+        # keep `overloaded`, because it remembers outcomes and older logs must replay to the same state.
         raise RejectedError(
             RejectionCode.CONFLICT, refused.detail, refused.data, refused.revision
         ) from refused
@@ -58,9 +58,10 @@ def set_affinity(
 
 
 def update_affinity(affinity_id: uuid.UUID, changes: Mapping[str, Any], *, by: Caller) -> int:
-    """Change `affinity_score`, `time_window_start` or `time_window_end` (None is open); the revision.
+    """Change `affinity_score`, `time_window_start` or `time_window_end`. Return the revision.
 
-    Raises NotFound, InvalidError, and RejectedError where it was deleted, or its window moved, a moment before.
+    None removes a bound of the window. Raises NotFound or InvalidError, or RejectedError if the affinity was
+    deleted or its window was changed too recently for the row to show it.
     """
     row = _row_of(affinity_id)
     _check(*(changes.get(name, getattr(row, name)) for name in ("affinity_score", *_WINDOW)))
@@ -78,12 +79,12 @@ def update_affinity(affinity_id: uuid.UUID, changes: Mapping[str, Any], *, by: C
 
 
 def mark_affinity_used(affinity_id: uuid.UUID, *, by: Caller) -> int:
-    """Note that it was used now, which each assignment does by itself; the revision. Raises NotFound."""
+    """Mark an affinity as used now, as every assignment does. Return the revision. Raises NotFound."""
     return update_affinity(affinity_id, {}, by=by)
 
 
 def delete_affinity(affinity_id: uuid.UUID, *, by: Caller) -> int:
-    """Delete one; the revision. Raises NotFound."""
+    """Delete an affinity and return the revision. Raises NotFound."""
     row = _row_of(affinity_id)
     command = commands.AffinityDelete(
         request_id=id_or_fresh(by.request_id),
@@ -95,7 +96,7 @@ def delete_affinity(affinity_id: uuid.UUID, *, by: Caller) -> int:
 
 
 def _check(score: float, start: datetime | None, end: datetime | None) -> None:
-    """As the machine does, but by the names of the fields."""
+    """Validate as the state machine does, but raise errors that name the field."""
     if not 0.0 <= score <= 1.0:
         raise InvalidError("affinity_score", "must be 0 to 1")
     if start and end and start >= end:

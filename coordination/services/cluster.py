@@ -1,4 +1,4 @@
-"""The cluster: what its nodes believe, and the little an operator may change."""
+"""Cluster status, and the operator's actions: membership changes, leadership transfer and snapshots."""
 
 import re
 import time
@@ -28,7 +28,7 @@ from gaia_site.health import database_takes_writes
 
 @dataclass(frozen=True, slots=True)
 class ClusterMember:
-    """One seat, as the leader sees it where it can be asked."""
+    """One member of the cluster, as the leader sees it if the leader is reachable."""
 
     id: str
     address: str
@@ -39,17 +39,23 @@ class ClusterMember:
 
     @property
     def counts(self) -> bool:
-        """Whether it helps to a majority now. One that is down keeps the role `follower`."""
+        """Whether the member counts towards a majority now.
+
+        The role alone does not say, because a member that is down keeps the role `follower`.
+        """
         is_heard = self.last_seen_s is not None and self.last_seen_s < SILENCE_MAX_S
         return self.role == "leader" or (is_heard and self.role not in ("learner", "joining"))
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """`healthy`: a leader is known, a majority was heard a moment ago, the nodes' states agree and the rows keep up;
-    else `trouble` says why not.
+    """The state of the cluster as one node reports it.
 
-    `stale` says why all this may be old, empty where it is not: no leader is known to the node, or its disk is full.
+    `healthy` means that a leader is known, a majority was in contact recently, the nodes' states agree and
+    the projection is keeping up. Otherwise `trouble` says what is wrong.
+
+    `stale` is empty, or says why this report may be out of date: the node knows no leader, or its disk is
+    full.
     """
 
     node_id: str
@@ -76,23 +82,24 @@ OTHER_ROWS = "this database is not kept by these nodes: see to DATABASE_URL and 
 
 
 def cluster_status() -> ClusterStatus:
-    """What the leader believes, or the node that answers where the leader does not. Raises NotAvailable."""
+    """Return the leader's status, or else that of the most up-to-date node. Raises NotAvailable."""
     seen = node_client().statuses().values()
     best = max(seen, key=lambda status: (status["role"] == "leader", status["applied_index"]))
     members = tuple(_member(member) for member in best["members"])
     try:
         projected, is_read_only = projected_revision(), not database_takes_writes()
         is_apart = has_other_rows(best)
-    except (DatabaseError, ImproperlyConfigured):  # members come and go without PostgreSQL too
+    except (DatabaseError, ImproperlyConfigured):  # membership changes must work without PostgreSQL
         projected, is_read_only, is_apart = best["projected_revision"], False, False
-    stuck_s = best.get("stuck_s", 0.0)  # a node of an earlier version does not tell
+    stuck_s = best.get("stuck_s", 0.0)  # nodes of an older version do not report this
     states = parted(
         {one["node_id"]: Fingerprint(*one["fingerprint"]) for one in seen if one.get("fingerprint")}
     )
     troubles = {
         f"the nodes' states differ: {' against '.join(', '.join(nodes) for nodes in states)}": bool(states),
         "no leader is known": not best["leader"],
-        # A follower hears its leader alone, and a leader without a majority steps down.
+        # Only the leader can judge this, because a follower is in contact with the leader alone. A leader
+        # that has lost its majority steps down.
         "no majority of the nodes is heard": best["role"] == "leader" and not _majority_is_heard(members),
         "PostgreSQL takes no writes": is_read_only,
         OTHER_ROWS: is_apart,
@@ -120,7 +127,11 @@ def cluster_status() -> ClusterStatus:
 
 
 def has_other_rows(status: dict[str, Any]) -> bool:
-    """Whether our database is another cluster's, or lacks what the node that has just said this has seen in its own."""
+    """Return whether our database is not the one that the node which reported `status` projects into.
+
+    That is the case if it belongs to another cluster, or is behind what the node has already seen in its own
+    database. `status` must have been fetched before this call.
+    """
     written = status["projected_revision"]
     if not written and not status.get("stuck_s"):
         return False  # the node has no database
@@ -146,9 +157,10 @@ def _majority_is_heard(members: tuple[ClusterMember, ...]) -> bool:
 
 
 def transfer_leadership(node_id: str) -> str:
-    """Hand leadership to a member; its id.
+    """Transfer leadership to a member and return its id.
 
-    Raises NotFound, RejectedError (the leader knows that it cannot take over), NotAvailable, OutcomeUnknown.
+    Raises NotFound, NotAvailable or OutcomeUnknown, or RejectedError if the leader knows that the member
+    cannot take over.
     """
     seen = cluster_status()
     member = next((one for one in seen.members if one.id == node_id), None)
@@ -157,7 +169,7 @@ def transfer_leadership(node_id: str) -> str:
     try:
         node_client().transfer(node_id)
     except NotAvailable as failure:
-        # A leader that was asked may hand over after its answer, or ours, has run out of time.
+        # The transfer can still happen after the leader's timeout, or ours, has expired.
         if member.counts or seen.role != "leader":
             raise OutcomeUnknown(failure.detail) from failure
         why = "the leader does not hear it" if member.role == "follower" else "it does not vote yet"
@@ -166,10 +178,10 @@ def transfer_leadership(node_id: str) -> str:
 
 
 def add_member(node_id: str, address: str) -> ClusterStatus:
-    """Take a member in, as a learner that becomes a voter by itself; the cluster with it.
+    """Add a member as a learner, which becomes a voter automatically. Return the new cluster status.
 
-    Raises InvalidError (an id or an address that can be none), RejectedError (it is a member at another address, or
-    the address is another member's), NotAvailable, OutcomeUnknown.
+    Raises InvalidError for a malformed id or address, and RejectedError if the id is a member at another
+    address or the address belongs to another member. Also raises NotAvailable or OutcomeUnknown.
     """
     _check_seat(node_id, address)
     node_client().add_member(node_id, address)
@@ -177,40 +189,43 @@ def add_member(node_id: str, address: str) -> ClusterStatus:
 
 
 def _check_seat(node_id: str, address: str) -> None:
-    """Refuses what no node could be called or listen at: the log would keep it, and every member would dial it."""
+    """Reject a malformed id or address, which the log would otherwise keep and every member would dial."""
     if re.fullmatch(r"[A-Za-z0-9._-]{1,64}", node_id) is None:
         raise InvalidError("id", "must be 1 to 64 of A-Z a-z 0-9 . _ -")
     try:
         host, _ = split_address(address)
     except ValueError as error:
         raise InvalidError("address", "must be HOST:PORT") from error
-    if ":" in host and not address.startswith("["):  # it may as well be an address whose port was forgotten
+    if ":" in host and not address.startswith("["):  # ambiguous: it could be an IPv6 address without a port
         raise InvalidError("address", "must be HOST:PORT, an IPv6 host in brackets")
 
 
 def remove_member(node_id: str) -> ClusterStatus:
-    """Send a member away; the cluster without it. A leader hands over first.
+    """Remove a member and return the new cluster status. A leader transfers leadership first.
 
-    Raises NotFound, RejectedError (it is the only voter, or too few others can be reached), NotAvailable,
-    OutcomeUnknown.
+    Raises RejectedError if the member is the only voter or too few of the others are reachable. Also raises
+    NotFound, NotAvailable or OutcomeUnknown.
     """
     node_client().remove_member(node_id)
     return _status_where(lambda members: node_id not in members)
 
 
 def take_snapshot() -> list[dict[str, Any]]:
-    """Have every node that answers take a snapshot now; its id and how far it has applied."""
+    """Make every reachable node take a snapshot. Return each node's id and how far it has applied the log."""
     return node_client().snapshot()
 
 
 def status_after_change() -> ClusterStatus:
-    """As `cluster_status`, but raises OutcomeUnknown: NotAvailable would say that nothing was changed."""
+    """Return `cluster_status`, but raise OutcomeUnknown, as NotAvailable would imply that nothing changed."""
     with after_a_change("the leader took the change, then no node answered: "):
         return cluster_status()
 
 
 def _status_where(is_shown: Callable[[set[str]], bool]) -> ClusterStatus:
-    """The status once the leader shows the change, which it has committed already."""
+    """Poll the status until its member ids satisfy `is_shown`, for at most SHOWN_S.
+
+    The change is already committed, so the last status is returned either way.
+    """
     ends_s = time.monotonic() + SHOWN_S
     while True:
         status = status_after_change()
@@ -220,5 +235,5 @@ def _status_where(is_shown: Callable[[set[str]], bool]) -> ClusterStatus:
 
 
 def explain_task(task_id: uuid.UUID) -> dict[str, Any] | None:
-    """Why a live task is or is not assigned, and which session would get it; None where it is not live."""
+    """Return why a task is or is not assigned and which session would get it, or None if it is not live."""
     return node_client().explain(str(task_id))

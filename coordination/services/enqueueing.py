@@ -1,4 +1,9 @@
-"""A new task: a row with the payload first, then a place in the machine's queue."""
+"""Enqueueing of new tasks.
+
+Enqueueing has two steps. First the task is stored in PostgreSQL with its payload, deduplicated by its
+idempotency key. Then it is offered to the state machine, which queues it. If the second step fails, the row
+stays and the leader's feeder offers it later.
+"""
 
 import hashlib
 import uuid
@@ -56,13 +61,16 @@ from gaia_site.bodies import stored_bytes
 from gaia_site.statements import Statement
 
 LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED, RejectionCode.CONFLICT})
-"""Refusals after which the row waits in PostgreSQL and the feeder offers it again. A conflict is of a row that lags."""
+"""Temporary rejections, after which the row stays in PostgreSQL and the feeder offers it again.
+
+A conflict here means that the row was read from a lagging projection.
+"""
 
 CATCH_UP_S = 2.0
 
 LARGE = ("task_data", "result", "error_message")
 KNOWN_BYTES_MOST = 32 * 2**20
-"""Where the known tasks of a batch have more in these columns together, their rows are read without them."""
+"""If the existing tasks of a batch exceed this size in the LARGE columns, they are read without them."""
 _LARGE_BYTES = Func(
     *LARGE, template="octet_length(jsonb_build_array(%(expressions)s)::text)", output_field=IntegerField()
 )
@@ -72,7 +80,10 @@ _COLUMNS = (
     " required_capabilities, required_tier, on_dependency_failure, run_after, max_retries, claim_ttl_s, timeout_s"
 )
 _DEFAULTS = {column.attname: column.get_default() for column in DistributedTask._meta.concrete_fields}  # noqa: SLF001  Django documents it
-"""Every column, in the model's order. Those whose default is made anew for each row are among `_COLUMNS`."""
+"""The default of every column, in the model's order.
+
+Defaults that must be computed for each row, such as the id, belong to `_COLUMNS` and are set in `_row`.
+"""
 _TIERS, _POLICIES = frozenset(Tier), frozenset(DependencyPolicy)
 
 _Kept = tuple[DistributedTask, bool] | CoordinationError
@@ -82,9 +93,11 @@ _Wish = tuple[DistributedTask, "NewTask"]
 
 
 def _inserting(lock: str) -> Statement:
-    """Stores, with their dependencies, the tasks of `_given` whose key is new and which name only rows that it finds.
+    """Build the statement that inserts tasks, as encoded by `_given`, and their dependency links.
 
-    Of each it returns the id, that of its session or "", and as a JSON object the status of each task it depends on.
+    It skips a task if its key exists, or if a session, lesson or dependency that it refers to is not found.
+    `lock` is the locking clause for those lookups. For each inserted task it returns the id, the target
+    session's id or "", and a JSON object with the status of each dependency.
     """
     return Statement(
         ", wished AS MATERIALIZED (SELECT one, (one->1->>'id')::uuid AS task_id,"  # noqa: S608  constants alone
@@ -97,9 +110,9 @@ def _inserting(lock: str) -> Statement:
         " FROM wished, jsonb_populate_record(NULL::coordination_distributedtask, one->1)"
         " WHERE (one->>3 IS NULL OR session_id IS NOT NULL) AND statuses = jsonb_strip_nulls(statuses)"
         f" AND (lesson_id IS NULL OR EXISTS (SELECT FROM coordination_lesson WHERE id = lesson_id {lock}))"
-        # In one order everywhere, or two batches with the same keys could wait for each other.
+        # Always insert in key order, or two batches with the same keys could deadlock.
         " ORDER BY idempotency_key, one->2 ON CONFLICT (idempotency_key) DO NOTHING RETURNING id),"
-        # IS TRUE: by a hash, and not by the nested loop that suits the ten rows which the planner expects.
+        # IS TRUE forces a hashed subplan. The planner expects ten rows and would choose a nested loop.
         " new AS (SELECT * FROM wished WHERE (task_id IN (TABLE stored)) IS TRUE),"
         " linked AS (INSERT INTO coordination_distributedtask_depends_on (from_distributedtask_id, to_distributedtask_id)"
         " SELECT task_id, jsonb_array_elements_text(one->4)::uuid FROM new)"
@@ -108,15 +121,16 @@ def _inserting(lock: str) -> Statement:
 
 
 _INSERT = _inserting("")
-# A row that is being deleted would be waited for by all who share the commit.
+# For group commits, where waiting for one row that is being deleted would block every caller in the group.
 _INSERT_UNLESS_LOCKED = _inserting("FOR KEY SHARE SKIP LOCKED")
 
 
 @dataclass(frozen=True, slots=True)
 class NewTask:
-    """What a client asks for. `target_session` is a name; `depends_on` are ids of tasks that exist.
+    """A task to enqueue.
 
-    `max_retries` None: as many as the site gives (TASK_MAX_RETRIES).
+    `target_session` is a session name, and `depends_on` holds ids of existing tasks. If `max_retries` is
+    None, the TASK_MAX_RETRIES setting applies.
     """
 
     idempotency_key: str
@@ -137,7 +151,7 @@ class NewTask:
 
 @dataclass(frozen=True, slots=True)
 class Enqueued:
-    """The row of a task; `is_new` is False where its key was known with the same body."""
+    """An enqueued task. `is_new` is False if a task with the same key and body already existed."""
 
     task: DistributedTask
     is_new: bool
@@ -145,10 +159,10 @@ class Enqueued:
 
 
 def enqueue(task: NewTask, *, by: Caller) -> Enqueued:
-    """Store a task and queue it; a known key with the same body answers the task it has.
+    """Store and queue a task, or return the existing task with the same key and body.
 
-    Raises RejectedError `conflict` for a known key with another body, InvalidError, NotFound for a lesson,
-    session or dependency that does not exist, Stored where the row waits for the log.
+    Raises RejectedError `conflict` if the key exists with a different body, NotFound for an unknown lesson,
+    session or dependency, and InvalidError. Raises Stored if the row was stored but the log did not respond.
     """
     (answer,) = enqueue_many([task], by=by)
     if isinstance(answer, CoordinationError):
@@ -157,7 +171,7 @@ def enqueue(task: NewTask, *, by: Caller) -> Enqueued:
 
 
 async def enqueue_async(task: NewTask, *, by: Caller) -> Enqueued:
-    """As `enqueue`, from an event loop. Those that come together share a commit."""
+    """Run `enqueue` on an event loop. Concurrent calls share one commit."""
     row, is_new = _row(task, by.actor), True
     dependencies = await _insert_together((row, task))
     if dependencies is None:
@@ -176,10 +190,10 @@ async def enqueue_async(task: NewTask, *, by: Caller) -> Enqueued:
 
 
 def enqueue_many(tasks: Sequence[NewTask], *, by: Caller) -> list[Enqueued | CoordinationError]:
-    """Store and queue a batch: the task or what is wrong for each, in order. One failure spoils no other.
+    """Store and queue a batch. Return the task or the error for each item, in order.
 
-    Raises Stored where the log does not answer: the rows are there, the leader's feeder queues them, and the same
-    call again answers them.
+    An error in one item does not affect the others. Raises Stored if the log does not respond: the rows
+    exist, the leader's feeder will queue them, and a retry returns them.
     """
     stored = _store(tasks, by.actor, sessions_named)
     rows = [one[0] for one in stored if not isinstance(one, CoordinationError)]
@@ -195,9 +209,9 @@ def enqueue_many(tasks: Sequence[NewTask], *, by: Caller) -> list[Enqueued | Coo
 
 
 def _store(tasks: Sequence[NewTask], actor: str, sessions_of: _SessionsOf) -> list[_Kept]:
-    """The stored row and whether it is new, or what is wrong, for each: one INSERT for all.
+    """Store `tasks` with one INSERT. Return (row, whether it is new) or the error for each.
 
-    Two of one batch with the same key come to one row, as two calls would.
+    Two tasks in the batch with the same key share one row, as they would in separate calls.
     """
     wishes = _checked(tasks, actor, sessions_of)
     good = {row: task for row, task in zip(wishes, tasks, strict=True) if isinstance(row, DistributedTask)}
@@ -217,16 +231,21 @@ def _store(tasks: Sequence[NewTask], actor: str, sessions_of: _SessionsOf) -> li
     except IntegrityError as error:
         if not isinstance(error.__cause__, ForeignKeyViolation):
             raise
-    # A lesson, a dependency or the task that had a key was deleted since it was found: a second look tells whose.
+    # A lesson, a dependency or the existing task with one of the keys was deleted after we looked it up.
+    # Starting again finds out which items that affects.
     return _store(tasks, actor, sessions_of)
 
 
 def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
-    """The rows by their keys, each of which is answered so many times; each with the watermark as its `seen_revision`."""
+    """Return the existing tasks by key, each annotated with the watermark as `seen_revision`.
+
+    `times` maps each key to how often its task appears in the response, which counts towards
+    KNOWN_BYTES_MOST.
+    """
     if not times:
-        return {}  # Django would compile both queries before it finds them empty
+        return {}  # Django would compile both queries before noticing that they match nothing
     rows = DistributedTask.objects.filter(idempotency_key__in=times)
-    # By a cursor: to measure all of 5 GB would take PostgreSQL longer than a statement may.
+    # Use a cursor so that we can stop early. Measuring up to 5 GB would exceed the statement timeout.
     with closing(rows.values_list("idempotency_key", _LARGE_BYTES).iterator(100)) as sizes:
         if any(total > KNOWN_BYTES_MOST for total in accumulate(size * times[key] for key, size in sizes)):
             rows = rows.defer(*LARGE)
@@ -240,7 +259,7 @@ def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
 def _checked(
     tasks: Sequence[NewTask], actor: str, sessions_of: _SessionsOf
 ) -> list[DistributedTask | CoordinationError]:
-    """A row, not yet stored, or what is wrong with it, for each; references by three queries for all."""
+    """Return an unsaved row or the error for each task. Three queries check all the references."""
     lessons = set(
         Lesson.objects.filter(pk__in={task.lesson_id for task in tasks if task.lesson_id}).values_list(
             "pk", flat=True
@@ -262,7 +281,11 @@ def _checked(
 
 
 def sessions_named(names: set[str]) -> dict[str, ClaudeSession]:
-    """Those there are, by name. One registered a moment ago may not have its row yet: then the rows catch up first."""
+    """Return the existing sessions among `names`, by name.
+
+    A session that has just registered may have no row yet, so after a miss this lets the projection catch up
+    and looks again.
+    """
     found = _sessions_with_rows(names)
     if len(found) < len(names):
         wait_until_projected(node_client().status()["revision"], CATCH_UP_S)
@@ -316,14 +339,14 @@ def _row(task: NewTask, actor: str, session: ClaudeSession | None = None) -> Dis
         claim_ttl_s=task.claim_ttl_s,
         timeout_s=task.timeout_s,
     )
-    row = DistributedTask(*columns.values())  # by their names it takes Django five times as long
+    row = DistributedTask(*columns.values())  # keyword arguments take Django five times as long
     if session:
         row.target_session = session
     return row
 
 
 def _digest(task: NewTask) -> bytes:
-    """Equal for two bodies that ask for the same."""
+    """Validate the payload and return a hash that is equal for equivalent task bodies."""
     try:
         payload = as_json_text(dict(task.task_data))
     except (ValueError, TypeError) as error:
@@ -340,7 +363,7 @@ def _digest(task: NewTask) -> bytes:
         "depends_on": sorted(str(dependency) for dependency in task.depends_on),
         "on_dependency_failure": task.on_dependency_failure,
         "run_after": task.run_after.isoformat() if task.run_after else "",
-        # The same key must mean the same task after the site has changed its mind, too.
+        # Use a fixed default, so that a retry still matches after TASK_MAX_RETRIES has changed.
         "max_retries": 3 if task.max_retries is None else task.max_retries,
         "claim_ttl_s": task.claim_ttl_s,
         "timeout_s": task.timeout_s,
@@ -363,7 +386,7 @@ def _given(wishes: Iterable[_Wish]) -> list[tuple[Any, ...]]:
 
 
 async def _insert_all(wishes: list[_Wish]) -> list[_Dependencies | None]:
-    """How the tasks stand that each depends on; None for one that was not stored now."""
+    """Insert the tasks. Return each one's dependencies with their statuses, or None if it was skipped."""
     inserted = {task_id: found for task_id, *found in await _INSERT_UNLESS_LOCKED.run_async(_given(wishes))}
     return [
         _as_stored(row, task, *found) if (found := inserted.get(str(row.pk))) else None
@@ -375,7 +398,7 @@ _insert_together = Folded(_insert_all)
 
 
 def _as_stored(row: DistributedTask, task: NewTask, session_id: str, statuses: str) -> _Dependencies:
-    """Give the row its session; its dependencies in the order in which they were named."""
+    """Set the row's target session. Return its dependencies with their statuses, in the order given."""
     if session_id:
         row.target_session = ClaudeSession(id=uuid.UUID(session_id), session_name=task.target_session)
     status_of = msgspec.json.decode(statuses)
@@ -383,7 +406,10 @@ def _as_stored(row: DistributedTask, task: NewTask, session_id: str, statuses: s
 
 
 async def _store_alone(task: NewTask, actor: str) -> tuple[DistributedTask, bool, _Dependencies]:
-    """Its key is known, or what it names is locked or missing. No thread is held while the rows catch up."""
+    """Store a task that the group insert skipped: its key exists, or a reference is locked or missing.
+
+    If the target session has no row yet, this waits for the projection without holding a thread.
+    """
 
     def store() -> tuple[DistributedTask, bool, _Dependencies]:
         (stored,) = _store([task], actor, _sessions_with_rows)
@@ -415,7 +441,7 @@ def _compared(wish: DistributedTask, found: DistributedTask) -> tuple[Distribute
 def _offered(
     rows: Sequence[DistributedTask], by: Caller, *, has_dependants: bool
 ) -> list[int | RejectedError]:
-    """Offer to the machine the rows it does not have; the revision of each, or the refusal."""
+    """Offer the unqueued rows to the state machine. Return the revision or the rejection for every row."""
     waiting = [row for row in rows if _waits_for_offer(row)]
     if not waiting:
         return [row.enqueued_revision or 0 for row in rows]
@@ -423,7 +449,8 @@ def _offered(
     if has_dependants:
         _note_cancellations(waiting)
         waiting = [row for row in waiting if _waits_for_offer(row)]
-    # Numbered among all: in a repetition fewer wait, and each must have its own id again.
+    # Derive each id from the position among all rows. On a retry fewer rows are unqueued, and each must get
+    # the same id as before.
     offers = [
         _offer(row, dependencies[row.pk], sub_id(request, part), by)
         for part, row in enumerate(rows)
@@ -444,21 +471,25 @@ def _offered(
 
 
 def _offer(row: DistributedTask, dependencies: _Dependencies, request_id: bytes, by: Caller) -> TaskEnqueue:
-    """A row that was there before may have been offered before; where the rows are far behind, even finished and forgotten."""
+    """Build the command that queues `row`.
+
+    An existing row may have been offered before. If the projection is far behind, the state machine may even
+    have finished and forgotten the task. `seen_revision` lets it detect that.
+    """
     seen_revision = getattr(row, "seen_revision", 0)
     return offer_of(row, dependencies, request_id=request_id, actor=by.actor, seen_revision=seen_revision)
 
 
 def _note_failure(row: DistributedTask, outcome: Accepted | Rejected) -> None:
     if isinstance(outcome, Accepted) and accepted(outcome, TaskAnswer)[0].status is TaskStatus.FAILED:
-        row.status = "failed"  # with its dependency; the row was read before
+        row.status = "failed"  # it failed with its dependency, after the row was read
 
 
 def _note_cancellations(rows: Sequence[DistributedTask]) -> None:
     cancelled = cancelled_among([row.pk for row in rows])
     for row in rows:
         if row.pk in cancelled:
-            row.status = "cancelled"  # with the deletion of a dependency; the row was read before
+            row.status = "cancelled"  # a dependency was deleted after the row was read
 
 
 def _waits_for_offer(row: DistributedTask) -> bool:
@@ -466,6 +497,9 @@ def _waits_for_offer(row: DistributedTask) -> bool:
 
 
 def _take_back(row: DistributedTask, outcome: Rejected) -> RejectedError:
-    """Delete a row that the machine will never take, of which nobody was promised anything; the refusal."""
+    """Delete a row that the state machine has rejected for good, and return the rejection.
+
+    This is safe because no client has been told that the task was accepted.
+    """
     DistributedTask.objects.filter(pk=row.pk, enqueued_revision__isnull=True).delete()
     return refusal(outcome)

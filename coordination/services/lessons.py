@@ -1,4 +1,8 @@
-"""Lessons and projects: descriptions are rows of their own; counters and status follow the tasks."""
+"""Services for lessons and projects.
+
+Descriptive fields are written directly to PostgreSQL. A lesson's counters and status follow its tasks, so
+archiving and deleting go through the log.
+"""
 
 import uuid
 from collections.abc import Mapping
@@ -22,7 +26,7 @@ CHANGEABLE = frozenset(
 
 
 def create_project(name: str) -> Project:
-    """The project of that name, made if there is none."""
+    """Return the project with this name, creating it if necessary."""
     if not 1 <= len(name) <= TITLE_MAX:
         raise InvalidError("project", f"must be 1 to {TITLE_MAX} characters")
     return Project.objects.get_or_create(name=name)[0]
@@ -37,7 +41,7 @@ def create_lesson(
     estimated_duration_minutes: int | None = None,
     metadata: Mapping[str, Any] | None = None,
 ) -> Lesson:
-    """A new lesson, pending. `project` is an id, or a name that is made if it does not exist."""
+    """Create a pending lesson. `project` is an id, or a name, which is created if it is new."""
     values = _checked({"title": title, "description": description, "metadata": metadata or {}})
     return Lesson.objects.create(
         **values,
@@ -48,13 +52,16 @@ def create_lesson(
 
 
 def update_lesson(lesson_id: uuid.UUID, **changes: Any) -> Lesson:
-    """Change the named fields; counters and status are nobody's to write. Raises NotFound, InvalidError."""
+    """Change the given fields, which cannot include counters or status. Raises NotFound, InvalidError."""
     Lesson.objects.filter(pk=lesson_id).update(**checked_lesson_changes(**changes), updated_at=timezone.now())
     return _row_of(lesson_id)
 
 
 def checked_lesson_changes(**changes: Any) -> dict[str, Any]:
-    """What `update_lesson` would write; a new project is made. Raises as that does."""
+    """Validate `changes` and return the values that `update_lesson` would write.
+
+    This creates the project if its name is new. Raises NotFound, InvalidError.
+    """
     for name in changes:
         if name not in CHANGEABLE:
             raise InvalidError(name, f"cannot be changed; only {', '.join(sorted(CHANGEABLE))}")
@@ -64,7 +71,7 @@ def checked_lesson_changes(**changes: Any) -> dict[str, Any]:
 
 
 def archive_lesson(lesson_id: uuid.UUID, *, by: Caller, archived: bool = True) -> tuple[str, int]:
-    """Archive a lesson or open it again: its status and the revision. Its tasks go on."""
+    """Archive or reopen a lesson. Return its status and the revision. Its tasks keep running."""
     _row_of(lesson_id)
     command = commands.LessonArchive(
         request_id=id_or_fresh(by.request_id), actor=by.actor, lesson_id=str(lesson_id), archived=archived
@@ -74,16 +81,18 @@ def archive_lesson(lesson_id: uuid.UUID, *, by: Caller, archived: bool = True) -
 
 
 def delete_lesson(lesson_id: uuid.UUID, *, by: Caller) -> int:
-    """Delete a lesson; its tasks stay, without lesson. The revision. Raises NotFound."""
+    """Delete a lesson and return the revision. Its tasks remain, without a lesson. Raises NotFound."""
     lesson = _row_of(lesson_id)
     command = commands.LessonDelete(
         request_id=id_or_fresh(by.request_id), actor=by.actor, lesson_id=str(lesson_id)
     )
     _, revision = submit_one(command, by, Done)
     with transaction.atomic():
-        # The projection writes the rows of this lesson's tasks and sessions too, in an order of its own: take turns.
+        # The projection also updates this lesson's tasks and sessions, in a different order. Pause it to
+        # avoid a deadlock.
         ProjectionState.hold()
-        # A task that is stored for it from here on waits, and then finds no lesson, rather than keep it from going.
+        # Lock the lesson, so that a concurrent enqueue waits and then finds no lesson instead of making the
+        # delete fail.
         Lesson.objects.select_for_update().filter(pk=lesson_id).first()
         lesson.delete()
     return revision

@@ -1,4 +1,4 @@
-"""Locks: one holder a key, a fencing token with each change of holder, waiters in order."""
+"""Services for locks: one holder per key, a new fencing token per holder, and waiters served in order."""
 
 import time
 from collections.abc import Iterator, Mapping
@@ -25,12 +25,15 @@ from coordination.services.submitting import (
 )
 
 WAITS_MOST = 20
-"""Of one request that is cut off and repeated; each that is over costs the next repetition a command."""
+"""The most waits that one request can start by being cut off and retried.
+
+Each wait that has ended costs the next retry one more command (see `_waits_of`).
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class HeldLock:
-    """A lock as its holder knows it. Whoever writes under the lock passes `fencing_token` along."""
+    """A lock as its holder sees it. Pass `fencing_token` with every write made under the lock."""
 
     lock_key: str
     owner_id: str
@@ -65,10 +68,10 @@ def acquire_lock(
     wait_s: float = 0.0,
     metadata: Mapping[str, Any] | None = None,
 ) -> HeldLock:
-    """Take a lock, renew it where the owner has it, or wait in its queue for up to `wait_s`.
+    """Acquire a lock, waiting up to `wait_s` in its queue. If `owner_id` already holds it, renew it.
 
-    A renewal without metadata leaves what the lock has.
-    Raises RejectedError `conflict` with `owner_id` and `expires_at` where somebody else holds it.
+    A renewal without `metadata` keeps the existing metadata. Raises RejectedError `conflict`, with `owner_id`
+    and `expires_at` in its data, if somebody else holds the lock.
     """
     for command in _waits_of(_acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)):
         (outcome,) = submit([command], by, wait_s=command.wait_ms / 1000)
@@ -86,7 +89,7 @@ async def acquire_lock_async(
     wait_s: float = 0.0,
     metadata: Mapping[str, Any] | None = None,
 ) -> HeldLock:
-    """As `acquire_lock`, from an event loop; cancelled, it leaves the queue."""
+    """Run `acquire_lock` on an event loop. Cancelling the call leaves the lock's queue."""
     for command in _waits_of(_acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)):
         (outcome,) = await submit_async([command], by, wait_s=command.wait_ms / 1000)
         if not _was_over(outcome):
@@ -95,15 +98,17 @@ async def acquire_lock_async(
 
 
 def _waits_of(command: commands.LockAcquire) -> Iterator[commands.LockAcquire]:
-    """The command, then the same for the time that is left, under ids that follow from its own.
+    """Yield `command`, then copies that wait for the remaining time, with ids derived from its id.
 
-    Who is cut off leaves the queue, and the log remembers that as the outcome. A repetition goes through the same ids, and
-    so finds a lock that was granted under one of them.
+    A client that is cut off leaves the queue, and the log remembers that as the outcome of its request id, so
+    a retry needs a new id to wait again. Every retry goes through the same sequence of ids, and therefore
+    finds a lock that was granted under any of them.
     """
     ends_s = time.monotonic() + command.wait_ms / 1000
     yield command
     for number in range(1, WAITS_MOST):
-        # Never 0: only for a request that waits does a node look after what the log remembers of a wait.
+        # Never 0, because a node checks the remembered outcome of an earlier wait only for a command that
+        # waits.
         left_ms = max(1, round((ends_s - time.monotonic()) * 1000))
         yield msgspec.structs.replace(command, request_id=sub_id(command.request_id, number), wait_ms=left_ms)
 
@@ -130,7 +135,7 @@ def _acquire_command(
 def renew_lock(
     lock_key: str, owner_id: str, fencing_token: int, *, by: Caller, ttl_s: float = 0.0
 ) -> commands.LockRenew:
-    """Prolong a lock; `ttl_s` 0 means the last one that was sent. Raises RejectedError `stale-token`."""
+    """Renew a lock. A `ttl_s` of 0 reuses the last one sent. Raises RejectedError `stale-token`."""
     return commands.LockRenew(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
@@ -143,7 +148,7 @@ def renew_lock(
 
 @verb(answers=_revision)
 def release_lock(lock_key: str, owner_id: str, fencing_token: int, *, by: Caller) -> commands.LockRelease:
-    """Give a lock back; the revision. Raises RejectedError `stale-token` where it is not the holder's."""
+    """Release a lock and return the revision. Raises RejectedError `stale-token` unless it is the holder's."""
     return commands.LockRelease(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
@@ -155,7 +160,7 @@ def release_lock(lock_key: str, owner_id: str, fencing_token: int, *, by: Caller
 
 @verb(answers=_revision)
 def force_release_lock(lock_key: str, reason: str, *, by: Caller) -> commands.LockRelease:
-    """Free a lock whoever holds it; the revision. For operators, with the reason for the history."""
+    """Release a lock whoever holds it, and return the revision. For operators; `reason` is recorded."""
     return commands.LockRelease(
         request_id=id_or_fresh(by.request_id), actor=by.actor, lock_key=lock_key, force=True, reason=reason
     )

@@ -1,4 +1,4 @@
-"""Sessions: a lease on a name, kept by heartbeats."""
+"""Services for sessions. A session holds a lease on its name and renews it with heartbeats."""
 
 import uuid
 from collections.abc import Mapping, Sequence
@@ -41,8 +41,10 @@ METADATA_BYTES_MAX = 16 * 1024
 
 @dataclass(frozen=True, slots=True)
 class NewSession:
-    """What a session says of itself when it registers. `lease_token` resumes a live lease; `lease_ttl_s` is how
-    long the lease lasts without a heartbeat, None as the site is set.
+    """A session to register.
+
+    `lease_token` resumes a live lease. `lease_ttl_s` is how long the lease lasts without a heartbeat, or None
+    for the server's setting.
     """
 
     session_name: str
@@ -78,7 +80,10 @@ class SessionGrant:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Progress of one claimed task: `percent` 0 to 100; None keeps it, and renews the claim all the same."""
+    """Progress on one claimed task, which also renews the claim.
+
+    `percent` is from 0 to 100, or None to keep the previous value.
+    """
 
     task_id: uuid.UUID
     claim_token: int
@@ -88,7 +93,11 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """`load` is the session's own view of its load, 0.0 to 1.0 and above; `status` pauses or drains it."""
+    """A request to renew a lease.
+
+    `load` is self-reported, normally from 0.0 to 1.0 but possibly higher. `status` pauses or drains the
+    session.
+    """
 
     session_name: str
     lease_token: int
@@ -99,7 +108,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatDone:
-    """The renewed lease, and what the session is told to do (each with `kind` and what belongs to it)."""
+    """The renewed lease, with directives for the session. Each has a `kind` and fields that depend on it."""
 
     session_id: uuid.UUID
     status: str
@@ -110,7 +119,7 @@ class HeartbeatDone:
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """A session failed or left: how many of its tasks went back to the queue, and how many ended."""
+    """The result of failing or deregistering a session: how many of its tasks were requeued or failed."""
 
     session_name: str
     requeued: int
@@ -119,7 +128,10 @@ class Released:
 
 
 def register_session(session: NewSession, *, by: Caller) -> SessionGrant:
-    """Grant a lease on a name. Raises RejectedError `conflict` where the name lives and no token resumes it."""
+    """Register a session and grant it a lease.
+
+    Raises RejectedError `conflict` if a live session has the name and `lease_token` does not resume it.
+    """
     (outcome,) = submit(
         [_register_command(session, _known_ids([session]), by.actor, id_or_fresh(by.request_id))], by
     )
@@ -127,7 +139,7 @@ def register_session(session: NewSession, *, by: Caller) -> SessionGrant:
 
 
 async def register_session_async(session: NewSession, *, by: Caller) -> SessionGrant:
-    """As `register_session`, from an event loop."""
+    """Run `register_session` on an event loop."""
     known = await _known_ids_together(session.session_name)
     (outcome,) = await submit_async(
         [_register_command(session, known, by.actor, id_or_fresh(by.request_id))], by
@@ -136,7 +148,7 @@ async def register_session_async(session: NewSession, *, by: Caller) -> SessionG
 
 
 def register_sessions(sessions: Sequence[NewSession], *, by: Caller) -> list[SessionGrant | RejectedError]:
-    """Register a batch: a grant or the refusal for each, in order."""
+    """Register a batch. Return the grant or the rejection for each session, in order."""
     known, request = _known_ids(sessions), id_or_fresh(by.request_id)
     wishes = [
         _register_command(session, known, by.actor, sub_id(request, part))
@@ -149,11 +161,14 @@ _KNOWN_IDS = Statement(
     "SELECT session_name, id::text FROM coordination_claudesession"
     " WHERE session_name = ANY(ARRAY(SELECT one #>> '{}' FROM given))"
 )
-"""A name keeps its id as long as its row is kept. No join: that reads all names where PostgreSQL last counted few."""
+"""The lookup of existing session ids. A name keeps its id for as long as its row is retained.
+
+It avoids a join, for which PostgreSQL scans all sessions if its statistics say that there are few.
+"""
 
 
 def _known_ids(sessions: Sequence[NewSession]) -> dict[str, str]:
-    with planned_anew():  # a plan that was kept from when there were few would read them all
+    with planned_anew():  # a plan cached while the table was small would scan all of it
         return dict(_KNOWN_IDS.run([session.session_name for session in sessions]))
 
 
@@ -194,7 +209,7 @@ def _kind(kinds: type, value: str, field_name: str) -> Any:
 
 
 def metadata_text(metadata: Mapping[str, Any]) -> str:
-    """Metadata as the log carries it. Raises InvalidError."""
+    """Return `metadata` as the JSON text that the log carries. Raises InvalidError."""
     try:
         text = as_json_text(dict(metadata))
     except ValueError as error:
@@ -222,13 +237,13 @@ def _grant(outcome: Outcome) -> SessionGrant:
 
 
 def record_heartbeat(heartbeat: Heartbeat, *, by: Caller) -> HeartbeatDone:
-    """Renew a lease. Raises RejectedError `lease-expired` for a token that is not the current one."""
+    """Renew a lease. Raises RejectedError `lease-expired` if the token is not the current one."""
     (outcome,) = submit([_heartbeat_command(heartbeat, by.actor, by.request_id)], by)
     return _heartbeat_done(outcome)
 
 
 def record_heartbeats(heartbeats: Sequence[Heartbeat], *, by: Caller) -> list[HeartbeatDone | RejectedError]:
-    """Renew many leases; a result or the refusal for each, in order. The request's id is not used."""
+    """Renew many leases. Return the result or the rejection for each, in order. Ignores `by.request_id`."""
     return read_each(
         submit([_heartbeat_command(heartbeat, by.actor) for heartbeat in heartbeats], by), _heartbeat_done
     )
@@ -237,7 +252,7 @@ def record_heartbeats(heartbeats: Sequence[Heartbeat], *, by: Caller) -> list[He
 async def record_heartbeats_async(
     heartbeats: Sequence[Heartbeat], *, by: Caller
 ) -> list[HeartbeatDone | RejectedError]:
-    """As `record_heartbeats`, from an event loop; what arrives together shares one request to the node."""
+    """Run `record_heartbeats` on an event loop. Concurrent calls share one request to the node."""
     wishes = [_heartbeat_command(heartbeat, by.actor) for heartbeat in heartbeats]
     return read_each(await submit_async(wishes, by), _heartbeat_done)
 
@@ -278,7 +293,7 @@ def _heartbeat_done(outcome: Outcome) -> HeartbeatDone:
 def _directive(directive: Directive) -> dict[str, Any]:
     told: dict[str, Any] = {"kind": directive.kind.value}
     if directive.task_id:
-        # A token that the node made void comes back with its minus.
+        # A node voids a token by negating it (see `node.owners`). Report the token that the client sent.
         told |= {"task_id": directive.task_id, "claim_token": abs(directive.claim_token)}
     if directive.reason:
         told["reason"] = directive.reason
@@ -302,7 +317,7 @@ def update_session(
     metadata: Mapping[str, Any] | None = None,
     accepts_push: bool | None = None,
 ) -> SessionGrant:
-    """Change the named fields that are not None; `lesson_id=""` leaves the lesson."""
+    """Change the fields that are not None. `lesson_id=""` unbinds the session from its lesson."""
     command = commands.SessionUpdate(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
@@ -318,7 +333,7 @@ def update_session(
 
 
 def set_session_health(session_name: str, health: str, *, by: Caller) -> SessionGrant:
-    """Set a session's health by hand; healthy sets its failures in a row to 0."""
+    """Override a session's health. Setting it to healthy also resets its consecutive failures."""
     command = commands.SessionUpdate(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
@@ -332,7 +347,7 @@ def set_session_health(session_name: str, health: str, *, by: Caller) -> Session
 def set_session_status(
     session_name: str, to: str, *, by: Caller, reason: str = ""
 ) -> commands.SessionTransition:
-    """Pause (`paused`), drain (`draining`) or resume (`idle`); other transitions are refused."""
+    """Pause (`paused`), drain (`draining`) or resume (`idle`) a session. Other statuses are rejected."""
     return commands.SessionTransition(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
@@ -343,7 +358,7 @@ def set_session_status(
 
 
 def fail_session(session_name: str, reason: str, *, by: Caller) -> Released:
-    """Fail a session: its claims are requeued with the retry counted, its locks freed."""
+    """Fail a session: requeue its tasks, each using up a retry, and release its locks."""
     answer, revision = _fail(session_name, reason, by=by)
     return Released(session_name, answer.requeued, answer.failed, revision)
 
@@ -359,9 +374,9 @@ fail_sessions = _fail.for_each
 
 
 def requeue_session_tasks(session_id: uuid.UUID, *, by: Caller) -> int:
-    """Put a failed session's live claims back into the queue, retries counted, tokens void; how many.
+    """Fail a session, which requeues its tasks and invalidates their tokens. Return how many it requeued.
 
-    A session whose tasks are taken away has failed, so this fails it; 0 where it had failed before.
+    Each task uses up a retry. The result is 0 if the session had already failed.
     """
     name = ClaudeSession.objects.filter(pk=session_id).values_list("session_name", flat=True).first()
     if name is None:
@@ -370,7 +385,10 @@ def requeue_session_tasks(session_id: uuid.UUID, *, by: Caller) -> int:
 
 
 def deregister_session(session_name: str, *, by: Caller, lease_token: int = 0, reason: str = "") -> Released:
-    """Orderly goodbye: claims go back to the queue, locks are freed. `lease_token` 0 ends whichever lease it has."""
+    """Sign a session off: requeue its tasks and release its locks.
+
+    A `lease_token` of 0 ends whichever lease the name has now.
+    """
     command = commands.SessionDeregister(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,

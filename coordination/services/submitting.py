@@ -1,4 +1,7 @@
-"""How services talk to the log: request ids, one command at a time, and promised times as wall time."""
+"""Helpers with which services submit commands to the log and read the outcomes.
+
+They also derive request ids, and convert between wall-clock times and the log's relative milliseconds.
+"""
 
 import functools
 import hashlib
@@ -21,13 +24,19 @@ Outcome = Accepted | Rejected
 
 _encode = json.JSONEncoder(separators=(",", ":"), sort_keys=True, allow_nan=False, ensure_ascii=False).encode
 _NUL = re.compile(r"(?<!\\)(?:\\\\)*\\u0000")
-"""The escape of a NUL character; after an escaped backslash the same letters are text."""
+"""The JSON escape of a NUL character. It does not match when the backslash is itself escaped."""
 _VOID = re.compile(r"(?<=\Atoken )-")
-"""The minus by which a node made a token void: the caller is told of the one it sent."""
+"""The minus sign with which a node voided a token (see `node.owners`).
+
+It is removed from rejection texts, so that the caller sees the token that it sent.
+"""
 
 
 class Verb(Generic[Arguments, Value]):
-    """A service that is one command for its argument `by`. A thread calls it, an event loop awaits `from_loop`."""
+    """A service that submits a single command on behalf of its `by` argument.
+
+    Call it from a thread, or await `from_loop` on an event loop.
+    """
 
     def __init__(self, command_of: Callable[Arguments, AnyCommand], read: Callable[[Outcome], Value]) -> None:
         functools.update_wrapper(self, command_of)
@@ -35,19 +44,22 @@ class Verb(Generic[Arguments, Value]):
         self._read = read
 
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
-        """What the log answered."""
+        """Submit the command and return the log's answer."""
         (outcome,) = submit([self._command_of(*args, **kwargs)], cast("Caller", kwargs["by"]))
         return self._read(outcome)
 
     async def from_loop(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
-        """The same; commands that come together share a post."""
+        """Submit the command from an event loop. Concurrent commands share one request to the node."""
         (outcome,) = await submit_async([self._command_of(*args, **kwargs)], cast("Caller", kwargs["by"]))
         return self._read(outcome)
 
     def for_each(
         self, firsts: Sequence[object], *args: Any, by: Caller, **kwargs: Any
     ) -> list[Value | RejectedError]:
-        """As one call after the other with each of these as its first argument, in one post: the answer or the refusal of each."""
+        """Submit one command for each of `firsts`, used as the first argument, in one request to the node.
+
+        The commands are applied in order. Return the answer or the rejection for each.
+        """
         assert not by.request_id, "all but the first would be taken for its repetitions"
         command_of = cast("Callable[..., AnyCommand]", self._command_of)
         outcomes = submit([command_of(first, *args, by=by, **kwargs) for first in firsts], by)
@@ -57,42 +69,52 @@ class Verb(Generic[Arguments, Value]):
 def verb(
     answers: Callable[[Outcome], Value],
 ) -> Callable[[Callable[Arguments, AnyCommand]], Verb[Arguments, Value]]:
-    """Makes of a function that builds a command one that submits it, and returns what `answers` reads in the outcome."""
+    """Return a decorator that turns a function which builds a command into a `Verb` that submits it.
+
+    `answers` converts the outcome to the service's return value.
+    """
     return lambda command_of: Verb(command_of, answers)
 
 
 def sub_id(request_id: bytes, part: int) -> bytes:
-    """The id of one command of several that share a request."""
+    """Derive the id of command number `part` in a request that submits several commands."""
     return hashlib.blake2b(request_id + part.to_bytes(4, "big"), digest_size=16).digest()
 
 
 def id_or_fresh(request_id: bytes) -> bytes:
-    """A command without a client's key has an id too: our own client repeats it after a lost answer."""
+    """Return `request_id`, or a random id if it is empty.
+
+    A command needs an id even without an idempotency key, because the node client retries it after a lost
+    response.
+    """
     return request_id or secrets.token_bytes(16)
 
 
 def submit(commands: Sequence[AnyCommand], by: Caller, *, wait_s: float = 0.0) -> list[Outcome]:
-    """The outcomes of commands, in order; see `NodeClient.submit`. Which of them mind their owner the node knows."""
+    """Submit `commands` and return their outcomes in order. See `NodeClient.submit`.
+
+    The node decides which of them need an ownership check against `by.owner`.
+    """
     return node_client().submit(commands, owner=by.owner, wait_s=wait_s)
 
 
 def submit_async(
     commands: Sequence[AnyCommand], by: Caller, *, wait_s: float = 0.0
 ) -> Awaitable[list[Outcome]]:
-    """As `submit`, from an event loop."""
+    """Run `submit` on an event loop."""
     return async_node_client().submit(commands, owner=by.owner, wait_s=wait_s)
 
 
 def submit_one(
     command: AnyCommand, by: Caller, expected: type[Value], *, wait_s: float = 0.0
 ) -> tuple[Value, int]:
-    """The value and revision of an accepted command. Raises RejectedError."""
+    """Submit one command and return its value and revision. Raises RejectedError."""
     (outcome,) = submit([command], by, wait_s=wait_s)
     return accepted(outcome, expected)
 
 
 def accepted(outcome: Outcome, expected: type[Value]) -> tuple[Value, int]:
-    """The value and revision of an outcome. Raises RejectedError where it is a refusal."""
+    """Return the value and revision of `outcome`. Raises RejectedError if it is a rejection."""
     if isinstance(outcome, Rejected):
         raise refusal(outcome)
     assert isinstance(outcome.value, expected), f"{type(outcome.value)} instead of {expected}"
@@ -100,12 +122,12 @@ def accepted(outcome: Outcome, expected: type[Value]) -> tuple[Value, int]:
 
 
 def read_each(outcomes: Sequence[Outcome], read: Callable[[Outcome], Value]) -> list[Value | RejectedError]:
-    """The answer or the refusal of each, in order: one that was refused holds up no other."""
+    """Return `read(outcome)` for each accepted outcome and a RejectedError for each other one, in order."""
     return [refusal(one) if isinstance(one, Rejected) else read(one) for one in outcomes]
 
 
 def refusal(outcome: Rejected) -> RejectedError:
-    """The refusal as an exception; times that were promised from now become wall time."""
+    """Convert a rejection to an exception. Each `*_in_ms` in its data becomes a wall-clock `*_at`."""
     data = {
         name.removesuffix("_in_ms") + "_at" if name.endswith("_in_ms") else name: (
             in_ms(value) if name.endswith("_in_ms") else value
@@ -116,29 +138,29 @@ def refusal(outcome: Rejected) -> RejectedError:
 
 
 def in_ms(milliseconds: int) -> datetime:
-    """The wall time so many milliseconds from now."""
+    """Return the wall-clock time `milliseconds` from now."""
     return datetime.now(UTC) + timedelta(milliseconds=milliseconds)
 
 
 def ms_until(moment: datetime | None) -> int:
-    """Milliseconds from now until `moment`, 0 where it is past or None."""
+    """Return the milliseconds from now until `moment`, or 0 if it is in the past or None."""
     if moment is None:
         return 0
     return max(0, round((moment - datetime.now(UTC)).total_seconds() * 1000))
 
 
 def unix_ms(moment: datetime | None) -> int:
-    """Unix milliseconds; 0 for None."""
+    """Return `moment` in Unix milliseconds, or 0 for None."""
     return 0 if moment is None else round(moment.timestamp() * 1000)
 
 
 def as_json_text(value: object) -> str:
-    """Compact JSON, keys in order; ValueError for what JSON or PostgreSQL cannot hold.
+    """Return compact JSON with sorted keys. Raises ValueError if JSON or PostgreSQL cannot hold `value`.
 
-    Without escapes for letters, so that it is as long in UTF-8 as the client counts it.
+    Non-ASCII characters are not escaped, so that the size in UTF-8 matches what the client measures.
     """
     text = _encode(value)
     if "\\u0000" in text and _NUL.search(text):
         raise ValueError("a NUL character cannot be stored")
-    text.encode()  # UnicodeEncodeError, a ValueError, for half of a surrogate pair
+    text.encode()  # raises UnicodeEncodeError, a ValueError, for a lone surrogate
     return text

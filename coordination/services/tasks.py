@@ -1,4 +1,8 @@
-"""Tasks once they are queued: changes, and claims with fencing tokens."""
+"""Services for tasks after enqueueing: update, delete, retry, cancel, and the life of a claim.
+
+The log carries neither payloads nor results. A claim reads its payloads from PostgreSQL after it is granted,
+and a completion stores its result there before the command is submitted.
+"""
 
 import json
 import uuid
@@ -53,14 +57,14 @@ from gaia_site.statements import Statement
 RESULT_BYTES_MAX = 1024 * 1024
 ERROR_MESSAGE_MAX = 4_000
 PAYLOAD_TRIES = 2
-"""A connection that was lost is no outage: the next may do."""
+"""How often to try reading payloads. One lost connection is not an outage: a new one may work."""
 
 Payloads = dict[str, str] | None
-"""As JSON, by task; None while PostgreSQL cannot be asked: claims go on without it."""
+"""Payloads as JSON text by task id, or None if PostgreSQL is unavailable. Claims succeed either way."""
 
 
 class ClaimedTask(msgspec.Struct, frozen=True):
-    """A granted claim with its payload, which is None while PostgreSQL cannot be asked."""
+    """A granted claim. `task_data` is None if PostgreSQL was unavailable."""
 
     id: uuid.UUID
     task_type: str
@@ -75,7 +79,11 @@ class ClaimedTask(msgspec.Struct, frozen=True):
 
 
 class ClaimedTasks(msgspec.Struct, frozen=True):
-    """`reason` says why there are none: nothing_pending, no_room, paused, draining, failed, unhealthy …"""
+    """The result of a claim request.
+
+    If `tasks` is empty, `reason` says why: nothing_pending, no_room, paused, draining, failed, unhealthy and
+    so on.
+    """
 
     tasks: tuple[ClaimedTask, ...]
     reason: str
@@ -83,7 +91,7 @@ class ClaimedTasks(msgspec.Struct, frozen=True):
 
 
 class Completion(msgspec.Struct, frozen=True):
-    """What a holder hands in."""
+    """A task's result, with the claim token that it is submitted under."""
 
     task_id: uuid.UUID
     claim_token: int
@@ -91,8 +99,9 @@ class Completion(msgspec.Struct, frozen=True):
 
 
 class TaskChange(msgspec.Struct, frozen=True):
-    """A task after a command, as the log answered. `known`: it had been done before, nothing changed; this is not
-    told of one among many.
+    """The state of a task after a command, as the log reported it.
+
+    `known` means that the change had already been made, so nothing happened. `complete_many` never sets it.
     """
 
     task_id: uuid.UUID
@@ -119,7 +128,7 @@ def _change(outcome: Outcome) -> TaskChange:
     )
 
 
-# In the queue
+# Managing queued tasks
 
 
 def update_task(
@@ -131,10 +140,10 @@ def update_task(
     max_retries: int | None = None,
     run_after: datetime | None = None,
 ) -> TaskChange:
-    """Change the named fields, only while the task is pending; `target_session=""` means any.
+    """Change the given fields of a pending task. `target_session=""` means any session.
 
-    Raises NotFound for a session that does not exist: the task would wait for it for ever. Raises RejectedError
-    `conflict` where the task is claimed, final, or not queued yet.
+    Raises NotFound for an unknown session, which the task would wait for forever. Raises RejectedError
+    `conflict` if the task is claimed, finished or not queued yet.
     """
     if target_session and target_session not in sessions_named({target_session}):
         raise NotFound("session", target_session)
@@ -153,7 +162,11 @@ def update_task(
 def _submit_changes(
     changes: Sequence[commands.TaskUpdate | commands.TaskCancel], by: Caller
 ) -> list[Outcome]:
-    """The outcomes. A task that is stored and not queued yet is unknown to the machine, but not gone: it will run."""
+    """Submit `changes` and return their outcomes.
+
+    The state machine answers `not-found` for a task that is stored but not queued yet. That task is still
+    going to run, so its outcome is changed to `conflict`.
+    """
     outcomes = submit(changes, by)
     unknown = {
         place: outcome
@@ -174,9 +187,10 @@ def _unqueued(task_ids: Sequence[str]) -> set[str]:
 
 
 def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
-    """Delete a pending or final task; the revision.
+    """Delete a pending or finished task and return the revision.
 
-    Raises RejectedError `conflict` while it is claimed, or a task that would fail with it is not queued yet.
+    Raises RejectedError `conflict` if the task is claimed, or if a dependant that should fail with it is not
+    queued yet.
     """
     task = _row_of(task_id)
     _require_dependants_queued(task_id)
@@ -190,11 +204,13 @@ def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
     try:
         _, revision = submit_one(command, by, TaskAnswer)
     except RejectedError as refused:
-        # The row may not show yet that the machine has the task, so only the machine can say that it has not.
+        # The row can look unqueued merely because the projection lags. Only this rejection proves that the
+        # state machine does not have the task.
         if refused.code == RejectionCode.NOT_FOUND and _delete_unknown(task_id):
             return refused.revision
         raise
-    # While its row is there a new task with its key would be taken for this one, and go with it.
+    # Do not return while the row exists. A new task with the same key would be deduplicated against it, and
+    # then be deleted with it.
     try:
         wait_until_projected(revision, timeout_s=2.0)
     except NotAvailable:
@@ -203,7 +219,10 @@ def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
 
 
 def _delete_in_turn(task_id: uuid.UUID) -> None:
-    """The row, for a projection that is behind, between two of its steps. Raises OutcomeUnknown where it is stuck in one."""
+    """Delete the row on behalf of a lagging projection, between two of its steps.
+
+    Raises OutcomeUnknown if the projection is stuck in a step.
+    """
     try:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("SET LOCAL lock_timeout = '2s'")
@@ -215,20 +234,24 @@ def _delete_in_turn(task_id: uuid.UUID) -> None:
 
 
 def _require_dependants_queued(task_id: uuid.UUID) -> None:
-    """The machine fails those it has. Another would lose the dependency with its row, and run as if that were done."""
+    """Raise RejectedError if a task that should fail with this one is not queued yet.
+
+    The state machine fails only the dependants that it knows. An unqueued one would lose the dependency when
+    the row is deleted, and then run as if it had completed.
+    """
     not_done = DistributedTask.objects.filter(pk=task_id).exclude(status="completed")
     rows = DistributedTask.objects.unqueued().filter(depends_on__in=not_done, on_dependency_failure="fail")
     unqueued = rows.values_list("pk", flat=True)
     if not unqueued.exists():
         return
-    wait_until_projected(applied_revision(), timeout_s=2.0)  # it may have been queued a moment ago
+    wait_until_projected(applied_revision(), timeout_s=2.0)  # the dependant may just have been queued
     if dependant := unqueued.first():
         detail = f"task {dependant} depends on {task_id} and waits to be queued: delete that first, or wait"
         raise RejectedError(RejectionCode.CONFLICT, detail, {"task_id": str(dependant)})
 
 
 def _delete_unknown(task_id: uuid.UUID) -> bool:
-    """Delete a row that the machine was never given; whether there was one."""
+    """Delete a task that was never queued. Return whether there was such a row."""
     row = DistributedTask.objects.unqueued().filter(pk=task_id)
     with transaction.atomic(), connection.cursor() as cursor:
         if not row.select_for_update().exists():
@@ -239,9 +262,9 @@ def _delete_unknown(task_id: uuid.UUID) -> bool:
 
 
 def retry(task_id: uuid.UUID, *, by: Caller) -> TaskChange:
-    """Queue a failed or cancelled task again, its retries counted anew; it waits for what it depends on.
+    """Requeue a failed or cancelled task and reset its retry count. It waits for its dependencies again.
 
-    Raises RejectedError `conflict` while a dependency that would fail it is failed or cancelled itself.
+    Raises RejectedError `conflict` if a dependency that would fail it is itself failed or cancelled.
     """
     command = _retry_commands([task_id], by.actor).get(task_id)
     if command is None:
@@ -250,23 +273,29 @@ def retry(task_id: uuid.UUID, *, by: Caller) -> TaskChange:
 
 
 def retry_many(task_ids: Sequence[uuid.UUID], *, by: Caller) -> list[TaskChange | CoordinationError]:
-    """As `retry` for one after the other, in one post: the change or the refusal for each. The request's id is not used."""
+    """Retry tasks in order, in one request to the node. Return the change or the error for each.
+
+    `by.request_id` is ignored.
+    """
     wishes = _retry_commands(task_ids, by.actor)
     answers = dict(zip(wishes, read_each(submit(list(wishes.values()), by), _change), strict=True))
     return [answers.get(task_id) or NotFound("task", task_id) for task_id in task_ids]
 
 
 def _retry_commands(task_ids: Sequence[uuid.UUID], actor: str) -> dict[uuid.UUID, commands.TaskRetry]:
-    """In their order, for those that have a row. Raises NotAvailable while the rows are behind."""
-    # A retry says anew what the task is, and would take back a change that its row does not show yet.
+    """Build a retry command for each task that has a row, in order.
+
+    Raises NotAvailable if the projection does not catch up.
+    """
+    # A retry rebuilds the task's spec from its row, so it would undo an update that is not projected yet.
     wait_until_projected(applied_revision())
     rows = DistributedTask.objects.filter(pk__in=task_ids)
     with transaction.atomic():
-        if len(task_ids) > 1:  # the projection writes these rows in an order of its own: take turns
+        if len(task_ids) > 1:  # the projection updates these rows in a different order, which could deadlock
             ProjectionState.hold()
-        # An old one may be about to be deleted: changed now, it is old no more.
+        # Touch the rows, so that retention does not delete an old task while it is being retried.
         rows.update(updated_at=timezone.now())
-    seen_revision = projected_revision()  # before the rows are read
+    seen_revision = projected_revision()  # must be read before the rows
     tasks = rows.select_related("target_session").defer("task_data", "result").in_bulk()
     attempts = Counter(TaskAttempt.objects.filter(task_id__in=task_ids).values_list("task_id", flat=True))
     dependencies = dependencies_of(task_ids)
@@ -286,9 +315,9 @@ def _retry_commands(task_ids: Sequence[uuid.UUID], actor: str) -> dict[uuid.UUID
 
 
 def cancel(task_id: uuid.UUID, *, by: Caller, reason: str = "") -> TaskChange:
-    """End a pending or claimed task; its holder is told with the next heartbeat, its token is void.
+    """Cancel a pending or claimed task. Its token stops working, and the next heartbeat tells its holder.
 
-    Raises RejectedError `conflict` where it has ended otherwise, or is not queued yet.
+    Raises RejectedError `conflict` if the task has completed or failed, or is not queued yet.
     """
     return _change(_submit_changes([_cancel_command(task_id, reason, by.actor, by.request_id)], by)[0])
 
@@ -296,7 +325,10 @@ def cancel(task_id: uuid.UUID, *, by: Caller, reason: str = "") -> TaskChange:
 def cancel_many(
     task_ids: Sequence[uuid.UUID], *, by: Caller, reason: str = ""
 ) -> list[TaskChange | RejectedError]:
-    """As `cancel` for one after the other, in one post: the change or the refusal for each. The request's id is not used."""
+    """Cancel tasks in order, in one request to the node. Return the change or the rejection for each.
+
+    `by.request_id` is ignored.
+    """
     wishes = [_cancel_command(task_id, reason, by.actor, b"") for task_id in task_ids]
     return read_each(_submit_changes(wishes, by), _change)
 
@@ -314,7 +346,7 @@ def _row_of(task_id: uuid.UUID) -> DistributedTask:
     return task
 
 
-# Out of the queue
+# Claiming and finishing tasks
 
 
 def claim(
@@ -326,9 +358,9 @@ def claim(
     task_types: tuple[str, ...] = (),
     wait_s: float = 0.0,
 ) -> ClaimedTasks:
-    """Take the best tasks for a session; none when `wait_s` has passed without one.
+    """Claim the best tasks for a session. The result is empty if none is available within `wait_s`.
 
-    Raises RejectedError `lease-expired` for a lease that is over or held with another token.
+    Raises RejectedError `lease-expired` if the lease has expired or has a different token.
     """
     command = _claim_command(session_name, lease_token, max_tasks, task_types, by)
     answer, revision = submit_one(command, by, ClaimAnswer, wait_s=wait_s)
@@ -348,7 +380,7 @@ async def claim_async(
     task_types: tuple[str, ...] = (),
     wait_s: float = 0.0,
 ) -> ClaimedTasks:
-    """As `claim`, from an event loop."""
+    """Run `claim` on an event loop."""
     command = _claim_command(session_name, lease_token, max_tasks, task_types, by)
     (outcome,) = await submit_async([command], by, wait_s=wait_s)
     answer, revision = accepted(outcome, ClaimAnswer)
@@ -375,12 +407,12 @@ def _claim_command(
 
 
 def _is_lost(grant: Grant, payloads: Payloads) -> bool:
-    """Whether a task's row is gone: PostgreSQL was restored to a moment before the task was sent."""
+    """Return whether the task's row is gone, as after restoring PostgreSQL from an earlier backup."""
     return payloads is not None and grant.task_id not in payloads
 
 
 def _cancellations_of_lost(answer: ClaimAnswer, payloads: Payloads) -> list[commands.TaskCancel]:
-    """Nobody can do such a task any more: what it was about went with the row."""
+    """Build cancellations for the granted tasks whose row is gone. Without a payload they cannot be done."""
     return [
         commands.TaskCancel(request_id=id_or_fresh(b""), task_id=grant.task_id, reason="its row is gone")
         for grant in answer.grants
@@ -389,8 +421,12 @@ def _cancellations_of_lost(answer: ClaimAnswer, payloads: Payloads) -> list[comm
 
 
 def _cancel_lost(cancellations: list[commands.TaskCancel], by: Caller) -> None:
-    """Not by the word of a copy of the database, which lacks every task that was sent since it was made."""
-    with after_a_change():  # the claim itself was granted
+    """Submit `cancellations`, unless we are reading a different database from the cluster's.
+
+    A copy of the database lacks every task enqueued since it was made, so a row missing there proves nothing.
+    In that case this raises OutcomeUnknown.
+    """
+    with after_a_change():  # the claim itself was already granted
         if has_other_rows(node_client().status()):
             raise OutcomeUnknown(OTHER_ROWS)
         submit(cancellations, by)
@@ -419,7 +455,7 @@ def _payloads(task_ids: Sequence[str]) -> Payloads:
 
 
 async def _payloads_of_many(claims: list[list[str]]) -> list[Payloads]:
-    """The payloads of several claims by one query; each gets all of them."""
+    """Read the payloads of several claims with one query. Each claim gets the whole mapping."""
     task_ids = [task_id for claim in claims for task_id in claim]
     for _ in range(PAYLOAD_TRIES):
         try:
@@ -450,7 +486,7 @@ def _claimed(grant: Grant, payloads: Payloads) -> ClaimedTask:
 
 @verb(answers=_change)
 def start(task_id: uuid.UUID, claim_token: int, *, by: Caller) -> commands.TaskStart:
-    """Assigned → in_progress. Raises RejectedError `stale-token`."""
+    """Move a claimed task from assigned to in_progress. Raises RejectedError `stale-token`."""
     return commands.TaskStart(
         request_id=id_or_fresh(by.request_id), actor=by.actor, task_id=str(task_id), claim_token=claim_token
     )
@@ -460,7 +496,7 @@ def start(task_id: uuid.UUID, claim_token: int, *, by: Caller) -> commands.TaskS
 def renew(
     task_id: uuid.UUID, claim_token: int, *, by: Caller, percent: int | None = None, note: str = ""
 ) -> commands.TaskRenew:
-    """Prolong a live claim, with progress if it is told. Raises RejectedError `stale-token`."""
+    """Renew a live claim, optionally reporting progress. Raises RejectedError `stale-token`."""
     return commands.TaskRenew(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
@@ -472,9 +508,9 @@ def renew(
 
 
 def complete(task_id: uuid.UUID, claim_token: int, result: Any = None, *, by: Caller) -> TaskChange:
-    """Hand in the result of a claimed task. The same again is answered as the first time.
+    """Store a claimed task's result and complete the task. This is idempotent.
 
-    Raises RejectedError `stale-token` where the claim is not the current one: nothing changes.
+    Raises RejectedError `stale-token`, and leaves the task unchanged, if the claim is not the current one.
     """
     completion = Completion(task_id, claim_token, result)
     _store_results([completion], by.owner)
@@ -482,7 +518,7 @@ def complete(task_id: uuid.UUID, claim_token: int, result: Any = None, *, by: Ca
 
 
 def complete_many(completions: Sequence[Completion], *, by: Caller) -> list[TaskChange | CoordinationError]:
-    """Hand in many: the change or the refusal for each, in order."""
+    """Complete a batch. Return the change or the rejection for each completion, in order."""
     _store_results(completions, by.owner)
     outcomes = submit(_complete_commands(completions, by.actor), by)
     return _completed(completions, outcomes)
@@ -491,7 +527,7 @@ def complete_many(completions: Sequence[Completion], *, by: Caller) -> list[Task
 async def complete_async(
     task_id: uuid.UUID, claim_token: int, result: Any = None, *, by: Caller
 ) -> TaskChange:
-    """As `complete`, from an event loop."""
+    """Run `complete` on an event loop."""
     completion = Completion(task_id, claim_token, result)
     await _store_results_async([completion], by.owner)
     (outcome,) = await submit_async([_complete_command(completion, by)], by)
@@ -501,7 +537,7 @@ async def complete_async(
 async def complete_many_async(
     completions: Sequence[Completion], *, by: Caller
 ) -> list[TaskChange | CoordinationError]:
-    """As `complete_many`, from an event loop."""
+    """Run `complete_many` on an event loop."""
     await _store_results_async(completions, by.owner)
     outcomes = await submit_async(_complete_commands(completions, by.actor), by)
     return _completed(completions, outcomes)
@@ -517,9 +553,11 @@ def _complete_command(completion: Completion, by: Caller) -> commands.TaskComple
 
 
 def _complete_commands(completions: Sequence[Completion], actor: str) -> list[commands.TasksComplete]:
-    """Without ids, so that no answer is remembered: one with a thousand refusals takes a quarter of a megabyte.
+    """Build the commands for a batch, each with up to COMPLETIONS_MAX completions.
 
-    Sent again they come to the same, for every task knows the token that completed it.
+    They have no request ids, so the state machine does not remember their outcomes: an outcome with a
+    thousand rejections takes a quarter of a megabyte. They are idempotent anyway, because every task records
+    the token that completed it.
     """
     return [
         commands.TasksComplete(
@@ -536,7 +574,7 @@ def _complete_commands(completions: Sequence[Completion], actor: str) -> list[co
 def _completed(
     completions: Sequence[Completion], outcomes: Sequence[Outcome]
 ) -> list[TaskChange | CoordinationError]:
-    """What the answers to `_complete_commands` say of each completion."""
+    """Unpack the outcomes of `_complete_commands` into one result for each completion."""
     answers: list[TaskChange | CoordinationError] = []
     for outcome in outcomes:
         answer, revision = accepted(outcome, CompletedAnswer)
@@ -562,9 +600,14 @@ _STORE_RESULTS = Statement(
     " WHERE task.status <> 'completed' OR task.claim_token < (one->>1)::bigint"
     " ON CONFLICT DO NOTHING"
 )
-"""Before the log is asked, so a stranger's is stored too, beside the owner's. The first of each stays, and the projection
-takes that of the claim that completed, from who may complete it. What comes after that nobody would take, unless it is
-of a newer claim, which a restored cluster may have granted.
+"""The statement that stores results before the log has checked their claims.
+
+Ownership is not checked yet either, so results are keyed by task, token and owner, and a stranger's result
+cannot displace the owner's. The first result for each key wins. The projection picks the one with the
+completing token, from a user who may complete the task.
+
+Results for a completed task are skipped, since nothing would read them. The exception is a result with a
+newer token, which a restored cluster may have granted.
 """
 
 _ResultRow = tuple[uuid.UUID, int, str, msgspec.Raw]
@@ -618,7 +661,7 @@ def _not_stored(error: DatabaseError) -> NotAvailable:
 def fail(
     task_id: uuid.UUID, claim_token: int, error_message: str, *, by: Caller, retryable: bool = True
 ) -> commands.TaskFail:
-    """Report that an attempt failed: pending again after a back-off, or failed for good."""
+    """Report a failed attempt. The task is retried after a back-off, or fails for good."""
     return commands.TaskFail(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
