@@ -1,1 +1,4 @@
-"""The HTTP face of coordination: one module a noun. Views parse and translate; services decide."""
+"""The HTTP API of coordination, with one module per resource.
+
+Views only validate requests and shape responses. Services make the changes, and selectors do the reads.
+"""

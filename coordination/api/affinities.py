@@ -1,4 +1,4 @@
-"""Affinities: how well a session suits a lesson."""
+"""API endpoints for affinities, which score how well a session suits a lesson."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ class SavedAffinitySerializer(serializers.Serializer):
 
 
 class AffinityFilter(django_filters.FilterSet):
-    """Which affinities."""
+    """Query filters for the list of affinities."""
 
     session_name = django_filters.CharFilter(
         field_name="session__session_name", help_text="Only affinities of this session."
@@ -116,7 +116,7 @@ class AffinityFilter(django_filters.FilterSet):
 
 
 class Affinities(CoordinationEndpoint):
-    """All affinities."""
+    """The collection of affinities."""
 
     scopes = {"GET": AGENTS, "POST": AGENTS}
 
@@ -133,7 +133,7 @@ class Affinities(CoordinationEndpoint):
         operation_id="list_affinities",
     )
     def get(self, request: Request) -> Response:
-        """One page."""
+        """Return a page of affinities."""
         known = access.affinities(self.caller).select_related("session")
         return self.one_page(known, AffinityFilter, ORDERINGS, AffinitySerializer)
 
@@ -153,7 +153,7 @@ class Affinities(CoordinationEndpoint):
         operation_id="set_affinity",
     )
     def post(self, request: Request) -> Response:
-        """The affinity."""
+        """Create or replace an affinity."""
         self.only()
         wish = self.body(NewAffinitySerializer)
         if wish.get("lesson_id"):
@@ -172,7 +172,7 @@ class Affinities(CoordinationEndpoint):
             time_window_start=shown["time_window_start"],
             time_window_end=shown["time_window_end"],
         )
-        # A pair that was set a moment before keeps the id of then, which only its row tells.
+        # If this pair was set a moment ago, the affinity keeps that earlier id. Only the row has it.
         kept_id = self.as_written(
             revision, lambda: selectors.affinity_id(wish["session_name"], shown["lesson_id"])
         )
@@ -194,7 +194,7 @@ class Affinity(CoordinationEndpoint):
         operation_id="get_affinity",
     )
     def get(self, request: Request, affinity_id: uuid.UUID) -> Response:
-        """The affinity."""
+        """Return the affinity."""
         self.only("consistency", "min_index")
         revision = self.read_index()
         return self.answer(AffinitySerializer(selectors.affinity(affinity_id)).data, revision=revision)
@@ -217,7 +217,7 @@ class Affinity(CoordinationEndpoint):
         operation_id="update_affinity",
     )
     def patch(self, request: Request, affinity_id: uuid.UUID) -> Response:
-        """The affinity as it is now."""
+        """Update the affinity and return it."""
         self.only()
         change = self.body(ChangedAffinitySerializer)
         revision = services.update_affinity(affinity_id, change, by=self.by)
@@ -236,7 +236,7 @@ class Affinity(CoordinationEndpoint):
         operation_id="delete_affinity",
     )
     def delete(self, request: Request, affinity_id: uuid.UUID) -> Response:
-        """Nothing."""
+        """Delete the affinity."""
         self.only()
         selectors.affinity(affinity_id)
         revision = services.delete_affinity(affinity_id, by=self.by)

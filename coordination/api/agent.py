@@ -1,4 +1,4 @@
-"""The agents' client, one file without dependencies, for download; and what is left to say at the address of MCP."""
+"""Two small views for agents: the download of the single-file client, and the fallback for `/mcp`."""
 
 from __future__ import annotations
 
@@ -15,11 +15,15 @@ CLIENT = Path(coordination.__file__).parent / "agent" / "gaia_agent.py"
 
 @require_safe
 def download(request: HttpRequest) -> FileResponse:
-    """The file; it holds no secret, so everybody may have it."""
+    """Serve `gaia_agent.py`. It contains no secrets, so no authentication is needed."""
     return FileResponse(CLIENT.open("rb"), content_type="text/x-python; charset=utf-8", filename=CLIENT.name)
 
 
 @csrf_exempt
 def only_post(request: HttpRequest) -> HttpResponseNotAllowed:
-    """`/mcp` opens no stream and keeps no conversation: a client that asks for one, or ends one, goes on without."""
+    """Return 405 for requests to `/mcp` other than POST, which `hot.mcp` handles.
+
+    The server offers no event stream and keeps no MCP sessions. A client that tries to open the one or end
+    the other carries on after this response.
+    """
     return HttpResponseNotAllowed(["POST"])

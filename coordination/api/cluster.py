@@ -1,4 +1,4 @@
-"""The cluster: what its members believe, and the little an operator may change."""
+"""API endpoints for the cluster's status, its membership and leadership transfer."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ class TransferSerializer(StrictSerializer):
 
 
 class Cluster(CoordinationEndpoint):
-    """The whole."""
+    """The cluster's status."""
 
     scopes = {"GET": AGENTS}
 
@@ -128,14 +128,14 @@ class Cluster(CoordinationEndpoint):
         operation_id="get_cluster",
     )
     def get(self, request: Request) -> Response:
-        """Members, roles, lag."""
+        """Return the members with their roles and lag."""
         self.only("consistency", "min_index")
         self.read_index()
         return _cluster(self, 200)
 
 
 class Members(CoordinationEndpoint):
-    """Its members."""
+    """The collection of cluster members."""
 
     scopes = {"POST": ("admin",)}
 
@@ -158,7 +158,7 @@ class Members(CoordinationEndpoint):
         operation_id="add_cluster_member",
     )
     def post(self, request: Request) -> Response:
-        """The cluster with it."""
+        """Add a member and return the cluster's status."""
         self.only()
         wish = self.body(NewMemberSerializer)
         was_there = any(member.id == wish["id"] for member in services.cluster_status().members)
@@ -187,14 +187,14 @@ class Member(CoordinationEndpoint):
         operation_id="remove_cluster_member",
     )
     def delete(self, request: Request, node_id: str) -> Response:
-        """The cluster without it."""
+        """Remove the member and return the cluster's status."""
         self.only()
         _check_member(node_id)
         return _cluster(self, 200, services.remove_member(node_id))
 
 
 class Transfer(CoordinationEndpoint):
-    """Who leads."""
+    """The endpoint that transfers leadership."""
 
     scopes = {"POST": ("admin",)}
 
@@ -218,7 +218,7 @@ class Transfer(CoordinationEndpoint):
         operation_id="transfer_leadership",
     )
     def post(self, request: Request) -> Response:
-        """The cluster under its new leader."""
+        """Transfer leadership and return the cluster's status."""
         self.only()
         wish = self.body(TransferSerializer)
         seen = services.cluster_status()
@@ -245,7 +245,10 @@ def _cluster(
 
 
 def _best_follower(seen: services.ClusterStatus) -> str:
-    """The follower with most of the log, of those that are heard: in a quiet cluster one that is down has all of it."""
+    """Return the id of the most up-to-date follower, preferring reachable ones.
+
+    Reachability comes first because in an idle cluster a follower that is down also has the whole log.
+    """
     followers = [
         member
         for member in seen.members

@@ -1,4 +1,4 @@
-"""What every call of the coordination half shares: its errors, and how fresh its reads are."""
+"""Base classes for the coordination views: error translation, read consistency and batch validation."""
 
 from __future__ import annotations
 
@@ -22,31 +22,34 @@ from gaia_site.pagination import READ_PARAMETERS, filtered, page, whole_number
 from gaia_site.problems import Problem, field_errors, invalid, validation
 
 AGENTS = ("agent", "admin")
-"""The scopes that most calls ask for."""
+"""The scopes that most endpoints accept. Either one is enough."""
 MIN_INDEX_WAIT_S = 5.0
 
 Row = TypeVar("Row")
 
 
 class CoordinationEndpoint(Endpoint):
-    """An address of the coordination half."""
+    """The base class of all coordination views."""
 
     @property
     def by(self) -> access.Caller:
-        """For whom a service acts in this request."""
+        """The caller to pass to services for this request."""
         return access.caller_of(self.caller, self.command_id)
 
     def handle_exception(self, exc: Exception) -> HttpResponseBase:
-        """Coordination's own errors become problems first. What only reads has nothing to repeat with a key."""
+        """Convert coordination errors to problems.
+
+        Reads get a message of their own, because they change nothing and need no idempotency key to retry.
+        """
         if self.request.method in SAFE_METHODS and isinstance(exc, NotAvailable | OutcomeUnknown):
             exc = Problem("no-leader", f"The cluster did not answer: {exc.detail}.")
         return super().handle_exception(problem_of(exc))
 
     def read_index(self) -> int:
-        """Waits until rows are as fresh as `consistency` and `min_index` ask; the index they cover.
+        """Wait until the projection satisfies `consistency` and `min_index`, and return its revision.
 
-        Raises no-leader where a linearizable read is not to be had, overloaded where the replica does not
-        catch up in time.
+        The request fails with `no-leader` if a linearizable read is impossible, and with `overloaded` if the
+        projection does not catch up in time.
         """
         query = self.request.query_params
         least = whole_number(query, "min_index") or 0
@@ -63,11 +66,14 @@ class CoordinationEndpoint(Endpoint):
             raise Problem("overloaded", f"Not caught up yet: {error.detail}.") from error
 
     def index_of_rows(self) -> int:
-        """The index the rows cover now, for an answer that changed nothing in the log."""
+        """Return the watermark, for a response to a request that wrote nothing to the log."""
         return selectors.projected_revision()
 
     def answer(self, body: Any, *, revision: int, status: int = 200) -> Response:
-        """A body with the index it is about; revision 0 means that nothing reached the log."""
+        """Return a response with `revision` in `X-Raft-Index`.
+
+        A `revision` of 0 means that nothing reached the log, and the watermark is sent instead.
+        """
         return Response(body, status=status, headers={INDEX_HEADER: str(revision or self.index_of_rows())})
 
     def one_page(
@@ -78,22 +84,22 @@ class CoordinationEndpoint(Endpoint):
         serializer: type[serializers.ModelSerializer],
         large: Sequence[str] = (),
     ) -> Response:
-        """The page of the rows that the query asks for; `large` as in `pagination.page`."""
+        """Return the page of `known` that the query string selects. For `large`, see `pagination.page`."""
         rows = filtered(filterset, self.request.query_params, known, extra=READ_PARAMETERS)
         revision = self.read_index()
         found = page(self.request, rows, orderings=orderings, large=large)
         return self.answer(found.as_json(serializer(found.rows, many=True).data), revision=revision)
 
     def as_written(self, revision: int, read: Callable[[], Row]) -> Row:
-        """What `read` gives once the rows show `revision`, or as it is after a moment where they lag."""
-        with suppress(NotAvailable):  # The write itself is done: its answer does not hang on the rows.
+        """Wait briefly for the projection to reach `revision`, then return `read()` even if it has not."""
+        with suppress(NotAvailable):  # The write has succeeded, so a lagging projection must not fail it.
             selectors.wait_until_projected(revision, selectors.WRITE_SHOWN_S)
         return read()
 
     def check_items(
         self, items: list[Any], serializer: type[serializers.Serializer], loc: tuple[str, ...] = ("body",)
     ) -> tuple[dict[int, Any], dict[int, dict[str, Any]]]:
-        """The items of the batch at `loc` that are valid by their place, and the refusals of the others."""
+        """Validate each item of the batch at `loc`. Return the valid items and the errors, by position."""
         good: dict[int, Any] = {}
         bad: dict[int, dict[str, Any]] = {}
         for place, one in enumerate(items):
@@ -108,12 +114,15 @@ class CoordinationEndpoint(Endpoint):
 
 
 class Step(CoordinationEndpoint):
-    """Something done by POST with a `thing` whose name may hold slashes."""
+    """A POST action on a resource whose name may contain slashes. `thing` is the resource's own view."""
 
     thing: ClassVar[type[CoordinationEndpoint]]
 
     def http_method_not_allowed(self, request: Request, *args: Any, **kwargs: Any) -> HttpResponseBase:
-        """A name may end as this address does: whoever reads `locks/app/release` means that lock."""
+        """Pass other methods to the resource's view, treating the action as part of its name.
+
+        For example, `GET locks/app/release` reads the lock `app/release`.
+        """
         if {"HEAD": "GET"}.get(request.method, request.method) not in self.thing.scopes:
             return super().http_method_not_allowed(request, *args, **kwargs)
         ((part, name),) = kwargs.items()
@@ -122,6 +131,6 @@ class Step(CoordinationEndpoint):
 
 
 def in_order(*parts: Mapping[int, dict[str, Any]]) -> list[dict[str, Any]]:
-    """The answers of a batch in the order of its items."""
+    """Merge results that are keyed by position into one list, in the order of the batch."""
     merged = {place: one for part in parts for place, one in part.items()}
     return [merged[place] for place in sorted(merged)]

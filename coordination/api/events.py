@@ -1,4 +1,7 @@
-"""The ordered log of coordination events: pages for catching up, and a live stream on the same address."""
+"""The event history endpoint: pages for catching up, and server-sent events on the same URL.
+
+The WebSocket in `coordination.consumers` reads its events through `news_after` too.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +59,10 @@ class EventSerializer(serializers.Serializer):
 
 
 def shown(found: list[CoordinationEvent], asker: access.Asker) -> list[dict[str, Any]]:
-    """The events as `asker` may read them: whoever reads the proof of a lease or a claim could act as its holder."""
+    """Serialize events for `asker`.
+
+    Only operators see lease and claim tokens, because a token would let the reader act as its holder.
+    """
     lines: list[dict[str, Any]] = EventSerializer(found, many=True).data
     return lines if access.may_operate(asker) else [_without_proofs(line) for line in lines]
 
@@ -77,7 +83,10 @@ class EventPageSerializer(serializers.Serializer):
 
 
 def events_after(index: int, limit: int) -> tuple[list[CoordinationEvent], bool]:
-    """Events of whole indexes after `index`, about `limit` of them, and whether there are more."""
+    """Return about `limit` events after `index`, and whether there are more.
+
+    The events of one index are never split between pages.
+    """
     rows = list(selectors.events_after(index, limit + 1))
     if len(rows) <= limit:
         return rows, False
@@ -89,9 +98,10 @@ def events_after(index: int, limit: int) -> tuple[list[CoordinationEvent], bool]
 
 
 def cursors(after: int, found: Sequence[CoordinationEvent]) -> list[int]:
-    """Where to go on after each of these events, which follow `after`.
+    """Return the resume cursor for each event in `found`, which are the events after the index `after`.
 
-    An index is behind a reader with the last of its events only: who is cut off in its middle is told all of it again.
+    The cursor advances to an index only with that index's last event. A reader that is cut off in the middle
+    of an index therefore receives all of it again.
     """
     reached = []
     for place, row in enumerate(found, 1):
@@ -102,7 +112,7 @@ def cursors(after: int, found: Sequence[CoordinationEvent]) -> list[int]:
 
 
 class _Worded(msgspec.Struct, frozen=True, gc=False):
-    """An event as JSON, for operators and for the others."""
+    """An event encoded as JSON twice: `whole` for operators, and `public` without tokens for all others."""
 
     index: int
     cursor: int
@@ -112,7 +122,7 @@ class _Worded(msgspec.Struct, frozen=True, gc=False):
 
 
 class News(msgspec.Struct, frozen=True):
-    """The events that follow the index `after`, worded once for all who listen."""
+    """A page of the events after the index `after`, encoded once and shared by all listeners."""
 
     after: int
     events: list[_Worded]
@@ -121,11 +131,14 @@ class News(msgspec.Struct, frozen=True):
 
     @property
     def cursor(self) -> int:
-        """Where to go on after all of them."""
+        """The index to continue from after this page."""
         return self.events[-1].index if self.events else self.after
 
     def to(self, asker: access.Asker, form: bytes) -> tuple[bytes, ...]:
-        """A message for each: `form` with its `cursor`, its `kind`, and the `event` as JSON that `asker` may read."""
+        """Return one message for each event, with only what `asker` may read.
+
+        `form` is a %-template that can use `cursor`, `kind` and `event`, the event as JSON.
+        """
         is_whole = access.may_operate(asker)
         if (form, is_whole) not in self._told:
             self._told[form, is_whole] = tuple(
@@ -159,11 +172,14 @@ def _after_each(indexes: Sequence[int]) -> list[News]:
 
 
 news_after = Folded(_after_each)
-"""The News after an index. Listeners who are less than a page apart share one query, and have one cursor from then on."""
+"""An async function that returns the `News` after an index.
+
+Concurrent listeners less than a page apart share one query, and have the same cursor from then on.
+"""
 
 
 class Events(CoordinationEndpoint):
-    """The history."""
+    """The event history."""
 
     scopes = {"GET": AGENTS}
 
@@ -204,7 +220,7 @@ class Events(CoordinationEndpoint):
         operation_id="list_events",
     )
     def get(self, request: Request) -> HttpResponseBase:
-        """A page, or the stream."""
+        """Return a page of events, or a stream if the client accepts `text/event-stream`."""
         self.only("after_index", "limit", *(parameter.name for parameter in READ_PARAMETERS))
         after = whole_number(request.query_params, "after_index")
         limit = whole_number(request.query_params, "limit", least=1, most=LIMIT_MOST) or LIMIT_DEFAULT
@@ -224,7 +240,7 @@ class Events(CoordinationEndpoint):
         return self.answer(body, revision=revision)
 
     def _resume_at(self, after: int | None) -> int | None:
-        """Where a stream goes on: after the last event the client saw. None where it names none."""
+        """Return the index to resume a stream from: `Last-Event-ID` if it was sent, otherwise `after`."""
         last_seen = self.request.headers.get("Last-Event-ID")
         if last_seen is not None:
             if not re.fullmatch(r"\d{1,19}", last_seen):
@@ -250,13 +266,16 @@ def _address(request: Request, last: int, limit: int) -> str:
 async def _messages(
     after: int, who: Callable[[], Awaitable[Principal]], ending: asyncio.Event, *, is_known: bool
 ) -> AsyncIterator[bytes]:
-    """Server-sent events from the rows; hints only make it faster. Ends after an hour, with this process, and once the
-    caller may listen no longer: clients reconnect, and are told. `is_known`: the caller named `after` itself.
+    """Yield server-sent events, read from the database. Hints only reduce the delay.
+
+    The stream ends after an hour, when this process shuts down, or when the caller loses access. Clients then
+    reconnect, and get an error if they may no longer listen. `is_known` says whether the client supplied
+    `after` itself.
     """
     loop = asyncio.get_running_loop()
     ends_s = loop.time() + STREAM_LIFE_S
     yield b": connected\n\n"
-    if not is_known:  # no event: who is cut off before the first goes on from here
+    if not is_known:  # Send a bare id, so that a client cut off before its first event can resume from here.
         yield f"id: {after}\n\n".encode()
     said_s = loop.time()
     async with push.hints() as hint:
@@ -273,7 +292,7 @@ async def _messages(
 
 
 async def _listener(who: Callable[[], Awaitable[Principal]]) -> Principal | None:
-    """The caller, while their key or login holds and lets them read events."""
+    """Authenticate again. Return the caller, or None if its key or login no longer allows reading events."""
     try:
         asker = await who()
     except Problem:

@@ -1,4 +1,4 @@
-"""Fields that several nouns of the coordination API share."""
+"""Serializer fields shared by the coordination endpoints."""
 
 from __future__ import annotations
 
@@ -39,46 +39,46 @@ class StrictFloatField(serializers.FloatField):
     """A finite number that must come as a JSON number."""
 
     def to_internal_value(self, data: Any) -> float:
-        """Refuses text and booleans."""
+        """Reject strings and booleans."""
         if isinstance(data, bool) or not isinstance(data, int | float):
             self.fail("invalid")
         return super().to_internal_value(data)
 
 
 class PercentField(StrictFloatField):
-    """How far something is; kept without its fraction."""
+    """A percentage from 0 to 100, rounded down to an integer."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(min_value=0, max_value=100, **options)
 
     def run_validation(self, *data: Any) -> int | None:
-        """A whole number, cut after its bounds were checked."""
+        """Check the bounds first, then drop the fraction."""
         percent = super().run_validation(*data)
         return None if percent is None else int(percent)
 
 
 class StrictUUIDField(serializers.UUIDField):
-    """An id that must come as text."""
+    """A UUID that must come as a JSON string."""
 
     def to_internal_value(self, data: Any) -> UUID:
-        """Refuses numbers and booleans, which its parent takes for the id's 128 bits."""
+        """Reject numbers and booleans, which `UUIDField` would take as the UUID's integer value."""
         if not isinstance(data, str):
             self.fail("invalid", value=data)
         return super().to_internal_value(data)
 
 
 class StrictBooleanField(serializers.BooleanField):
-    """true or false, not a word for it."""
+    """A JSON boolean. Strings such as "true" are not accepted."""
 
     def to_internal_value(self, data: Any) -> bool:
-        """Refuses everything else."""
+        """Reject anything but a boolean."""
         if not isinstance(data, bool):
             self.fail("invalid", input=data)
         return data
 
 
 class OneOfField(serializers.ChoiceField):
-    """One of a few words; another is an error that names them, as the filters do."""
+    """A choice field whose error message lists the choices, as the query filters do."""
 
     def __init__(self, choices: Any, **options: Any) -> None:
         super().__init__(choices, **options)
@@ -86,14 +86,15 @@ class OneOfField(serializers.ChoiceField):
 
 
 class MomentField(serializers.DateTimeField):
-    """RFC 3339 with an offset; a time without one is refused, not guessed."""
+    """An RFC 3339 timestamp. One without a UTC offset is rejected rather than guessed at."""
 
     def to_internal_value(self, data: Any) -> datetime:
-        """The moment in UTC, between the years 1970 and 2999: what every later reader can hold."""
+        """Return the time in UTC. It must be in the years 1970 to 2999, which all later code can represent."""
         if not isinstance(data, str):
             self.fail("invalid", format="RFC 3339, such as 2026-01-31T12:00:00Z")
         try:
-            moment = _with_offset(datetime.fromisoformat(data.upper()))  # RFC 3339, 5.6: also t and z
+            # RFC 3339, 5.6 allows lowercase t and z.
+            moment = _with_offset(datetime.fromisoformat(data.upper()))
         except (ValueError, OverflowError):
             self.fail("invalid", format="RFC 3339 with an offset, such as 2026-01-31T12:00:00Z")
         if not 1970 <= moment.year <= 2999:
@@ -103,7 +104,7 @@ class MomentField(serializers.DateTimeField):
 
 @extend_schema_field({"type": "object", "additionalProperties": True})
 class ObjectField(serializers.Field):
-    """A JSON object of the client's own, at most `bytes_most` long as compact JSON."""
+    """An arbitrary JSON object of at most `bytes_most` bytes as compact JSON."""
 
     default_error_messages = {
         "invalid": "Must be a JSON object.",
@@ -115,7 +116,7 @@ class ObjectField(serializers.Field):
         super().__init__(**options)
 
     def to_internal_value(self, data: Any) -> dict[str, Any]:
-        """The object unchanged."""
+        """Check the type and size, and return the object unchanged."""
         if not isinstance(data, dict):
             self.fail("invalid")
         if is_too_long(data, self.bytes_most):
@@ -123,13 +124,13 @@ class ObjectField(serializers.Field):
         return data
 
     def to_representation(self, value: Any) -> Any:
-        """As stored."""
+        """Return the stored object unchanged."""
         return value
 
 
 @extend_schema_field({})
 class AnyJSONField(serializers.Field):
-    """Any JSON value of at most `bytes_most`."""
+    """Any JSON value of at most `bytes_most` bytes as compact JSON."""
 
     default_error_messages = {"too_long": "Must be at most {most} bytes as JSON."}
 
@@ -138,20 +139,22 @@ class AnyJSONField(serializers.Field):
         super().__init__(**options)
 
     def to_internal_value(self, data: Any) -> Any:
-        """The value unchanged."""
+        """Check the size, and return the value unchanged."""
         if is_too_long(data, self.bytes_most):
             self.fail("too_long", most=self.bytes_most)
         return data
 
     def to_representation(self, value: Any) -> Any:
-        """As stored."""
+        """Return the stored value unchanged."""
         return value
 
 
 def is_too_long(value: Any, bytes_most: int) -> bool:
-    """Whether a service would refuse this JSON for its length, and with it the whole of a batch.
+    """Return whether a service would reject `value` as too large, which would fail a whole batch.
 
-    Services write some numbers longer (1e-05 for 0.00001), never twice as long; their encoder is the slower one.
+    The services' encoder is slower than msgspec and writes some numbers differently (1e-05 for 0.00001). That
+    can make a value count as longer, but never twice as long, so the slow encoder runs only for values above
+    half the limit.
     """
     size_bytes = stored_bytes(msgspec.json.encode(value))
     if 2 * size_bytes <= bytes_most:
@@ -160,7 +163,7 @@ def is_too_long(value: Any, bytes_most: int) -> bool:
 
 
 def capabilities(**options: Any) -> BoundedListField:
-    """A list of distinct short words."""
+    """Return a field for a list of capability names."""
     word = StrictCharField(
         max_length=100,
         validators=[
@@ -171,7 +174,7 @@ def capabilities(**options: Any) -> BoundedListField:
 
 
 def priority(**options: Any) -> StrictIntegerField:
-    """How important a lesson or task is."""
+    """Return a field for the priority of a lesson or task."""
     return StrictIntegerField(min_value=-PRIORITY_MOST, max_value=PRIORITY_MOST, **options)
 
 
@@ -209,7 +212,7 @@ class TimeWindowSerializer(StrictSerializer):
     )
 
     def validate(self, attrs: dict[str, Any]) -> TimeWindow:
-        """The window; an end not after its start is refused."""
+        """Return the `TimeWindow`. Its end must be after its start."""
         start, end = attrs.get("start"), attrs.get("end")
         if start and end and start >= end:
             raise serializers.ValidationError({"end": "Must be after start."})
@@ -227,7 +230,7 @@ class TimeWindowSerializer(StrictSerializer):
         return window
 
     def to_representation(self, window: Any) -> dict[str, Any]:
-        """The same shape, from a row's or a command's window."""
+        """Serialize a window from a row (a dict) or from a command (a `TimeWindow`)."""
         if isinstance(window, TimeWindow):
             window = {name: getattr(window, name) for name in window.__struct_fields__}
         return {
@@ -240,7 +243,7 @@ class TimeWindowSerializer(StrictSerializer):
 
 
 def _with_offset(moment: datetime) -> datetime:
-    """`moment` in UTC; ValueError where it does not say its offset."""
+    """Return `moment` in UTC. Raises ValueError if it has no offset."""
     if moment.tzinfo is None:
         raise ValueError(f"no offset: {moment}")
     return moment.astimezone(UTC)

@@ -1,8 +1,10 @@
-"""The commands of agents in front of Django: the same bodies and answers as the views of the same addresses, folded into
-few posts to the node.
+"""The fast path for the requests that agents send most often.
 
-Bodies that may be long are decoded straight into typed records. The others are judged by the view's own serializer, and
-are left to the view where they are long after all.
+These async handlers run in front of Django. They accept the same bodies and return the same responses as the
+views at the same URLs, but concurrent calls are batched into few requests to the node.
+
+Bodies that can be large are decoded directly into msgspec structs. The others are validated by the view's own
+serializer, and are passed on to the view if they turn out to be large.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ Status = Annotated[str, Meta(pattern=rf"\A(?:{'|'.join(SessionStatus)})\Z")]
 
 
 class Claim(Struct, forbid_unknown_fields=True):
-    """Which session wants how many tasks."""
+    """The body of a claim request."""
 
     session_name: Name
     lease_token: Token
@@ -48,14 +50,14 @@ class Claim(Struct, forbid_unknown_fields=True):
 
 
 class Complete(Struct, forbid_unknown_fields=True):
-    """The claim and the result."""
+    """The body of a completion: the claim token and the result."""
 
     claim_token: Token
     result: Any = None
 
 
 class Completion(Struct, forbid_unknown_fields=True):
-    """One of many completions."""
+    """One completion in a batch."""
 
     id: UUID
     claim_token: Token
@@ -63,7 +65,7 @@ class Completion(Struct, forbid_unknown_fields=True):
 
 
 class Completions(Struct, forbid_unknown_fields=True):
-    """Many completions, each judged alone."""
+    """A batch of completions, left undecoded so that each is validated separately."""
 
     completions: list[msgspec.Raw]
 
@@ -78,7 +80,7 @@ class Progress(Struct, forbid_unknown_fields=True):
 
 
 class Heartbeat(Struct, forbid_unknown_fields=True):
-    """Renews a lease."""
+    """The body of a heartbeat."""
 
     lease_token: Token
     load: Annotated[float, Meta(ge=0, le=1000)] | None = None
@@ -87,19 +89,19 @@ class Heartbeat(Struct, forbid_unknown_fields=True):
 
 
 class NamedHeartbeat(Heartbeat, forbid_unknown_fields=True, kw_only=True):
-    """A heartbeat of one of many sessions."""
+    """One heartbeat in a batch."""
 
     session_name: Name
 
 
 class Heartbeats(Struct, forbid_unknown_fields=True):
-    """Heartbeats of many sessions, each judged alone."""
+    """A batch of heartbeats, left undecoded so that each is validated separately."""
 
     heartbeats: list[msgspec.Raw]
 
 
 class Acquire(Struct, forbid_unknown_fields=True):
-    """Who wants a lock, for how long, and how long they wait for it."""
+    """The body of a request for a lock."""
 
     owner_id: Annotated[str, Meta(min_length=1, max_length=255)]
     ttl_s: Annotated[float, Meta(ge=0.001, le=locks.TTL_MOST_S)]
@@ -112,7 +114,7 @@ class _Patient(Struct):
 
 
 class _ToolArguments(Struct):
-    wait_s: Any = 0  # the SDK takes "5" for 5
+    wait_s: Any = 0  # the MCP SDK also accepts "5" for 5
 
 
 class _ToolCall(Struct):
@@ -137,7 +139,7 @@ _heartbeats = decoder_of(Heartbeats)
 
 
 def _translated(handler: Handler) -> Handler:
-    """The handler with coordination's errors as problems."""
+    """Wrap `handler` to reject query parameters and convert coordination errors to problems."""
 
     @functools.wraps(handler)
     async def translated(request: HotRequest) -> HotResponse:
@@ -151,14 +153,14 @@ def _translated(handler: Handler) -> Handler:
 
 
 async def _answer(body: Any, revision: int, status: int = 200) -> HotResponse:
-    """With the index it is about; 0 means that nothing reached the log, and the rows say where it is."""
+    """Return a response with `revision` in `X-Raft-Index`, or the watermark if `revision` is 0."""
     index = revision or await in_database(selectors.projected_revision)
     return HotResponse(status, body, {INDEX_HEADER: str(index)})
 
 
 @_translated
 async def register(request: HotRequest) -> HotResponse:
-    """`POST sessions`."""
+    """Handle `POST sessions`."""
     wish = request.validated(sessions.NewSessionSerializer)
     if wish.get("lesson_id") and not await selectors.is_lesson(wish["lesson_id"]):
         raise sessions.no_such_lesson(("body", "lesson_id"))
@@ -170,7 +172,7 @@ async def register(request: HotRequest) -> HotResponse:
 
 @_translated
 async def enqueue(request: HotRequest) -> HotResponse:
-    """`POST tasks`."""
+    """Handle `POST tasks`."""
     wish = request.validated(tasks.NewTaskSerializer)
     try:
         done = await services.enqueue_async(tasks.new_task(wish), by=_caller(request))
@@ -182,7 +184,7 @@ async def enqueue(request: HotRequest) -> HotResponse:
 
 @_translated
 async def claim(request: HotRequest) -> HotResponse:
-    """`POST tasks/claim`."""
+    """Handle `POST tasks/claim`."""
     wish = _decoded(request, _claim)
     claimed = await services.claim_async(
         wish.session_name,
@@ -197,7 +199,7 @@ async def claim(request: HotRequest) -> HotResponse:
 
 @_translated
 async def start(request: HotRequest) -> HotResponse:
-    """`POST tasks/{id}/start`."""
+    """Handle `POST tasks/{id}/start`."""
     task_id, wish = _task_id(request), request.validated(tasks.TokenSerializer)
     done = await services.start.from_loop(task_id, **wish, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
@@ -205,7 +207,7 @@ async def start(request: HotRequest) -> HotResponse:
 
 @_translated
 async def renew(request: HotRequest) -> HotResponse:
-    """`POST tasks/{id}/renew`."""
+    """Handle `POST tasks/{id}/renew`."""
     task_id, wish = _task_id(request), request.validated(tasks.RenewTaskSerializer)
     progress = wish.get("progress") or {}
     done = await services.renew.from_loop(task_id, wish["claim_token"], **progress, by=_caller(request))
@@ -214,7 +216,7 @@ async def renew(request: HotRequest) -> HotResponse:
 
 @_translated
 async def fail(request: HotRequest) -> HotResponse:
-    """`POST tasks/{id}/fail`."""
+    """Handle `POST tasks/{id}/fail`."""
     task_id, wish = _task_id(request), request.validated(tasks.FailSerializer)
     done = await services.fail.from_loop(task_id, **wish, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
@@ -222,7 +224,7 @@ async def fail(request: HotRequest) -> HotResponse:
 
 @_translated
 async def complete(request: HotRequest) -> HotResponse:
-    """`POST tasks/{id}/complete`."""
+    """Handle `POST tasks/{id}/complete`."""
     task_id, wish = _task_id(request), _decoded(request, _complete)
     done = await services.complete_async(task_id, wish.claim_token, wish.result, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
@@ -230,7 +232,7 @@ async def complete(request: HotRequest) -> HotResponse:
 
 @_translated
 async def complete_many(request: HotRequest) -> HotResponse:
-    """`POST tasks/complete`."""
+    """Handle `POST tasks/complete`."""
     parts = _decoded(request, _completions).completions
     good, bad = _each(parts, _completion_of, ("body", "completions"))
     wishes = [services.Completion(one.id, one.claim_token, one.result) for one in good.values()]
@@ -244,7 +246,7 @@ async def complete_many(request: HotRequest) -> HotResponse:
 
 @_translated
 async def heartbeat(request: HotRequest) -> HotResponse:
-    """`POST sessions/{name}/heartbeat`."""
+    """Handle `POST sessions/{name}/heartbeat`."""
     wish = _decoded(request, _heartbeat)
     beat = _beat(request.path_values["name"], wish)
     (done,) = await services.record_heartbeats_async([beat], by=access.caller_of(request.principal))
@@ -255,7 +257,7 @@ async def heartbeat(request: HotRequest) -> HotResponse:
 
 @_translated
 async def heartbeats(request: HotRequest) -> HotResponse:
-    """`POST heartbeats`."""
+    """Handle `POST heartbeats`."""
     parts = _decoded(request, _heartbeats).heartbeats
     good, bad = _each(parts, lambda part: decode(part, _named_heartbeat), ("body", "heartbeats"))
     beats = [_beat(one.session_name, one) for one in good.values()]
@@ -271,7 +273,10 @@ async def heartbeats(request: HotRequest) -> HotResponse:
 
 @_translated
 async def acquire(request: HotRequest) -> HotResponse:
-    """`POST locks/{key}/acquire`: here because it may wait, and must leave the queue with its client."""
+    """Handle `POST locks/{key}/acquire`.
+
+    This is a hot route because it may wait, and must leave the lock's queue if its client disconnects.
+    """
     key, wish = _lock_key(request), _decoded(request, _acquire)
     held = await services.acquire_lock_async(
         key,
@@ -286,7 +291,7 @@ async def acquire(request: HotRequest) -> HotResponse:
 
 @_translated
 async def renew_lock(request: HotRequest) -> HotResponse:
-    """`POST locks/{key}/renew`."""
+    """Handle `POST locks/{key}/renew`."""
     key, wish = _lock_key(request), request.validated(locks.RenewLockSerializer)
     held = await services.renew_lock.from_loop(
         key, wish["owner_id"], wish["fencing_token"], ttl_s=wish.get("ttl_s") or 0.0, by=_caller(request)
@@ -296,23 +301,23 @@ async def renew_lock(request: HotRequest) -> HotResponse:
 
 @_translated
 async def release(request: HotRequest) -> HotResponse:
-    """`POST locks/{key}/release`."""
+    """Handle `POST locks/{key}/release`."""
     key, wish = _lock_key(request), request.validated(locks.HolderSerializer)
     revision = await services.release_lock.from_loop(key, **wish, by=_caller(request))
     return await _answer({"lock_key": key, "released": True}, revision)
 
 
 async def mcp(request: HotRequest) -> HotResponse:
-    """`POST /mcp`: the API as tools of the Model Context Protocol."""
+    """Handle `POST /mcp`, which exposes the API as Model Context Protocol tools."""
     cors.check(request.principal, request.headers.get("origin"))
-    # Its SDK takes a second and 64 MiB, which is only for those who use it.
+    # Import on first use, because loading the MCP SDK takes a second and 64 MiB.
     tools = await asyncio.to_thread(importlib.import_module, "coordination.agent.mcp")
     answer: HotResponse = await tools.answer(request)
     return answer
 
 
 def routes() -> tuple[Route, ...]:
-    """What is answered in front of Django."""
+    """Return the routes that are served in front of Django."""
     base = "/api/v1"
     return (
         Route(
@@ -345,14 +350,14 @@ def _asks_to_wait(body: bytes) -> bool:
     try:
         return _patient.decode(body).wait_s > 0
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return False  # the handler says what is wrong
+        return False  # the handler reports the error
 
 
 def _tool_call(body: bytes) -> _ToolCall:
     try:
         call: _ToolCall = _exchange.decode(body).params
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return _ToolCall("", _ToolArguments())  # it calls no tool, or the SDK says what is wrong
+        return _ToolCall("", _ToolArguments())  # not a tool call, or an error that the SDK reports
     return call
 
 
@@ -363,7 +368,10 @@ def _decoded(request: HotRequest, decoder: msgspec.json.Decoder) -> Any:
 
 
 def _completion_of(part: bytes) -> Completion:
-    """One of many. The service would refuse all of them for a result that is too long."""
+    """Decode one completion of a batch.
+
+    The result's size is checked here, because the service would reject the whole batch for it.
+    """
     one: Completion = decode(part, _completion)
     if is_too_long(one.result, RESULT_BYTES_MAX):
         raise invalid(("body", "result"), f"Must be at most {RESULT_BYTES_MAX} bytes as JSON.")
@@ -373,7 +381,7 @@ def _completion_of(part: bytes) -> Completion:
 def _each(
     parts: list[msgspec.Raw], read: Callable[[bytes], Any], loc: tuple[str, ...]
 ) -> tuple[dict[int, Any], dict[int, Problem]]:
-    """The parts of a batch that are valid by their place, and the problems of the others."""
+    """Decode each item of a batch with `read`. Return the valid items and the problems, by position."""
     check_batch(parts)
     good: dict[int, Any] = {}
     bad: dict[int, Problem] = {}
@@ -416,7 +424,7 @@ def _task_id(request: HotRequest) -> UUID:
 
 
 def _name_in(part: msgspec.Raw) -> str | None:
-    """The name in a heartbeat that could not be accepted, so that the client can tell which one it was."""
+    """Return the session name in an invalid heartbeat, if any, so that the client can identify it."""
     try:
         one = any_json(bytes(part))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

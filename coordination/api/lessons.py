@@ -1,4 +1,4 @@
-"""Lessons: groups of tasks with one objective."""
+"""API endpoints for lessons, which are groups of tasks with one objective."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ class ProgressSerializer(serializers.Serializer):
 
 
 class LessonFilter(django_filters.FilterSet):
-    """Which lessons."""
+    """Query filters for the list of lessons."""
 
     status = choices_filter(LessonStatus, help_text="Only lessons with this status.")
     project = django_filters.CharFilter(
@@ -180,7 +180,7 @@ class LessonFilter(django_filters.FilterSet):
 
 
 class Lessons(CoordinationEndpoint):
-    """All lessons."""
+    """The collection of lessons."""
 
     scopes = {"GET": AGENTS, "POST": AGENTS}
     writes_rows_alone = True
@@ -195,7 +195,7 @@ class Lessons(CoordinationEndpoint):
         operation_id="list_lessons",
     )
     def get(self, request: Request) -> Response:
-        """One page."""
+        """Return a page of lessons."""
         known = access.lessons(self.caller).select_related("project")
         return self.one_page(known, LessonFilter, ORDERINGS, LessonSerializer)
 
@@ -208,7 +208,7 @@ class Lessons(CoordinationEndpoint):
         operation_id="create_lesson",
     )
     def post(self, request: Request) -> Response:
-        """The lesson."""
+        """Create a lesson and return it."""
         self.only()
         wish = self.body(NewLessonSerializer)
         lesson = _with_known_project(services.create_lesson, **wish)
@@ -230,7 +230,7 @@ class OneLesson(CoordinationEndpoint):
         operation_id="get_lesson",
     )
     def get(self, request: Request, lesson_id: uuid.UUID) -> Response:
-        """The lesson."""
+        """Return the lesson."""
         self.only("consistency", "min_index")
         revision = self.read_index()
         return self.answer(LessonSerializer(selectors.lesson(lesson_id)).data, revision=revision)
@@ -245,13 +245,15 @@ class OneLesson(CoordinationEndpoint):
         operation_id="update_lesson",
     )
     def patch(self, request: Request, lesson_id: uuid.UUID) -> Response:
-        """The lesson as it is now."""
+        """Update, archive or reopen the lesson, and return it."""
         self.only()
         change = self.body(ChangedLessonSerializer)
         archived = change.pop("archived", None)
         selectors.lesson(lesson_id)
-        with transaction.atomic():  # where the log does not answer, the client reads that nothing was changed
-            if archived is not None:  # before the row is held: the whole projection would wait for it
+        # If the log is unavailable, the client is told that nothing was changed, so roll everything back.
+        with transaction.atomic():
+            # Archive before the update locks the row, or the whole projection would wait for that lock.
+            if archived is not None:
                 _with_known_project(services.checked_lesson_changes, **change)
                 status, revision = services.archive_lesson(lesson_id, by=self.by, archived=archived)
             shown = LessonSerializer(_with_known_project(services.update_lesson, lesson_id, **change)).data
@@ -268,14 +270,14 @@ class OneLesson(CoordinationEndpoint):
         operation_id="delete_lesson",
     )
     def delete(self, request: Request, lesson_id: uuid.UUID) -> Response:
-        """Nothing."""
+        """Delete the lesson."""
         self.only()
         revision = services.delete_lesson(lesson_id, by=self.by)
         return self.answer(None, revision=revision, status=204)
 
 
 class Progress(CoordinationEndpoint):
-    """How far a lesson is."""
+    """The progress of one lesson."""
 
     scopes = {"GET": AGENTS}
 
@@ -289,7 +291,7 @@ class Progress(CoordinationEndpoint):
         operation_id="get_lesson_progress",
     )
     def get(self, request: Request, lesson_id: uuid.UUID) -> Response:
-        """Counts, percent and an estimate."""
+        """Return the task counts, the percentage completed and the estimated time left."""
         self.only("consistency", "min_index")
         revision = self.read_index()
         progress = selectors.lesson_progress(lesson_id)
@@ -297,7 +299,7 @@ class Progress(CoordinationEndpoint):
 
 
 def _with_known_project(service: Any, *arguments: Any, **values: Any) -> Lesson:
-    """The service's lesson; a project id that does not exist is an error of the body."""
+    """Call `service`, reporting an unknown project id as a validation error instead of a 404."""
     try:
         return service(*arguments, **values)
     except NotFound as error:

@@ -1,4 +1,4 @@
-"""Locks: acquire, renew, release, look."""
+"""API endpoints that acquire, renew, release and inspect locks."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ NOT_THE_HOLDER = (
 )
 
 KEY_TEXT = re.compile(r"[^\x00-\x1f\x7f-\x9f\ufffd]+")
-"""Whatever a file may be called. The server reads bytes that are no UTF-8 as U+FFFD: two such keys would be one."""
+"""The pattern of a lock key, which is permissive enough for file names.
+
+U+FFFD is excluded because the server decodes invalid UTF-8 to it, so two different keys could collide.
+"""
 
 KEY = OpenApiParameter(
     "key",
@@ -162,7 +165,7 @@ class ReleasedLockSerializer(serializers.Serializer):
 
 
 class LockFilter(django_filters.FilterSet):
-    """Which locks."""
+    """Query filters for the list of locks."""
 
     owner_id = django_filters.CharFilter(strip=False, help_text="Only locks held under this name.")
 
@@ -172,7 +175,7 @@ class LockFilter(django_filters.FilterSet):
 
 
 class Locks(CoordinationEndpoint):
-    """All held locks."""
+    """The collection of held locks."""
 
     scopes = {"GET": AGENTS}
 
@@ -186,7 +189,7 @@ class Locks(CoordinationEndpoint):
         operation_id="list_locks",
     )
     def get(self, request: Request) -> Response:
-        """One page."""
+        """Return a page of locks."""
         return self.one_page(access.locks(self.caller), LockFilter, ORDERINGS, LockSerializer)
 
 
@@ -206,7 +209,7 @@ class Lock(CoordinationEndpoint):
         operation_id="get_lock",
     )
     def get(self, request: Request, key: str) -> Response:
-        """The lock."""
+        """Return the lock."""
         self.only("consistency", "min_index")
         check_key(key)
         revision = self.read_index()
@@ -214,7 +217,7 @@ class Lock(CoordinationEndpoint):
 
 
 class Acquire(Step):
-    """Take a lock."""
+    """The endpoint that acquires a lock."""
 
     thing = Lock
     scopes = {"POST": AGENTS}
@@ -238,7 +241,7 @@ class Acquire(Step):
         operation_id="acquire_lock",
     )
     def post(self, request: Request, key: str) -> Response:
-        """The lock."""
+        """Acquire the lock and return it with its fencing token."""
         self.only()
         check_key(key)
         wish = self.body(AcquireSerializer)
@@ -254,7 +257,7 @@ class Acquire(Step):
 
 
 class Renew(Step):
-    """Keep a lock."""
+    """The endpoint that renews a lock."""
 
     thing = Lock
     scopes = {"POST": AGENTS}
@@ -272,7 +275,7 @@ class Renew(Step):
         operation_id="renew_lock",
     )
     def post(self, request: Request, key: str) -> Response:
-        """The lock."""
+        """Renew the lock and return it with its new expiry."""
         self.only()
         check_key(key)
         wish = self.body(RenewLockSerializer)
@@ -283,7 +286,7 @@ class Renew(Step):
 
 
 class Release(Step):
-    """Give a lock back."""
+    """The endpoint that releases a lock."""
 
     thing = Lock
     scopes = {"POST": AGENTS}
@@ -299,7 +302,7 @@ class Release(Step):
         operation_id="release_lock",
     )
     def post(self, request: Request, key: str) -> Response:
-        """That it is free."""
+        """Release the lock."""
         self.only()
         check_key(key)
         wish = self.body(HolderSerializer)
@@ -308,13 +311,13 @@ class Release(Step):
 
 
 def check_key(key: str) -> None:
-    """Refuses a key with characters that no lock has."""
+    """Raise a validation problem unless `key` is a valid lock key."""
     if len(key) > 255 or not KEY_TEXT.fullmatch(key):
         raise invalid(("path", "key"), "Must be up to 255 characters in UTF-8, and no control characters.")
 
 
 def shown(held: services.HeldLock) -> dict[str, Any]:
-    """A lock as its holder is told of it."""
+    """Return the response body for an acquired or renewed lock."""
     return {
         "lock_key": held.lock_key,
         "owner_id": held.owner_id,

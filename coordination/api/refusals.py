@@ -1,4 +1,4 @@
-"""What the errors of the coordination half mean to a client, in one place."""
+"""Translation of coordination errors to HTTP problem documents (RFC 9457)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gaia_site.problems import KINDS, FieldError, Problem, invalid
 
 INDEX_HEADER = "X-Raft-Index"
 STALE_HEADER = "X-Raft-Stale"
-"""As a node's own answers have it."""
+"""The same header that a node sets on its own responses."""
 
 _ABOUT_THE_BODY = {
     RejectionCode.UNKNOWN_DEPENDENCY: ("body", "depends_on"),
@@ -22,7 +22,7 @@ _ABOUT_THE_BODY = {
 
 
 def problem_of(error: Exception) -> Exception:
-    """The problem that `error` is to a client; other errors come back as they are."""
+    """Return the `Problem` for a coordination error. Any other exception is returned unchanged."""
     match error:
         case RejectedError():
             return _rejected(error)
@@ -65,16 +65,17 @@ def _rejected(error: RejectedError) -> Problem:
 
 
 def _sentence(detail: str) -> str:
-    """With a capital, but for a name at its beginning: node-1 is not Node-1."""
+    """Capitalize `detail` and end it with a period. A leading identifier such as node-1 keeps its case."""
     first_word, _, _ = detail.partition(" ")
     begin = detail[:1].upper() if first_word.isalpha() else detail[:1]
     return begin + detail[1:].rstrip(".") + "." if detail else ""
 
 
 def item(answer: Mapping[str, Any] | Exception, status: int = 200, **named: Any) -> dict[str, Any]:
-    """One line of a batch's answer: `status` is the code the item alone would have got.
+    """Return one item of a batch response, from a result or an error.
 
-    An object that has a status of its own shows it as `state`; a refusal is its problem.
+    `status` is the HTTP status that the item would have got as a request of its own, so an object's own
+    status is renamed to `state`. An error becomes its problem document.
     """
     if isinstance(answer, Exception):
         problem = problem_of(answer)

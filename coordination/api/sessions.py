@@ -1,4 +1,4 @@
-"""Sessions: register, heartbeat, change, pause, resume, drain, fail, leave."""
+"""API endpoints for sessions: registration, heartbeats, updates, status changes and deregistration."""
 
 from __future__ import annotations
 
@@ -110,10 +110,13 @@ class SessionSerializer(RowSerializer):
 
 
 class NewSessionNameField(SessionNameField):
-    """A name that has an address: `sessions/web/` is the session `web`, and clients resolve dots."""
+    """The name of a new session, which must also be usable in a URL.
+
+    `sessions/web/` refers to the session `web`, and clients normalize the path segments `.` and `..` away.
+    """
 
     def run_validators(self, value: str) -> None:
-        """After what is asked of every name."""
+        """Run the checks for any session name, then reject names that no URL could refer to."""
         super().run_validators(value)
         if value.endswith("/") or value in (".", ".."):
             raise serializers.ValidationError("Must not end with a slash, nor be . or ..")
@@ -330,7 +333,7 @@ class HeartbeatAnswerSerializer(serializers.Serializer):
 
 @extend_schema_field(NamedHeartbeatSerializer(many=True))
 class HeartbeatsField(serializers.ListField):
-    """Any values: each is judged by itself, so that a wrong one holds up no other."""
+    """A list of arbitrary values. The view validates each, so that a bad one does not fail the batch."""
 
 
 class HeartbeatsSerializer(StrictSerializer):
@@ -392,7 +395,7 @@ class ReleasedSerializer(serializers.Serializer):
 
 
 class SessionFilter(django_filters.FilterSet):
-    """Which sessions."""
+    """Query filters for the list of sessions."""
 
     status = choices_filter(SessionStatus, help_text="Only sessions with this status.")
     health_status = choices_filter(Health, help_text="Only sessions with this health.")
@@ -413,7 +416,7 @@ class SessionFilter(django_filters.FilterSet):
     def filter_available(
         self, rows: QuerySet[ClaudeSession], name: str, value: Any
     ) -> QuerySet[ClaudeSession]:
-        """Those that can, or cannot, take a task now."""
+        """Keep the sessions that can take a task now, or those that cannot if `value` is false."""
         available = ClaudeSession.objects.available()
         return (
             rows.filter(pk__in=available.values("pk"))
@@ -423,7 +426,7 @@ class SessionFilter(django_filters.FilterSet):
 
 
 class Sessions(CoordinationEndpoint):
-    """All sessions."""
+    """The collection of sessions."""
 
     scopes = {"GET": AGENTS, "POST": AGENTS}
 
@@ -437,7 +440,7 @@ class Sessions(CoordinationEndpoint):
         operation_id="list_sessions",
     )
     def get(self, request: Request) -> Response:
-        """One page."""
+        """Return a page of sessions."""
         return self.one_page(access.sessions(self.caller), SessionFilter, ORDERINGS, SessionSerializer)
 
     @describes(
@@ -463,7 +466,7 @@ class Sessions(CoordinationEndpoint):
         operation_id="register_session",
     )
     def post(self, request: Request) -> Response:
-        """201, or 200 for a list."""
+        """Register one session (201) or a batch (200)."""
         self.only()
         items = self.items()
         if items is not None:
@@ -496,12 +499,12 @@ class Sessions(CoordinationEndpoint):
 
 
 class OneSession(CoordinationEndpoint):
-    """A call about one session."""
+    """The base class of the views that act on one session."""
 
     def check_own(self, session: ClaudeSession, lease_token: int | None) -> None:
-        """Raises unless the caller shows the session's lease, is its owner, or operates the system.
+        """Raise unless the caller has the session's lease token, owns the session, or is an operator.
 
-        By the rows, which lag. Whose the lease is the node decides.
+        This is only a first check against rows that may lag. The node makes the final decision on ownership.
         """
         if lease_token is not None and not selectors.is_lease_of(session, lease_token):
             raise Problem("lease-expired", "This lease_token is not the session's.")
@@ -528,7 +531,7 @@ class Session(OneSession):
         operation_id="get_session",
     )
     def get(self, request: Request, name: str) -> Response:
-        """The session."""
+        """Return the session."""
         self.only("consistency", "min_index")
         revision = self.read_index()
         session = selectors.session(name)
@@ -554,7 +557,7 @@ class Session(OneSession):
         operation_id="update_session",
     )
     def patch(self, request: Request, name: str) -> Response:
-        """The session as it is now."""
+        """Update the session and return it."""
         self.only()
         change = self.body(ChangedSessionSerializer)
         session = selectors.session(name)
@@ -596,7 +599,7 @@ class Session(OneSession):
         operation_id="deregister_session",
     )
     def delete(self, request: Request, name: str) -> Response:
-        """What became of its tasks."""
+        """Deregister the session and report what happened to its tasks."""
         self.only()
         wish = self.body(ReasonSerializer)
         self.check_own(selectors.session(name), wish.get("lease_token"))
@@ -631,7 +634,7 @@ class Heartbeat(Step):
         operation_id="send_heartbeat",
     )
     def post(self, request: Request, name: str) -> Response:
-        """The renewed lease."""
+        """Renew the lease and return any directives."""
         self.only()
         wish = self.body(HeartbeatSerializer)
         done = services.record_heartbeat(heartbeat_of(name, wish), by=self.by)
@@ -639,7 +642,7 @@ class Heartbeat(Step):
 
 
 class Heartbeats(CoordinationEndpoint):
-    """The heartbeats of many sessions."""
+    """The endpoint for a batch of heartbeats."""
 
     scopes = {"POST": AGENTS}
 
@@ -656,7 +659,7 @@ class Heartbeats(CoordinationEndpoint):
         operation_id="send_heartbeats",
     )
     def post(self, request: Request) -> Response:
-        """How many were renewed, and which were not."""
+        """Renew the leases, and report how many were accepted and which were rejected."""
         self.only()
         items = self.body(HeartbeatsSerializer)["heartbeats"]
         check_batch(items)
@@ -672,20 +675,20 @@ class Heartbeats(CoordinationEndpoint):
 
 
 class _Transition(OneSession, Step):
-    """A change of a session's status, by an admin or by the session itself."""
+    """The base class of the views with which an operator or a session's owner changes its status."""
 
     thing = Session
     scopes = {"POST": AGENTS}
 
     def wish(self, name: str) -> Mapping[str, Any]:
-        """The body, once the caller has shown that the session is theirs to change."""
+        """Return the validated body, after checking that the caller may change the session."""
         self.only()
         wish = self.body(ReasonSerializer)
         self.check_own(selectors.session(name), wish.get("lease_token"))
         return wish
 
     def changed(self, name: str, to: str) -> Response:
-        """The session after the change."""
+        """Set the session's status to `to` and return the session."""
         wish = self.wish(name)
         grant = services.set_session_status(name, to, by=self.by, reason=wish["reason"])
         session = self.as_written(grant.revision, lambda: selectors.session(name))
@@ -710,7 +713,7 @@ def _describes_transition(verb: str, about: str, *, conflict: str) -> Any:
 
 
 class Pause(_Transition):
-    """Pause."""
+    """The endpoint that pauses a session."""
 
     @_describes_transition(
         "pause",
@@ -721,12 +724,12 @@ class Pause(_Transition):
         conflict="the session is draining, failed or offline.",
     )
     def post(self, request: Request, name: str) -> Response:
-        """The session."""
+        """Pause the session and return it."""
         return self.changed(name, SessionStatus.PAUSED.value)
 
 
 class Resume(_Transition):
-    """Resume."""
+    """The endpoint that resumes a session."""
 
     @_describes_transition(
         "resume",
@@ -737,12 +740,12 @@ class Resume(_Transition):
         conflict="the session is offline. Register it again.",
     )
     def post(self, request: Request, name: str) -> Response:
-        """The session."""
+        """Resume the session and return it."""
         return self.changed(name, SessionStatus.IDLE.value)
 
 
 class Drain(_Transition):
-    """Drain."""
+    """The endpoint that drains a session."""
 
     @_describes_transition(
         "drain",
@@ -753,12 +756,12 @@ class Drain(_Transition):
         conflict="the session is failed or offline.",
     )
     def post(self, request: Request, name: str) -> Response:
-        """The session."""
+        """Start draining the session and return it."""
         return self.changed(name, SessionStatus.DRAINING.value)
 
 
 class Fail(_Transition):
-    """Fail."""
+    """The endpoint that marks a session as failed."""
 
     @describes(
         tag=TAG,
@@ -778,7 +781,7 @@ class Fail(_Transition):
         operation_id="fail_session",
     )
     def post(self, request: Request, name: str) -> Response:
-        """What became of its tasks."""
+        """Fail the session and report what happened to its tasks."""
         wish = self.wish(name)
         released = services.fail_session(name, wish["reason"], by=self.by)
         return self.answer(_released(released, "failed"), revision=released.revision)
@@ -788,7 +791,7 @@ class Fail(_Transition):
 
 
 def heartbeat_of(name: str, wish: Mapping[str, Any]) -> services.Heartbeat:
-    """The service's heartbeat from a checked body."""
+    """Convert a validated body to the service's `Heartbeat`."""
     return services.Heartbeat(
         session_name=name,
         lease_token=wish["lease_token"],
@@ -802,7 +805,7 @@ def heartbeat_of(name: str, wish: Mapping[str, Any]) -> services.Heartbeat:
 
 
 def heartbeat_answer(done: services.HeartbeatDone) -> dict[str, Any]:
-    """The body that answers one heartbeat."""
+    """Return the response body for one heartbeat."""
     return {
         "lease_expires_at": done.lease_expires_at,
         "status": done.status,
@@ -813,7 +816,7 @@ def heartbeat_answer(done: services.HeartbeatDone) -> dict[str, Any]:
 def heartbeats_answer(
     wishes: list[services.Heartbeat], done: list[services.HeartbeatDone | RejectedError]
 ) -> dict[str, Any]:
-    """The body that answers many."""
+    """Return the response body for a batch of heartbeats."""
     rejected = []
     directives: dict[str, list[dict[str, Any]]] = {}
     for wish, one in zip(wishes, done, strict=True):
@@ -826,13 +829,13 @@ def heartbeats_answer(
 
 
 def check_lesson(lesson_id: Any) -> None:
-    """Refuses a lesson that does not exist."""
+    """Raise a validation problem if `lesson_id` is given and the lesson does not exist."""
     if lesson_id and lesson_id not in _known_lessons([lesson_id]):
         raise no_such_lesson(("body", "lesson_id"))
 
 
 def no_such_lesson(loc: tuple[str | int, ...]) -> Problem:
-    """The refusal of a lesson that does not exist."""
+    """Return the validation problem for an unknown lesson id at `loc`."""
     return invalid(loc, "There is no such lesson.")
 
 
@@ -842,7 +845,7 @@ def _known_lessons(lesson_ids: Any) -> set[Any]:
 
 
 def new_session(wish: Mapping[str, Any], caller: Principal) -> services.NewSession:
-    """What a valid body asks for."""
+    """Convert a validated body to the service's `NewSession`."""
     return services.NewSession(
         session_name=wish["session_name"],
         tier=wish["tier"],
@@ -860,7 +863,7 @@ def new_session(wish: Mapping[str, Any], caller: Principal) -> services.NewSessi
 
 
 def granted(wish: Mapping[str, Any], grant: services.SessionGrant) -> dict[str, Any]:
-    """The body that answers a registration."""
+    """Return the response body for a registration."""
     return {
         "id": grant.id,
         "session_name": grant.session_name,
@@ -879,7 +882,7 @@ def granted(wish: Mapping[str, Any], grant: services.SessionGrant) -> dict[str, 
 
 
 def _written(wish: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields of a wish that a session shows as they were written."""
+    """Return the request's fields that the response echoes, in their response format."""
     shown: dict[str, Any] = {}
     if "lesson_id" in wish:
         shown["lesson_id"] = wish["lesson_id"] or None

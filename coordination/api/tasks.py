@@ -1,4 +1,4 @@
-"""Tasks: into the queue, out of it, and how they end."""
+"""API endpoints for tasks: enqueueing, claiming, completing and failing, and the operator's actions."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ _REFERENCES = {"lesson": "lesson_id", "session": "target_session", "task": "depe
 
 
 def soon_enough(run_after: datetime) -> None:
-    """Refuses a time that the log cannot count to."""
+    """Reject a `run_after` beyond the longest delay that the state machine accepts."""
     if run_after - datetime.now(UTC) > RUN_AFTER_MOST:
         raise serializers.ValidationError("Must lie within ten years.")
 
@@ -486,7 +486,7 @@ class CompletionSerializer(CompleteSerializer):
 
 @extend_schema_field(CompletionSerializer(many=True))
 class CompletionsField(serializers.ListField):
-    """Any values: each is judged by itself, so that a wrong one holds up no other."""
+    """A list of arbitrary values. The view validates each, so that a bad one does not fail the batch."""
 
 
 class CompletionsSerializer(StrictSerializer):
@@ -602,7 +602,7 @@ class ExplanationSerializer(serializers.Serializer):
 
 
 class TaskFilter(django_filters.FilterSet):
-    """Which tasks."""
+    """Query filters for the list of tasks."""
 
     status = choices_filter(TaskStatus, help_text="Only tasks with this status.")
     task_type = django_filters.CharFilter(strip=False, help_text="Only tasks of this type.")
@@ -622,7 +622,7 @@ class TaskFilter(django_filters.FilterSet):
         field_name="created_at", lookup_expr="gt", help_text="Only tasks created after this time."
     )
     brief = Flag(
-        method=lambda rows, *_: rows,  # the same tasks: the view heeds it
+        method=lambda rows, *_: rows,  # filters nothing: the view reads this flag
         help_text="If true, omits `task_data`, `result` and `error_message`, which can be large.",
     )
 
@@ -632,7 +632,7 @@ class TaskFilter(django_filters.FilterSet):
 
 
 class Tasks(CoordinationEndpoint):
-    """All tasks."""
+    """The collection of tasks."""
 
     scopes = {"GET": AGENTS, "POST": AGENTS}
 
@@ -649,7 +649,7 @@ class Tasks(CoordinationEndpoint):
         operation_id="list_tasks",
     )
     def get(self, request: Request) -> Response:
-        """One page."""
+        """Return a page of tasks."""
         known = access.tasks(self.caller).select_related("claimed_by", "target_session")
         if request.query_params.get("brief") in ("true", "1"):
             return self.one_page(known.defer(*LARGE), TaskFilter, ORDERINGS, _BriefTaskSerializer)
@@ -686,7 +686,7 @@ class Tasks(CoordinationEndpoint):
         operation_id="enqueue_task",
     )
     def post(self, request: Request) -> Response:
-        """201 the task, 200 where it was there, 200 for a list."""
+        """Enqueue one task (201, or 200 if it already exists) or a batch (200)."""
         self.only()
         items = self.items()
         if items is not None:
@@ -726,7 +726,7 @@ class Task(CoordinationEndpoint):
         operation_id="get_task",
     )
     def get(self, request: Request, task_id: uuid.UUID) -> Response:
-        """The task."""
+        """Return the task with its attempts. Only operators see the token of a running attempt."""
         self.only("consistency", "min_index")
         revision = self.read_index()
         shown = TaskWithHistorySerializer(selectors.task(task_id)).data
@@ -754,7 +754,7 @@ class Task(CoordinationEndpoint):
         operation_id="update_task",
     )
     def patch(self, request: Request, task_id: uuid.UUID) -> Response:
-        """The task after the change."""
+        """Update the pending task and return its state."""
         self.only()
         change = self.body(ChangedTaskSerializer)
         if change.get("target_session", "") is None:
@@ -784,7 +784,7 @@ class Task(CoordinationEndpoint):
         operation_id="delete_task",
     )
     def delete(self, request: Request, task_id: uuid.UUID) -> Response:
-        """Nothing."""
+        """Delete the task."""
         self.only()
         selectors.task(task_id)
         revision = services.delete_task(task_id, by=self.by)
@@ -792,7 +792,7 @@ class Task(CoordinationEndpoint):
 
 
 class Claim(CoordinationEndpoint):
-    """Out of the queue."""
+    """The endpoint through which sessions claim tasks."""
 
     scopes = {"POST": AGENTS}
 
@@ -820,7 +820,7 @@ class Claim(CoordinationEndpoint):
         operation_id="claim_tasks",
     )
     def post(self, request: Request) -> Response:
-        """The claims."""
+        """Claim tasks and return them with their payloads and tokens."""
         self.only()
         wish = self.body(ClaimSerializer)
         claimed = services.claim(
@@ -835,7 +835,7 @@ class Claim(CoordinationEndpoint):
 
 
 class Start(CoordinationEndpoint):
-    """Work begins."""
+    """The endpoint that starts a claimed task."""
 
     scopes = {"POST": AGENTS}
 
@@ -852,7 +852,7 @@ class Start(CoordinationEndpoint):
         operation_id="start_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
-        """The task."""
+        """Mark the task as in progress and return its state."""
         self.only()
         wish = self.body(TokenSerializer)
         done = services.start(task_id, wish["claim_token"], by=self.by)
@@ -860,7 +860,7 @@ class Start(CoordinationEndpoint):
 
 
 class Renew(CoordinationEndpoint):
-    """Work goes on."""
+    """The endpoint that renews a claim."""
 
     scopes = {"POST": AGENTS}
 
@@ -878,7 +878,7 @@ class Renew(CoordinationEndpoint):
         operation_id="renew_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
-        """The task with its new claim_expires_at."""
+        """Renew the claim and return the task's state with its new `claim_expires_at`."""
         self.only()
         wish = self.body(RenewTaskSerializer)
         progress = wish.get("progress") or {}
@@ -893,7 +893,7 @@ class Renew(CoordinationEndpoint):
 
 
 class Complete(CoordinationEndpoint):
-    """Work is done."""
+    """The endpoint that completes a task."""
 
     scopes = {"POST": AGENTS}
 
@@ -910,7 +910,7 @@ class Complete(CoordinationEndpoint):
         operation_id="complete_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
-        """The task."""
+        """Complete the task and return its state."""
         self.only()
         wish = self.body(CompleteSerializer)
         done = services.complete(task_id, wish["claim_token"], wish["result"], by=self.by)
@@ -918,7 +918,7 @@ class Complete(CoordinationEndpoint):
 
 
 class Completions(CoordinationEndpoint):
-    """Much work is done."""
+    """The endpoint that completes a batch of tasks."""
 
     scopes = {"POST": AGENTS}
 
@@ -937,7 +937,7 @@ class Completions(CoordinationEndpoint):
         operation_id="complete_tasks",
     )
     def post(self, request: Request) -> Response:
-        """One `{status}` each, in order."""
+        """Complete the tasks and return one result for each, in order."""
         self.only()
         items = self.body(CompletionsSerializer)["completions"]
         check_batch(items)
@@ -952,7 +952,7 @@ class Completions(CoordinationEndpoint):
 
 
 class Fail(CoordinationEndpoint):
-    """Work went wrong."""
+    """The endpoint that reports a failed attempt."""
 
     scopes = {"POST": AGENTS}
 
@@ -972,7 +972,7 @@ class Fail(CoordinationEndpoint):
         operation_id="fail_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
-        """The task: its status, retry_count and run_after."""
+        """Fail the attempt and return the task's `status`, `retry_count` and `run_after`."""
         self.only()
         wish = self.body(FailSerializer)
         done = services.fail(
@@ -982,7 +982,7 @@ class Fail(CoordinationEndpoint):
 
 
 class Cancel(CoordinationEndpoint):
-    """An operator ends it."""
+    """The endpoint through which an operator cancels a task."""
 
     scopes = {"POST": ("admin",)}
 
@@ -1006,7 +1006,7 @@ class Cancel(CoordinationEndpoint):
         operation_id="cancel_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
-        """The task."""
+        """Cancel the task and return its state."""
         self.only()
         reason = self.body(TaskReasonSerializer)["reason"]
         done = services.cancel(task_id, by=self.by, reason=reason)
@@ -1014,7 +1014,7 @@ class Cancel(CoordinationEndpoint):
 
 
 class Retry(CoordinationEndpoint):
-    """An operator gives it another chance."""
+    """The endpoint through which an operator requeues a failed or cancelled task."""
 
     scopes = {"POST": ("admin",)}
 
@@ -1039,7 +1039,7 @@ class Retry(CoordinationEndpoint):
         operation_id="retry_task",
     )
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
-        """The task."""
+        """Requeue the task and return its state."""
         self.only()
         self.body(RetrySerializer)
         done = services.retry(task_id, by=self.by)
@@ -1047,7 +1047,7 @@ class Retry(CoordinationEndpoint):
 
 
 class Explain(CoordinationEndpoint):
-    """Why a task is or is not assigned."""
+    """The endpoint that explains why a task is or is not assigned."""
 
     scopes = {"GET": AGENTS}
 
@@ -1063,11 +1063,11 @@ class Explain(CoordinationEndpoint):
         operation_id="explain_task",
     )
     def get(self, request: Request, task_id: uuid.UUID) -> Response:
-        """The checks of the task, and how each session scores for it."""
+        """Return what holds the task back, and how each candidate session scores for it."""
         self.only()
         task = selectors.task(task_id)
         live = services.explain_task(task_id)
-        if live is None and not task.is_final():  # it may have ended a moment ago
+        if live is None and not task.is_final():  # it may just have finished
             task = self.as_written(selectors.applied_revision(), lambda: selectors.task(task_id))
         return self.answer(_explanation(task, live), revision=self.index_of_rows())
 
@@ -1085,7 +1085,7 @@ def _explanation(task: DistributedTask, live: dict[str, Any] | None) -> dict[str
 
 
 def claim_answer(claimed: services.ClaimedTasks) -> dict[str, Any]:
-    """The body that answers a claim."""
+    """Return the response body for a claim request."""
     tasks = [
         {
             "id": task.id,
@@ -1105,7 +1105,7 @@ def claim_answer(claimed: services.ClaimedTasks) -> dict[str, Any]:
 
 
 def task_change(done: services.TaskChange) -> dict[str, Any]:
-    """The body that answers a command about one task."""
+    """Return the response body for a command on one task."""
     return {
         "id": done.task_id,
         "status": done.status,
@@ -1119,7 +1119,7 @@ def task_change(done: services.TaskChange) -> dict[str, Any]:
 def completion_lines(
     wishes: list[services.Completion], answers: list[services.TaskChange | CoordinationError]
 ) -> list[dict[str, Any]]:
-    """One line for each completion."""
+    """Return one batch response item for each completion."""
     return [
         item(answer if isinstance(answer, Exception) else task_change(answer), id=wish.task_id)
         for wish, answer in zip(wishes, answers, strict=True)
@@ -1127,7 +1127,7 @@ def completion_lines(
 
 
 def new_task(wish: Mapping[str, Any]) -> services.NewTask:
-    """What a valid body asks for."""
+    """Convert a validated body to the service's `NewTask`."""
     return services.NewTask(
         idempotency_key=wish["idempotency_key"],
         task_type=wish["task_type"],
@@ -1147,7 +1147,7 @@ def new_task(wish: Mapping[str, Any]) -> services.NewTask:
 
 
 def missing(error: NotFound, loc: tuple[str | int, ...]) -> Exception:
-    """A body that names something that does not exist is wrong at that place."""
+    """Convert NotFound for a referenced object to a validation problem on the field that refers to it."""
     return invalid((*loc, _REFERENCES[error.kind]), f"There is no {error.kind} {error.name}.")
 
 
@@ -1163,5 +1163,5 @@ def _line(
 
 
 def _last(answers: list[Any]) -> int:
-    """The newest index that any line of a batch is about."""
+    """Return the highest revision among a batch's results, or 0."""
     return max((getattr(answer, "revision", 0) for answer in answers), default=0)

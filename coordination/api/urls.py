@@ -1,4 +1,4 @@
-"""Addresses of the coordination API. Names of sessions and keys of locks may hold slashes."""
+"""URLs of the coordination API. Session names and lock keys may contain slashes."""
 
 from __future__ import annotations
 
