@@ -1,4 +1,4 @@
-"""Django admin of the coordination half: windows onto the projection, with actions through the services."""
+"""The Django admin for coordination: read-only views of the projection, with actions that call services."""
 
 from coordination.admin import cluster, lessons, locks, sessions, tasks
 

@@ -1,4 +1,4 @@
-"""An event as a line of the audit log: what it happened to, with the way to its page, and its facts."""
+"""Formatting of events for the audit log: the subject, a link to its admin page, and the details."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _SUBJECTS: dict[str, tuple[type[Model], str]] = {
     "affinity": (Lesson, "id"),
     "lock": (DistributedLock, "lock_key"),
 }
-"""By the first word of an event's kind: the rows that its subject names, and by which field."""
+"""The model and field that an event's subject refers to, by the first word of the event's kind."""
 
 _OF_THE_LOGICAL_CLOCK = frozenset(
     {
@@ -32,12 +32,18 @@ _OF_THE_LOGICAL_CLOCK = frozenset(
         *("order_ms", "order_seq"),
     }
 )
-"""Moments and places that only the machine can read. A person takes "expires_ms 122394" for two minutes."""
+"""Event fields that hold logical clock times or queue positions, which the audit log hides.
+
+They would mislead: a person reads "expires_ms 122394" as two minutes.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """`address` is empty where the subject has no row any more, or none that this person may see."""
+    """One line of the audit log.
+
+    `address` is the URL of the subject's page. It is empty if the row is gone or the user may not view it.
+    """
 
     event: CoordinationEvent
     subject: str
@@ -46,7 +52,7 @@ class Line:
 
 
 def lines_of(request: HttpRequest, events: list[CoordinationEvent]) -> list[Line]:
-    """With one query for each kind of subject among them."""
+    """Return a line for each event, using one query for each kind of subject."""
     rows = {
         word: _rows(request, word, {event.subject for event in events if _word(event) == word})
         for word in set(map(_word, events)) & set(_SUBJECTS)
@@ -63,7 +69,7 @@ def _rows(request: HttpRequest, word: str, subjects: set[str]) -> dict[str, Mode
     page = admin.site.get_model_admin(model)
     if not page.has_view_permission(request):
         return {}
-    if field == "id":  # to the log an id is any text
+    if field == "id":  # the log accepts any string as an id
         subjects = {subject for subject in subjects if re.fullmatch(UUIDConverter.regex, subject)}
     found = page.get_queryset(request).filter(**{f"{field}__in": subjects})
     return {str(getattr(row, field)): row for row in found}
@@ -77,7 +83,7 @@ def _line(event: CoordinationEvent, row: Any) -> Line:
 
 
 def _facts(event: CoordinationEvent) -> str:
-    """Names and values, without the empty ones and what the subject says."""
+    """Format the event's data as names and values, omitting empty values and repeats of the subject."""
     facts = {
         name: value
         for name, value in event.data.items()

@@ -1,7 +1,7 @@
-"""The cluster and its history.
+"""Admin pages for the cluster and the audit log.
 
-The page stands at the projection's watermark, for that is the row that says how far the rows follow. Events
-have a key of two columns, which Django's lists cannot show; their page is our own.
+The admin needs a model to attach pages to, so these use `ProjectionState`, the watermark. The audit log is a
+custom page because Django's change lists do not support the events' composite primary key.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ _ADDRESS = re.compile(r"[A-Za-z0-9.\[\]:_-]{1,249}:\d{1,5}")
 
 @admin.register(ProjectionState)
 class ClusterAdmin(Window):
-    """Members, roles, lag; add, remove, hand over; and the audit log."""
+    """The cluster's status, membership changes, leadership transfer and the audit log."""
 
     def get_urls(self) -> list[URLPattern]:
-        """Our pages before Django's."""
+        """Put the custom pages before Django's, so that they match first."""
         wrap = self.admin_site.admin_view
         return [
             path("transfer/", wrap(self.transfer_view), name="coordination_cluster_transfer"),
@@ -45,7 +45,7 @@ class ClusterAdmin(Window):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """The cluster in one sentence, its members, and how far each is."""
+        """Show a one-sentence summary of the cluster, and its members with their lag."""
         self._check_view(request)
         status = None
         try:
@@ -65,7 +65,7 @@ class ClusterAdmin(Window):
         )
 
     def transfer_view(self, request: HttpRequest) -> HttpResponse:
-        """Hands leadership to the member that was chosen."""
+        """Transfer leadership to the chosen member."""
         if not self.has_act_permission(request):
             raise PermissionDenied
         node_id = request.POST.get("node_id", "")
@@ -78,7 +78,7 @@ class ClusterAdmin(Window):
         return HttpResponseRedirect(reverse("admin:coordination_projectionstate_changelist"))
 
     def add_member_view(self, request: HttpRequest) -> HttpResponse:
-        """Takes the member in that the form names."""
+        """Add the member that the form describes."""
         if not self.has_act_permission(request):
             raise PermissionDenied
         node_id, address = (request.POST.get(name, "").strip() for name in ("node_id", "address"))
@@ -94,7 +94,7 @@ class ClusterAdmin(Window):
         return HttpResponseRedirect(reverse("admin:coordination_projectionstate_changelist"))
 
     def remove_member_view(self, request: HttpRequest) -> HttpResponse:
-        """Asks once more, then sends the chosen member away."""
+        """Ask for confirmation, then remove the chosen member."""
         if not self.has_act_permission(request):
             raise PermissionDenied
         node_id = request.POST.get("node_id", "")
@@ -119,7 +119,7 @@ class ClusterAdmin(Window):
             messages.error(request, _failure("The members were not changed", error))
 
     def events_view(self, request: HttpRequest) -> HttpResponse:
-        """The audit log, newest first, by kind, subject or actor."""
+        """Show the audit log, newest first, optionally filtered by kind, subject or actor."""
         self._check_view(request)
         asked = {name: request.GET.get(name, "").strip()[:300] for name in ("kind", "subject", "actor")}
         rows = CoordinationEvent.objects.filter(**{name: value for name, value in asked.items() if value})
@@ -142,13 +142,13 @@ class ClusterAdmin(Window):
 
 
 def _failure(words: str, error: CoordinationError) -> str:
-    """Without an answer the change may have been made."""
+    """Return an error message that begins with `words`, unless the change may have been made after all."""
     known = "It is not known whether this was done" if isinstance(error, OutcomeUnknown) else words
     return f"{known}: {error}."
 
 
 def sentence_of(status: services.ClusterStatus | None) -> str:
-    """Healthy or not, and how many failures are left."""
+    """Summarize the cluster's health, and how many more node failures it can survive."""
     if status is None:
         return "No node answers: nothing can be registered, claimed or completed."
     if not status.leader:
@@ -158,7 +158,7 @@ def sentence_of(status: services.ClusterStatus | None) -> str:
     voters = [member for member in status.members if member.role != "learner"]
     missing = [member.id for member in voters if not member.counts]
     spare = (len(voters) - 1) // 2 - len(missing)
-    if status.role != "leader":  # no other knows who is heard
+    if status.role != "leader":  # only the leader knows which members are reachable
         left = "but could not be asked"
     elif missing:
         more = f"{spare} more" if spare > 0 else "no other"

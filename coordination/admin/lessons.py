@@ -1,4 +1,4 @@
-"""Lessons, their projects, and which sessions suit them."""
+"""Admin pages for lessons, projects and affinities."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gaia_site.row_page import Way
 
 @admin.register(Lesson)
 class LessonAdmin(Window):
-    """Lessons and how far they are."""
+    """Lessons with their progress."""
 
     change_list_template = "admin/coordination/list.html"
     list_display = ("title", "project", "state", "priority", "progress", "failed", "created_at")
@@ -28,11 +28,11 @@ class LessonAdmin(Window):
     actions = ("archive", "open_again")
 
     def actions_for(self, request: HttpRequest, lesson: Lesson) -> list[str]:
-        """Into the archive, or out of it."""
+        """Offer to archive the lesson, or to reopen it if it is archived."""
         return ["open_again" if lesson.status == "archived" else "archive"]
 
     def ways_from(self, request: HttpRequest, lesson: Lesson) -> list[Way]:
-        """Its tasks and its history."""
+        """Link to the lesson's tasks and history."""
         return [
             *way_to(request, DistributedTask, "Its tasks", "distributedtask_changelist", lesson=lesson.pk),
             *way_to_history(request, lesson.pk),
@@ -40,13 +40,16 @@ class LessonAdmin(Window):
 
     @admin.display(description="status", ordering="status")
     def state(self, lesson: Lesson) -> SafeString:
-        """The status as a badge. `completed` says that no task is left, also where all have failed."""
+        """Return the status as a badge.
+
+        `completed` only means that no task is left, even if all failed, so failures get a badge of their own.
+        """
         has_failed = lesson.status == "completed" and lesson.tasks_failed
         return badge("ended_with_failures" if has_failed else lesson.status)
 
     @admin.display(description="progress", ordering="tasks_completed")
     def progress(self, lesson: Lesson) -> SafeString:
-        """Completed tasks of all."""
+        """Return a meter of completed tasks out of the total."""
         return format_html(
             '<meter class="meter" min="0" max="{}" value="{}">{} %</meter>{} of {}',
             max(1, lesson.tasks_total),
@@ -58,19 +61,17 @@ class LessonAdmin(Window):
 
     @admin.display(description="failed", ordering="tasks_failed")
     def failed(self, lesson: Lesson) -> int:
-        """Tasks in the dead letter."""
+        """Return the number of tasks that have failed for good."""
         return lesson.tasks_failed
 
     @admin.action(description="Archive", permissions=["act"])
     def archive(self, request: HttpRequest, lessons: QuerySet[Lesson]) -> None:
-        """Archive each."""
         self.perform(
             request, lessons, lambda row, by: services.archive_lesson(row.pk, by=by), done="archived"
         )
 
     @admin.action(description="Open again", permissions=["act"])
     def open_again(self, request: HttpRequest, lessons: QuerySet[Lesson]) -> None:
-        """Take each out of the archive."""
         self.perform(
             request,
             lessons,
@@ -81,25 +82,24 @@ class LessonAdmin(Window):
 
 @admin.register(Project)
 class ProjectAdmin(Window):
-    """Groupings of lessons."""
+    """Projects, which group lessons."""
 
     list_display = ("name", "lessons_count", "created_at")
     search_fields = ("name__icontains",)
     ordering = ("name",)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Project]:
-        """With the number of lessons."""
+        """Annotate each project with its number of lessons, as `n`."""
         return super().get_queryset(request).annotate(n=Count("lessons"))
 
     @admin.display(description="lessons", ordering="n")
     def lessons_count(self, project: Project) -> int:
-        """How many lessons."""
         return project.n
 
 
 @admin.register(SessionAffinity)
 class AffinityAdmin(Window):
-    """Which session suits which lesson."""
+    """Affinities between sessions and lessons."""
 
     list_display = (
         "session",
@@ -118,7 +118,7 @@ class AffinityAdmin(Window):
 
     @admin.action(description="Forget", permissions=["act"])
     def forget(self, request: HttpRequest, affinities: QuerySet[SessionAffinity]) -> None:
-        """Delete each."""
+        """Delete the selected affinities."""
         self.perform(
             request, affinities, lambda row, by: services.delete_affinity(row.pk, by=by), done="forgotten"
         )

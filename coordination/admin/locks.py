@@ -1,4 +1,4 @@
-"""Locks that are held."""
+"""The admin page for held locks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gaia_site.row_page import Way
 
 @admin.register(DistributedLock)
 class LockAdmin(Window):
-    """Who holds what, and until when."""
+    """Locks with their holders and expiry times."""
 
     change_list_template = "admin/coordination/list.html"
     list_display = ("lock_key", "owner_id", "ends", "fencing_token", "renewed_count", "acquired_at")
@@ -27,17 +27,17 @@ class LockAdmin(Window):
     actions = ("force_release",)
 
     def ways_from(self, request: HttpRequest, lock: DistributedLock) -> list[Way]:
-        """Who has held it."""
+        """Link to the lock's history."""
         return way_to_history(request, lock.lock_key)
 
     @admin.display(description="ends", ordering="expires_at")
     def ends(self, lock: DistributedLock) -> str:
-        """How long it is held still."""
+        """Return the time until the lock expires."""
         return left(lock.expires_at, timezone.now())
 
     @admin.action(description="Force release", permissions=["act"])
     def force_release(self, request: HttpRequest, locks: QuerySet[DistributedLock]) -> HttpResponse | None:
-        """Free each from who holds it, with a reason."""
+        """Ask for a reason, then release the selected locks unless they have changed hands meanwhile."""
         reason = self.ask(
             request,
             locks,

@@ -1,4 +1,4 @@
-"""The fleet: every session, the troubled ones first."""
+"""The admin's fleet page, which lists all sessions with those in trouble first."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ FITTING = {
     "failed": ["resume"],
     "offline": [],
 }
-"""By status, the actions that change something."""
+"""The actions that have an effect on a session, by its status."""
 
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """One counter of the overview, which is also a filter."""
+    """One counter above the list. It links to the list filtered by its status."""
 
     word: str
     number: int
@@ -49,7 +49,7 @@ class Count:
 
 
 def session_counts(by_status: Mapping[str, int], status: str | None) -> list[Count]:
-    """The states with their numbers of sessions; `status` is the one looked at."""
+    """Return a counter for all sessions and one for each status. `status` is the current filter."""
     address = reverse("admin:coordination_claudesession_changelist")
     counts = [Count("all", sum(by_status.values()), address, status is None, is_bad=False)]
     return counts + [
@@ -65,7 +65,7 @@ def session_counts(by_status: Mapping[str, int], status: str | None) -> list[Cou
 
 
 def _in_words(window: Mapping[str, Any]) -> str:
-    """Of a time window as the API shows it."""
+    """Describe a time window, given in the format of `TimeWindowSerializer`."""
     days = ", ".join(window["days"]) or "every day"
     bounds = {"from": window["start"], "until": window["end"]}
     span = "".join(f" {word} {localize(moment)}" for word, moment in bounds.items() if moment)
@@ -73,7 +73,7 @@ def _in_words(window: Mapping[str, Any]) -> str:
 
 
 class AffinityInline(admin.TabularInline):
-    """What the session suits."""
+    """The session's affinities."""
 
     model = SessionAffinity
     fields = readonly_fields = (
@@ -87,16 +87,16 @@ class AffinityInline(admin.TabularInline):
     can_delete = False
 
     def has_add_permission(self, request: HttpRequest, obj: Any) -> bool:
-        """Through the API."""
+        """Refuse, because affinities are created through the API."""
         return False
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[SessionAffinity]:
-        """With what a row is called by."""
+        """Load the session and lesson too, which an affinity's `__str__` needs."""
         return super().get_queryset(request).select_related("session", "lesson")
 
 
 class AttemptInline(admin.TabularInline):
-    """What the session has done lately."""
+    """The session's most recent attempts."""
 
     model = TaskAttempt
     fields = readonly_fields = ("task", "attempt_number", "started_at", "ended_at", "outcome", "error")
@@ -106,11 +106,11 @@ class AttemptInline(admin.TabularInline):
     verbose_name_plural = "last attempts"
 
     def has_add_permission(self, request: HttpRequest, obj: Any) -> bool:
-        """They follow from claims."""
+        """Refuse, because only claims create attempts."""
         return False
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[TaskAttempt]:
-        """The last ones of the session that is looked at."""
+        """Return the latest ATTEMPTS_SHOWN attempts of the session being viewed."""
         match = request.resolver_match
         session_id = match.kwargs.get("object_id") if match else None
         last = TaskAttempt.objects.filter(session_id=session_id).order_by("-started_at")[:ATTEMPTS_SHOWN]
@@ -168,27 +168,31 @@ class SessionAdmin(Window):
     change_list_template = "admin/coordination/fleet.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[ClaudeSession]:
-        """Failed and leaving sessions first; last those that left, the latest before the others: most names come once."""
+        """Order by status as in ORDER, then by name.
+
+        Offline sessions are ordered by last heartbeat instead, newest first, because most names are used only
+        once.
+        """
         ranks = [When(status=status, then=Value(place)) for place, status in enumerate(ORDER)]
         rank = Case(*ranks, output_field=IntegerField())
         left_at = Case(When(status="offline", then=F("last_heartbeat")))
         return super().get_queryset(request).order_by(rank, left_at.desc(), "session_name")
 
     def actions_for(self, request: HttpRequest, session: ClaudeSession) -> list[str]:
-        """By its status."""
+        """Offer the actions that apply to the session's status."""
         return FITTING[session.status]
 
     def ways_from(self, request: HttpRequest, session: ClaudeSession) -> list[Way]:
-        """Its leases and what was done to it."""
+        """Link to the session's history."""
         return way_to_history(request, session.session_name)
 
     def get_urls(self) -> list[URLPattern]:
-        """The counters alone, for refreshing them."""
+        """Add the URL from which the page refreshes its counters."""
         view = self.admin_site.admin_view(self.counts_view)
         return [path("counts/", view, name="coordination_fleet_counts"), *super().get_urls()]
 
     def counts_view(self, request: HttpRequest) -> HttpResponse:
-        """The counters as a fragment."""
+        """Render the counters as an HTML fragment."""
         if not self.has_view_permission(request):
             return HttpResponse(status=403)
         return TemplateResponse(request, "admin/coordination/_counts.html", self._overview(request))
@@ -196,7 +200,7 @@ class SessionAdmin(Window):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """The list under its counters."""
+        """Show the list with the counters above it."""
         return super().changelist_view(
             request, {"title": "Fleet", **self._overview(request), **(extra_context or {})}
         )
@@ -214,22 +218,19 @@ class SessionAdmin(Window):
 
     @admin.display(description="status", ordering="status")
     def state(self, session: ClaudeSession) -> SafeString:
-        """The status as a badge."""
         return badge(session.status)
 
     @admin.display(description="health", ordering="health_status")
     def health(self, session: ClaudeSession) -> SafeString:
-        """The health as a badge."""
         return badge(session.health_status)
 
     @admin.display(description="tier, provider", ordering="tier")
     def kind(self, session: ClaudeSession) -> str:
-        """Which kind of agent it is."""
         return f"{session.get_tier_display()}, {session.get_provider_display()}"
 
     @admin.display(description="load", ordering="current_task_count")
     def load_now(self, session: ClaudeSession) -> SafeString:
-        """Places taken of all."""
+        """Return a meter of the tasks held out of the session's maximum."""
         taken, places = session.current_task_count, session.max_concurrent_tasks
         return format_html(
             '<meter class="meter" min="0" max="{}" value="{}">{}</meter>{} of {}',
@@ -242,45 +243,41 @@ class SessionAdmin(Window):
 
     @admin.display(description="lease", ordering="lease_expires_at")
     def lease(self, session: ClaudeSession) -> str:
-        """How long it still runs. A goodbye ends it before the time that the row has."""
+        """Return the time left on the lease. Deregistering ends a lease before the row's expiry time."""
         until, now = session.lease_expires_at, timezone.now()
         return "given back" if session.status == "offline" and until and until > now else left(until, now)
 
     @admin.display(description="failures in a row", ordering="consecutive_failures")
     def failures(self, session: ClaudeSession) -> int:
-        """Tasks failed since the last success."""
         return session.consecutive_failures
 
     @admin.display(description="average task")
     def average(self, session: ClaudeSession) -> str:
-        """How long one takes."""
+        """Return the mean duration of the session's tasks."""
         return "–" if session.avg_task_s is None else f"{session.avg_task_s:.1f} s"
 
     @admin.display(description="time windows")
     def windows(self, session: ClaudeSession) -> str:
-        """When it takes tasks."""
+        """Describe when the session takes tasks."""
         return (
             "; ".join(map(_in_words, TimeWindowSerializer(session.time_windows, many=True).data)) or "always"
         )
 
     @admin.display(description="done / failed", ordering="tasks_completed")
     def done(self, session: ClaudeSession) -> str:
-        """Tasks over its life."""
+        """Return the session's lifetime totals of completed and failed tasks."""
         return f"{session.tasks_completed} / {session.tasks_failed}"
 
     @admin.action(description="Pause: keep tasks, take no more", permissions=["act"])
     def pause(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
-        """Pause each."""
         self._set_status(request, sessions, "paused", done="paused")
 
     @admin.action(description="Resume: take tasks again", permissions=["act"])
     def resume(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
-        """Resume each."""
         self._set_status(request, sessions, "idle", done="resumed")
 
     @admin.action(description="Drain: finish tasks, take no more", permissions=["act"])
     def drain(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
-        """Drain each."""
         self._set_status(request, sessions, "draining", done="told to drain")
 
     def _set_status(
@@ -297,7 +294,7 @@ class SessionAdmin(Window):
 
     @admin.action(description="Mark as failed: give its tasks to others", permissions=["act"])
     def mark_failed(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> HttpResponse | None:
-        """Fail each, with a reason."""
+        """Ask for a reason, then fail the selected sessions unless they have registered again meanwhile."""
         reason = self.ask(
             request,
             sessions,
@@ -320,7 +317,10 @@ class SessionAdmin(Window):
 
 
 def _trouble() -> str:
-    """Why the rows may not follow: counted anew, they would look as fresh as ever."""
+    """Return what is wrong with the cluster, or "".
+
+    The page shows this because counts from a stalled projection would otherwise look up to date.
+    """
     try:
         return services.cluster_status().trouble
     except NotAvailable as error:
@@ -328,7 +328,7 @@ def _trouble() -> str:
 
 
 def left(until: datetime | None, now: datetime) -> str:
-    """The time until a moment as an operator reads it."""
+    """Describe the time left until `until`, or how long ago it passed."""
     if until is None:
         return "–"
     seconds = round((until - now).total_seconds())

@@ -1,4 +1,4 @@
-"""Tasks and the attempts at them."""
+"""Admin pages for tasks and their attempts."""
 
 from __future__ import annotations
 
@@ -23,22 +23,25 @@ from gaia_site.row_page import Way
 from gaia_site.window import StepFilter, as_text
 
 KEY_SHOWN = 28
-"""Characters of a key in the list."""
+"""How many characters of an idempotency key a list shows."""
 ERROR_SHOWN = 80
 RELATED_SHOWN = 100
-"""Tasks listed on the page of another: all its dependencies, but not the ten thousand that may wait for it."""
+"""How many related tasks a task's page lists.
+
+This covers all of its dependencies, but not the thousands of tasks that may depend on it.
+"""
 WAY_OUT = "To free it, mark that session as failed, or cancel the task and requeue it."
 
 
 def name_of(task: DistributedTask) -> SafeString:
-    """Type and key, the key's beginning left out where it is long: the end tells tasks apart."""
+    """Return the task's type and key. A long key loses its beginning, since keys differ at the end."""
     key = task.idempotency_key
     shown = key if len(key) <= KEY_SHOWN else f"…{key[-KEY_SHOWN:]}"
     return format_html('<span class="sub">{}</span>{}', task.task_type, shown)
 
 
 def _listed(tasks: QuerySet[DistributedTask]) -> SafeString | str:
-    """Each with its status and the way to its page, oldest first."""
+    """Return an HTML list of `tasks`, oldest first, each with its status and a link to its page."""
     shown = list(tasks.only("task_type", "idempotency_key", "status").order_by("id")[:RELATED_SHOWN])
     if not shown:
         return "–"
@@ -55,7 +58,7 @@ def _listed(tasks: QuerySet[DistributedTask]) -> SafeString | str:
 
 
 class AttemptInline(admin.TabularInline):
-    """The history of a task."""
+    """The attempts at a task."""
 
     model = TaskAttempt
     fields = readonly_fields = (
@@ -72,25 +75,24 @@ class AttemptInline(admin.TabularInline):
     ordering = ("claim_token",)
 
     def has_add_permission(self, request: HttpRequest, obj: Any) -> bool:
-        """They follow from claims."""
+        """Refuse, because only claims create attempts."""
         return False
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[TaskAttempt]:
-        """With the sessions' names."""
         return super().get_queryset(request).select_related("session")
 
 
 class WaitingFilter(admin.SimpleListFilter):
-    """The pending tasks that the first page counts."""
+    """A filter for the groups of pending tasks that the admin's index page counts."""
 
     title = parameter_name = "waiting"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """The second are among the first."""
+        """Return the choices. The tasks that suit no session are a subset of those that are due."""
         return [("due", "due now"), ("unsuited", "suits no session")]
 
     def queryset(self, request: HttpRequest, queryset: Any) -> QuerySet[DistributedTask]:
-        """All where neither is chosen."""
+        """Apply the chosen filter, if any."""
         if self.value() == "unsuited":
             return queryset.suiting_no_session()
         return queryset.due() if self.value() == "due" else queryset
@@ -121,7 +123,7 @@ class TaskAdmin(Window):
         "lesson__title__icontains",
     )
     search_help_text = "Beginning of the key, id, type, lesson, or name of the claiming session."
-    show_facets = admin.ShowFacets.NEVER  # each would count all tasks
+    show_facets = admin.ShowFacets.NEVER  # each facet would count all tasks
     ordering = ("-created_at", "-id")
     readonly_fields = (
         "id",
@@ -169,22 +171,22 @@ class TaskAdmin(Window):
     inlines = (AttemptInline,)
 
     def get_urls(self) -> list[URLPattern]:
-        """The page that explains."""
+        """Add the page that explains a task's scheduling."""
         view = self.admin_site.admin_view(self.explain_view)
         return [path("<uuid:task_id>/explain/", view, name="coordination_task_explain"), *super().get_urls()]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[DistributedTask]:
-        """A list needs no payloads, which may be megabytes each."""
+        """Defer payloads and results, which lists do not need and which can be a megabyte each."""
         return super().get_queryset(request).defer("task_data", "result")
 
     def actions_for(self, request: HttpRequest, task: DistributedTask) -> list[str]:
-        """Completed is for good."""
+        """Offer to cancel a live task, or to requeue a failed or cancelled one."""
         if not task.is_final():
             return ["cancel"]
         return [] if task.status == "completed" else ["requeue"]
 
     def ways_from(self, request: HttpRequest, task: DistributedTask) -> list[Way]:
-        """The explanation while there is something to explain, and its history."""
+        """Link to the task's history and, unless it is finished, to the explanation of its status."""
         why = Way(
             f"Why {task.get_status_display()}?", reverse("admin:coordination_task_explain", args=[task.pk])
         )
@@ -192,52 +194,46 @@ class TaskAdmin(Window):
 
     @admin.display(description="type and key")
     def name(self, task: DistributedTask) -> SafeString:
-        """What it is."""
         return name_of(task)
 
     @admin.display(description="status", ordering="status")
     def state(self, task: DistributedTask) -> SafeString:
-        """The status as a badge."""
         return badge(task.status)
 
     @admin.display(description="time-out")
     def timeout(self, task: DistributedTask) -> str:
-        """Of one attempt."""
+        """Return the time limit of each attempt."""
         return f"{task.timeout_s:.10g} s" if task.timeout_s else "none"
 
     @admin.display(description="progress")
     def how_far(self, task: DistributedTask) -> str:
-        """What its holder said last."""
+        """Return the progress that the task's holder last reported."""
         return f"{task.progress:.0f} %" + (f": {task.progress_note}" if task.progress_note else "")
 
     @admin.display(description="task data")
     def payload(self, task: DistributedTask) -> SafeString | str:
-        """What is asked."""
         return as_text(task.task_data)
 
     @admin.display(description="result")
     def handed_in(self, task: DistributedTask) -> SafeString | str:
-        """What came of it."""
         return as_text(task.result)
 
     @admin.display(description="depends on")
     def dependencies(self, task: DistributedTask) -> SafeString | str:
-        """What must be done before it."""
         return _listed(task.depends_on.all())
 
     @admin.display(description="needed by")
     def needed_by(self, task: DistributedTask) -> SafeString | str:
-        """What depends on it."""
         return _listed(task.dependants.all())
 
     @admin.display(description="retries", ordering="retry_count")
     def retries(self, task: DistributedTask) -> str:
-        """How many of those allowed."""
+        """Return the retries used out of those allowed."""
         return f"{task.retry_count} of {task.max_retries}"
 
     @admin.display(description="why")
     def why(self, task: DistributedTask) -> SafeString | str:
-        """The way to the explanation while there is something to explain, then what went wrong."""
+        """Return a link to the explanation for a live task, or the error message for a finished one."""
         if task.is_final():
             return Truncator(task.error_message).chars(ERROR_SHOWN) or "–"
         return format_html(
@@ -245,14 +241,14 @@ class TaskAdmin(Window):
         )
 
     def explain_view(self, request: HttpRequest, task_id: Any) -> HttpResponse:
-        """Why the task is, or is not, with the session it is with."""
+        """Show why the task is or is not assigned, and how each candidate session scores."""
         if not self.has_view_permission(request):
             return HttpResponse(status=403)
         try:
             task = selectors.task(task_id)
         except NotFound as error:
             raise Http404(str(error)) from error
-        explained: dict[str, Any] | None = {}  # None is the cluster's word that it does not hold the task
+        explained: dict[str, Any] | None = {}  # not None, which means that the cluster does not have the task
         try:
             explained = services.explain_task(task_id)
         except NotAvailable as error:
@@ -272,7 +268,10 @@ class TaskAdmin(Window):
 
     @admin.action(description="Requeue: try again, retries counted anew", permissions=["act"])
     def requeue(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> None:
-        """Retry each, the oldest first and so before those that depend on it; one that is held is told how to get free."""
+        """Retry the selected tasks, oldest first so that dependencies come before their dependants.
+
+        For a task that is claimed, the message tells the operator how to free it.
+        """
         count = tasks.count()
         oldest = tasks.select_related("claimed_by").order_by("created_at", "id")[:ROWS_MOST]
         self.perform_in_parts(request, oldest, _requeue, done="requeued")
@@ -282,7 +281,11 @@ class TaskAdmin(Window):
 
     @admin.action(description="Cancel", permissions=["act"])
     def cancel(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> HttpResponse | None:
-        """Cancel each, with a reason; the newest first, for one whose dependency went before it would fail instead."""
+        """Ask for a reason, then cancel the selected tasks.
+
+        The newest go first, because cancelling a dependency first would fail its dependants instead of
+        cancelling them.
+        """
         tasks = tasks.order_by("-created_at", "-id")
         reason = self.ask(
             request,
@@ -316,7 +319,7 @@ def _requeue(tasks: list[DistributedTask], by: Caller) -> list[object]:
 
 
 def answer_of(explained: dict[str, Any]) -> str:
-    """Why a task is where it is, in a sentence."""
+    """Summarize in one sentence why a task is or is not assigned."""
     if explained["session_name"]:
         return f"{explained['session_name']} has it."
     if explained["obstacles"]:
@@ -333,7 +336,7 @@ def answer_of(explained: dict[str, Any]) -> str:
 
 
 def _candidates(explained: dict[str, Any]) -> list[tuple[str, str, dict[str, str]]]:
-    """The sessions that were considered, best first: name, finding, and the score with its parts from 0 to 1."""
+    """Return (name, reasons, scores) for each candidate session, best first. Scores are from 0 to 1."""
     return [
         (
             one["session_name"],
@@ -345,7 +348,10 @@ def _candidates(explained: dict[str, Any]) -> list[tuple[str, str, dict[str, str
 
 
 def _words(reason: str) -> str:
-    """A code such as no_room; what is in words already may name a session or a capability."""
+    """Turn a code such as no_room into words.
+
+    A reason with spaces is left alone, because its underscores may belong to a session or capability name.
+    """
     return reason if " " in reason else reason.replace("_", " ")
 
 
@@ -358,26 +364,25 @@ class AttemptAdmin(Window):
     list_select_related = ("task", "session")
     search_fields = ("session__session_name__icontains", "task__idempotency_key__startswith")
     search_help_text = "Name of the session or beginning of the task's key."
-    show_facets = admin.ShowFacets.NEVER  # each would count all attempts
+    show_facets = admin.ShowFacets.NEVER  # each facet would count all attempts
     ordering = ("-started_at",)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[TaskAttempt]:
-        """Without payloads, as the tasks."""
+        """Defer the tasks' payloads and results, as the task list does."""
         return super().get_queryset(request).defer("task__task_data", "task__result")
 
     @admin.display(description="task")
     def what(self, attempt: TaskAttempt) -> SafeString:
-        """The task, as its own list names it."""
+        """Return the task's name as the task list shows it."""
         return name_of(attempt.task)
 
     @admin.display(description="outcome", ordering="outcome")
     def state(self, attempt: TaskAttempt) -> SafeString:
-        """The outcome as a badge."""
         return badge(attempt.outcome)
 
     @admin.display(description="lasted")
     def lasted(self, attempt: TaskAttempt) -> str:
-        """From claim to end; not known where a clock was put right in between."""
+        """Return the attempt's duration, or a dash if it is running or a clock correction made it negative."""
         if attempt.ended_at is None or attempt.ended_at < attempt.started_at:
             return "–"
         return f"{(attempt.ended_at - attempt.started_at).total_seconds():.1f} s"

@@ -1,4 +1,8 @@
-"""Lists of what the replicated log decides, with verbs that go through it."""
+"""The base class and helpers of the coordination admin.
+
+Its pages are read-only, because the tables are a projection of the log. An action (a "verb") changes state by
+calling a service, which submits commands to the log.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +31,12 @@ from gaia_site.row_page import Way
 REASON_MOST = 500
 REFUSALS_TOLD = 5
 ROWS_MOST = 2_000
-"""Of a verb on tasks, where "select all" may mean millions, and of one that asks for a reason: each is a field of its form."""
+"""The most rows that one action handles, if it acts on tasks or asks for a reason.
+
+"Select all" can mean millions of tasks, and the form that asks for a reason has a field for each row.
+"""
 PART_MOST = 200
-"""Commands of one post: the calls of agents wait while it is applied."""
+"""The most commands in one request to the node. Agents' requests wait while they are applied."""
 
 InParts = Callable[[list[Any], Caller], Sequence[object]]
 
@@ -64,21 +71,23 @@ BADGES = {
 
 
 def badge(state: str) -> SafeString:
-    """Shape, word and colour of a state."""
+    """Return an HTML badge with the icon, name and colour of `state`."""
     kind, shape = BADGES.get(state, ("", "dot"))
     return format_html('<span class="badge {}">{}{}</span>', kind, icon(shape), state.replace("_", " "))
 
 
 def _seen_in(request: HttpRequest) -> int:
-    """The revision that the rows showed when `Window.ask` put its question; 0 before that."""
+    """Return the watermark at the time `Window.ask` showed its form, or 0 if it has not shown it yet."""
     seen = request.POST.get("seen", "")
     return int(seen) if re.fullmatch(r"[0-9]{1,19}", seen) else 0
 
 
 def as_seen(request: HttpRequest, verb: InParts, *, granted: str, news: Callable[[Any], str]) -> InParts:
-    """`verb`, but not for rows whose field `granted` has a later revision than the question of `Window.ask`.
+    """Wrap `verb` to skip rows that were granted anew after `Window.ask` showed its form.
 
-    Those were granted while the reason was typed, or by this very form sent before; `news` says so of one as it is now.
+    `granted` names the row's token field. Tokens are revisions, so a token above the form's watermark was
+    granted while the operator typed the reason, or as a result of submitting the same form before. `news`
+    describes what happened to such a row, given its current state.
     """
     seen = _seen_in(request)
 
@@ -98,24 +107,30 @@ def as_seen(request: HttpRequest, verb: InParts, *, granted: str, news: Callable
 
 
 def way_to(request: HttpRequest, model: type[Model], words: str, page: str, **query: object) -> list[Way]:
-    """For `ways_from`: to a page of this model's admin, such as "lesson_changelist"; none for who may not see it."""
+    """Return a link for `ways_from` to an admin page of `model`, such as "lesson_changelist".
+
+    The list is empty if the user may not view that model.
+    """
     if not admin.site.get_model_admin(model).has_view_permission(request):
         return []
     return [Way(words, f"{reverse(f'admin:coordination_{page}')}?{urlencode(query)}")]
 
 
 def way_to_history(request: HttpRequest, subject: object) -> list[Way]:
-    """To what the audit log has of one subject."""
+    """Return a link to the audit log, filtered by `subject`."""
     return way_to(request, ProjectionState, "Its history", "events", subject=subject)
 
 
 class Window(window.Window):
-    """Read-only, with verbs."""
+    """A read-only model admin whose actions call coordination services."""
 
     def perform(
         self, request: HttpRequest, rows: Sequence[Model], verb: Callable[[Any, Caller], object], *, done: str
     ) -> None:
-        """`verb` for each row and the operator; says how many were `done` ("paused") and why others were not."""
+        """Call `verb(row, caller)` for each row, and report the results as admin messages.
+
+        `done` is the past participle for the success message, such as "paused".
+        """
         self.perform_in_parts(request, rows, lambda part, by: [verb(part[0], by)], done=done, size=1)
 
     def perform_in_parts(
@@ -127,9 +142,10 @@ class Window(window.Window):
         done: str,
         size: int = PART_MOST,
     ) -> None:
-        """As `perform`, by a verb that takes several rows and answers for each, with its refusal if there is one.
+        """Work like `perform`, but pass `verb` up to `size` rows at a time.
 
-        Stops at the first failure of the log itself: the others would wait for it one by one.
+        `verb` returns a result or a CoordinationError for each row. This stops as soon as the log is
+        unavailable, because every remaining batch would wait for its own timeout.
         """
         by, changed, refusals, left = caller_in_admin(request.user), 0, [], iter(rows)
         while part := list(islice(left, size)):
@@ -157,7 +173,7 @@ class Window(window.Window):
         if untold := refusals[REFUSALS_TOLD:]:
             messages.warning(request, f"And {len(untold)} more, which stay as they were.")
         if changed:
-            with suppress(NotAvailable):  # the verb is done, whether or not the rows follow
+            with suppress(NotAvailable):  # the action succeeded even if the projection lags
                 selectors.wait_until_projected(selectors.applied_revision(), selectors.WRITE_SHOWN_S)
             name = self.opts.verbose_name if changed == 1 else self.opts.verbose_name_plural
             messages.success(request, f"{changed} {name} {'was' if changed == 1 else 'were'} {done}.")
@@ -165,7 +181,7 @@ class Window(window.Window):
     def ask(
         self, request: HttpRequest, rows: QuerySet[Any], *, action: str, title: str, warning: str, verb: str
     ) -> str | HttpResponse:
-        """The reason an operator gave for a verb that cannot be undone, or the page that asks for it."""
+        """Return the operator's reason for an irreversible action, or the page that asks for it."""
         reason = request.POST.get("reason", "").replace("\0", "").strip()[:REASON_MOST]
         if request.POST.get("confirmed") and reason:
             return reason
