@@ -58,7 +58,7 @@ def wait_until_projected(revision: int, timeout_s: float = PROJECTION_WAIT_S) ->
         if projected >= revision:
             return projected
         if time.monotonic() >= ends_s:
-            raise NotAvailable(f"the rows show revision {projected}, asked for {revision}")
+            raise NotAvailable(f"the database is at revision {projected} and has not reached {revision} yet")
         hand_back_connection()
         time.sleep(pause_s)
         pause_s = min(0.05, pause_s * 1.5)
@@ -69,7 +69,7 @@ async def wait_until_projected_async(revision: int, timeout_s: float) -> None:
     ends_s = time.monotonic() + timeout_s
     while (projected := await _watermark_together(None)) < revision:
         if time.monotonic() >= ends_s:
-            raise NotAvailable(f"the rows show revision {projected}, asked for {revision}")
+            raise NotAvailable(f"the database is at revision {projected} and has not reached {revision} yet")
         await asyncio.sleep(0.02)
 
 

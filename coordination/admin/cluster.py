@@ -72,9 +72,9 @@ class ClusterAdmin(Window):
         if request.method == "POST" and _NODE_ID.fullmatch(node_id):
             try:
                 services.transfer_leadership(node_id)
-                messages.success(request, f"{node_id} leads now.")
+                messages.success(request, f"{node_id} is now the leader.")
             except CoordinationError as error:
-                messages.error(request, _failure("Leadership was not handed over", error))
+                messages.error(request, _failure("Leadership was not transferred", error))
         return HttpResponseRedirect(reverse("admin:coordination_projectionstate_changelist"))
 
     def add_member_view(self, request: HttpRequest) -> HttpResponse:
@@ -84,12 +84,14 @@ class ClusterAdmin(Window):
         node_id, address = (request.POST.get(name, "").strip() for name in ("node_id", "address"))
         if request.method == "POST":
             if not _NODE_ID.fullmatch(node_id) or not _ADDRESS.fullmatch(address):
-                messages.error(request, "A member has an id of A-Z a-z 0-9 . _ - and an address HOST:PORT.")
+                messages.error(
+                    request, "The id may contain only A-Z a-z 0-9 . _ - and the address must be HOST:PORT."
+                )
             else:
                 self._change(
                     request,
                     lambda: services.add_member(node_id, address),
-                    f"{node_id} is a member: it learns first and votes once it keeps up.",
+                    f"{node_id} was added as a learner. It becomes a voter once it has caught up.",
                 )
         return HttpResponseRedirect(reverse("admin:coordination_projectionstate_changelist"))
 
@@ -107,7 +109,7 @@ class ClusterAdmin(Window):
                     node_id=node_id,
                 )
             self._change(
-                request, lambda: services.remove_member(node_id), f"{node_id} is no member any more."
+                request, lambda: services.remove_member(node_id), f"{node_id} was removed from the cluster."
             )
         return HttpResponseRedirect(reverse("admin:coordination_projectionstate_changelist"))
 
@@ -159,7 +161,7 @@ def sentence_of(status: services.ClusterStatus | None) -> str:
     missing = [member.id for member in voters if not member.counts]
     spare = (len(voters) - 1) // 2 - len(missing)
     if status.role != "leader":  # only the leader knows which members are reachable
-        left = "but could not be asked"
+        left = "but did not report on its members"
     elif missing:
         more = f"{spare} more" if spare > 0 else "no other"
         left = f"{get_text_list(missing, 'and')} away or still joining, {more} may fail"

@@ -43,8 +43,8 @@ class LockAdmin(Window):
             locks,
             action="force_release",
             title="Take these locks from their holders?",
-            warning="The holders are not asked and may still be at work: only what checks the fencing token is safe. "
-            "The next waiter gets the lock at once.",
+            warning="The holders are not notified and may still be working. Only resources that check the "
+            "fencing token are protected. The next waiter gets the lock at once.",
             verb="Force release",
         )
         if isinstance(reason, HttpResponse):
@@ -53,7 +53,7 @@ class LockAdmin(Window):
             request,
             lambda part, by: services.force_release_lock.for_each([row.pk for row in part], reason, by=by),
             granted="fencing_token",
-            news=lambda lock: f"it has gone to {lock.owner_id}",
+            news=lambda lock: f"it was acquired by {lock.owner_id}",
         )
         self.perform_in_parts(request, locks, free, done="freed")
         return None

@@ -300,8 +300,8 @@ class SessionAdmin(Window):
             sessions,
             action="mark_failed",
             title="Mark as failed?",
-            warning="Their tasks go back to the queue now, with one try counted; one without a retry left fails "
-            "for good. Their locks are freed. They get no new tasks until resumed.",
+            warning="Their tasks go back to the queue now, each using up a retry. A task with no retries "
+            "left fails for good. Their locks are freed. They get no new tasks until resumed.",
             verb="Mark as failed",
         )
         if isinstance(reason, HttpResponse):
@@ -310,7 +310,7 @@ class SessionAdmin(Window):
             request,
             lambda part, by: services.fail_sessions([row.session_name for row in part], reason, by=by),
             granted="lease_token",
-            news=lambda _: "it has registered anew",
+            news=lambda _: "it registered again",
         )
         self.perform_in_parts(request, sessions, fail, done="marked as failed")
         return None
@@ -333,7 +333,7 @@ def left(until: datetime | None, now: datetime) -> str:
         return "–"
     seconds = round((until - now).total_seconds())
     if seconds < 0:
-        return f"over for {_span(-seconds)}"
+        return f"expired {_span(-seconds)} ago"
     return f"{_span(seconds)} left"
 
 

@@ -153,7 +153,7 @@ class TaskAdmin(Window):
                 )
             },
         ),
-        ("Asked and answered", {"fields": ("payload", "handed_in")}),
+        ("Input and result", {"fields": ("payload", "handed_in")}),
         (
             "Who may take it, and when",
             {
@@ -266,7 +266,7 @@ class TaskAdmin(Window):
             most=MAX_CANDIDATES,
         )
 
-    @admin.action(description="Requeue: try again, retries counted anew", permissions=["act"])
+    @admin.action(description="Requeue: try again with the retry count reset", permissions=["act"])
     def requeue(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> None:
         """Retry the selected tasks, oldest first so that dependencies come before their dependants.
 
@@ -292,8 +292,8 @@ class TaskAdmin(Window):
             tasks,
             action="cancel",
             title="Cancel these tasks?",
-            warning="Who holds one is told with the next heartbeat and cannot hand in a result any more. "
-            "Tasks that depend on it fail or are released, as they ask.",
+            warning="A session that holds one is told with its next heartbeat and can no longer submit a result. "
+            "Dependent tasks fail or stop waiting, according to their on_dependency_failure.",
             verb="Cancel tasks",
         )
         if isinstance(reason, HttpResponse):
@@ -313,7 +313,7 @@ def _requeue(tasks: list[DistributedTask], by: Caller) -> list[object]:
     return [
         next(answers)
         if task.claimed_by is None
-        else CoordinationError(f"Task {task.idempotency_key} is with {task.claimed_by}. {WAY_OUT}")
+        else CoordinationError(f"Task {task.idempotency_key} is claimed by {task.claimed_by}. {WAY_OUT}")
         for task in tasks
     ]
 

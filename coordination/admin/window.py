@@ -97,7 +97,7 @@ def as_seen(request: HttpRequest, verb: InParts, *, granted: str, news: Callable
         meant = [row for row in rows if row.pk not in newer]
         answers = iter(verb(meant, by) if meant else ())
         return [
-            CoordinationError(f"{news(newer[row.pk])} since you were asked, and stays")
+            CoordinationError(f"{news(newer[row.pk])} after this form was opened, so it was left unchanged")
             if row.pk in newer
             else next(answers)
             for row in rows
@@ -171,7 +171,7 @@ class Window(window.Window):
         for refusal in refusals[:REFUSALS_TOLD]:
             messages.warning(request, refusal)
         if untold := refusals[REFUSALS_TOLD:]:
-            messages.warning(request, f"And {len(untold)} more, which stay as they were.")
+            messages.warning(request, f"And {len(untold)} more could not be changed.")
         if changed:
             with suppress(NotAvailable):  # the action succeeded even if the projection lags
                 selectors.wait_until_projected(selectors.applied_revision(), selectors.WRITE_SHOWN_S)

@@ -255,5 +255,5 @@ def _best_follower(seen: services.ClusterStatus) -> str:
         if member.id != seen.leader and member.role not in ("learner", "joining")
     ]
     if not followers:
-        raise Problem("conflict", "There is no other member to lead.")
+        raise Problem("conflict", "There is no other voting member to transfer leadership to.")
     return max(followers, key=lambda member: (member.counts, member.match_index)).id

@@ -63,7 +63,7 @@ class CoordinationEndpoint(Endpoint):
         try:
             return selectors.wait_until_projected(least, MIN_INDEX_WAIT_S)
         except NotAvailable as error:
-            raise Problem("overloaded", f"Not caught up yet: {error.detail}.") from error
+            raise Problem("overloaded", f"The read timed out: {error.detail}. Try again shortly.") from error
 
     def index_of_rows(self) -> int:
         """Return the watermark, for a response to a request that wrote nothing to the log."""

@@ -244,7 +244,7 @@ class Events(CoordinationEndpoint):
         last_seen = self.request.headers.get("Last-Event-ID")
         if last_seen is not None:
             if not re.fullmatch(r"\d{1,19}", last_seen):
-                raise invalid(("header", "last-event-id"), "Must be an index.")
+                raise invalid(("header", "last-event-id"), "Must be the id of an event: a whole number.")
             return int(last_seen)
         return after
 

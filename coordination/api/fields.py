@@ -225,7 +225,9 @@ class TimeWindowSerializer(StrictSerializer):
         )
         if window.from_minute >= window.to_minute:
             raise serializers.ValidationError(
-                {"to_time": "Must be after from_time. A night is two windows, to 24:00 and from 00:00."}
+                {
+                    "to_time": "Must be after from_time. To span midnight, use two windows: one to 24:00 and one from 00:00."
+                }
             )
         return window
 

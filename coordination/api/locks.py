@@ -313,7 +313,9 @@ class Release(Step):
 def check_key(key: str) -> None:
     """Raise a validation problem unless `key` is a valid lock key."""
     if len(key) > 255 or not KEY_TEXT.fullmatch(key):
-        raise invalid(("path", "key"), "Must be up to 255 characters in UTF-8, and no control characters.")
+        raise invalid(
+            ("path", "key"), "Must be valid UTF-8 of up to 255 characters, without control characters."
+        )
 
 
 def shown(held: services.HeldLock) -> dict[str, Any]:

@@ -33,21 +33,19 @@ def problem_of(error: Exception) -> Exception:
         case NotAvailable():
             return Problem("no-leader", f"Nothing was changed: {error.detail}.")
         case Stored():
-            what = (
-                "The task is stored and waits"
-                if len(error.task_ids) == 1
-                else "The tasks are stored and wait"
-            )
+            what = "The task is" if len(error.task_ids) == 1 else "The tasks are"
             return Problem(
                 "no-leader",
-                f"{what} to be queued, which the next leader does by itself: {error.detail}. "
-                "The same again, with the same idempotency_key, is safe.",
+                f"{what} stored but may not be queued yet: {error.detail}. "
+                "The next leader queues stored tasks automatically. "
+                "It is safe to repeat the request with the same idempotency_key.",
                 extra={"outcome": "stored", "task_ids": [str(task_id) for task_id in error.task_ids]},
             )
         case OutcomeUnknown():
             return Problem(
                 "overloaded",
-                f"It is not known whether this was done: {error.detail}. Repeat it with the same Idempotency-Key.",
+                f"The request may or may not have been applied: {error.detail}. "
+                "Repeat it with the same Idempotency-Key.",
                 extra={"outcome": "unknown"},
             )
         case _:

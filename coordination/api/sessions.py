@@ -119,7 +119,7 @@ class NewSessionNameField(SessionNameField):
         """Run the checks for any session name, then reject names that no URL could refer to."""
         super().run_validators(value)
         if value.endswith("/") or value in (".", ".."):
-            raise serializers.ValidationError("Must not end with a slash, nor be . or ..")
+            raise serializers.ValidationError("Must not end with a slash, or be '.' or '..'.")
 
 
 class NewSessionSerializer(StrictSerializer):
@@ -507,7 +507,7 @@ class OneSession(CoordinationEndpoint):
         This is only a first check against rows that may lag. The node makes the final decision on ownership.
         """
         if lease_token is not None and not selectors.is_lease_of(session, lease_token):
-            raise Problem("lease-expired", "This lease_token is not the session's.")
+            raise Problem("lease-expired", "This lease_token is not the session's current one.")
         owner_id = self.caller.user.pk if self.caller.user else None
         is_own = lease_token is not None or (owner_id is not None and owner_id == session.user_id)
         if not is_own and not access.may_operate(self.caller):

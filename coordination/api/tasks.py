@@ -86,7 +86,7 @@ _REFERENCES = {"lesson": "lesson_id", "session": "target_session", "task": "depe
 def soon_enough(run_after: datetime) -> None:
     """Reject a `run_after` beyond the longest delay that the state machine accepts."""
     if run_after - datetime.now(UTC) > RUN_AFTER_MOST:
-        raise serializers.ValidationError("Must lie within ten years.")
+        raise serializers.ValidationError("Must be at most ten years from now.")
 
 
 class TaskSerializer(RowSerializer):

@@ -98,7 +98,7 @@ def delete_affinity(affinity_id: uuid.UUID, *, by: Caller) -> int:
 def _check(score: float, start: datetime | None, end: datetime | None) -> None:
     """Validate as the state machine does, but raise errors that name the field."""
     if not 0.0 <= score <= 1.0:
-        raise InvalidError("affinity_score", "must be 0 to 1")
+        raise InvalidError("affinity_score", "must be between 0 and 1")
     if start and end and start >= end:
         raise InvalidError("time_window_end", "must be after time_window_start")
 

@@ -78,7 +78,10 @@ LAG_MAX = 10_000
 STUCK_MAX_S = 10.0
 SILENCE_MAX_S = 5.0
 SHOWN_S = 3.0
-OTHER_ROWS = "this database is not kept by these nodes: see to DATABASE_URL and CLUSTER_NODE_URLS, and for a second cluster"
+OTHER_ROWS = (
+    "this database is not the one that these nodes write to: "
+    "check DATABASE_URL and CLUSTER_NODE_URLS, and whether a second cluster is running"
+)
 
 
 def cluster_status() -> ClusterStatus:
@@ -100,12 +103,13 @@ def cluster_status() -> ClusterStatus:
         "no leader is known": not best["leader"],
         # Only the leader can judge this, because a follower is in contact with the leader alone. A leader
         # that has lost its majority steps down.
-        "no majority of the nodes is heard": best["role"] == "leader" and not _majority_is_heard(members),
-        "PostgreSQL takes no writes": is_read_only,
+        "the leader cannot reach a majority of the nodes": best["role"] == "leader"
+        and not _majority_is_heard(members),
+        "PostgreSQL is not accepting writes": is_read_only,
         OTHER_ROWS: is_apart,
-        f"the rows have stood still for {stuck_s:.0f} s: see to PostgreSQL and its disk": stuck_s
+        f"the projection has been stalled for {stuck_s:.0f} s: check PostgreSQL and its disk": stuck_s
         > STUCK_MAX_S,
-        "the rows are far behind": best["revision"] - projected >= LAG_MAX,
+        "the projection into PostgreSQL is far behind the log": best["revision"] - projected >= LAG_MAX,
     }
     trouble = best["stale"] or next((words for words, holds in troubles.items() if holds), "")
     return ClusterStatus(
@@ -172,7 +176,7 @@ def transfer_leadership(node_id: str) -> str:
         # The transfer can still happen after the leader's timeout, or ours, has expired.
         if member.counts or seen.role != "leader":
             raise OutcomeUnknown(failure.detail) from failure
-        why = "the leader does not hear it" if member.role == "follower" else "it does not vote yet"
+        why = "the leader cannot reach it" if member.role == "follower" else "it does not vote yet"
         raise RejectedError("conflict", f"{node_id} cannot lead: {why}") from failure
     return node_id
 
@@ -191,13 +195,13 @@ def add_member(node_id: str, address: str) -> ClusterStatus:
 def _check_seat(node_id: str, address: str) -> None:
     """Reject a malformed id or address, which the log would otherwise keep and every member would dial."""
     if re.fullmatch(r"[A-Za-z0-9._-]{1,64}", node_id) is None:
-        raise InvalidError("id", "must be 1 to 64 of A-Z a-z 0-9 . _ -")
+        raise InvalidError("id", "must be 1 to 64 characters from A-Z a-z 0-9 . _ -")
     try:
         host, _ = split_address(address)
     except ValueError as error:
         raise InvalidError("address", "must be HOST:PORT") from error
     if ":" in host and not address.startswith("["):  # ambiguous: it could be an IPv6 address without a port
-        raise InvalidError("address", "must be HOST:PORT, an IPv6 host in brackets")
+        raise InvalidError("address", "must be HOST:PORT, with an IPv6 host in brackets")
 
 
 def remove_member(node_id: str) -> ClusterStatus:
@@ -217,7 +221,7 @@ def take_snapshot() -> list[dict[str, Any]]:
 
 def status_after_change() -> ClusterStatus:
     """Return `cluster_status`, but raise OutcomeUnknown, as NotAvailable would imply that nothing changed."""
-    with after_a_change("the leader took the change, then no node answered: "):
+    with after_a_change("the leader accepted the change, but then no node reported its status: "):
         return cluster_status()
 
 

@@ -352,7 +352,7 @@ def _digest(task: NewTask) -> bytes:
     except (ValueError, TypeError) as error:
         raise InvalidError("task_data", str(error)) from error
     if stored_bytes(payload.encode()) > TASK_DATA_BYTES_MAX:
-        raise InvalidError("task_data", f"longer than {TASK_DATA_BYTES_MAX} bytes")
+        raise InvalidError("task_data", f"must be at most {TASK_DATA_BYTES_MAX} bytes as JSON")
     rest = {
         "task_type": task.task_type,
         "priority": task.priority,
@@ -434,7 +434,7 @@ async def _store_alone(task: NewTask, actor: str) -> tuple[DistributedTask, bool
 def _compared(wish: DistributedTask, found: DistributedTask) -> tuple[DistributedTask, bool] | RejectedError:
     if bytes(found.body_digest) == wish.body_digest:
         return found, found is wish
-    detail = f"idempotency_key {wish.idempotency_key} is known with another body"
+    detail = f"a task with idempotency_key {wish.idempotency_key} already exists with a different body"
     return RejectedError("conflict", detail, {"task_id": str(found.pk)})
 
 

@@ -64,7 +64,9 @@ def checked_lesson_changes(**changes: Any) -> dict[str, Any]:
     """
     for name in changes:
         if name not in CHANGEABLE:
-            raise InvalidError(name, f"cannot be changed; only {', '.join(sorted(CHANGEABLE))}")
+            raise InvalidError(
+                name, f"cannot be changed; the changeable fields are {', '.join(sorted(CHANGEABLE))}"
+            )
     if "project" in changes:
         changes["project"] = _project(changes["project"])
     return _checked(changes)

@@ -215,7 +215,7 @@ def metadata_text(metadata: Mapping[str, Any]) -> str:
     except ValueError as error:
         raise InvalidError("metadata", str(error)) from error
     if stored_bytes(text.encode()) > METADATA_BYTES_MAX:
-        raise InvalidError("metadata", f"longer than {METADATA_BYTES_MAX} bytes")
+        raise InvalidError("metadata", f"must be at most {METADATA_BYTES_MAX} bytes as JSON")
     return text
 
 

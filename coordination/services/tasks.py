@@ -176,7 +176,7 @@ def _submit_changes(
     unqueued = _unqueued([changes[place].task_id for place in unknown]) if unknown else set()
     for place, outcome in unknown.items():
         if (task_id := changes[place].task_id) in unqueued:
-            detail = f"task {task_id} waits to be queued: delete it, or wait"
+            detail = f"task {task_id} is stored but not queued yet: try again shortly, or delete it"
             outcomes[place] = Rejected(revision=outcome.revision, code=RejectionCode.CONFLICT, detail=detail)
     return outcomes
 
@@ -230,7 +230,9 @@ def _delete_in_turn(task_id: uuid.UUID) -> None:
             cancel_unqueued_dependants(cursor, [str(task_id)])
             DistributedTask.objects.filter(pk=task_id).delete()
     except DatabaseError as error:
-        raise OutcomeUnknown(f"task {task_id} is deleted, but its row is still there: ask again") from error
+        raise OutcomeUnknown(
+            f"task {task_id} was deleted from the cluster, but not yet from the database"
+        ) from error
 
 
 def _require_dependants_queued(task_id: uuid.UUID) -> None:
@@ -246,7 +248,7 @@ def _require_dependants_queued(task_id: uuid.UUID) -> None:
         return
     wait_until_projected(applied_revision(), timeout_s=2.0)  # the dependant may just have been queued
     if dependant := unqueued.first():
-        detail = f"task {dependant} depends on {task_id} and waits to be queued: delete that first, or wait"
+        detail = f"task {dependant} depends on {task_id} and is not queued yet: delete it first, or try again shortly"
         raise RejectedError(RejectionCode.CONFLICT, detail, {"task_id": str(dependant)})
 
 
@@ -414,7 +416,11 @@ def _is_lost(grant: Grant, payloads: Payloads) -> bool:
 def _cancellations_of_lost(answer: ClaimAnswer, payloads: Payloads) -> list[commands.TaskCancel]:
     """Build cancellations for the granted tasks whose row is gone. Without a payload they cannot be done."""
     return [
-        commands.TaskCancel(request_id=id_or_fresh(b""), task_id=grant.task_id, reason="its row is gone")
+        commands.TaskCancel(
+            request_id=id_or_fresh(b""),
+            task_id=grant.task_id,
+            reason="its payload is missing from the database",
+        )
         for grant in answer.grants
         if _is_lost(grant, payloads)
     ]
@@ -623,7 +629,7 @@ def _result_rows(completions: Sequence[Completion], owner: str) -> list[_ResultR
         except (ValueError, TypeError) as error:
             raise InvalidError("result", str(error)) from error
         if stored_bytes(text.encode()) > RESULT_BYTES_MAX:
-            raise InvalidError("result", f"longer than {RESULT_BYTES_MAX} bytes")
+            raise InvalidError("result", f"must be at most {RESULT_BYTES_MAX} bytes as JSON")
         rows.append((completion.task_id, completion.claim_token, owner, msgspec.Raw(text)))
     return rows
 
@@ -654,7 +660,7 @@ async def _store_results_async(completions: Sequence[Completion], owner: str) ->
 
 
 def _not_stored(error: DatabaseError) -> NotAvailable:
-    return NotAvailable(f"the result cannot be stored: {type(error).__name__}")
+    return NotAvailable(f"the database could not store the result ({type(error).__name__})")
 
 
 @verb(answers=_change)

@@ -494,7 +494,7 @@ JUST_JOINED_S = 0.0
         ("leader", [0.1, None, 0.1, 0.1], "n2 away or still joining, 1 more may fail"),
         ("leader", [9.0, 9.0], "n1 and n2 away or still joining, no other may fail"),
         ("leader", [0.1, JUST_JOINED_S], "n2 away or still joining, no other may fail"),
-        ("follower", [None, None], "but could not be asked"),
+        ("follower", [None, None], "but did not report on its members"),
     ],
 )
 def test_a_member_that_has_failed_is_not_one_that_may_fail(answered_by, seen_s, words):
@@ -851,7 +851,7 @@ def test_a_task_that_a_session_holds_is_told_how_to_get_free(client, operator, f
         follow=True,
     )
 
-    assert "Task k1 is with east/1. To free it, mark that session as failed" in answer.content.decode()
+    assert "Task k1 is claimed by east/1. To free it, mark that session as failed" in answer.content.decode()
 
 
 def test_of_many_tasks_that_are_held_the_first_are_told(client, operator, fleet):
@@ -866,7 +866,7 @@ def test_of_many_tasks_that_are_held_the_first_are_told(client, operator, fleet)
         follow=True,
     )
 
-    assert answer.text.count("is with east/1") == 5
+    assert answer.text.count("is claimed by east/1") == 5
     assert "And 3 more" in answer.text
 
 

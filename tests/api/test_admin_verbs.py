@@ -270,7 +270,7 @@ def test_a_lock_that_changed_hands_since_the_question_stays(site, operator, name
     text = act(operator, "distributedlock", "force_release", kept, passed, reason="a hangs", **form)
 
     assert "1 lock was freed" in text
-    assert ": it has gone to b since you were asked, and stays." in text
+    assert ": it was acquired by b after this form was opened, so it was left unchanged." in text
     assert site.agent("GET", f"locks/{passed}?consistency=linearizable").json()["owner_id"] == "b"
 
 
@@ -289,7 +289,7 @@ def test_a_session_that_was_taken_over_since_the_question_is_not_marked_as_faile
     text = act(operator, "claudesession", "mark_failed", *ticked, reason="they hang", **form)
 
     assert "1 session was marked as failed" in text
-    assert ": it has registered anew since you were asked, and stays." in text
+    assert ": it registered again after this form was opened, so it was left unchanged." in text
     assert site.agent("GET", f"{address}?consistency=linearizable").json()["status"] == "idle"
 
 
@@ -343,7 +343,7 @@ def test_the_fleet_says_when_its_rows_may_not_follow(site, operator, monkeypatch
 def test_leadership_goes_to_members_only(site, operator):
     answer = operator.post(reverse("admin:coordination_cluster_transfer"), {"node_id": "nobody"}, follow=True)
 
-    assert "Leadership was not handed over" in answer.content.decode()
+    assert "Leadership was not transferred" in answer.content.decode()
 
 
 def test_a_node_that_runs_alone_offers_no_place_for_members_and_says_what_to_do(site, operator):
@@ -367,7 +367,7 @@ def test_members_are_added_and_removed_with_a_reason_where_it_cannot_be(site, op
     """The node of these tests runs alone: the page passes on what the leader says."""
     for wish in ({"node_id": "no way", "address": "host:1"}, {"node_id": "n9", "address": "nowhere"}):
         answer = operator.post(reverse("admin:coordination_cluster_add"), wish, follow=True)
-        assert "A member has an id" in answer.content.decode()
+        assert "The id may contain only" in answer.content.decode()
     answer = operator.post(
         reverse("admin:coordination_cluster_add"), {"node_id": "n9", "address": "127.0.0.1:9"}, follow=True
     )

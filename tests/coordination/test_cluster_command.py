@@ -66,7 +66,7 @@ def test_it_is_not_healthy_while_the_rows_stand_still_however_few_wait(monkeypat
     (status,) = said("status")
 
     assert not status["healthy"]
-    assert status["trouble"].startswith("the rows have stood still for 36")
+    assert status["trouble"].startswith("the projection has been stalled for 36")
 
 
 @pytest.mark.usefixtures("live_node")
@@ -76,7 +76,7 @@ def test_it_is_not_healthy_while_postgresql_takes_no_writes(monkeypatch):
     status = services.cluster_status()
 
     assert not status.healthy
-    assert sentence_of(status) == "In trouble: PostgreSQL takes no writes."
+    assert sentence_of(status) == "In trouble: PostgreSQL is not accepting writes."
 
 
 @pytest.mark.usefixtures("live_node")
@@ -302,7 +302,7 @@ def test_a_transfer_that_may_have_happened_is_not_called_a_failure(believes, mon
     ("target", "status", "reason"),
     [
         ("n1", 409, "n1 cannot lead: it does not vote yet"),
-        ("n2", 409, "n2 cannot lead: the leader does not hear it"),
+        ("n2", 409, "n2 cannot lead: the leader cannot reach it"),
         ("nobody", 404, "is no member nobody"),
     ],
 )
@@ -368,7 +368,7 @@ def test_only_a_leader_tells_how_far_members_lag(believes, admin_client):
 def test_a_follower_of_five_does_not_say_that_no_majority_is_heard(believes):
     """It hears the leader alone, and always."""
     believes("follower", ("leader", None), *[("follower", None)] * 3)
-    assert sentence_of(services.cluster_status()) == "Healthy: n1 leads, but could not be asked."
+    assert sentence_of(services.cluster_status()) == "Healthy: n1 leads, but did not report on its members."
 
     believes("leader", ("follower", 0.1), *[("follower", None)] * 3)
-    assert services.cluster_status().trouble == "no majority of the nodes is heard"
+    assert services.cluster_status().trouble == "the leader cannot reach a majority of the nodes"

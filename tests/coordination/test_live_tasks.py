@@ -235,11 +235,11 @@ def test_a_web_with_another_database_than_the_nodes_cancels_nothing(monkeypatch,
     monkeypatch.setattr(node_client(), "status", lambda: seen)
     monkeypatch.setattr(node_client(), "statuses", lambda: {"n0": seen})
 
-    with pytest.raises(OutcomeUnknown, match="not kept by these nodes"):
+    with pytest.raises(OutcomeUnknown, match="not the one that these nodes write to"):
         services.claim(session.session_name, session.lease_token, by=CALLER, task_types=(task_type,))
 
     assert services.explain_task(task.pk) is not None
-    assert "not kept by these nodes" in services.cluster_status().trouble
+    assert "not the one that these nodes write to" in services.cluster_status().trouble
 
 
 def test_a_waiting_claim_is_given_the_task_that_comes():
@@ -687,7 +687,7 @@ def test_a_task_is_not_deleted_from_under_a_dependant_that_is_not_queued_yet():
     waiting = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type="x", max_retries=10_000)
     waiting.depends_on.add(first.pk)
 
-    with pytest.raises(RejectedError, match="waits to be queued"):
+    with pytest.raises(RejectedError, match="not queued yet"):
         services.delete_task(first.pk, by=CALLER)
 
     services.delete_task(waiting.pk, by=CALLER)

@@ -195,4 +195,4 @@ def test_a_task_that_waits_to_be_queued_is_not_said_to_be_gone(history, change):
         change(uuid.uuid4())
 
     assert (of_waiting.value.code, of_none.value.code) == ("conflict", "not-found")
-    assert "waits to be queued" in of_waiting.value.detail
+    assert "not queued yet" in of_waiting.value.detail
