@@ -12,6 +12,7 @@ from rest_framework.response import Response
 from coordination import services
 from coordination.api.endpoint import AGENTS, CoordinationEndpoint
 from coordination.api.refusals import STALE_HEADER
+from coordination.services.cluster import NODE_ID_LENGTH_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField
 from gaia_site.problems import Problem
@@ -88,9 +89,9 @@ class NewMemberSerializer(StrictSerializer):
     """A node to add to the cluster."""
 
     id = StrictCharField(
-        max_length=64,
+        max_length=NODE_ID_LENGTH_MAX,
         validators=[_NODE_ID],
-        help_text="The node's id: up to 64 letters, digits and `. _ -`.",
+        help_text=f"The node's id: up to {NODE_ID_LENGTH_MAX} letters, digits and `. _ -`.",
     )
     address = StrictCharField(
         max_length=255,

@@ -74,6 +74,8 @@ class ClusterStatus:
     trouble: str
 
 
+NODE_ID_LENGTH_MAX = 64
+"""The same limit as for CLUSTER_NODE_ID in `gaia_site.env`, which may not import it from here."""
 LAG_MAX = 10_000
 STUCK_MAX_S = 10.0
 SILENCE_MAX_S = 5.0
@@ -194,8 +196,8 @@ def add_member(node_id: str, address: str) -> ClusterStatus:
 
 def _check_seat(node_id: str, address: str) -> None:
     """Reject a malformed id or address, which the log would otherwise keep and every member would dial."""
-    if re.fullmatch(r"[A-Za-z0-9._-]{1,64}", node_id) is None:
-        raise InvalidError("id", "must be 1 to 64 characters from A-Z a-z 0-9 . _ -")
+    if re.fullmatch(r"[A-Za-z0-9._-]+", node_id) is None or len(node_id) > NODE_ID_LENGTH_MAX:
+        raise InvalidError("id", f"must be 1 to {NODE_ID_LENGTH_MAX} characters from A-Z a-z 0-9 . _ -")
     try:
         host, _ = split_address(address)
     except ValueError as error:
