@@ -1,1 +1,7 @@
-"""From a request's bytes to durable rows: decode, encode, commit together, hand over to detection."""
+"""Metrics ingest: from the bytes of a request to committed rows, and on to detection.
+
+`endpoint` handles the request. It validates the body (`decode`), looks up each student's classroom
+(`roster`), encodes the rows (`copy`) and waits for a group commit (`buffer`). Committed rows are published to
+detection through Redis (`stream`); detection reads whatever it missed from the table (`rows`). Synchronous
+code stores metrics with `direct`, and `adapters` translates xAPI and Caliper into metrics.
+"""

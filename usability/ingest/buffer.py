@@ -1,14 +1,15 @@
-"""Group commit: everything that waits, from all requests, is one COPY and one commit.
+"""Group commit: the queued batches of all requests are stored with one COPY and one commit.
 
-A request is answered after the commit that holds it. Two connections work in turn, so that one fills while
-the other syncs; each is rebuilt after an error. What waits is bounded in bytes, and every wait in time.
+A request is answered only after its batch has been committed. Two writers, each with its own connection, take
+turns, so that one sends rows while the other waits for the fsync. A writer reconnects after an error. The
+queue is bounded in bytes, and every wait has a timeout.
 
-What a failure means for those who wait:
-- a batch the database refuses is tried again alone, so that one bad request fails by itself;
-- no database, or no answer in time: `Unavailable`. Unless the connection broke during the commit itself,
-  nothing was stored; a batch with an id is safe to send again in any case.
+How failures reach the waiting requests:
+- If the database refuses a group, each batch is retried alone, so that only the bad request fails.
+- If the database is down or does not answer in time, they get `Unavailable`. Nothing was stored, unless the
+  connection broke during the commit itself. A batch with an id is always safe to send again.
 
-Batch ids are inserted in the same transaction as their rows, hence each batch is stored exactly once.
+Batch ids are inserted in the same transaction as their rows, so a batch with an id is stored exactly once.
 """
 
 from __future__ import annotations
@@ -43,11 +44,13 @@ log = logging.getLogger("gaia.ingest")
 
 CONNECTIONS = 2
 WAITING_BYTES_LIMIT = 96 * 1024 * 1024
-# What one metric takes while it waits, beside its encoded bytes: the body it came in, its objects (measured).
+# Measured memory of a queued metric on top of its encoded bytes: its share of the request body, and its
+# objects.
 ROW_OVERHEAD_BYTES = 1_100
 ROWS_A_COMMIT = 10_000
-# While one connection commits, and no longer, the other waits so long for so many rows: a commit costs the same for
-# few as for many, and a learner's rows share their way through the index. An idle buffer commits at once.
+# While one writer commits, the other waits up to GATHER_S for GATHER_ROWS rows, and stops waiting when that
+# commit ends. Large groups are cheaper: a commit costs the same however few rows it has, and one student's
+# rows touch the same index pages. An idle buffer commits at once.
 GATHER_ROWS = 5_000
 GATHER_S = 0.03
 CONNECT_TIMEOUT_S = 3
@@ -55,8 +58,8 @@ COMMIT_TIMEOUT_S = 8.0
 WAIT_TIMEOUT_S = 12.0
 RECONNECT_PAUSE_S = 0.5
 COUNTS_EVERY_S = 5.0
-# A whole commit fits (the system may allow less): else the server stands still until the event loop comes back to
-# send the next part, and the loop decodes for tens of milliseconds at a time.
+# Large enough for a whole commit (the OS may grant less). With a smaller buffer the server would sit idle
+# until the event loop sends the next part, and the loop can be busy decoding for tens of milliseconds.
 SEND_BUFFER_BYTES = 2 * 1024 * 1024
 
 STORED = Total("gaia_ingest_metrics_total", "Metrics stored")
@@ -75,7 +78,7 @@ FAILURES = Total("gaia_ingest_failures_total", "Group commits that failed", ["wh
 
 
 class Overloaded(Exception):
-    """More waits than may wait. Nothing of this batch was taken."""
+    """The queue is full or closing. Nothing of this batch was accepted."""
 
 
 class Unavailable(Exception):
@@ -83,15 +86,15 @@ class Unavailable(Exception):
 
 
 class Refused(Exception):
-    """The database refused this batch's rows: a defect of ours, for the door lets only storable values in."""
+    """The database refused this batch's rows. That is our bug: validation should admit only storable values."""
 
 
 class Mismatch(Exception):
-    """The batch id is known with another body."""
+    """The batch id was used before with a different body."""
 
 
 BatchKey = tuple[str, str]
-"""Whose batch it is, and its id."""
+"""The scope that owns a batch, and the batch's id within that scope."""
 
 
 @dataclass(slots=True, eq=False)
@@ -109,28 +112,31 @@ class Batch:
 
     @property
     def first_help_id(self) -> str | None:
-        """By which a repetition finds its requests for help; None where it has none."""
+        """The id of the first help request, if any. It is stored so that a retry can find the help requests."""
         calls = self.encoded.help_calls
         return calls[0].id.hex() if calls else None
 
     @property
     def rows(self) -> list[bytes]:
-        """Its rows."""
+        """The rows, encoded for COPY."""
         return self.encoded.rows
 
     def settle(self, *, is_duplicate: bool) -> None:
-        """It is durable."""
+        """Tell the waiting request that the batch is durable."""
         if not self.done.done():
             self.done.set_result(is_duplicate)
 
     def fail(self, error: Exception) -> None:
-        """It was not stored."""
+        """Raise `error` in the waiting request."""
         if not self.done.done():
             self.done.set_exception(error)
 
 
 class GroupCommit:
-    """The buffer of one process and event loop. `committed` is told what each commit stored, in order."""
+    """The write buffer of one event loop.
+
+    `committed` is called after each commit, in commit order, with the batches that the commit stored.
+    """
 
     def __init__(self, conninfo: str, committed: Callable[[Sequence[Encoded]], None]) -> None:
         self._conninfo = conninfo
@@ -148,15 +154,19 @@ class GroupCommit:
         self._counts_due_s = 0.0
 
     def count(self, key: CountKey, amount: int = 1) -> None:
-        """Add to an app's health counts; they are stored with a later commit, some seconds late."""
+        """Add to an app's health counts, which are stored with a commit a few seconds later."""
         self._start()
         if not self._counts:
-            # The writers sleep without an end. Later counts find them with one, and leave them asleep.
+            # Without pending counts the writers sleep with no timeout, so wake them to set one. Later counts
+            # need not wake them again.
             self._arrived.set()
         self._counts[key] += amount
 
     async def store(self, batch: Batch) -> bool:
-        """Wait until the batch is durable; whether it had been stored before. Raises as the module says."""
+        """Wait until `batch` is durable, and return whether it was a duplicate.
+
+        Raises `Overloaded`, `Unavailable`, `Refused` or `Mismatch`.
+        """
         if self._waiting_bytes + batch.size_bytes > WAITING_BYTES_LIMIT or self._closing:
             raise Overloaded("too much waits to be stored")
         self._start()
@@ -174,7 +184,7 @@ class GroupCommit:
             raise Unavailable("not stored in time") from error
 
     async def close(self) -> None:
-        """Take nothing more, store what waits, end the connections."""
+        """Stop accepting batches, flush the queue and close the connections."""
         self._closing = True
         self._arrived.set()
         self._gathered.set()
@@ -223,7 +233,11 @@ class GroupCommit:
                 await connection.close()
 
     async def _second_connection(self) -> psycopg.AsyncConnection | None:
-        """Made before anything is taken: where the database has none to spare, the first stores all."""
+        """Connect while the other writer has a connection, or return None after a pause.
+
+        This runs before any batch is dequeued. If the database has no connection to spare, no request fails
+        and the other writer stores everything.
+        """
         try:
             async with asyncio.timeout(COMMIT_TIMEOUT_S):
                 return await self._connect()
@@ -233,7 +247,7 @@ class GroupCommit:
             return None
 
     async def _gather(self) -> None:
-        """Let more arrive while the other connection is busy."""
+        """Wait for more batches while the other writer is committing."""
         if self._waiting_rows >= GATHER_ROWS or self._closing:
             return
         self._gathered.clear()
@@ -264,7 +278,11 @@ class GroupCommit:
         )
 
     def _take(self) -> list[Batch]:
-        """What waits, up to one commit's rows. Those whose request has gone are left out: nobody was told."""
+        """Dequeue batches up to one commit's worth of rows.
+
+        A batch whose request was cancelled or timed out is dropped, which is safe because it was never
+        acknowledged.
+        """
         group: list[Batch] = []
         rows = 0
         while self._waiting and (not group or rows + len(self._waiting[0].rows) <= ROWS_A_COMMIT):
@@ -286,7 +304,7 @@ class GroupCommit:
     async def _store_group(
         self, connection: psycopg.AsyncConnection | None, group: list[Batch]
     ) -> psycopg.AsyncConnection | None:
-        """Store a group and settle its batches; the connection to go on with, None: it was lost."""
+        """Store `group` and resolve its batches. Return the connection to reuse, or None if it was lost."""
         counts = self._take_counts()
         try:
             async with asyncio.timeout(COMMIT_TIMEOUT_S):
@@ -309,7 +327,7 @@ class GroupCommit:
         except (psycopg.Error, UnicodeError) as error:
             self._give_back(counts)
             FAILURES.labels("refused").inc()
-            # Without the traceback: the text of the error quotes the row.
+            # Log no traceback, because the error message quotes the row.
             log.error("ingest_commit_refused", extra={"batches": len(group), "error": type(error).__name__})  # noqa: TRY400
             return await self._store_singly(connection, group, error)
         except BaseException:
@@ -320,21 +338,21 @@ class GroupCommit:
     async def _lose(
         self, connection: psycopg.AsyncConnection | None, group: list[Batch], error: Exception
     ) -> None:
-        """The database is away or too slow: tell those who wait, and pause before the next attempt."""
+        """Handle a database that is down or too slow: fail `group`, disconnect and pause before retrying."""
         FAILURES.labels("unavailable").inc()
         told = {"batches": len(group), "error": type(error).__name__}
-        # Without a connection no row was sent that the text could quote.
+        # The message is safe to log only if we never connected, since it then cannot quote a row.
         log.error("ingest_database_unavailable", extra=told | ({} if connection else {"reason": str(error)}))
         self._fail_group(group, Unavailable("the database is not available"))
         if connection is not None:
-            # Closing the socket ends a statement that still runs; it does not wait for an answer.
+            # Closing the socket aborts a running statement without waiting for the server to answer.
             await connection.close()
         await asyncio.sleep(RECONNECT_PAUSE_S)
 
     async def _store_singly(
         self, connection: psycopg.AsyncConnection, group: list[Batch], error: Exception
     ) -> psycopg.AsyncConnection | None:
-        """After a refusal: each batch alone. A group of one is the culprit."""
+        """Retry each batch of a refused group alone. A batch that is refused alone fails with `Refused`."""
         if len(group) <= 1:
             self._fail_group(group, Refused(type(error).__name__))
             return connection
@@ -366,16 +384,19 @@ class GroupCommit:
             wire.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
         try:
             await connection.execute(SET_UP, prepare=False)
-            # Not as `options`, which PgBouncer refuses. It keeps a time zone for each client, but would hand the time
-            # limit on to others; it is known by a process id that is not the server's.
+            # These are not passed as connection `options`, which PgBouncer rejects. PgBouncer tracks the time
+            # zone per client but would leak the statement timeout to other clients, so the timeout is set
+            # only on a direct connection. Behind PgBouncer, the process id we were given differs from the
+            # server's.
             await connection.execute(
                 "SELECT set_config('timezone', 'UTC', false),"
                 " CASE WHEN pg_backend_pid() = %s THEN set_config('statement_timeout', %s, false) END",
                 [connection.info.backend_pid, str(int(COMMIT_TIMEOUT_S * 1000))],
             )
-            # The last connection may have been given up behind a web that hangs, whose batches were sent here again.
-            # No time limit of the server's ends a COPY that waits for its data.
-            with suppress(psycopg.errors.InsufficientPrivilege):  # a server may withhold that from our role
+            # Terminate ingest transactions that are stuck waiting for their client, such as a hung web
+            # process. They hold locks on batch ids that clients may now be retrying here, and no server
+            # timeout ends a COPY that is waiting for data.
+            with suppress(psycopg.errors.InsufficientPrivilege):  # our role may not be allowed to do this
                 await connection.execute(
                     "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'gaia-ingest'"
                     " AND datname = current_database() AND usename = current_user"
@@ -413,23 +434,23 @@ class GroupCommit:
     async def _write(
         self, connection: psycopg.AsyncConnection, group: list[Batch], counts: Counter[CountKey]
     ) -> list[Batch]:
-        """Store a group and the counts; the batches that were not known."""
+        """Store `group` and `counts`, and return the batches that were not duplicates."""
         if counts or any(batch.batch_key or batch.encoded.help_calls for batch in group):
             return await self._transact(connection, group, counts)
-        # A COPY alone is a transaction of its own.
+        # A single COPY is atomic without an explicit transaction.
         await self._copy(connection, group, COPY_STATEMENT)
         return group
 
     async def _transact(
         self, connection: psycopg.AsyncConnection, group: list[Batch], counts: Counter[CountKey]
     ) -> list[Batch]:
-        """All that a group and the counts store, in one transaction; the batches that were not known."""
+        """Store `group` and `counts` in one transaction, and return the batches that were not duplicates."""
         has_more = bool(counts) or any(batch.encoded.help_calls for batch in group)
         try:
             stored = await self._begin(connection, group)
             await self._copy(connection, stored, COPY_STATEMENT if has_more else f"{COPY_STATEMENT}; COMMIT")
             if connection.info.transaction_status != TransactionStatus.IDLE:
-                # In one exchange: each takes a turn of the event loop, and a request for help waits for them.
+                # Use one round trip: each costs an iteration of the event loop and delays any help request.
                 async with connection.pipeline():
                     await self._insert_help_calls(connection, stored)
                     await self._add_counts(connection, counts)
@@ -440,12 +461,12 @@ class GroupCommit:
         return stored
 
     async def _begin(self, connection: psycopg.AsyncConnection, group: list[Batch]) -> list[Batch]:
-        """Begin a transaction that claims the batch ids; the batches that are not known yet.
+        """Begin a transaction, insert the batch ids and return the batches that are not duplicates.
 
-        A known id with another body is refused.
+        A batch whose id was used before with a different body fails with `Mismatch`.
         """
         named = {batch.batch_key: batch for batch in group if batch.batch_key}
-        # In one order everywhere, or two processes could wait for each other.
+        # Every writer inserts in sorted order, or two of them could deadlock.
         keys = sorted(named)
         async with connection.pipeline():
             await connection.execute("BEGIN")
@@ -487,8 +508,9 @@ class GroupCommit:
         calls = [call for batch in group for call in batch.encoded.help_calls]
         if not calls:
             return
-        # The roster is remembered for a while, so a learner's row may have gone meanwhile. One that is there is left
-        # out: an import that changes it would be waited for, by all whose metrics are in this group.
+        # The roster is cached, so a student's row may have been deleted since the lookup. Existing rows are
+        # filtered out before the insert: ON CONFLICT would wait for an import that is updating the row, and
+        # block the whole group.
         await connection.execute(
             "INSERT INTO usability_student (id, student_id, display_name, first_seen_app, updated_at)"
             " SELECT c.id, c.student, '', c.app, now() FROM unnest(%s::uuid[], %s::text[], %s::text[])"
@@ -519,7 +541,11 @@ class GroupCommit:
     # ------------------------------------------------------------ counts of an app's health
 
     def _take_counts(self) -> Counter[CountKey]:
-        """At most one commit's rows. More than it has time for would be given back for ever, and fail its metrics."""
+        """Remove and return the counts that are due, at most one commit's worth of rows.
+
+        Without the cap, a backlog too large to store within the timeout would be retried forever, and each
+        attempt would fail the metrics in the same commit.
+        """
         if not self._has_counts_due():
             return Counter()
         counts = Counter({key: self._counts.pop(key) for key in list(islice(self._counts, ROWS_A_COMMIT))})
@@ -528,7 +554,8 @@ class GroupCommit:
         return counts
 
     def _give_back(self, counts: Counter[CountKey]) -> None:
-        if counts:  # they rest, also where more wait: the metrics are tried without them
+        # Postpone all counts, even if more are pending, so that the metrics are retried without them.
+        if counts:
             self._counts.update(counts)
             self._counts_due_s = asyncio.get_running_loop().time() + COUNTS_EVERY_S
 
@@ -539,14 +566,20 @@ class GroupCommit:
 
 
 def _was_ended(idle: psycopg.AsyncConnection) -> bool:
-    """Whether there is something to read: all that a server says unasked is that it ends the connection."""
+    """Return whether the server has closed an idle connection.
+
+    The only thing a server sends unprompted is its notice of termination, so a readable socket means closed.
+    """
     wire = select.poll()
     wire.register(idle.fileno(), select.POLLIN)
     return bool(wire.poll(0))
 
 
 def _without_repetitions(group: list[Batch]) -> tuple[list[tuple[Batch, Batch]], list[Batch]]:
-    """(repetition, first) of batch ids that are twice in one group, and the group without repetitions."""
+    """Split off the batches whose id appears earlier in `group`.
+
+    Return the (repeat, first occurrence) pairs, and the group without the repeats.
+    """
     first: dict[BatchKey, Batch] = {}
     repeated: list[tuple[Batch, Batch]] = []
     fresh: list[Batch] = []

@@ -1,9 +1,10 @@
-"""Metrics as the bytes of COPY … (FORMAT binary), and as bytes for the stream.
+"""Encoding of metrics as rows for COPY … (FORMAT binary) and as entries for the Redis stream.
 
-The fields that repeat (who, where, in which app) are encoded once and remembered; what is left for a row
-is one `pack` and a few look-ups. PostgreSQL: "COPY", section "Binary Format". All of a request is encoded at once,
-so that what waits for its commit is bytes alone: the objects of many requests would push each other out of the
-processor's cache, and give the collector of garbage much to walk through.
+The format is described in the PostgreSQL manual under "COPY", section "Binary Format". Fields that repeat
+(student, classroom, app) are encoded once and cached, so a row costs one `pack` and a few lookups.
+
+A whole request is encoded up front, so that only bytes wait for the commit. The Python objects of many
+waiting requests would evict each other from the CPU cache and slow down the garbage collector.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ _HEADER = b"PGCOPY\n\xff\r\n\0" + struct.pack(">ii", 0, 0)
 _TRAILER = struct.pack(">h", -1)
 
 _FIELDS = struct.pack(">h", 10)
-# The receipt and the first half of the id, the same in all rows of a request; then the other half, timestamp,
-# metric_value.
+# _BEGIN packs what all rows of a request share: received_at and the first half of the id. _FIXED appends the
+# second half of the id, timestamp and metric_value.
 _BEGIN = struct.Struct(">iqiQ")
 _FIXED = struct.Struct(">24sQiqid")
 _ID = slice(16, 32)
@@ -47,9 +48,10 @@ _encode_json = msgspec.json.Encoder().encode
 
 @dataclass(frozen=True, slots=True)
 class HelpCall:
-    """A learner asked for help or took that back; the row is made in the transaction that stores the metric.
+    """A student's help request, or its withdrawal. Its row is stored in the same transaction as the metric.
 
-    Taking back has a row too, which is done from the start: the latest row says how a pupil's hand stands.
+    A withdrawal gets a row too, marked as done from the start, so the latest row always says whether the
+    student is waiting for help.
     """
 
     id: bytes
@@ -61,7 +63,7 @@ class HelpCall:
 
     @property
     def uuid(self) -> uuid.UUID:
-        """The id of the request and of its metric."""
+        """The id of the help request, which is also the id of its metric."""
         return uuid.UUID(bytes=self.id)
 
     @property
@@ -72,8 +74,9 @@ class HelpCall:
 
 @dataclass(frozen=True, slots=True)
 class Encoded:
-    """The metrics of one request: rows for COPY and their ids, the same by partition for the stream, the calls
-    for help.
+    """The encoded metrics of one request.
+
+    `rows` and `ids` are for COPY. `parts` holds the same metrics by partition, for the stream.
     """
 
     rows: list[bytes]
@@ -88,9 +91,10 @@ class Encoded:
 
 
 def copy_data(stored: Iterable[Encoded]) -> bytes:
-    """What COPY_STATEMENT reads: all rows in the order of their bytes, which begin with the learner.
+    """Return the input for COPY_STATEMENT.
 
-    So neighbours in the index are written together.
+    Rows begin with the student id and are sorted bytewise, so that neighbours in the index are written
+    together.
     """
     rows: list[bytes] = []
     for encoded in stored:
@@ -100,7 +104,7 @@ def copy_data(stored: Iterable[Encoded]) -> bytes:
 
 
 class _Placed(msgspec.Struct, gc=False):
-    """What rows of one sitting have in common; `fields` is how they begin, from the learner to the classroom."""
+    """What the rows of one `Sitting` share. `fields` is their encoded prefix, from student to classroom."""
 
     fields: bytes
     partition: int
@@ -108,22 +112,23 @@ class _Placed(msgspec.Struct, gc=False):
 
 
 def ids_from(received_us: int, count: int) -> range:
-    """`count` UUIDv7 of that receipt as integers that grow by one (RFC 9562, section 6.2, method 2).
+    """Return `count` consecutive UUIDv7s for the receipt time, as integers (RFC 9562, section 6.2, method 2).
 
-    A batch keeps its order when it is sorted by id. The first half of all is the same.
+    Sorting by id therefore keeps the order of a batch. All the ids share their upper 64 bits.
     """
     milliseconds = received_us // 1000 & 0xFFFF_FFFF_FFFF
-    # Not of `os.urandom`, after which the event loop would have to wait for the interpreter.
+    # Avoid `os.urandom`: it releases the GIL, and the event loop would have to wait to get it back.
     chance = uuid4().int
-    # 61 of the 62 random bits below the variant, so that counting up cannot run into it.
+    # Use only 61 of the 62 random bits below the variant field, so that counting up cannot overflow into it.
     start = milliseconds << 80 | 7 << 76 | (chance & (0xFFF << 64)) | 1 << 63 | (chance % 2**61)
     return range(start, start + count)
 
 
 class Encoder:
-    """Encodes batches. `classroom_of(student_id, app_name)` says where a learner sits.
+    """An encoder of batches that caches each student's classroom.
 
-    `forget` must be called when that may have changed.
+    `classroom_of(student_id, app_name)` looks the classroom up. Call `forget` whenever its answers may have
+    changed.
     """
 
     def __init__(self, classroom_of: Callable[[str, str], uuid.UUID | None]) -> None:
@@ -132,21 +137,21 @@ class Encoder:
         self._placed: dict[Sitting, _Placed] = {}
 
     def forget(self) -> None:
-        """Ask for every classroom anew."""
+        """Drop all cached classrooms."""
         self._placed = {}
 
     def forget_learners(self, student_ids: Container[str]) -> None:
-        """Ask for the classrooms of these anew."""
+        """Drop the cached classrooms of these students."""
         for sitting in [sitting for sitting in self._placed if sitting[0] in student_ids]:
             del self._placed[sitting]
 
     def unplaced(self, sittings: Iterable[Sitting]) -> dict[str, str]:
-        """The learners whose classroom the next `encode` of these would ask for, each with an app."""
+        """Return the students in `sittings` whose classroom is not cached, each mapped to an app they use."""
         new = filterfalse(self._placed.__contains__, sittings)
         return {student_id: app_name for student_id, app_name, _ in new}
 
     def encode(self, decoded: Decoded, ids: range, received_us: int) -> Encoded:
-        """All of one request, in its order."""
+        """Encode the metrics of one request, keeping their order."""
         texts, placed, pack, length, join = self._texts, self._placed, _FIXED.pack, _LENGTH.pack, b"".join
         begin = _BEGIN.pack(8, received_us - _PG_EPOCH_US, 16, ids.start >> 64)
         low = ids.start & 0xFFFF_FFFF_FFFF_FFFF
@@ -173,7 +178,8 @@ class Encoder:
             if metric_type == "help_request":
                 help_calls.append(HelpCall(metric_id, student_id, app_name, classroom, at, value <= 0))
         parts = {partition: packed(some) for partition, some in entries.items()}
-        # Afterwards, for the caller has prepared for those alone that were `unplaced`.
+        # Evict only after encoding, because the caller has looked up only the students that `unplaced`
+        # returned.
         if max(len(texts), len(placed)) > _MEMORY_LIMIT:
             self._texts, self._placed = {}, {}
         return Encoded(rows, ids, parts, help_calls)

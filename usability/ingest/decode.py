@@ -1,9 +1,12 @@
-"""Bytes of a request to typed metrics: what is well formed is kept, the rest is named with its place.
+"""Parsing and validation of a request body. Valid metrics are kept, and each invalid one gets a `Rejection`.
 
-No free text passes here. Every string of a metric is an id from a closed alphabet without blanks, a version
-or a time, and metadata knows its keys. Nothing that was refused is kept or logged, except the reason.
+No free text gets through. Every string in a metric is an id from a restricted alphabet without spaces, a
+version or a timestamp, and metadata has a fixed set of keys. Of a rejected metric, only the reason is stored
+or logged.
 
-Time and the caller's rights come in as arguments.
+A well-formed body takes a fast path: msgspec decodes it in one call, and the metrics are checked in chunks
+against ids that passed before. Anything else is parsed and checked one metric at a time. The current time and
+the caller's permissions are passed in as arguments.
 """
 
 from __future__ import annotations
@@ -61,34 +64,37 @@ CLICK_TYPES = frozenset({"dead_click", "rage_click", "error_click"})
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _ID = re.compile(r"[A-Za-z0-9._:/-]+")
 _VERSION = re.compile(r"v?\d+(?:\.\d+){0,3}(?:[-+][0-9A-Za-z]+(?:[.-][0-9A-Za-z]+)*)?")
-# As msgspec writes a place, and no more: the names of unknown keys, which stand before it, may say anything.
+# Matches the location at the end of a msgspec error. It is strict because the name of an unknown key comes
+# earlier in the message and may contain anything.
 _PLACE = re.compile(r" - at `\$((?:\.[a-z_]{1,20}|\[[0-9]{1,9}\]){0,4})`\Z")
 _UNKNOWN = re.compile(r"^Object contains unknown field `(.*)`", re.DOTALL)
 _MISSING = re.compile(r"^Object missing required field `(.*)`")
-# Strings are passed over whole, so that brackets in them do not count. One without an end is passed over too: else
-# each quote in it would be tried as a beginning, which takes minutes for a body of some kilobytes.
-# All between two brackets is one match: there may be millions of strings.
+# Matches one bracket, or everything between two brackets (as a single match, since there may be millions of
+# strings). Strings are skipped whole, so brackets inside them do not count. So is an unterminated string:
+# otherwise every quote in it would be tried as a string start, which takes minutes for a few kilobytes.
 _BRACKET = re.compile(r'[\[\]{}]|(?:"[^"\\]*+(?:\\.[^"\\]*+)*+"?|[^"\[\]{}]++)++', re.DOTALL)
 _LINE = re.compile(rb"\S[^\n]*")
-# An envelope, its list, a metric and its metadata are four; deeper than this nothing can be right.
+# Valid input nests four levels deep (envelope, list, metric, metadata), so nothing this deep can be valid.
 _DEPTH_KEPT = 8
-# What is read item by item has at most so many commas and opening brackets; a full batch of whole metrics has 110,000.
-# Some kilobytes, packed, may hold millions, and whoever waits for the event loop waits until all are read.
+# The most commas and opening brackets in a body that is parsed item by item. A full batch with every field
+# set has 110,000. A few compressed kilobytes can expand to millions, and parsing them would block the event
+# loop.
 _MARKS_LIMIT = 150_000
 _DIGITS_LIMIT = 400
 
-# The bounds refuse NaN as well.
+# The bounds also reject NaN.
 Number = Annotated[int, Meta(ge=0, le=int(NUMBER_LIMIT))] | Annotated[float, Meta(ge=0, le=NUMBER_LIMIT)]
-# Bounded as it is read: msgspec takes 35 µs for a number from 1e289 on, and so gives up at the first.
+# Bounded during parsing: msgspec needs 35 µs for each number of 1e289 or more, and this way stops at the
+# first.
 Value = Annotated[float, Meta(ge=-NUMBER_LIMIT, le=NUMBER_LIMIT)]
 Moment = Annotated[dt.datetime, Meta(tz=True)]
 Place = tuple[str | int, ...]
 Sitting = tuple[str, str, str | None]
-"""Who, in which app, in which of its sessions."""
+"""The source of a metric: (student id, app name, the app's session id)."""
 
 
 class Metadata(Struct, forbid_unknown_fields=True, omit_defaults=True, gc=False):
-    """All that may stand beside a metric. None of it is free text."""
+    """The optional details of a metric. None of them is free text."""
 
     item: str | UnsetType = UNSET
     skill: str | UnsetType = UNSET
@@ -119,12 +125,12 @@ class Metric(Struct, forbid_unknown_fields=True, gc=False):
 
     @property
     def sitting(self) -> Sitting:
-        """Where it comes from."""
+        """The student, app and session that the metric comes from."""
         return self.student_id, self.app_name, self.session_id
 
 
 class Envelope(Struct, forbid_unknown_fields=True):
-    """A batch with an id of its own and the client's clock at the moment of sending."""
+    """A batch with an optional id and the client's clock at the time of sending."""
 
     metrics: list[Metric]
     batch_id: str | None = None
@@ -132,7 +138,7 @@ class Envelope(Struct, forbid_unknown_fields=True):
 
 
 class _OpenEnvelope(Struct, forbid_unknown_fields=True):
-    """An envelope whose metrics are judged one by one."""
+    """An envelope whose metrics are left untyped, so that they can be validated one by one."""
 
     metrics: list[Any]
     batch_id: str | None = None
@@ -141,9 +147,9 @@ class _OpenEnvelope(Struct, forbid_unknown_fields=True):
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """One metric that was refused: its index in the batch, the place in the body, words, a countable reason.
+    """One rejected metric: its index in the batch, its location in the body, a message and a reason code.
 
-    `app_name` is what it says of its app, "" where that can be none.
+    `app_name` is the app that the metric names, or "" if it has no valid app name.
     """
 
     index: int
@@ -153,14 +159,16 @@ class Rejection:
     app_name: str = ""
 
     def as_json(self) -> dict[str, Any]:
-        """The entry of the answer's `rejected`."""
+        """Return the entry for the `rejected` list of the response."""
         return {"index": self.index, "loc": list(self.loc), "msg": self.msg}
 
 
 @dataclass(slots=True)
 class Decoded:
-    """A batch after judgement: `metrics[n]` came from `sittings[n]` and happened at `at_us[n]` (unix microseconds,
-    clock corrected).
+    """A validated batch.
+
+    `metrics[n]` came from `sittings[n]` and happened at `at_us[n]` (Unix microseconds, corrected for clock
+    skew).
     """
 
     metrics: list[Metric]
@@ -171,7 +179,7 @@ class Decoded:
 
     @classmethod
     def joined(cls, batches: Iterable[Decoded]) -> Decoded:
-        """One after the other, to be stored and counted at once."""
+        """Concatenate `batches`, so that they can be stored and counted together."""
         whole = cls([], [], [])
         for one in batches:
             whole.metrics += one.metrics
@@ -181,7 +189,7 @@ class Decoded:
         return whole
 
     def clear(self) -> None:
-        """Let go of the metrics."""
+        """Drop the metrics to free their memory."""
         self.metrics, self.sittings, self.at_us = [], [], []
 
 
@@ -195,14 +203,14 @@ class Malformed(ValueError):
 
 
 class TooManyItems(ValueError):
-    """More metrics than a batch may have, or more values than so many metrics can."""
+    """The body has more metrics than a batch may have, or more JSON values than a full batch could hold."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """What this caller may send: `app_name` and `student_id` bind it where they are set.
+    """What a caller may send. If `app_name` or `student_id` is set, every metric must match it.
 
-    `own_types(app_name)` are the metric types that app has registered beyond the common ones.
+    `own_types(app_name)` returns the custom metric types that the app has registered.
     """
 
     app_name: str = ""
@@ -216,9 +224,9 @@ _envelope_decoder = msgspec.json.Decoder(Envelope)
 
 
 def decode(body: bytes, *, is_lines: bool, received_at: dt.datetime, rules: Rules) -> Decoded:
-    """Judge a body: a metric, a JSON list, an envelope, or lines of JSON (`is_lines`).
+    """Parse and validate a body: one metric, a JSON list, an envelope, or NDJSON if `is_lines`.
 
-    Raises Malformed where no metric can be told from another, TooManyItems beyond `BATCH_LIMIT`.
+    Raises `Malformed` if the body cannot be split into metrics, and `TooManyItems` beyond `BATCH_LIMIT`.
     """
     batch = _lines(body) if is_lines else _whole(body)
     if batch.size > BATCH_LIMIT:
@@ -227,13 +235,13 @@ def decode(body: bytes, *, is_lines: bool, received_at: dt.datetime, rules: Rule
 
 
 def judge_values(items: list[Any], *, received_at: dt.datetime, rules: Rules) -> Decoded:
-    """Judge metrics that are mappings already, as a body's list would be."""
+    """Validate metrics that are already parsed into mappings, as if they were the list in a body."""
     return _judge(_converted(items, ("body",)), received_at, rules)
 
 
 @dataclass(slots=True)
 class _Batch:
-    """Metrics of the right types with their indexes, the refused, and what the envelope said."""
+    """A parsed batch: the well-typed metrics with their indexes, the rejections and the envelope's fields."""
 
     metrics: list[Metric]
     indexes: list[int] | range
@@ -244,12 +252,12 @@ class _Batch:
     sent_at: dt.datetime | None = None
 
     def place(self, index: int) -> Place:
-        """Where the metric of that index stands in the body; a single metric is the body itself."""
+        """Return the location of a metric in the body. Index -1 means that the body is a single metric."""
         return self.prefix if index < 0 else (*self.prefix, index)
 
 
 def _whole(body: bytes) -> _Batch:
-    """The batch of one JSON document. Well-formed batches take the fast way; others are read item by item."""
+    """Parse one JSON document: in a single call if it is well formed, otherwise item by item."""
     try:
         if body.lstrip(b" \t\r\n")[:1] == b"[":
             return _typed(_metrics_decoder.decode(body), ("body",))
@@ -278,20 +286,21 @@ def _with_envelope(batch: _Batch, batch_id: str | None, sent_at: dt.datetime | N
 
 
 def _lenient(body: bytes) -> tuple[Any, bool]:
-    """The document read as Python's json reads it: NaN, lone surrogates, NUL and endless numbers get through.
+    """Parse `body` with Python's json module. Return the document and whether it was truncated.
 
-    They are then refused in the one metric that has them, not with the whole batch. So is what is nested
-    too deeply to be read at all: it is cut off, and the second value says that something was.
+    Unlike msgspec, json accepts NaN, lone surrogates, NUL and huge numbers, so these reject only the metric
+    that contains them, not the whole batch. For the same reason, values nested too deeply to parse are
+    replaced by null.
     """
     _check_marks(body)
-    text = body.decode("utf-8-sig", "surrogateescape")  # .NET begins with a byte order mark
+    text = body.decode("utf-8-sig", "surrogateescape")  # .NET clients send a byte order mark
     try:
         try:
             return json.loads(text, parse_int=_whole_number), False
         except RecursionError:
             return json.loads(_cut(text), parse_int=_whole_number), True
     except json.JSONDecodeError as error:
-        # What was wrong and where, without the text itself.
+        # Report the problem and its position, but never the text itself.
         why = f"not JSON: {error.msg} (line {error.lineno}, column {error.colno})"
         raise Malformed(("body",), why) from error
 
@@ -302,12 +311,12 @@ def _check_marks(body: bytes) -> None:
 
 
 def _whole_number(digits: str) -> float:
-    """The number; one with more digits than Python converts is beyond every limit, hence as good as infinite."""
+    """Parse a JSON integer. One too long for `int` to convert is out of range anyway, so it becomes infinity."""
     return int(digits) if len(digits) <= _DIGITS_LIMIT else float(digits)
 
 
 def _cut(text: str) -> str:
-    """The document with null in place of every list and object that lies deeper than `_DEPTH_KEPT`."""
+    """Return `text` with every list and object nested deeper than `_DEPTH_KEPT` replaced by null."""
     kept: list[str] = []
     depth = begin = 0
     for found in _BRACKET.finditer(text):
@@ -321,7 +330,7 @@ def _cut(text: str) -> str:
             if depth == _DEPTH_KEPT:
                 begin = found.end()
             if depth == 0:
-                break  # the document is over; millions of brackets may follow
+                break  # the document has ended, and millions of brackets may follow
     if depth == 0:
         kept.append(text[begin:])
     return "".join(kept)
@@ -345,7 +354,7 @@ def _item_by_item(document: Any) -> _Batch:
 
 
 def _single(rejected: list[Rejection]) -> list[Rejection]:
-    """The refusals of a body that is one metric: its place is the body, its index 0."""
+    """Adjust rejections for a body that is a single metric: the location has no index, and `index` is 0."""
     return [Rejection(0, ("body", *r.loc[2:]), r.msg, r.reason, r.app_name) for r in rejected]
 
 
@@ -365,10 +374,11 @@ def _converted(items: list[Any], prefix: Place) -> _Batch:
 
 
 def _lines(body: bytes) -> _Batch:
-    """The batch of lines of JSON, one metric each; blank lines do not count."""
+    """Parse NDJSON, one metric per line. Blank lines are skipped and get no index."""
     _check_marks(body)
     metrics, indexes, rejected, index = [], [], [], 0
-    for found in _LINE.finditer(body):  # one at a time: all at once may take fifty times the room of the body
+    # Iterate lazily: a list of all lines can take fifty times the memory of the body.
+    for found in _LINE.finditer(body):
         if index == BATCH_LIMIT:
             raise TooManyItems(f"more than {BATCH_LIMIT} metrics in one batch")
         one = _line(found[0], index)
@@ -398,7 +408,7 @@ def _line(line: bytes, index: int) -> Metric | Rejection:
 
 
 def _refusal(index: int, place: Place, error: Exception, item: Any = None) -> Rejection:
-    """The place and words of a type error. Names of unknown keys are shown cut off, values never."""
+    """Turn a msgspec error into a `Rejection`. Unknown keys are echoed truncated, and values never are."""
     text = str(error) if isinstance(error, msgspec.ValidationError) else "not valid UTF-8"
     found = _PLACE.search(text)
     inner = tuple(part for part in re.split(r"[.\[\]]+", found[1]) if part) if found else ()
@@ -419,7 +429,7 @@ def _refusal(index: int, place: Place, error: Exception, item: Any = None) -> Re
 
 
 def _app_named(name: Any) -> str:
-    """The app that a refused metric names, for the app's health; "" where that can be none."""
+    """Return the app name of a rejected metric for the health counts, or "" if it is not a valid name."""
     return name if isinstance(name, str) and is_id(name, APP_NAME_LIMIT) else ""
 
 
@@ -430,14 +440,14 @@ def _shown(key: str) -> str:
 # ---------------------------------------------------------------- judgement
 
 
-# Ids that were found well formed, by their longest allowed length: most are seen again at once. Emptied
-# when full. A student and an app name share a limit, a session and an item another.
+# Cache of ids that passed validation, keyed by length limit, since most ids recur at once. A set is emptied
+# when it is full. Student ids and app names share one set; session ids and items share another.
 _KNOWN_LIMIT = 50_000
 _known: dict[int, set[str]] = {}
 
 
 def is_id(text: str, limit: int) -> bool:
-    """Whether `text` is an id of at most `limit` characters."""
+    """Return whether `text` is a valid id of at most `limit` characters."""
     known = _known.setdefault(limit, set())
     if text in known:
         return True
@@ -450,7 +460,7 @@ def is_id(text: str, limit: int) -> bool:
 
 
 def can_be_linked(student_id: str) -> bool:
-    """Whether the link to that pupil leads there: a browser resolves `.` and `..` in it."""
+    """Return whether the id is safe in a URL path, where a browser would resolve `.` and `..` segments."""
     return {".", ".."}.isdisjoint(student_id.split("/"))
 
 
@@ -459,9 +469,10 @@ def _id_rule(limit: int) -> str:
 
 
 def _judge(batch: _Batch, received_at: dt.datetime, rules: Rules) -> Decoded:
-    """Keep the metrics that obey the rules, with the time at which each happened by our clock.
+    """Keep the metrics that pass validation, each with its event time on the server's clock.
 
-    A client's time is moved by the difference of the two clocks at the moment of sending.
+    Client timestamps are corrected by the clock skew, which is the receipt time minus the envelope's
+    `sent_at`.
     """
     received_us = _microseconds(received_at)
     skew_us = 0 if batch.sent_at is None else received_us - _microseconds(batch.sent_at)
@@ -488,9 +499,9 @@ def _judge(batch: _Batch, received_at: dt.datetime, rules: Rules) -> Decoded:
 def _judge_each(
     batch: _Batch, begin: int, at: list[int], bounds_us: _Bounds, rules: Rules, seen: _Seen
 ) -> tuple[list[Metric], list[Sitting], list[int]]:
-    """Of the metrics from `begin` on that happened `at`: those that obey the rules, their sittings and times.
+    """Validate one by one the chunk of metrics that starts at `begin` and has the event times `at`.
 
-    The others are added to the refused.
+    Return the valid metrics with their sittings and times. The others are added to `batch.rejected`.
     """
     kept: list[Metric] = []
     sittings: list[Sitting] = []
@@ -511,7 +522,7 @@ def _judge_each(
 
 @dataclass(frozen=True, slots=True)
 class _Bounds:
-    """The unix microseconds between which a metric of this moment may have happened."""
+    """The range of event times that this request may contain, in Unix microseconds."""
 
     oldest: int
     newest: int
@@ -519,26 +530,27 @@ class _Bounds:
 
 @dataclass(frozen=True, slots=True)
 class _Seen:
-    """What metrics that were found right had in common with the next ones: who in which app and sitting, and the
-    texts of the metadata. Each memory is emptied when it is full.
+    """A cache of the sittings and metadata strings of metrics that passed validation.
 
-    A sitting is always the same object, so that who looks it up next finds it without comparing its texts.
+    Each of the two is emptied when it is full. Sittings are interned, so later dictionary lookups match by
+    identity without comparing strings.
     """
 
     sittings: dict[Sitting, Sitting] = field(default_factory=dict)
     details: set[tuple[str | UnsetType, ...]] = field(default_factory=set)
 
     def sittings_of(self, metrics: list[Metric]) -> list[Sitting | None]:
-        """The sitting of each, None where it is new."""
+        """Return the interned sitting of each metric, or None where it is not cached."""
         known = self.sittings.get
         return [known((metric.student_id, metric.app_name, metric.session_id)) for metric in metrics]
 
     def are_right(
         self, metrics: list[Metric], sittings: list[Sitting | None], at: list[int], bounds_us: _Bounds
     ) -> bool:
-        """Whether all of these are certainly right: most have nothing but ids that came right before.
+        """Return True if all `metrics` are certainly valid, and False if they must be checked one by one.
 
-        Each question is put to all at once, for a step of Python for each metric costs more.
+        Most chunks contain only ids that passed before. Each check runs over the whole chunk, which is
+        cheaper than running Python code for each metric.
         """
         values = [metric.metric_value for metric in metrics]
         answers = {metric.metric_value for metric in metrics if metric.metric_type == "answer"}
@@ -559,7 +571,7 @@ class _Seen:
         )
 
     def remember(self, metric: Metric) -> Sitting:
-        """This one was found right; its sitting."""
+        """Cache the ids of a valid metric, and return its interned sitting."""
         for memory in (self.sittings, self.details):
             if len(memory) >= _KNOWN_LIMIT:
                 memory.clear()
@@ -568,29 +580,33 @@ class _Seen:
         return self.sittings.setdefault(metric.sitting, metric.sitting)
 
 
-# So many metrics are judged at once: one that is new has only these looked at one by one.
+# Metrics are validated in chunks of this size, so an uncached id sends only its own chunk down the slow path.
 _AT_ONCE = 100
 
-# By the app a caller is bound to: what one may send says nothing about what another may. There are few apps, but
-# nobody promises it.
+# One cache per app that callers are bound to, because what is valid for one app may not be for another. There
+# are normally few apps, but nothing guarantees that.
 _APPS_SEEN_LIMIT = 100
 _seen: dict[str, _Seen] = {}
 
 
 def _seen_by(rules: Rules) -> _Seen:
-    """The memory for callers of that app, its learners included: it does not say whose a sitting is to send."""
+    """Return the cache for the caller's app.
+
+    The app's student tokens share it, so a cache hit does not prove that the caller may send for that
+    student.
+    """
     if rules.app_name not in _seen and len(_seen) >= _APPS_SEEN_LIMIT:
         _seen.clear()
     return _seen.setdefault(rules.app_name, _Seen())
 
 
 def _microseconds(moment: dt.datetime) -> int:
-    """Unix time. A float holds this century's microseconds exactly enough: its step is 0.24 µs."""
+    """Return Unix microseconds. A float is precise enough: in this century its resolution is 0.24 µs."""
     return round(moment.timestamp() * 1e6)
 
 
 def _moments_us(metrics: list[Metric], received_at: dt.datetime, received_us: int, skew_us: int) -> list[int]:
-    """When each happened. Counted from the receipt, because small numbers are quicker to multiply."""
+    """Return the event time of each metric, computed from the receipt because small integers multiply faster."""
     begin_us = received_us + skew_us
     at: list[int] = []
     for metric in metrics:
@@ -604,7 +620,7 @@ def _moments_us(metrics: list[Metric], received_at: dt.datetime, received_us: in
 
 
 def _moment_by_age_us(metric: Metric, received_us: int) -> int:
-    """When a metric without a time happened: its age before the receipt, which is 0 where nothing is said."""
+    """Return the event time of a metric without a timestamp: the receipt time minus `age_ms`, if given."""
     if metric.metadata is not None and metric.metadata.age_ms is not UNSET:
         return received_us - round(metric.metadata.age_ms * 1000)
     return received_us
@@ -614,7 +630,7 @@ Wrong = tuple[Place, str, str]
 
 
 def _wrong_field(metric: Metric, rules: Rules) -> Wrong | None:
-    """The first field that breaks a rule: its place, words, reason."""
+    """Return the location, message and reason code of the first invalid field, or None."""
     if not is_id(metric.student_id, STUDENT_ID_LIMIT):
         return ("student_id",), _id_rule(STUDENT_ID_LIMIT), "bad_id"
     if not can_be_linked(metric.student_id):

@@ -1,6 +1,6 @@
-"""Storing metrics from ordinary code: the same door and the same encoding, on Django's connection.
+"""Synchronous storage of metrics on Django's connection, with the endpoint's validation and encoding.
 
-For a service call, an import, or a process without an event loop. A request's metrics go by the buffer.
+This is for service calls, imports and processes without an event loop. The endpoint uses `buffer` instead.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from usability.ingest.decode import Decoded, Metric, Rejection
 from usability.models import HelpRequest, IngestBatch
 
 Committed = Callable[[Encoded], None]
-"""Told, after the commit, which rows of metrics it holds."""
+"""A callback that receives the stored metrics after the commit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """What became of a batch: how many were taken, why the others were not."""
+    """The outcome of a batch: how many metrics were accepted, and why the others were not."""
 
     accepted: int
     rejected: list[Rejection]
@@ -33,10 +33,10 @@ class Recorded:
 
 
 def store(decoded: Decoded, *, received_at: dt.datetime, committed: Committed | None = None) -> list[str]:
-    """Store a judged batch in one transaction; the ids of its requests for help.
+    """Store a validated batch in one transaction, and return the ids of its help requests.
 
-    Durable when the surrounding transaction has committed; then `committed` is told what was stored. Without it detection
-    finds the rows by reading the table.
+    The batch is durable once the surrounding transaction commits, and `committed` is called then. Without
+    that callback, detection finds the rows by reading the table.
     """
     if not decoded.metrics:
         return []
@@ -55,7 +55,7 @@ def store(decoded: Decoded, *, received_at: dt.datetime, committed: Committed | 
 
 
 def store_once(decoded: Decoded, *, scope: str, received_at: dt.datetime) -> list[str] | None:
-    """As `store`; None where a batch of that scope has been stored under its id."""
+    """Store a batch like `store`, but return None if its id was already used in `scope`."""
     with transaction.atomic():
         if not all(claim(scope, [decoded.batch_id])):
             return None
@@ -76,7 +76,11 @@ def _store(encoded: Encoded, committed: Committed | None) -> None:
 
 
 def copy_rows(encoded: Sequence[Encoded]) -> None:
-    """The rows alone. Raises Django's errors: it leaves those of a COPY psycopg's, which nobody would take for an outage."""
+    """Insert only the metric rows.
+
+    Django does not wrap the errors of a COPY, so this does. Callers would not recognise psycopg's as an
+    outage.
+    """
     with connection.wrap_database_errors, connection.cursor() as cursor, cursor.copy(COPY_STATEMENT) as copy:
         copy.write(copy_data(encoded))
 
@@ -86,8 +90,11 @@ def _classrooms(metrics: Sequence[Metric]) -> roster.Roster:
 
 
 def claim(scope: str, batch_ids: Sequence[str | None]) -> list[bool]:
-    """Note the ids, in the transaction that stores their batches; whether each is new. One without an id always is."""
-    # In one order everywhere, or two writers could wait for each other.
+    """Record `batch_ids` and return whether each is new. A batch without an id is always new.
+
+    Call this in the transaction that stores the batches.
+    """
+    # Every writer inserts in sorted order, or two of them could deadlock.
     named = sorted({batch_id for batch_id in batch_ids if batch_id is not None})
     new: dict[str, bool] = {}
     if named:

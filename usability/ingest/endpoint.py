@@ -1,7 +1,10 @@
-"""`POST usability/metrics`: one request from bytes to an acknowledged, durable batch.
+"""The handler of `POST usability/metrics`: it validates a batch, stores it and then acknowledges it.
 
-Runs in the event loop, in front of Django. What is said in a request goes to the database and to the answer,
-never to a log.
+It runs in the event loop, in front of Django. The content of a request goes to the database and into the
+response, never to a log.
+
+Two things make a retry safe: the `batch_id` in the body and the Idempotency-Key header. Both are stored as
+`IngestBatch` rows, in separate scopes.
 """
 
 from __future__ import annotations
@@ -40,24 +43,27 @@ from usability.models import HelpRequest, IngestBatch, Student
 
 JSON_TYPES = frozenset({"", "application/json", "text/plain"})
 LINES_TYPES = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
-# Longer than a batch may wait for its commit: before that, the roster may have to be asked.
+# Longer than a batch may wait for its commit, because a roster lookup may come first.
 TAKE_TIMEOUT_S = 15.0
-# What one pupil sends is decoded at once. Beside threads that draw pages the event loop has fewer turns a second than
-# a school has requests.
+# Bodies up to this size, such as one student's, are decoded without waiting for a turn. While threads render
+# pages, the event loop runs fewer iterations per second than a school sends requests.
 SHORT_BYTES = 16 * 1024
-# More than a page gathers in two seconds, less than a full batch of gaia.js: it sends what it kept without a network, and
-# so does the whole school. They have a line of their own, and wait in it for half as long as gaia.js waits for an answer.
+# A larger body from a browser is a backlog: more than a page collects in two seconds, though less than a full
+# gaia.js batch. After a network outage the whole school sends its backlog at once, so backlogs have their own
+# queue. They wait in it for at most half of gaia.js's request timeout.
 BACKLOG_BYTES = 6 * 1024
 BACKLOG_WAIT_S = 10.0
-# How old what is remembered of the database may be.
+# Maximum age of the cached custom metric types and of the cached roster.
 OWN_TYPES_MOST_S = 5.0
 ROSTER_MOST_S = 20.0
-# Of more learners than these the roster is asked one request at a time.
+# The periodic roster refresh covers at most this many students. Others are looked up when they next send.
 RENEWED_MOST = 20_000
-# How long those who are new may wait for a row that somebody else is writing; less than until a deadlock is looked for.
+# How long the insert of new students may wait for another writer's row lock. It is below the deadlock
+# timeout.
 ROW_WAIT_MS = 250
-# Each pupil's page sends a few metrics every two seconds and is in no hurry for the answer. Taken as they come, nearly
-# every batch would have a commit of its own. One that names a request for help does not wait.
+# Each student's page sends a few metrics every two seconds and does not need a fast response. Handled on
+# arrival, nearly every batch would get its own commit, so they are released together at this interval. A
+# batch with a help request does not wait.
 PUPILS_EVERY_S = 0.08
 
 
@@ -67,7 +73,10 @@ def _look_up_together(asked: list[dict[str, str]]) -> list[dict[str, tuple[roste
 
 
 def _make_rows_unless_locked(apps: Mapping[str, str]) -> None:
-    """An import may be giving some of them theirs. Who is left without one is found out by the next reading."""
+    """Create the missing `Student` rows, but give up if an import is creating some of them.
+
+    The next roster refresh notices any student who is still without a row.
+    """
     try:
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute(f"SET LOCAL lock_timeout = {ROW_WAIT_MS}")
@@ -81,7 +90,7 @@ _look_up = Folded(_look_up_together)
 
 
 class Ingest:
-    """What requests of one event loop share: the memory of the roster, the buffer, the stream."""
+    """The state that the requests of one event loop share: the roster cache, write buffer and streamer."""
 
     def __init__(self, conninfo: str, redis_url: str | None) -> None:
         self._turns = Turns()
@@ -98,16 +107,16 @@ class Ingest:
         self._encoder = Encoder(self._classroom_of)
 
     def hand_over(self, encoded: Encoded) -> None:
-        """Give to detection at once what another connection of this process has stored."""
+        """Publish to detection the metrics that another connection of this process has stored."""
         self._streamer.hand_over([encoded])
 
     async def close(self) -> None:
-        """Store and hand over what waits; take nothing more."""
+        """Stop accepting batches, then flush the buffer and the stream."""
         await self._buffer.close()
         await self._streamer.close()
 
     async def take(self, request: HotRequest) -> HotResponse:
-        """202 once the batch is durable; 200 where it was only to be judged; in bounded time, or a 503."""
+        """Handle a request: 202 once the batch is durable, 200 for `validate_only`, or 503 on timeout."""
         arrived_at = received_at = dt.datetime.now(tz=dt.UTC)
         try:
             if request.principal.is_pupil or "origin" in request.headers:
@@ -128,7 +137,11 @@ class Ingest:
     async def _take(
         self, request: HotRequest, arrived_at: dt.datetime, received_at: dt.datetime
     ) -> HotResponse:
-        """Ages count from the arrival. The receipt is later by the wait: detection expects a row soon after that."""
+        """Validate and store the batch.
+
+        Ages count from `arrived_at`. The rows are stamped with `received_at`, which is after any wait in a
+        queue, because detection expects a row to be committed soon after its receipt time.
+        """
         request.only("validate_only", "key")
         is_trial = asks_for_trial(request.query.get("validate_only"))
         decoded = await self._decoded(request, arrived_at)
@@ -139,7 +152,7 @@ class Ingest:
         if call is not None and (decoded.batch_id is not None or not verdict.accepted):
             return await self._take_twice_named(request, decoded, verdict, call)
         is_known, help_ids = await self._keep(request, decoded, verdict, call)
-        # To a repeated Idempotency-Key the answer is the first one.
+        # A repeated Idempotency-Key replays the first response, which did not say "duplicate".
         is_replay = is_known and call is not None
         return _answer(
             202, verdict, is_duplicate=is_known and not is_replay, help_ids=help_ids, is_replay=is_replay
@@ -148,10 +161,10 @@ class Ingest:
     async def _take_twice_named(
         self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: Call
     ) -> HotResponse:
-        """An Idempotency-Key whose rows cannot carry it: they have a batch id of their own, or there are none.
+        """Handle an Idempotency-Key that cannot be the batch's key: the batch has its own id, or no valid rows.
 
-        The key is noted after the rows are durable. A process that dies in between leaves rows that the batch
-        id keeps from being stored again, and a key that is still free: nothing is lost and nothing doubled.
+        The key is recorded after the rows are durable. If the process dies in between, the key is still
+        unused and the batch id stops the retry from storing the rows again, so nothing is lost or duplicated.
         """
         batch_key = _own_key(request, decoded)
         first = await self._first_answer(verdict, call, batch_key)
@@ -166,7 +179,7 @@ class Ingest:
     async def _first_answer(
         self, verdict: Verdict, call: Call, batch_key: BatchKey | None
     ) -> HotResponse | None:
-        """What this key was answered before; None where it is new."""
+        """Return the response that this Idempotency-Key got before, or None if the key is new."""
         is_duplicate = await in_database_ahead(_noted, call)
         if is_duplicate is None:
             return None
@@ -174,14 +187,15 @@ class Ingest:
         return _answer(202, verdict, is_duplicate=is_duplicate, help_ids=help_ids, is_replay=True)
 
     async def _note(self, call: Call, *, is_duplicate: bool) -> bool:
-        """Keep the answer to this key; False where a request at the same moment has kept its own."""
+        """Record the Idempotency-Key with its outcome. Return False if a concurrent request did so first."""
         nothing = Encoded([], range(0), {}, [])
         try:
             return not await self._store(
                 Batch(nothing, call.key, call.fingerprint(is_duplicate=is_duplicate))
             )
         except Problem as problem:
-            # An equal request that was told otherwise, or another body: a second look at the key tells which.
+            # The other request had either the same body with a different outcome, or a different body. The
+            # caller reads the key again to tell which.
             if problem.slug != "idempotency-mismatch":
                 raise
             return False
@@ -189,9 +203,10 @@ class Ingest:
     async def _keep(
         self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: Call | None
     ) -> tuple[bool, list[str]]:
-        """Store the metrics; whether they had been stored before, and the ids of the requests for help.
+        """Store the metrics. Return whether the batch was a duplicate, and the ids of its help requests.
 
-        Empties `decoded` before it waits: the next request finds that memory free, and still in the processor's cache.
+        `decoded` is emptied before the wait, so that the next request can reuse its memory while that is
+        still in the CPU cache.
         """
         if not verdict.accepted:
             self._count(verdict)
@@ -220,21 +235,25 @@ class Ingest:
         return judged(request.content_type, request.body, received_at=arrived_at, rules=rules)
 
     async def _learn(self, decoded: Decoded, asking: dict[str, str]) -> None:
-        """Ask the roster about learners that are not remembered, and about those who ask for help."""
+        """Look up the classrooms of students who are not cached, and of those in `asking` for help."""
         age_s = time.monotonic() - self._roster_read_s
         await self._readings.fresher("roster", age_s, ROSTER_MOST_S, self._read_roster)
         if asking:
-            # In a class that the learner has just left, nobody would be told.
+            # Bypass the cache: a help request sent to a class that the student has just left would reach
+            # nobody.
             found = await _look_up(asking)
             self._roster.learn(found)
             self._encoder.forget_learners(asking)
-        # Again after each answer: meanwhile another reading may have begun the memory anew.
+        # Check again after each lookup, because a refresh may have replaced the cache in the meantime.
         while unknown := self._roster.unknown(self._encoder.unplaced(decoded.sittings)):
             found = await _look_up(unknown)
             self._roster.learn(found)
 
     def _classroom_of(self, student_id: str, app_name: str) -> uuid.UUID | None:
-        """The encoder asks once for each sitting after each reading of the roster, which tells who still sends."""
+        """Return the student's classroom, and mark the student for the next roster refresh.
+
+        The encoder calls this once per sitting after each refresh, so the calls show who is still sending.
+        """
         if len(self._sent) < RENEWED_MOST:
             self._sent.add(student_id)
         return self._roster.classroom_of(student_id, app_name)
@@ -245,9 +264,9 @@ class Ingest:
         self._own_types_read_s = began_s
 
     async def _read_roster(self) -> None:
-        """Ask anew about those who sent since the last time; the others are forgotten.
+        """Refresh the roster cache for the students who sent since the last refresh, and evict the others.
 
-        Nobody gets a row here: who was erased meanwhile stays so until their app sends again.
+        This creates no `Student` rows, so an erased student stays erased until their app sends again.
         """
         began_s = time.monotonic()
         sent, self._sent = self._sent, set()
@@ -266,7 +285,7 @@ class Ingest:
         ids = ids_from(received_us, len(decoded.metrics))
         encoded = self._encoder.encode(decoded, ids, received_us)
         if decoded.batch_id is not None:
-            # It speaks for itself: a client may send the rest of it anew, with another `sent_at`.
+            # A batch id needs no fingerprint: a client may resend the same batch with a different `sent_at`.
             key, fingerprint = _own_key(request, decoded), b""
         elif call is not None:
             key, fingerprint = call.key, call.fingerprint(is_duplicate=False)
@@ -296,14 +315,17 @@ class Ingest:
 
 
 def asks_for_trial(validate_only: str | None) -> bool:
-    """Whether nothing is to be stored. A `Problem` for a value that could mean either."""
+    """Return whether the request asks only for validation. Raises a `Problem` for an ambiguous value."""
     if validate_only not in (None, "1", "true", "0", "false"):
         raise invalid(("query", "validate_only"), "Must be 1, true, 0 or false.")
     return validate_only in ("1", "true")
 
 
 def judged(content_type: str, body: bytes, *, received_at: dt.datetime, rules: Rules) -> Decoded:
-    """The batch in a body of that media type; what cannot be a batch is a `Problem`, and so is a pupil's flood."""
+    """Decode and validate `body`, and charge it to the student's quota if a student sent it.
+
+    Raises a `Problem` if the body is not a batch or the quota is used up.
+    """
     if not rules.student_id:
         return _read(content_type, body, received_at, rules)
     portion = Portion("metrics", app_name=rules.app_name, student_id=rules.student_id)
@@ -311,9 +333,11 @@ def judged(content_type: str, body: bytes, *, received_at: dt.datetime, rules: R
     try:
         decoded = _read(content_type, body, received_at, rules)
     except Problem:
-        portion.spend(values=values, items=values + body.count(b"\n"))  # each may have been read as one
+        # Each value or line may have been parsed as a metric.
+        portion.spend(values=values, items=values + body.count(b"\n"))
         raise
-    # A request for help is a batch of its own in gaia.js, and costs as much: a row, and a decision to be written.
+    # A help request counts as a full batch. gaia.js sends it as one, and it costs as much: an extra row, and
+    # a decision to write.
     items = sum(ITEMS_A_REQUEST if one.metric_type == "help_request" else 1 for one in decoded.metrics)
     portion.spend(values=values, items=items + len(decoded.rejected))
     return decoded
@@ -332,7 +356,7 @@ def _read(content_type: str, body: bytes, received_at: dt.datetime, rules: Rules
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What is still needed of a request once its metrics are bytes: for its answer, and for the health of its app."""
+    """What is kept of a batch once it is encoded: the data for the response and the app's health counts."""
 
     received_at: dt.datetime
     accepted: int
@@ -342,20 +366,20 @@ class Verdict:
 
     @classmethod
     def of(cls, decoded: Decoded, principal: Principal, received_at: dt.datetime) -> Verdict:
-        """That of a judged batch."""
+        """Summarise a validated batch."""
         counts = health.counts_of(decoded, principal.app_name, received_at)
         return cls(received_at, len(decoded.metrics), decoded.rejected, who_asks(decoded), counts)
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A request with an Idempotency-Key, which stands for one body and one answer."""
+    """A request with an Idempotency-Key, which identifies one body and one response."""
 
     key: tuple[str, str]
     body_digest: bytes
 
     def fingerprint(self, *, is_duplicate: bool) -> bytes:
-        """What is noted of it: the body, and the one thing in which a later answer could differ."""
+        """Return the body's digest plus `is_duplicate`, the only part of a response that can vary."""
         return self.body_digest + bytes([is_duplicate])
 
 
@@ -363,7 +387,7 @@ def _call_of(request: HotRequest) -> Call | None:
     key = read_key(request.headers)
     if key is None:
         return None
-    # Digested: a header may be longer than the column, and may say anything.
+    # Hash the key, because the header may be longer than the column and may contain anything.
     name = hashlib.sha256(key.encode()).hexdigest()
     return Call((f"i:{owner_of(request.principal)}", name), hashlib.sha256(request.body).digest()[:15])
 
@@ -373,14 +397,17 @@ def _own_key(request: HotRequest, decoded: Decoded) -> BatchKey | None:
 
 
 def owner_of(principal: Principal) -> str:
-    """Whose batch ids these are: an app's keys share them."""
+    """Return the scope of the caller's batch ids. All API keys of an app share one scope."""
     if principal.student_id or not principal.app_name:
         return principal.subject
     return f"app:{principal.app_name}"
 
 
 def _noted(call: Call) -> bool | None:
-    """Whether the first answer to this key said "duplicate"; None: the key is new. Raises idempotency-mismatch."""
+    """Return whether the first response to this key said "duplicate", or None if the key is new.
+
+    Raises the problem idempotency-mismatch if the key was used with a different body.
+    """
     scope, name = call.key
     known = (
         IngestBatch.objects.filter(scope=scope, batch_id=name).values_list("fingerprint", flat=True).first()
@@ -401,7 +428,7 @@ def _mismatch() -> Problem:
 
 
 def who_asks(decoded: Decoded) -> list[tuple[str, str]]:
-    """Who asks for help in this batch, and in which app."""
+    """Return the (student id, app name) of each help request in the batch."""
     return [
         (metric.student_id, metric.app_name)
         for metric in decoded.metrics
@@ -410,19 +437,20 @@ def who_asks(decoded: Decoded) -> list[tuple[str, str]]:
 
 
 def calls_for_help(asking: list[tuple[str, str]], batch_key: BatchKey | None = None) -> list[str]:
-    """For a repeated batch: the requests that the first one made.
+    """Return the ids of the help requests that the first delivery of a repeated batch created.
 
-    Where it has noted none, as an earlier version did not, the newest of these learners.
+    If the stored batch has no `first_help_id`, fall back to the newest request of each student.
     """
     if asking and batch_key:
         scope, batch_id = batch_key
         noted = IngestBatch.objects.filter(scope=scope, batch_id=batch_id)
         if first := noted.values_list("first_help_id", flat=True).first():
-            # The ids of a batch count up from a random one.
+            # The ids of a batch are consecutive from a random start.
             own = HelpRequest.objects.filter(id__gte=first, id__lt=uuid.UUID(int=first.int + BATCH_LIMIT))
             return [str(key) for key in own.order_by("id").values_list("id", flat=True)]
     newest = {}
-    for student_id, app_name in set(asking):  # a button in a loop fills a batch
+    # One query per student: a button that fires in a loop can fill a whole batch.
+    for student_id, app_name in set(asking):
         known = HelpRequest.objects.filter(student_id=student_id, app_name=app_name)
         newest[student_id, app_name] = (
             known.order_by("-requested_at", "-id").values_list("id", flat=True).first()
@@ -452,7 +480,7 @@ _ingests: WeakKeyDictionary[asyncio.AbstractEventLoop, Ingest] = WeakKeyDictiona
 
 
 def ingest_here() -> Ingest:
-    """The `Ingest` of the running event loop; a web process has one loop."""
+    """Return the `Ingest` of the running event loop. A web process has one loop."""
     loop = asyncio.get_running_loop()
     if loop not in _ingests:
         _ingests[loop] = Ingest(_conninfo(), settings.GAIA.redis_url)
@@ -460,17 +488,17 @@ def ingest_here() -> Ingest:
 
 
 async def hand_over(encoded: Encoded) -> None:
-    """`Ingest.hand_over` of the running event loop."""
+    """Call `Ingest.hand_over` on the running event loop's instance."""
     ingest_here().hand_over(encoded)
 
 
 def _conninfo() -> str:
-    """Where Django's database is, as libpq is told: tests give it another name than the environment."""
+    """Return the libpq connection string of Django's database, whose name in tests is not the environment's."""
     parameters = connection.get_connection_params()
     known = [option.keyword.decode() for option in Conninfo.get_defaults()]
     return make_conninfo(**{name: parameters[name] for name in known if parameters.get(name)})
 
 
 async def handle(request: HotRequest) -> HotResponse:
-    """The hot route's handler."""
+    """Handle a request to the hot route."""
     return await ingest_here().take(request)

@@ -1,7 +1,7 @@
-"""A COPY in two exchanges with PostgreSQL, the end of its transaction included.
+"""A COPY that takes two round trips to PostgreSQL, including the COMMIT.
 
-psycopg sends the data in parts, and a COMMIT by itself. In a busy event loop each costs a turn of the loop, in which the
-server stands still with the transaction open.
+psycopg would send the data in chunks and the COMMIT separately. Each of those costs an iteration of the busy
+event loop, during which the server sits idle with the transaction open.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from psycopg.waiting import Ready, Wait
 
 
 async def copy(connection: AsyncConnection, statements: str, data: bytes) -> None:
-    """Run a COPY … FROM STDIN with all of its data, and what follows it in `statements`.
+    """Run the COPY … FROM STDIN at the start of `statements` with `data`, then any statements after it.
 
-    PostgreSQL writes them to its log when they fail, so they may hold nothing that a request said.
+    PostgreSQL logs statements that fail, so `statements` must not contain data from a request.
     """
     connection.pgconn.send_query(statements.encode())
     _check(connection, await connection.wait(execute(connection.pgconn)))
@@ -26,19 +26,19 @@ async def copy(connection: AsyncConnection, statements: str, data: bytes) -> Non
 
 
 def _send_all(pgconn: PGconn, data: bytes) -> PQGen[list[PGresult]]:
-    # libpq keeps what the socket does not take at once.
+    # libpq buffers whatever the socket does not accept at once.
     if not (pgconn.put_copy_data(data) and pgconn.put_copy_end()):
         raise OperationalError(f"no memory to send {len(data)} bytes")
     while pgconn.flush():
         while not (ready := (yield Wait.RW)):
-            pass  # the wait was cancelled, and goes on until the server has heard of it
+            pass  # The wait was cancelled. Keep waiting until the cancellation has reached the server.
         if ready & Ready.R:
             pgconn.consume_input()
     return (yield from fetch_many(pgconn))
 
 
 def _check(connection: AsyncConnection, results: list[PGresult]) -> None:
-    """Raises the psycopg.Error that one of the results is."""
+    """Raise the `psycopg.Error` of the first failed result, if there is one."""
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:
             raise error_from_result(result, encoding=connection.info.encoding)

@@ -1,6 +1,7 @@
-"""What requests say about the health of their app, counted by the hour.
+"""Hourly health counts for each app: accepted, rejected and late metrics, problem clicks and SDK versions.
 
-The buffer stores it with its commits; `count` does on Django's connection, for the other ways in.
+The write buffer stores the endpoint's counts with its commits. Other ingest paths call `count`, which uses
+Django's connection.
 """
 
 from __future__ import annotations
@@ -20,17 +21,17 @@ from usability.kinds import HealthMeasure
 
 log = logging.getLogger("gaia.ingest")
 
-# What is older than this on receipt counts towards the app's late share.
+# A metric older than this on receipt counts as late.
 LATE_AFTER = dt.timedelta(seconds=60)
 SDK_LABEL_LIMIT = 40
-# What one metric may add to the counts, whatever a pupil's browser says: counts too large for their column would be
-# refused, and with them the metrics they are stored with.
+# The most that one metric can add to a count, whatever the browser reports. A count that overflowed its
+# column would fail the commit, including the metrics in it.
 CLICKS_A_METRIC = 1_000
-# Reasons that say nothing about the app's health, only about who called.
+# These rejection reasons are about the caller's credentials, not the app's health.
 _FOREIGN = frozenset({"foreign_app", "foreign_student"})
 
 CountKey = tuple[str, dt.datetime, str, str]
-"""App, hour, measure, label of an `AppHealthCount`."""
+"""The key of an `AppHealthCount`: (app, hour, measure, label)."""
 
 ADD_COUNTS = (
     "INSERT INTO usability_apphealthcount AS a (app_name, hour, measure, label, count)"
@@ -40,13 +41,13 @@ ADD_COUNTS = (
 
 
 def columns_of(counts: Mapping[CountKey, int]) -> list[list[Any]]:
-    """What `ADD_COUNTS` is given; in one order everywhere, or two writers could wait for each other."""
+    """Return the parameters of `ADD_COUNTS`, sorted so that two writers cannot deadlock."""
     rows = sorted((*key, amount) for key, amount in counts.items())
     return [list(column) for column in zip(*rows, strict=True)]
 
 
 def counts_of(decoded: Decoded, caller_app: str, received_at: dt.datetime) -> Counter[CountKey]:
-    """How many of what this request says about the health of its app."""
+    """Return the health counts of one batch."""
     hour = hour_of(received_at)
     counts: Counter[CountKey] = Counter()
     for metric in decoded.metrics:
@@ -73,9 +74,10 @@ def counts_of(decoded: Decoded, caller_app: str, received_at: dt.datetime) -> Co
 
 
 def count(decoded: Decoded, left_out: Mapping[str, int], *, app_name: str, received_at: dt.datetime) -> None:
-    """Add what a request of this app brought, and what of it meant no metric, by reason.
+    """Store the health counts of a batch. `left_out` counts, by reason, the input that produced no metric.
 
-    What it brought may be committed: then the counts are given up rather than its answer, for it would be sent again.
+    Outside a transaction the metrics are already committed, so a database outage only loses the counts.
+    Failing the request would make the client send the metrics again.
     """
     counts = counts_of(decoded, app_name, received_at)
     if app_name:

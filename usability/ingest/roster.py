@@ -1,6 +1,6 @@
-"""Where a learner sits: looked up for many at once, and remembered by who stores metrics.
+"""Bulk lookup and caching of the classroom that a student's metrics belong to.
 
-A pseudonym no roster knows is given a `Student` row without a classroom: an admin sees it there.
+A student id that is on no roster gets a `Student` row without a classroom, so that an admin can see it.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ REMEMBER_LIMIT = 200_000
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """One class of a learner, and the apps it lists."""
+    """One of a student's classes, with the apps that the class lists."""
 
     classroom_id: uuid.UUID
     app_names: frozenset[str]
 
 
 class Roster:
-    """What one reading of the roster, or several, found. Belongs to one event loop; `look_up` runs in a thread."""
+    """A cache of students' classes. It belongs to one event loop, whereas `look_up` runs in a thread."""
 
     def __init__(self, places: dict[str, tuple[Place, ...]] | None = None) -> None:
         self._places = places or {}
 
     def unknown(self, apps: Mapping[str, str]) -> dict[str, str]:
-        """Which of these learners, each with an app it uses, must be looked up before `classroom_of` answers."""
+        """Return the entries of `apps` (student id to app name) whose student is not cached."""
         return {
             student_id: app_name for student_id, app_name in apps.items() if student_id not in self._places
         }
 
     def learn(self, places: dict[str, tuple[Place, ...]]) -> None:
-        """Remember what `look_up` found."""
+        """Cache the result of `look_up`."""
         if len(self._places) > REMEMBER_LIMIT:
             self._places = {}
         self._places.update(places)
 
     def classroom_of(self, student_id: str, app_name: str) -> uuid.UUID | None:
-        """The class in which this app counts: the latest that lists it, else the latest."""
+        """Return the student's latest class that lists the app, or else the student's latest class."""
         places = self._places.get(student_id, ())
         for place in places:
             if app_name in place.app_names:
@@ -56,9 +56,10 @@ class Roster:
 
 
 def places_of(student_ids: Collection[str], *, is_of_now: bool = True) -> dict[str, tuple[Place, ...]]:
-    """The classes of those learners who have a row, latest enrollment first; of who is in a lesson, that class alone.
+    """Return the classes of each student who has a `Student` row, latest enrollment first.
 
-    What is not `is_of_now` is asked for reports of the past, which a lesson that runs now says nothing of.
+    A student who is in a lesson right now gets only that lesson's class. Pass `is_of_now=False` for
+    historical metrics, to which the current lesson is irrelevant.
     """
     found: dict[str, tuple[Place, ...]] = {}
     rows = (
@@ -69,7 +70,7 @@ def places_of(student_ids: Collection[str], *, is_of_now: bool = True) -> dict[s
             "student_id", Cast("classroom_id", TextField()), Cast("classroom__app_names", TextField())
         )
     )
-    place_of = cache(_place_of)  # a class is decoded and kept once, not once for each of its learners
+    place_of = cache(_place_of)  # decode each class once, and share it between its students
     for student_id, classroom_id, app_names in rows:
         found[student_id] = (*found.get(student_id, ()), place_of(classroom_id, app_names))
     if classless := [student_id for student_id in student_ids if student_id not in found]:
@@ -92,7 +93,7 @@ def look_up(
     is_of_now: bool = True,
     make_rows: Callable[[Mapping[str, str]], object] = Student.objects.ensure,
 ) -> dict[str, tuple[Place, ...]]:
-    """`places_of` these learners, each seen in that app; makes the rows that are missing."""
+    """Return `places_of` the students in `apps` (student id to app name), creating missing `Student` rows."""
     found = places_of(apps.keys(), is_of_now=is_of_now)
     missing = {student_id: app_name for student_id, app_name in apps.items() if student_id not in found}
     if missing:
@@ -101,6 +102,6 @@ def look_up(
 
 
 def types_by_app() -> dict[str, frozenset[str]]:
-    """The metric types that apps have registered, by app."""
+    """Return the custom metric types that each app has registered."""
     rows = App.objects.exclude(metric_types=[]).values_list("name", "metric_types")
     return {name: frozenset(types) for name, types in rows}

@@ -1,8 +1,8 @@
-"""Stored metrics in the order of their receipt: what detection reads after a start, a take-over or a loss.
+"""Queries for stored metrics in receipt order. Detection uses them after a start, a takeover or a stream gap.
 
-The order is (received_at, id). A row becomes visible with its commit, which may be some seconds after its
-receipt, and commits overtake each other; so only what was received more than `SETTLE` ago is in its final
-order. A cursor that stays so far behind misses nothing.
+The order is (received_at, id). A row becomes visible when it commits, which may be seconds after its receipt,
+and commits can finish out of order. The order is therefore final only for rows received more than `SETTLE`
+ago. A cursor that stays that far behind misses nothing.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from usability.querysets import CLOCKS_APART, OLDEST_THAT_COUNTS, TIMESTAMP_AFTE
 SETTLE = dt.timedelta(seconds=15)
 
 PAGE_ROWS = 5_000
-# Four times what two hours of work are. Classmates do not wait until all of a flood is read.
+# Four times what a student sends in two hours of work. It keeps one student's flood from delaying the class.
 PUPIL_ROWS_MOST = 20_000
 
 Series = tuple[str, str]
-"""The metrics of one pupil and type: student id, metric type."""
+"""The metrics of one student and type: (student id, metric type)."""
 
-# In the order of a StreamRow.
+# In the order of the fields of StreamRow.
 _COLUMNS = (
     "uuid_send(id), uuid_send(classroom_id), student_id, app_name, metric_type, metric_value,"
     ' (extract(epoch FROM "timestamp") * 1000000)::bigint, session_id, metadata'
@@ -45,10 +45,11 @@ def rows_of_class(
     late: dt.timedelta,
     limit: int,
 ) -> list[StreamRow]:
-    """The newest `limit` rows of a class received from `since` to `until`, in the order of receipt.
+    """Return a class's newest `limit` rows received from `since` to `until`, in receipt order.
 
-    What was older than `late` on its receipt may be missing: event times name the days that are searched. An id is
-    a UUIDv7, so its first 48 bits are the receipt in unix milliseconds, and the least ids of two moments bound it.
+    Rows that were older than `late` on receipt may be missing, because the daily partitions to search are
+    chosen by event time. The receipt time is bounded through the id, a UUIDv7 whose first 48 bits are the
+    receipt in Unix milliseconds.
     """
     with connection.cursor() as cursor:
         cursor.execute(
@@ -68,9 +69,10 @@ def rows_of_class(
         return [_stream_row(row) for row in reversed(cursor.fetchall())]
 
 
-# A pupil's rows are read along the key. It has the id, so of the minutes in which a late row might lie only the index is read.
-# The planner has no choice: where one pupil has sent a whole day it takes every other for that one, and would read the day for each.
-# A request for help has a row of its own, by which its metric is found however much came after it.
+# Each student's rows are read along the primary key. The key includes the id, so the minutes that are
+# searched only for late rows cost just an index scan. The query leaves the planner no choice: if one student
+# sent most of a day's rows, it would assume the same of every student and scan the whole day for each. The
+# second branch finds the latest help request through its own table, however many metrics followed it.
 _NEXT_ROWS = f"""
 SELECT DISTINCT ON (id) {_COLUMNS} FROM ((
   SELECT latest.* FROM unnest(%(students)s::text[]) pupil, LATERAL (
@@ -104,9 +106,10 @@ def next_rows_of_class(
     limit: int,
     any_of_them: bool = False,
 ) -> list[StreamRow]:
-    """As `rows_of_class`, but the first `limit` with an id above `after`; or `any_of_them`, for which not all are read.
+    """Like `rows_of_class`, but return the first `limit` rows with an id above `after`.
 
-    Of one pupil the latest `PUPIL_ROWS_MOST` count, and the latest request for help.
+    With `any_of_them`, return any `limit` such rows, which avoids reading them all. Only each student's
+    latest `PUPIL_ROWS_MOST` rows and latest help request are considered.
     """
     asked = {
         "classroom": classroom_id,
@@ -124,12 +127,12 @@ def next_rows_of_class(
 
 
 def least_id(moment: dt.datetime) -> uuid.UUID:
-    """An id below those of all rows received from that moment on."""
+    """Return a lower bound for the ids of all rows received at or after `moment`."""
     return uuid.UUID(int=max(0, int(moment.timestamp() * 1000)) << 80)
 
 
 def classrooms_heard(*, since: dt.datetime) -> set[uuid.UUID]:
-    """Those of which a metric that can count was received from that moment on."""
+    """Return the classrooms with a metric received since `since`, ignoring metrics too old for detection."""
     with connection.cursor() as cursor:
         cursor.execute(
             'SELECT DISTINCT classroom_id FROM usability_metrics WHERE received_at >= %s AND "timestamp" >= %s',
@@ -146,10 +149,11 @@ def ids_received(
     at_oldest: dt.datetime,
     without: Collection[Series],
 ) -> list[bytes]:
-    """The ids of these classes' rows received in [`since`, `until`] whose event time is not before `at_oldest`.
+    """Return the ids of these classes' rows received in [`since`, `until`] with event times from `at_oldest` on.
 
-    Series by series, each as one string of bytes: nearly all are known to who asks, and a row for each would cost the most.
-    A row put in by hand whose id is no time of receipt is not found again by it, and is left out.
+    The ids of each series, except those in `without`, are concatenated into one byte string. The caller
+    already knows nearly all of them, and a result row per id would dominate the cost. A manually inserted row
+    whose id does not encode its receipt time is left out, because `rows_with_ids` could not find it.
     """
     with connection.cursor() as cursor:
         cursor.execute(
@@ -172,7 +176,7 @@ def ids_received(
 
 
 def rows_with_ids(ids: Collection[uuid.UUID], *, at_oldest: dt.datetime) -> list[StreamRow]:
-    """The rows with these ids, as `ids_received` found them, in the order of receipt; read in pages."""
+    """Return the rows for ids from `ids_received`, in receipt order. They are read in pages."""
     wanted = sorted(ids)
     rows: list[StreamRow] = []
     with connection.cursor() as cursor:
@@ -181,7 +185,8 @@ def rows_with_ids(ids: Collection[uuid.UUID], *, at_oldest: dt.datetime) -> list
             received = moment_of(page[0]), moment_of(page[-1])
             cursor.execute(
                 f"SELECT {_COLUMNS} FROM usability_metrics WHERE received_at >= %s AND received_at <= %s"  # noqa: S608 - constants alone
-                # So the ids are hashed. In a plan that is kept, `= ANY` goes through all of them for each row.
+                # This form makes PostgreSQL hash the ids. In a cached plan, `= ANY` scans them all for each
+                # row.
                 ' AND "timestamp" >= %s AND (id IN (SELECT unnest(%s::uuid[]))) IS TRUE ORDER BY received_at, id',
                 [received[0] - CLOCKS_APART, received[1] + CLOCKS_APART, at_oldest, page],
             )
@@ -194,5 +199,5 @@ def _stream_row(row: tuple[Any, ...]) -> StreamRow:
 
 
 def _object(metadata: Any) -> dict[str, Any] | None:
-    """Django's cursor leaves jsonb as text; a plain psycopg one has decoded it."""
+    """Return jsonb as a dictionary. Django's cursor returns it as text, a plain psycopg cursor decoded."""
     return msgspec.json.decode(metadata) if isinstance(metadata, str) else metadata

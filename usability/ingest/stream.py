@@ -1,10 +1,11 @@
-"""The hand-over from ingest to detection: packed entries in Redis Streams, for each partition some twenty a second.
+"""Publishing of stored metrics to detection through Redis Streams, about 20 entries a second per partition.
 
-The stream is a hint that is quicker than the rows, never the truth. A web process numbers its entries for
-each partition, so a reader sees a gap (Redis away, an entry trimmed, a process ended between commit and
-hand-over) and reads those rows from the table: `usability.ingest.rows`.
+The stream is only a fast path; the table is the source of truth. Each web process numbers its entries per
+partition, so a reader notices a gap (Redis was down, an entry was trimmed, a process died between commit and
+publish) and reads those rows from the table with `usability.ingest.rows`.
 
-Entry: key `gaia:m:{partition}`, one field `d` = msgpack of `Entry`. Only commands of Redis 6.2 are used.
+An entry has the key `gaia:m:{partition}` and one field, `d`, which is an `Entry` in msgpack. Only commands of
+Redis 6.2 are used.
 """
 
 from __future__ import annotations
@@ -36,17 +37,18 @@ log = logging.getLogger("gaia.ingest")
 
 FIELD = b"d"
 VERSION = 1
-# Readers that are further behind read rows.
+# How long an entry stays in the stream. A reader that lags further falls back to the table.
 KEEP_MS = 30_000
-# After that the last entries go too. A new stream begins at the clock, which may have been set back meanwhile: readers
-# would wait for it to be where it was.
+# An idle stream expires after this long. It is much longer than KEEP_MS because a new stream takes its ids
+# from the clock. If the clock was set back in the meantime, readers would wait for it to catch up.
 GONE_MS = 3_600_000
-# Of a stream that is ahead of the clock, whose entries do not grow old: what ten web processes hand over in KEEP_MS.
+# Length cap for a stream whose ids are ahead of the clock, where trimming by age removes nothing. It is about
+# what ten web processes write in KEEP_MS.
 KEEP_ENTRIES = 6_000
 WAITING_LIMIT_ROWS = 100_000
-# What is stored in this time goes together. Nobody waits for it: detection's clock is 200 ms behind the receipts.
+# Rows stored within this time share an entry. That delays nothing, as detection runs 200 ms behind receipt.
 GATHER_S = 0.05
-# How long the connection is kept for more.
+# How long an idle connection stays open.
 STAY_S = 1.0
 TIMEOUT_S = 2.0
 PAUSE_S = 2.0
@@ -56,7 +58,7 @@ DROPPED = Counter("gaia_stream_dropped_total", "Metrics whose hand-over failed; 
 
 
 class StreamRow(msgspec.Struct, array_like=True, gc=False):
-    """A stored metric as detection gets it, from the stream or from the table. Times are unix microseconds."""
+    """A stored metric as detection reads it from the stream or the table. Times are Unix microseconds."""
 
     id: bytes
     classroom_id: bytes | None
@@ -70,12 +72,12 @@ class StreamRow(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def received_ms(self) -> int:
-        """The receipt, which the UUIDv7 carries."""
+        """The receipt time in Unix milliseconds, taken from the UUIDv7."""
         return int.from_bytes(self.id[:6])
 
     @property
     def classroom(self) -> str:
-        """The classroom's UUID as text, "" for a learner on no roster."""
+        """The classroom's UUID as text, or "" for a student who is on no roster."""
         return str(uuid.UUID(bytes=self.classroom_id)) if self.classroom_id else ""
 
 
@@ -95,44 +97,44 @@ _encode = msgspec.msgpack.Encoder().encode
 
 @dataclass(frozen=True, slots=True)
 class Packed:
-    """Some rows of one partition: how many, and each as msgpack of a `StreamRow`, one behind the other."""
+    """Rows of one partition: their number, and the concatenated msgpack of each `StreamRow`."""
 
     count: int
     rows: bytes
 
 
 def packed(rows: list[tuple[object, ...]]) -> Packed:
-    """The rows without the head of their list, so that those of several requests can become one list."""
-    # The msgpack specification, "array format family".
+    """Encode `rows` without the array header, so that the rows of several requests can be concatenated."""
+    # See "array format family" in the msgpack specification.
     head_bytes = 1 if len(rows) < 16 else 3 if len(rows) < 65_536 else 5
     return Packed(len(rows), _encode(rows)[head_bytes:])
 
 
 def _entry(origin: bytes, number: int, parts: Sequence[Packed]) -> bytes:
-    """The msgpack of an `Entry` with the rows of these parts."""
+    """Return the msgpack of an `Entry` that holds the rows of `parts`."""
     count = sum(part.count for part in parts)
     rows = b"".join([_ARRAY_32.pack(0xDD, count), *(part.rows for part in parts)])
     return _encode((VERSION, origin, number, msgspec.Raw(rows)))
 
 
 def key_of(partition: int) -> str:
-    """The name of a partition's stream in Redis."""
+    """Return the Redis key of a partition's stream."""
     return f"gaia:m:{partition}"
 
 
 def ms_of(position: str) -> int:
-    """The unix milliseconds with which the id of an entry begins."""
+    """Return the Unix milliseconds at the start of a stream entry's id."""
     return int(position.partition("-")[0])
 
 
 def decode_entry(payload: bytes) -> Entry:
-    """The entry in a stream message. Raises msgspec.DecodeError for anything else."""
+    """Decode the payload of a stream message. Raises `msgspec.DecodeError` if it is not an `Entry`."""
     return _decoder.decode(payload)
 
 
 def observation_of(row: StreamRow) -> Observation:
-    """The row as the detectors see it."""
-    digits = row.id.hex()  # by way of a UUID it takes as long as all the rest
+    """Convert a row to the observation that detectors see."""
+    digits = row.id.hex()  # formatting with uuid.UUID would double the cost of this function
     return from_metric(
         id=f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}",
         student_id=row.student_id,
@@ -147,7 +149,7 @@ def observation_of(row: StreamRow) -> Observation:
 
 
 class Streamer:
-    """Hands over what commits stored, in their order, from a bounded memory. Belongs to one event loop."""
+    """A publisher of committed rows, in commit order, with a bounded queue. It belongs to one event loop."""
 
     def __init__(self, redis_url: str | None) -> None:
         self._url = redis_url
@@ -161,9 +163,9 @@ class Streamer:
         self._ahead: set[int] = set()
 
     def hand_over(self, stored: Sequence[Encoded]) -> None:
-        """Keep the rows of one commit for the next entries; never waits.
+        """Queue the rows of one commit for publishing, without blocking.
 
-        Without Redis, or when too much waits, they are left out.
+        The rows are dropped if Redis is not configured or the queue is full.
         """
         parts = [part for encoded in stored for part in encoded.parts.items()]
         if not parts:
@@ -180,7 +182,7 @@ class Streamer:
             self._task = asyncio.create_task(self._send_for_a_while(), name="ingest-stream")
 
     async def close(self) -> None:
-        """Hand over what waits, as long as Redis takes it."""
+        """Flush the queue, giving up if Redis does not accept it in time."""
         self._closing = True
         self._arrived.set()
         if self._task is not None:
@@ -189,14 +191,17 @@ class Streamer:
 
     @cached_property
     def _client(self) -> redis.asyncio.Redis:
-        """Kept, though its connection is not: for TLS a new one reads all the system's certificates, in the event loop."""
+        """The Redis client, reused across connections.
+
+        With TLS, a new client would block the event loop while it loads all the system's certificates.
+        """
         return redis.asyncio.Redis.from_url(
             self._url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S
         )
 
     async def _send_for_a_while(self) -> None:
-        """Send what waits over one connection; ends when nothing comes, so that no idle task is left behind."""
-        while self._waiting:  # something may have come while the connection was closed
+        """Publish the queue over one connection, and return once it stays empty so that no idle task remains."""
+        while self._waiting:  # more rows may have arrived while the connection was closing
             try:
                 async with self._client as client:
                     while self._waiting:
@@ -209,7 +214,7 @@ class Streamer:
                 self._leave_out(*self._take())
 
     async def _rest(self) -> None:
-        """Let more arrive: an entry costs its writer and its readers the same, however many rows it has."""
+        """Wait for more rows. An entry costs its writer and readers the same however many rows it has."""
         if not self._closing:
             await asyncio.sleep(GATHER_S)
         if not self._waiting and not self._closing:
@@ -232,7 +237,8 @@ class Streamer:
             payload = _entry(self._origin, self._numbers[partition], parts)
             kept = {"maxlen": KEEP_ENTRIES} if partition in self._ahead else {"minid": now_ms - KEEP_MS}
             pipeline.xadd(key_of(partition), {FIELD: payload}, approximate=True, **kept)
-            # The last entries of a term would wait for the next one: only a new entry trims.
+            # Only a new entry trims the stream, so without an expiry the last entries would stay over the
+            # holidays.
             pipeline.pexpire(key_of(partition), GONE_MS)
         try:
             async with asyncio.timeout(TIMEOUT_S):
@@ -250,7 +256,7 @@ class Streamer:
 
     def _leave_out(self, partitions: Iterable[int], count: int) -> None:
         for partition in partitions:
-            # Counted all the same: the gap is how a reader learns of it.
+            # Skip an entry number: the gap tells readers that rows were dropped.
             self._numbers[partition] += 1
         DROPPED.inc(count)
 

@@ -1,7 +1,7 @@
-"""Long work in the event loop, one piece at a time; and short work, many pieces at a time.
+"""Scheduling in the event loop: `Turns` spreads long jobs out, and `Beat` groups short ones.
 
-Requests that arrive together would else be decoded in one go: for tens of milliseconds PostgreSQL's answers, and the
-requests of everybody else, wait for all of them.
+Without `Turns`, requests that arrive together would be decoded back to back. PostgreSQL's responses and all
+other requests would then wait for tens of milliseconds.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ import math
 
 
 class Turns:
-    """Who waits for a turn gets it in the order of asking, after the event loop has looked at all sockets again."""
+    """A FIFO queue that lets the event loop poll its sockets between one waiter's turn and the next."""
 
     def __init__(self) -> None:
         self._turn = asyncio.Lock()
 
     async def next(self) -> None:
-        """Return when it is the caller's turn, which lasts until it waits for something."""
+        """Wait for the caller's turn, which lasts until the caller next yields to the event loop."""
         await self._turn.acquire()
         asyncio.get_running_loop().call_soon(self._turn.release)
 
 
 class Beat:
-    """Who waits for the beat goes on together with all who came since the last one, `every_s` after that at the earliest."""
+    """A timer that releases all its waiters together, at most once per `every_s`."""
 
     def __init__(self, every_s: float) -> None:
         self._every_s = every_s
@@ -31,7 +31,7 @@ class Beat:
         self._coming: asyncio.Event | None = None
 
     async def next(self) -> None:
-        """Return with the next beat; after a quiet time that is at once."""
+        """Wait for the next release. After an idle period it comes at once."""
         if self._coming is None:
             self._coming = asyncio.Event()
             loop = asyncio.get_running_loop()

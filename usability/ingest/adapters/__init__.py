@@ -1,5 +1,5 @@
-"""From other vocabularies to metrics: what a statement or an event means for detection, or why it means nothing.
+"""Translation of xAPI statements and Caliper events into metrics.
 
-Pure translations. They copy ids, numbers, yes and no, and no text that somebody typed: what of an id does not fit the
-alphabet of ids is replaced by a digest.
+The translations are pure. They copy ids, numbers and booleans, never text that somebody typed. Any part of an
+id that does not fit our id alphabet is replaced by a digest.
 """

@@ -1,7 +1,7 @@
-"""What a Caliper 1.2 event means for detection: a metric, a rating, or the reason why neither.
+"""Translation of a Caliper 1.2 event into a metric, a rating, or the reason why it yields neither.
 
-1EdTech Caliper Analytics 1.2, sections 3 (events) and 4 (envelope). An event is known by its type and its action. What
-is read are ids, times, scores and selections; responses, comments, names and extensions are never looked at.
+See 1EdTech Caliper Analytics 1.2, sections 3 (events) and 4 (envelope). An event is identified by its type
+and action. Only ids, times, scores and selections are read, never responses, comments, names or extensions.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ RATINGS = (1, 5)
 
 @dataclass(frozen=True, slots=True)
 class Rating:
-    """What a learner thought of a sitting, from 1 to 5."""
+    """A student's rating of an app session, from 1 to 5."""
 
     student_id: str
     app_name: str
@@ -42,7 +42,7 @@ class Envelope:
 
 
 def envelope(value: Any, loc: Place = ("body",)) -> Envelope:
-    """The envelope in a body. Raises Wrong with the place that is not as it must be."""
+    """Validate and return the envelope in a body. Raises `Wrong` with the location of the error."""
     if not isinstance(value, dict):
         raise Wrong(loc, "must be an envelope: an object with sensor, sendTime, dataVersion and data")
     for name in ("sensor", "sendTime", "dataVersion", "data"):
@@ -60,7 +60,10 @@ def envelope(value: Any, loc: Place = ("body",)) -> Envelope:
 def meaning_of(
     event: Any, *, app_name: str, skew: dt.timedelta = dt.timedelta()
 ) -> Metric | Rating | LeftOut:
-    """What one entry of `data` means. `app_name` is the key's, "" where it has none; `skew` corrects the clock."""
+    """Translate one entry of an envelope's `data`.
+
+    `app_name` is the app that the API key is bound to, or "". `skew` is added to the event time.
+    """
     if not isinstance(event, dict) or not isinstance(event.get("type"), str):
         return LeftOut("wrong_type", "not an object with a type")
     if "eventTime" not in event:
@@ -84,7 +87,7 @@ def meaning_of(
 
 @dataclass(frozen=True, slots=True)
 class _Event:
-    """An event with what every maker needs."""
+    """An event with the student, app and time that every `Maker` needs."""
 
     event: dict[str, Any]
     learner: str
@@ -92,20 +95,20 @@ class _Event:
     at: dt.datetime
 
     def part(self, name: str) -> dict[str, Any]:
-        """An entity beside the event; empty where there is none, or only its id."""
+        """Return the entity under `name`, or an empty dictionary if it is absent or given only as an id."""
         found = self.event.get(name)
         return found if isinstance(found, dict) else {}
 
     @property
     def session_id(self) -> str | None:
-        """The sitting."""
+        """The id of the event's session, or None if it has no valid one."""
         name = last_part(_id(self.event.get("session")))
         return name if name and is_id(name, SESSION_ID_LIMIT) else None
 
     def metric(
         self, metric_type: str, value: float, item: str = "", learner: str = "", **metadata: Any
     ) -> Metric:
-        """A metric of this event's learner, or of another."""
+        """Build a metric for `learner`, who defaults to the event's actor."""
         place = {"item": item_id(item)} if item else {}
         return {
             "student_id": learner or self.learner,
@@ -122,7 +125,7 @@ Maker = Callable[[_Event], Metric | Rating | LeftOut]
 
 
 def _id(entity: Any) -> str:
-    """The id of an entity, which may stand there as its id alone."""
+    """Return the id of an entity, which may be given as an object or as a bare id."""
     found = entity.get("id") if isinstance(entity, dict) else entity
     return found if isinstance(found, str) else ""
 
@@ -137,7 +140,10 @@ def _of_object(metric_type: str) -> Maker:
 
 
 def _graded(told: _Event) -> Metric | LeftOut:
-    """A graded attempt at an item: right with full marks. The learner is the attempt's, not the grader."""
+    """Translate a graded attempt at an item into an answer, which is right if it has full marks.
+
+    The student is the attempt's assignee, because the event's actor is the grader.
+    """
     attempt, score = told.part("object"), told.part("generated")
     given, most = score.get("scoreGiven"), score.get("maxScore")
     if not _is_number(given) or not _is_number(most) or most <= 0:
@@ -156,9 +162,10 @@ def _graded(told: _Event) -> Metric | LeftOut:
 
 
 def _details(attempt: dict[str, Any]) -> dict[str, Any]:
-    """What is known of an attempt: its count, what its item is part of, and how long it took.
+    """Return an attempt's metadata: its number, its item's parent as the skill, and its duration.
 
-    The time between two grades is the grader's, and says nothing of the learner.
+    The duration comes from the attempt, because the time between two grades reflects the grader, not the
+    student.
     """
     found: dict[str, Any] = {}
     count, assignable = attempt.get("count"), attempt.get("assignable")
@@ -174,7 +181,7 @@ def _details(attempt: dict[str, Any]) -> dict[str, Any]:
 
 
 def _ranked(told: _Event) -> Rating | LeftOut:
-    """A selection on a scale, carried over to 1 to 5."""
+    """Translate a selection on a scale into a rating from 1 to 5."""
     rating = told.part("generated")
     question = rating.get("question")
     scale = question.get("scale") if isinstance(question, dict) else None
@@ -192,13 +199,14 @@ def _ranked(told: _Event) -> Rating | LeftOut:
 
 
 def _share(scale: dict[str, Any], selection: Any) -> float | None:
-    """Where a selection lies between the ends of its scale, 0 to 1."""
+    """Return the position of `selection` on its scale from 0 to 1, or None if it is not on the scale."""
     points, chosen = scale.get("itemValues"), _as_number(selection)
     if isinstance(points, list) and len(points) > 1:
         numbers = [number for number in map(_as_number, points) if number is not None]
-        if len(numbers) == len(points) and chosen in numbers:  # many scales are listed best first
+        if len(numbers) == len(points) and chosen in numbers:  # sort, because many scales list the best first
             return sorted(numbers).index(chosen) / (len(points) - 1)
-        if selection in points and scale.get("type") != "MultiselectScale":  # whose words have no order
+        # The options of a MultiselectScale have no order.
+        if selection in points and scale.get("type") != "MultiselectScale":
             return points.index(selection) / (len(points) - 1)
     least, most = scale.get("minValue"), scale.get("maxValue")
     if chosen is None or not _is_number(least) or not _is_number(most):
@@ -207,7 +215,7 @@ def _share(scale: dict[str, Any], selection: Any) -> float | None:
 
 
 def _as_number(value: Any) -> float | None:
-    """Caliper writes the values of scales as texts, and some sensors as numbers."""
+    """Parse a scale value, or return None. Caliper specifies strings, but some sensors send numbers."""
     try:
         number = float(value)
     except (TypeError, ValueError, OverflowError):
@@ -225,7 +233,8 @@ _MAKERS: dict[tuple[str, str], Maker] = {
     ("FeedbackEvent", "Ranked"): _ranked,
     ("AssessmentItemEvent", "Started"): _of_object("navigation"),
     ("AssessmentItemEvent", "Skipped"): _of_object("navigation"),
-    # A response was handed in, right or wrong. A completion would end every run of wrong answers before its grade.
+    # This only says that a response was submitted, right or wrong. As a completion, it would end every streak
+    # of wrong answers before the grade arrives.
     ("AssessmentItemEvent", "Completed"): _of_object("navigation"),
     ("AssessmentEvent", "Started"): _of_object("focus"),
     ("AssessmentEvent", "Resumed"): _of_object("focus"),

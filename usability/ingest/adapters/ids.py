@@ -1,4 +1,4 @@
-"""Foreign ids as ids of ours."""
+"""Conversion of IRIs and account names into valid GAIA ids."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ _NUMBERED = re.compile(r"(?:^|[?&])((?:cm|chapter|page|question|item)?id)=([0-9]
 
 
 def item_id(iri: str) -> str:
-    """An activity or an item by its IRI: without the scheme where that is an id, else with a digest of it.
+    """Return the id for an activity or item: its IRI without the scheme if that is valid, else with a digest.
 
-    Teachers read it, so the address stays before the digest where it can. A query may hold what somebody typed,
-    or who that was: of it only the numbers of content stay.
+    Teachers read these ids, so the address is kept in front of the digest where possible. A query string may
+    contain typed text or identify a person, so only its numeric content ids are kept.
     """
     short = iri
     for scheme in _SCHEMES:
@@ -26,22 +26,25 @@ def item_id(iri: str) -> str:
     digest = sha256(iri.encode()).hexdigest()
     rest, _, fragment = short.partition("#")
     address, _, query = rest.partition("?")
-    numbered = islice(_NUMBERED.finditer(query), METADATA_ID_LIMIT)  # so many are no id any more
+    numbered = islice(_NUMBERED.finditer(query), METADATA_ID_LIMIT)  # any more would not fit in an id
     parts = [address, *("-".join(found.groups()) for found in numbered), fragment]
     readable = "/".join(part.strip("/") for part in parts if part) + ":" + digest[:8]
     return readable if is_id(readable, METADATA_ID_LIMIT) else "iri:" + digest[:32]
 
 
 def last_part(iri: str) -> str:
-    """What stands behind the last slash, hash or colon of an IRI."""
+    """Return the part of `iri` after the last slash, hash or colon."""
     return iri.rstrip("/").replace("#", "/").rpartition("/")[2].rpartition(":")[2]
 
 
 def student_id(text: str) -> str:
-    """A pseudonym; "" where it is none."""
+    """Return `text` if it is a valid student id, otherwise ""."""
     return text if is_id(text, STUDENT_ID_LIMIT) and can_be_linked(text) else ""
 
 
 def kept_under(name: str) -> str:
-    """By what the record store exports and erases an account's rows: any id, also one that no metric may have; else ""."""
+    """Return the id under which the record store exports and erases an account's rows, or "" if invalid.
+
+    Unlike `student_id`, this also accepts ids with `.` or `..` segments, which no metric may have.
+    """
     return name if is_id(name, STUDENT_ID_LIMIT) else ""

@@ -1,7 +1,7 @@
-"""What an xAPI statement means for detection: one metric, or the reason why none.
+"""Translation of an xAPI statement into one metric, or the reason why it yields none.
 
-A verb is known by the last part of its IRI, whichever vocabulary it comes from. `result.response`, names,
-descriptions and extensions are never looked at.
+A verb is identified by the last part of its IRI, whichever vocabulary it comes from. `result.response`,
+names, descriptions and extensions are never read.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ Metric = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class LeftOut:
-    """Why a statement or an event makes no metric: a countable reason, and words."""
+    """Why a statement or event yields no metric: a reason code and a message."""
 
     reason: str
     msg: str
 
 
-# Verbs that say an item was worked on; where the result says how it went they are an answer.
+# Verbs for work on an item. They yield an answer if the result says whether it was right.
 ANSWERS = frozenset({"answered", "responded"})
-# The verb alone says what became of a whole unit.
+# Verbs that give the outcome of a whole unit without needing a result.
 PASSES = frozenset({"passed", "mastered"})
 HINTS = frozenset({"hinted", "requested-hint", "viewed-hint", "used-hint", "hint"})
 HELP = frozenset({"requested-help", "asked-for-help", "requested-assistance"})
@@ -39,7 +39,7 @@ _SKILL_TYPES = frozenset({"objective", "skill", "competency"})
 
 
 def metric_of(statement: dict[str, Any], *, app_name: str) -> Metric | LeftOut:
-    """The metric of a statement that obeys the rules; `app_name` is the key's, "" where it has none."""
+    """Translate a validated statement. `app_name` is the app that the API key is bound to, or ""."""
     verb = last_part(statement["verb"]["id"]).lower().replace("_", "-")
     maker = _MAKERS.get(verb)
     if maker is None:
@@ -79,20 +79,23 @@ def _answer(statement: dict[str, Any]) -> Told | LeftOut:
 
 
 def _attempt(statement: dict[str, Any]) -> Told | LeftOut:
-    """Courses begin with this verb too, and may tell their score so far: only a verdict makes it an answer."""
+    """Translate "attempted", which is an answer only if `result.success` is set.
+
+    Courses also send this verb when they start, sometimes with the score so far.
+    """
     if "success" not in statement.get("result", {}):
         return LeftOut("no_success", "result.success does not say whether it was right")
     return _answer(statement)
 
 
 def _completion(statement: dict[str, Any]) -> Told:
-    """Content is completed when all of it has been tried, however that went."""
+    """Translate "completed", which means that all the content was attempted, successfully or not."""
     is_right = _is_right(statement.get("result", {}))
     return "completion", 1.0, {} if is_right is None else {"correct": is_right}
 
 
 def _is_right(result: dict[str, Any]) -> bool | None:
-    """What `success` says, else whether the score is full marks; None where neither tells."""
+    """Return `success` if present, else whether the score is full marks, or None if there is neither."""
     if "success" in result:
         return result["success"]
     score = result.get("score", {})
@@ -120,31 +123,35 @@ _MAKERS: dict[str, Callable[[dict[str, Any]], Told | LeftOut]] = {
 
 
 def _learner(actor: dict[str, Any]) -> str:
-    """The pseudonym. An address, its digest or an OpenID may lead to a person and is not taken for one."""
+    """Return the actor's account name as the student id, or "".
+
+    An email address, its hash or an OpenID could identify a person, so none of them is accepted as a
+    pseudonym.
+    """
     if actor.get("objectType", "Agent") != "Agent" or "account" not in actor:
         return ""
     return student_id(actor["account"]["name"])
 
 
 def _app_of(statement: dict[str, Any]) -> str:
-    """The app of a statement whose key belongs to none: its platform, else where its activity is."""
+    """Return the app name to use if the API key has none: the platform, else the activity's host."""
     platform = statement.get("context", {}).get("platform", "")
     if platform and is_id(platform, APP_NAME_LIMIT):
         return platform
     try:
         host = urlsplit(statement["object"]["id"]).hostname or ""
-    except ValueError:  # an IRI may have brackets where an address has none
+    except ValueError:  # an IRI may contain brackets that are invalid in a URL
         host = ""
     return host if host and is_id(host, APP_NAME_LIMIT) else "xapi"
 
 
 def _place(statement: dict[str, Any]) -> dict[str, str]:
-    """Item and skill. The skill is an objective among the context activities, else what the item belongs to."""
+    """Return the item and skill. The skill is an objective in the context, or else the item's parent."""
     found = {"item": item_id(statement["object"]["id"])}
     told = statement.get("context", {}).get("contextActivities", {})
     around = [one for name in ("parent", "grouping", "category", "other") for one in _listed(told.get(name))]
     skills = [one for one in around if _type_of(one) in _SKILL_TYPES]
-    # An attempt is one pupil's and is over with the quiz: no tries would add up there.
+    # An attempt belongs to one student and ends with the quiz, so as a skill it would never accumulate tries.
     parents = [one for one in _listed(told.get("parent")) if _type_of(one) != "attempt"]
     nearest = [*skills, *parents]
     if nearest:
