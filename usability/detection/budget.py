@@ -1,7 +1,7 @@
-"""The alert budget of a classroom: what interrupts, and what waits in the ranked list.
+"""A classroom's alert budget, which decides whether an alert interrupts the teacher or is only listed.
 
-A token bucket in whole milliseconds of credit, so that equal inputs give equal states. Whatever does not
-interrupt stays in the list; nothing is lost here.
+The budget is a token bucket. Credit is counted in integer milliseconds, so equal inputs give equal states. No
+alert is dropped: one that does not interrupt stays in the ranked list.
 """
 
 from typing import Literal
@@ -15,7 +15,7 @@ MINUTE_MS = 60_000
 DAY_MINUTES = 1440
 # 1 January 1970 was a Thursday.
 EPOCH_WEEKDAY = 3
-# Web processes remember the roster for 20 s.
+# Web processes cache the roster for 20 s, so they all know of a new lesson after this long.
 LESSON_KNOWN_AFTER_MS = 25_000
 
 HeldBack = Literal[
@@ -34,37 +34,38 @@ HeldBack = Literal[
 
 
 class Stretch(msgspec.Struct, frozen=True, gc=False):
-    """A stretch of time, such as one in which what a pupil does may count in another class."""
+    """A time interval, such as a lesson during which a student's metrics go to another class."""
 
     since_ms: int
     until_ms: int
 
     @property
     def known_ms(self) -> int:
-        """From when on no report comes here by a roster of before."""
+        """The time from which no metric is routed by a roster cached before the interval began."""
         return self.since_ms + LESSON_KNOWN_AFTER_MS
 
 
 class Controls(msgspec.Struct, frozen=True, kw_only=True):
-    """What the teacher has set for now. Times in unix ms, 0 where nothing is set."""
+    """The teacher's current settings and the timetable. Times are Unix ms, or 0 if not set."""
 
     paused_until_ms: int = 0
     snoozed_until_ms: dict[str, int] = {}  # by student id
-    answered: dict[str, Stretch] = {}  # by id of episode or class card: when it needs no call
-    elsewhere: dict[str, list[Stretch]] = {}  # by student id: the lessons of other classes
-    lesson_ends_ms: int = 0  # of the class's own last one
-    utc_offset_minutes: int = 0  # of the school's local time, for quiet hours
+    # By episode or class card id: the interval in which the teacher's response keeps it from interrupting.
+    answered: dict[str, Stretch] = {}
+    elsewhere: dict[str, list[Stretch]] = {}  # by student id: lessons in other classes
+    lesson_ends_ms: int = 0  # the end of this class's latest lesson
+    utc_offset_minutes: int = 0  # the school's time zone, for quiet hours
 
 
 class Budget(msgspec.Struct, frozen=True):
-    """The bucket: `credit_ms` of saved-up time as of `at_ms`. An interruption costs one interval."""
+    """The token bucket: `credit_ms` of accumulated time as of `at_ms`. An interruption costs one interval."""
 
     credit_ms: int
     at_ms: int
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """Whether an alert interrupts; if not, why it waits in the list."""
+    """Whether an alert interrupts and, if not, why it is only listed."""
 
     interrupts: bool
     held_back: HeldBack = ""
@@ -74,7 +75,7 @@ INTERRUPTS = Verdict(True)
 
 
 def full(policy: BudgetPolicy) -> Budget:
-    """The bucket at the start of a lesson."""
+    """Return a full bucket, as at the start of a lesson."""
     return Budget(credit_ms=policy.burst * policy.interval_s * 1000, at_ms=0)
 
 
@@ -90,10 +91,11 @@ def decide(
     quiet_hours: tuple[QuietHours, ...],
     controls: Controls,
 ) -> tuple[Budget, Verdict]:
-    """Whether an alert interrupts now, and the bucket after that. `family` None: a card about the class.
+    """Decide whether an alert interrupts now, and return the updated bucket with the verdict.
 
-    A request for help passes snooze, pause and budget; what is critical passes snooze and budget. In quiet
-    hours nothing interrupts. Comparison signals and information never do.
+    `family` is None for a class card. A help request bypasses snooze, pause and budget, and a critical alert
+    bypasses snooze and budget. Nothing interrupts during quiet hours. Reference signals and info alerts never
+    do.
     """
     asked = family == SignalFamily.HELP
     is_urgent = asked or severity == AlertSeverity.CRITICAL
@@ -115,7 +117,7 @@ def decide(
 
 
 def is_quiet(now_ms: int, quiet_hours: tuple[QuietHours, ...], utc_offset_minutes: int) -> bool:
-    """Whether `now_ms` lies within quiet hours; hours over midnight belong to the day they begin on."""
+    """Return whether `now_ms` is in quiet hours. A period across midnight belongs to the day it starts on."""
     minutes = now_ms // MINUTE_MS + utc_offset_minutes
     minute, weekday = minutes % DAY_MINUTES, (minutes // DAY_MINUTES + EPOCH_WEEKDAY) % 7
     return any(_holds(hours, minute, weekday) for hours in quiet_hours)

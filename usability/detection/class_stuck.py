@@ -1,9 +1,9 @@
-"""class_stuck: several pupils struggle with the same item or skill, so the class gets one card.
+"""class_stuck: several students struggle with the same item or skill, so the class gets one card.
 
-Rule: at least `max(minimum, share x active pupils)` (4, 25 %) pupils have a struggle signal whose latest
-evidence is at most `window_s` (300 s) old, on the same item, or else on the same skill, of one app. The card
-closes when fewer than half of that number are left.
-Source: the report protocol of MATHia's live view asks first whether the whole class needs re-teaching.
+Rule: at least `max(minimum, share x active students)` (4, 25 %) students have a struggle signal on the same
+item, or else on the same skill, of one app, with evidence at most `window_s` (300 s) old. The card closes
+when fewer than half that number remain.
+Source: the reporting protocol of MATHia's live view first asks whether the whole class needs re-teaching.
 """
 
 from collections.abc import Iterable, Mapping
@@ -26,7 +26,7 @@ SubjectKind = Literal["item", "skill"]
 
 
 class Topic(msgspec.Struct, frozen=True, order=True):
-    """What pupils are stuck on. Any two apps may have an item "1"."""
+    """The item or skill that students are stuck on. It includes the app, since two apps may have an item "1"."""
 
     kind: SubjectKind
     name: str
@@ -34,9 +34,9 @@ class Topic(msgspec.Struct, frozen=True, order=True):
 
 
 class ClassCard(msgspec.Struct, frozen=True):
-    """A card about the class. `students` are those with a signal on the topic, sorted.
+    """A card about the whole class. `students` is the sorted ids of those with a signal on the topic.
 
-    `active_pupils` counts them too where they do nothing any more.
+    `active_pupils` includes these students even if they are no longer active.
     """
 
     id: str
@@ -46,22 +46,25 @@ class ClassCard(msgspec.Struct, frozen=True):
     students: tuple[str, ...]
     active_pupils: int
     reason: Reason
-    changed_ms: int = 0  # when it was last updated; 0: never
+    changed_ms: int = 0  # time of the last update, or 0
 
 
 def needed(active_pupils: int, policy: ClassStuckPolicy) -> int:
-    """How many pupils make a card."""
+    """Return how many stuck students it takes to open a card."""
     return max(policy.minimum, ceil(policy.share * active_pupils))
 
 
 def counts(signal: Signal) -> bool:
-    """Whether it speaks of the work. A single pause that has ended does not: all have one when the teacher has spoken."""
+    """Return whether `signal` counts towards a class card.
+
+    A single finished pause does not, because every student has one after the teacher has spoken.
+    """
     is_one_pause = signal.detector == Hesitation.name and signal.strength == Strength.WEAK
     return signal.family in STRUGGLE_FAMILIES and not is_one_pause
 
 
 def topics_seen(raised: Iterable[Signal]) -> dict[int, int]:
-    """When a pupil's latest signal that counts was raised about each topic, by the digest of its kind and name."""
+    """Return the time of a student's latest counting signal on each topic, keyed by digest of kind and name."""
     return {
         digest(kind, name): signal.at_ms
         for signal in sorted(filter(counts, raised), key=attrgetter("at_ms"))
@@ -73,7 +76,7 @@ def topics_seen(raised: Iterable[Signal]) -> dict[int, int]:
 def stuck_on(
     topic: Topic, seen_by_pupil: Mapping[str, dict[int, int]], now_ms: int, policy: ClassStuckPolicy
 ) -> tuple[str, ...]:
-    """The pupils with a recent struggle signal on the topic, from the `topics_seen` of each in its app."""
+    """Return the students with a recent struggle signal on `topic`, given their `topics_seen` in its app."""
     from_ms, key = now_ms - policy.window_s * 1000, digest(topic.kind, topic.name)
     return tuple(
         sorted(pupil for pupil, seen in seen_by_pupil.items() if key in seen and seen[key] >= from_ms)
@@ -83,7 +86,7 @@ def stuck_on(
 def card(
     classroom_id: str, topic: Topic, *, opened_ms: int, students: tuple[str, ...], active_pupils: int
 ) -> ClassCard:
-    """The card, with an id made from classroom, topic and opening."""
+    """Build a card whose id is derived from the classroom, topic and opening time."""
     parts = msgspec.msgpack.encode((classroom_id, topic.kind, topic.name, topic.app_name, opened_ms))
     return ClassCard(
         id=str(UUID(bytes=blake2b(parts, digest_size=16).digest(), version=5)),
@@ -97,7 +100,7 @@ def card(
 
 
 def with_students(card: ClassCard, students: tuple[str, ...], active_pupils: int) -> ClassCard:
-    """The card with the pupils it has now."""
+    """Return `card` with its students and reason updated."""
     return msgspec.structs.replace(
         card,
         students=students,

@@ -1,22 +1,28 @@
-"""The fold a worker runs for a classroom: observations and time in, decisions out.
+"""The fold that a worker runs for one classroom: observations and time in, decisions out.
 
-Order. An observation is folded once it is `REORDER_MS` (1 s) old in event time and `GATHER_MS` (0.25 s) after
-its receipt, so observations up to a second late come out in order and a batch is seen whole. One that comes
-later than something already folded for its pupil, is older than `late_s` on receipt, or is marked late by the
-client, is never folded: it stays in the database and signals nothing. A repeated one is recognised by its id.
-An outcome (an answer, an error, a hint, a completion) need only come in order among those of its type, for an
-app's server may send it long after the page has sent the keys. Help requests are handed over on receipt;
-as a sign of life, one that ends a silence of gaia.js waits for what it may have overtaken, and the timers with it.
+The state has one *desk* for each student and app, and an *agenda* of when each desk is next due.
 
-Time. `step` moves a clock from receipt to receipt and then to `now_ms`, and does everything at the moment it
-was due. So the decisions depend on the observations and their receipt stamps alone, not on how they were cut
-into steps, and `rebuild` from stored rows gives the undisturbed state. A worker that is behind its stream
-passes the receipt stamp of the last entry it has read as `now_ms`.
+Ordering. An observation is buffered until it is `REORDER_MS` (1 s) old in event time and `GATHER_MS` (0.25 s)
+past its receipt. Observations up to a second late are thus folded in order, and a batch is seen as a whole.
+An observation is skipped if it precedes one already folded for its student, is older than `late_s` on
+receipt, or is marked late by the client. It stays in the database but raises no signal. Duplicates are
+recognised by id. There are two exceptions:
 
-Size. Between steps a desk is two strings of bytes: as Python's objects it is five times as large. A step unpacks
-the desks it needs, and packs those it has changed. The pupil's record is always compressed. The rest is needed at
-each observation, so it is compressed only while the desk would take more than 4 KiB, as with several open episodes.
-A record with episodes is compressed beside their usual phrases, and the rest of the very largest desks beside the record.
+- An outcome (answer, error, hint or completion) only has to be in order within its own type, because an app's
+  server may send it long after the page has sent the keystrokes.
+- A help request is signalled on receipt. But if it ends a silence of gaia.js, it may have overtaken a
+  backlog. It then counts as activity only after waiting for that backlog, and the student's timers wait too.
+
+Time. `step` advances a clock from one receipt time to the next and then to `now_ms`, and does all work at the
+time it was due. Decisions therefore depend only on the observations and their receipt times, not on how they
+were divided into steps, and `rebuild` reproduces the state from stored rows. A worker that lags behind its
+stream passes the receipt time of the last entry it has read as `now_ms`.
+
+Memory. Between steps a desk is two byte strings, the payload and the student's record; as Python objects it
+is five times as large. A step unpacks the desks it needs and repacks those it has changed. The record is
+always compressed, with `PHRASES` as the preset dictionary if it has an open episode. The payload is needed
+for every observation, so it is compressed only while the desk would exceed 4 KiB, as with several open
+episodes. The very largest payloads use the record as their dictionary.
 """
 
 import math
@@ -55,22 +61,27 @@ from usability.detection.registry import DETECTORS
 from usability.detection.signals import Evidence, Reason, Signal
 from usability.detection.student import NEVER, StudentState
 
-FORMAT = 9  # of a snapshot; one of another format is not read
+FORMAT = 9  # snapshot format; snapshots in any other format are ignored
 REORDER_MS = 1000
 GATHER_MS = 250
-BACKLOG_MS = 30_000  # who sends what is so old catches up after a time without network or server
-BACKLOG_GAP_MS = 5_000  # and is given so long for the next batch before the silence since counts
-PAGE_GAP_MS = 30_000  # gaia.js so long: a batch may wait 10 s behind those of its school, and then once more
-HELD_MOST = 16  # requests for help, and what is between them, that wait for the backlog they overtook
-PENDING_LIMIT = 5000  # observations of one pupil waiting for their turn
+BACKLOG_MS = 30_000  # a sender of metrics this old is catching up after an outage
+BACKLOG_GAP_MS = 5_000  # How long to wait for that sender's next batch before its silence counts.
+# The same wait for gaia.js, whose batch may queue for 10 s behind the rest of the school, and then once more.
+PAGE_GAP_MS = 30_000
+# The most observations that a help request can hold up while it waits for the backlog it overtook.
+HELD_MOST = 16
+PENDING_LIMIT = 5000  # buffered observations per desk
 AT_ONCE_IDS = 16
-LARGE_BYTES = 3700  # of payload and record; with the key and the objects around them that is nearly 4 KiB
-EPISODES_BYTES = 120  # of those, left for what the class notes of a pupil's open episodes
-APPS_A_PUPIL = 32  # each thing a pupil does is told to all their desks
-APPS_WITH_NORMS = 64  # of a class, those used last: an app may put its build into its name
-ACTIVE_MS = 300_000  # a pupil counts as active for so long after the last activity
-CARD_REPEATED_MS = 60_000  # a class card that does not change is told again, for it may come back after help
-RECOVERY_MS = 900_000  # a positive card only so long after an episode
+LARGE_BYTES = 3700  # Limit for payload plus record. With the key and object overhead, that is nearly 4 KiB.
+EPISODES_BYTES = 120  # the part of LARGE_BYTES reserved for class state about open episodes
+APPS_A_PUPIL = 32  # bounded because each activity is passed on to all of the student's desks
+# Per class, keeping the most recently used. An app may put its build number in its name.
+APPS_WITH_NORMS = 64
+ACTIVE_MS = 300_000  # a student counts as active for this long after the last activity
+# An unchanged class card is reported again at this interval, because it may reappear after the teacher
+# helped.
+CARD_REPEATED_MS = 60_000
+RECOVERY_MS = 900_000  # a positive card is shown only within this time after an episode
 
 Key = tuple[str, str]  # student id, app name
 T = TypeVar("T")
@@ -86,7 +97,7 @@ class EpisodeOpened(msgspec.Struct, frozen=True, tag=True):
 
 
 class EpisodeUpdated(msgspec.Struct, frozen=True, tag=True):
-    """New evidence or words, same severity."""
+    """The episode has new evidence or a new reason, at the same severity."""
 
     episode: Episode
     alert: AlertSeverity
@@ -110,7 +121,7 @@ class EpisodeClosed(msgspec.Struct, frozen=True, tag=True):
 
 
 class Recovered(msgspec.Struct, frozen=True, tag=True):
-    """Good news of a pupil who had an episode shortly before; never interrupts."""
+    """A positive card for a student who recently had an episode. It never interrupts."""
 
     student_id: str
     app_name: str
@@ -120,7 +131,7 @@ class Recovered(msgspec.Struct, frozen=True, tag=True):
 
 
 class AppHealth(msgspec.Struct, frozen=True, tag=True):
-    """Something about the app itself, found while this pupil used it."""
+    """A problem with the app itself, found while this student was using it."""
 
     student_id: str
     app_name: str
@@ -128,7 +139,10 @@ class AppHealth(msgspec.Struct, frozen=True, tag=True):
 
 
 class LeftOut(msgspec.Struct, frozen=True, tag=True):
-    """An observation that a detector failed on. Every fold leaves out the same; the rest is judged without it."""
+    """An observation on which a detector raised an exception.
+
+    The fold continues without it. The failure is deterministic, so every replay skips the same observation.
+    """
 
     student_id: str
     app_name: str
@@ -137,7 +151,7 @@ class LeftOut(msgspec.Struct, frozen=True, tag=True):
 
 
 class ClassStuckOpened(msgspec.Struct, frozen=True, tag=True):
-    """Several pupils struggle with the same thing: one card instead of many."""
+    """Several students struggle with the same thing, so the class gets one card instead of many."""
 
     card: ClassCard
     interrupts: bool
@@ -145,7 +159,7 @@ class ClassStuckOpened(msgspec.Struct, frozen=True, tag=True):
 
 
 class ClassStuckUpdated(msgspec.Struct, frozen=True, tag=True):
-    """The pupils of a class card have changed, or of how many they are; or it interrupts at last, or still goes on."""
+    """A class card's students or active count changed, it now interrupts, or its periodic repeat is due."""
 
     card: ClassCard
     interrupts: bool
@@ -153,7 +167,7 @@ class ClassStuckUpdated(msgspec.Struct, frozen=True, tag=True):
 
 
 class ClassStuckClosed(msgspec.Struct, frozen=True, tag=True):
-    """Too few are left for a class card."""
+    """Too few students are still stuck to keep the class card open."""
 
     card: ClassCard
     at_ms: int
@@ -174,19 +188,20 @@ Decision = (
 
 
 class Desk(msgspec.Struct, array_like=True, gc=False):
-    """One pupil in one app, with the observations that wait for their turn."""
+    """The state of one student in one app, with the observations buffered for reordering."""
 
     student: StudentState
-    pending: list[Observation] = []  # by (at_ms, id)
-    seen_ms: int = 0  # last receipt
-    due_ms: int = 0  # clock time of what comes next
-    is_page: bool = False  # gaia.js has sent for it
+    pending: list[Observation] = []  # sorted by (at_ms, id)
+    seen_ms: int = 0  # time of the last receipt
+    due_ms: int = 0  # clock time at which the desk next has work to do
+    is_page: bool = False  # whether gaia.js has sent any of its metrics
 
     def packed(self, key: Key) -> "PackedDesk":
-        """The desk as it is kept between steps. Its notes and record are put away for that, and stay so."""
+        """Return the form kept between steps. As a side effect, this desk's notes and record become encoded."""
         student = self.student
         record, plan = student.put_away(), student.plan
-        # The record is compressed already, and all classes share the plan: both are kept beside the payload.
+        # Keep these out of the payload: the record is already compressed, and the plan is shared between
+        # classes.
         student.kept_record, student.plan = b"", None
         payload = encoded(self)
         student.kept_record, student.plan = record, plan
@@ -195,22 +210,23 @@ class Desk(msgspec.Struct, array_like=True, gc=False):
 
 
 class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A desk between steps."""
+    """A desk in its serialised form, between steps."""
 
-    key: Key  # the one object that stands for it everywhere; each observation brings strings of its own
+    key: Key  # Interned and reused everywhere, since each observation brings its own copies of the strings.
     payload: bytes
-    is_compressed: bool  # the payload; the record always is
+    is_compressed: bool  # applies to the payload; the record is always compressed
     record: bytes
-    plan: Any = None  # its timers were found by; None in a snapshot, so that they are found again
+    # The plan that its timers were computed with. It is None in a snapshot, so that they are recomputed.
+    plan: Any = None
 
     def unpacked(self) -> Desk:
-        """A desk of the caller's own, which may be changed."""
+        """Return a new `Desk`, which the caller may modify."""
         desk = _DESK.decode(self._whole_payload() if self.is_compressed else self.payload)
         desk.student.kept_record, desk.student.plan = self.record, self.plan
         return desk
 
     def stored(self) -> "PackedDesk":
-        """As it is in a snapshot: each part can be read by itself, also by a version with other phrases or none."""
+        """Return the form for a snapshot, without preset dictionaries, so that `PHRASES` is free to change."""
         payload, record = self.payload, self.record
         if self.is_compressed and has_references(payload):
             payload = compressed(self._whole_payload())
@@ -225,7 +241,10 @@ class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def _shrunk(payload: bytes, record: bytes) -> bytes:
-    """Most of its ids and names stand in the record too. To refer to those takes several times as long, so it comes last."""
+    """Compress `payload`, using `record` as the dictionary if it is otherwise too large.
+
+    Most of the payload's ids and names also occur in the record, but using it is several times slower.
+    """
     alone = compressed(payload)
     if len(alone) + len(record) <= LARGE_BYTES:
         return alone
@@ -240,24 +259,25 @@ _DESK = msgspec.msgpack.Decoder(Desk)
 
 
 class ClassroomState(msgspec.Struct):
-    """Everything the fold knows of a classroom. `step` returns a new one and leaves the given one alone."""
+    """The fold's whole state for a classroom. `step` returns a new state and does not modify the old one."""
 
     classroom_id: str
     clock_ms: int = 0
     desks: dict[Key, PackedDesk] = {}
-    apps_of: dict[str, tuple[str, ...]] = {}  # by pupil, in order: where they have a desk
-    agenda: list[tuple[int, Key]] = []  # each desk by its `due_ms`, in order
+    apps_of: dict[str, tuple[str, ...]] = {}  # by student: the apps with a desk, sorted
+    agenda: list[tuple[int, Key]] = []  # (due_ms, key) of each desk, sorted
     budget: Budget | None = None
-    told: dict[str, AlertSeverity] = {}  # open episodes and cards that have interrupted, and how severe then
+    # By id: the open episodes and cards that have interrupted, with their severity at the time.
+    told: dict[str, AlertSeverity] = {}
     cards: dict[Topic, ClassCard] = {}
     cards_closed_ms: dict[Topic, int] = {}
-    late: int = 0  # observations that came too late to be folded, and repeated ones
-    norms: dict[str, Norms] = {}  # by app, what pupils whose day is over have found hard
-    item_times: ItemTimes = {}  # nobody's name is with them
+    late: int = 0  # count of observations skipped as late or duplicate
+    norms: dict[str, Norms] = {}  # by app: skill difficulty, learned from students whose day is over
+    item_times: ItemTimes = {}  # contains no student ids
 
 
 def start(classroom_id: str) -> ClassroomState:
-    """A classroom of which nothing is known yet."""
+    """Return the initial state of a classroom."""
     return ClassroomState(classroom_id)
 
 
@@ -271,10 +291,11 @@ def step(
     app_profiles: Mapping[str, Profile] | None = None,
     controls: Controls | None = None,
 ) -> tuple[ClassroomState, list[Decision]]:
-    """The classroom at `now_ms`, with the decisions on the way, in order.
+    """Fold `observations` and advance to `now_ms`. Return the new state and the decisions, in order.
 
-    `profile` is the classroom's; `app_profiles` may give an app another one for its detectors and episodes
-    (budget, quiet hours and class_stuck are always the classroom's). An empty `roster` counts whoever is seen.
+    `profile` is the classroom's. `app_profiles` may override it for an app's detectors and episodes, but
+    budget, quiet hours and class_stuck always come from `profile`. With an empty `roster`, every student
+    counts as enrolled.
     """
     room = _Room(state, roster, profile, app_profiles or {}, controls or Controls())
     for observation in sorted(observations, key=_receipt_order):
@@ -294,7 +315,7 @@ def rebuild(
     app_profiles: Mapping[str, Profile] | None = None,
     controls: Controls | None = None,
 ) -> tuple[ClassroomState, list[Decision]]:
-    """The state an undisturbed fold would have, from stored observations, and the decisions it would have taken."""
+    """Replay stored observations, and return the state and decisions of an uninterrupted fold."""
     return step(
         start(classroom_id),
         observations,
@@ -307,12 +328,15 @@ def rebuild(
 
 
 def next_due_ms(state: ClassroomState) -> float:
-    """Until then a `step` without observations moves the clock and nothing else, whatever it is told; may be infinite."""
+    """Return the clock time at which a desk is next due, or infinity.
+
+    Before then, a `step` without observations only moves the clock, whatever its other arguments are.
+    """
     return state.agenda[0][0] if state.agenda else math.inf
 
 
 def open_episodes(state: ClassroomState) -> list[Episode]:
-    """All open episodes, longest first."""
+    """Return all open episodes, oldest first."""
     students = (desk.unpacked().student for desk in state.desks.values())
     found = [
         family.episode
@@ -325,7 +349,7 @@ def open_episodes(state: ClassroomState) -> list[Episode]:
 
 
 def encode(state: ClassroomState) -> bytes:
-    """The state as bytes, for a snapshot."""
+    """Serialise the state for a snapshot."""
     return msgspec.msgpack.encode(
         {
             "format": FORMAT,
@@ -341,7 +365,10 @@ def encode(state: ClassroomState) -> bytes:
 
 
 def decode(payload: bytes) -> ClassroomState | None:
-    """The state `encode` wrote; None where other detectors or another version wrote it, then rebuild from the rows."""
+    """Load a snapshot, or return None if it is unreadable or has another format or set of detectors.
+
+    On None, the caller must rebuild the state from the stored rows.
+    """
     try:
         stored = msgspec.msgpack.decode(payload, type=_Stored)
         detectors = [(detector.name, detector.version) for detector in DETECTORS]
@@ -350,7 +377,7 @@ def decode(payload: bytes) -> ClassroomState | None:
         state = stored.room
         for desk in stored.desks:
             whole = desk.unpacked()
-            whole.student.take_out()  # what cannot be read is refused now, and breaks no step later
+            whole.student.take_out()  # decode everything now, so that bad data cannot break a later step
             _add(state, whole.packed(desk.key) if whole.student.has_episode else desk)
     except (msgspec.DecodeError, zlib.error):
         return None
@@ -360,7 +387,10 @@ def decode(payload: bytes) -> ClassroomState | None:
 
 
 def _add(state: ClassroomState, desk: PackedDesk) -> Key:
-    """Put a desk into the class, on its agenda and among its pupil's; its key. `apps_of` is shared with earlier states."""
+    """Add `desk` to the desks, the agenda and `apps_of`, and return its key.
+
+    `apps_of` is replaced rather than modified, because earlier states share it.
+    """
     student_id, app_name = key = desk.key[0], _shared(desk.key[1], (name for _, name in state.desks))
     state.desks[key] = msgspec.structs.replace(desk, key=key)
     insort(state.agenda, (desk.unpacked().due_ms, key))
@@ -370,7 +400,7 @@ def _add(state: ClassroomState, desk: PackedDesk) -> Key:
 
 
 def _shared(value: T, known: Iterable[T]) -> T:
-    """An equal one that is in memory already, if any: classmates use the same apps."""
+    """Intern `value`: return an equal object from `known` if there is one. Classmates use the same apps."""
     return next((one for one in known if one == value), value)
 
 
@@ -383,7 +413,7 @@ class _Stored(msgspec.Struct):
     cards_closed: list[tuple[Topic, int]]
 
 
-# The order in which `step` takes observations, and that in which a pupil's are folded.
+# The order in which `step` receives observations, and the order in which one student's are folded.
 _receipt_order = attrgetter("received_ms", "at_ms", "id")
 _turn = attrgetter("at_ms", "id")
 
@@ -394,7 +424,7 @@ def _is_waiting(pending: list[Observation], turn: tuple[int, str]) -> bool:
 
 
 class _Plans(dict[str, Plan]):
-    """The plans of one step by app, each found when first asked for."""
+    """The plan for each app during one step, looked up on first use."""
 
     def __init__(self, profile: Profile, app_profiles: Mapping[str, Profile]) -> None:
         self._profile, self._app_profiles = profile, app_profiles
@@ -405,7 +435,7 @@ class _Plans(dict[str, Plan]):
 
 
 class _Room:
-    """The working copy of one `step`. Desks are unpacked when first needed."""
+    """The mutable working copy of the state during one `step`. Desks are unpacked on first use."""
 
     def __init__(
         self,
@@ -420,7 +450,7 @@ class _Room:
             state.classroom_id,
             state.clock_ms,
             dict(state.desks),
-            state.apps_of,  # this and the times of items seldom change, and are copied then
+            state.apps_of,  # this and item_times rarely change, so they are copied on write
             list(state.agenda),
             self.budget,
             dict(state.told),
@@ -436,8 +466,8 @@ class _Room:
         self.decisions: list[Decision] = []
         self.plans = _Plans(profile, app_profiles)
         self.unpacked: dict[Key, Desk] = {}
-        self.changed: dict[Key, Desk] = {}  # those of them that are packed anew
-        # Made when first asked for, and then anew of those alone whose desks were touched since.
+        self.changed: dict[Key, Desk] = {}  # the unpacked desks that must be repacked
+        # Built on first use. After that, only the students in `touched` are recomputed.
         self.classmates: dict[str, lull.Classmate] = {}
         self.touched: set[str] = set()
 
@@ -448,7 +478,7 @@ class _Room:
         return self.state
 
     def pass_time(self, clock_ms: int) -> None:
-        """Do everything due up to `clock_ms`, in order."""
+        """Run everything that is due up to `clock_ms`, in order."""
         agenda, state = self.state.agenda, self.state
         while agenda and agenda[0][0] <= clock_ms:
             due, key = agenda[0]
@@ -459,7 +489,7 @@ class _Room:
             state.clock_ms = clock_ms
 
     def receive(self, observation: Observation) -> None:
-        """Put an observation in its place among those waiting."""
+        """Buffer an observation at its desk, unless it is late. Types in `plan.at_once` are also folded now."""
         plan = self.plans[observation.app_name]
         late_ms = plan.profile.late_s * 1000
         if observation.late or observation.received_ms - observation.at_ms > late_ms:
@@ -484,7 +514,10 @@ class _Room:
         self._schedule(key, desk)
 
     def _make_room(self, student_id: str) -> bool:
-        """For one more app of the pupil, in place of the one heard longest ago; False where all have an open episode."""
+        """Make room for another desk of this student, evicting the least recently used one if necessary.
+
+        Desks with an open episode are never evicted. Return False if that leaves no room.
+        """
         own = [(student_id, app_name) for app_name in self.state.apps_of.get(student_id, ())]
         if len(own) < APPS_A_PUPIL:
             return True
@@ -495,7 +528,7 @@ class _Room:
         return False
 
     def _put(self, desk: Desk, observation: Observation) -> bool:
-        """Let it wait for its turn; False where it is behind what was folded, or waits already."""
+        """Insert `observation` into the reorder buffer. Return False if it is too late or a duplicate."""
         turn, pending = (observation.at_ms, observation.id), desk.pending
         if engine.is_new(desk.student, observation):
             if not pending or _turn(pending[-1]) < turn:
@@ -527,7 +560,7 @@ class _Room:
         )
 
     def _catch_up(self, key: Key, clock_ms: int) -> None:
-        """Bring one desk to the clock: fold what has its turn, run its timers, or clear it away."""
+        """Advance one desk to `clock_ms`: fold what is ready, run its timers, and drop it if it has expired."""
         desk, plan = self._desk(key), self.plans[key[1]]
         topics_before = desk.student.topics_seen_ms
         while desk.pending and _settles_at(desk) <= clock_ms:
@@ -537,7 +570,7 @@ class _Room:
             happenings = self._run_timers(student, horizon_ms, plan)
             if happenings:
                 self._tell(desk, happenings)
-        # A signal in its hold or cooldown counts for a card too, and no episode tells of its end.
+        # A signal in its hold or cooldown also counts towards a card, but no episode change reports its end.
         if self.state.cards and not student.has_episode and topics_before.keys() - student.topics_seen_ms:
             self._review_cards()
         if desk.seen_ms + engine.FORGET_MS <= clock_ms:
@@ -547,7 +580,7 @@ class _Room:
         self._schedule(key, desk)
 
     def _forget(self, key: Key, desk: Desk) -> None:
-        """A pupil's day is over: what it says about skills stays, without saying whose it was."""
+        """Drop the desk at the end of a student's day, and add its practice to the class's anonymous norms."""
         self._clear_away(key)
         app_name = key[1]
         if desk.student.record.practice.skills:
@@ -584,13 +617,16 @@ class _Room:
             self._end_absence_elsewhere(observation)
 
     def _beside_others(self, desk: Desk, observation: Observation) -> Observation:
-        """An answer with what its item usually takes; a pupil's first right one counts for those that follow."""
+        """Return the answer with its item's usual duration added.
+
+        A student's first right answer to an item also becomes a sample for later answers.
+        """
         took_ms = observation.duration_ms
         if took_ms is None or not observation.item:
             return observation
         times, app_name = self.state.item_times, observation.app_name
         known = times_of(times, app_name, observation.item)
-        mark = crc_hqx(observation.item.encode(), 0)  # of two items with one mark the second gets no time
+        mark = crc_hqx(observation.item.encode(), 0)  # on a collision, the second item gets no sample
         record = desk.student.record
         if observation.correct and mark not in record.timed and len(record.timed) < ITEMS_A_PUPIL:
             record.timed += (mark,)
@@ -598,7 +634,7 @@ class _Room:
         return msgspec.structs.replace(observation, item_usual_ms=usual_ms(known))
 
     def _end_absence_elsewhere(self, observation: Observation) -> None:
-        """A pupil who works in one app is not missing in the others."""
+        """End the student's idle and away signals in other apps, since the student is active in this one."""
         for app_name in self.state.apps_of[observation.student_id]:
             key = (observation.student_id, app_name)
             there = self._read(key)
@@ -614,7 +650,11 @@ class _Room:
             self._schedule(key, there)
 
     def _run_timers(self, student: StudentState, until_ms: int, plan: Plan) -> list[Happening]:
-        """Who has sent nothing since going to another lesson, or since this one's end, leaves at the next timer."""
+        """Run the student's timers up to `until_ms`.
+
+        A student who has sent nothing since another class's lesson began, or since this class's lesson ended,
+        is treated as having left when the next timer is due.
+        """
         setting_of = partial(self._setting_of, student.student_id)
         happenings: list[Happening] = []
         for out in self._ways_out(student.student_id):
@@ -632,11 +672,11 @@ class _Room:
     def _setting_of(self, absent_id: str, signal: Signal, policy: EpisodePolicy) -> lull.Setting:
         for student_id in self.touched if self.classmates else self.state.apps_of:
             self._look_at(student_id)
-        self.touched = {absent_id}  # this pupil's turn is not over
+        self.touched = {absent_id}  # this student's desk is still being changed
         return lull.setting_of(signal, self.classmates.values(), len(self.roster), policy)
 
     def _look_at(self, student_id: str) -> None:
-        """Each pupil of the class counts once, by the app in which they last did something."""
+        """Update the student's entry in `classmates`, using the app in which they were last active."""
         in_apps = [
             engine.as_classmate(self._read((student_id, app_name)).student, self.plans[app_name])
             for app_name in self.state.apps_of.get(student_id, ())
@@ -647,14 +687,14 @@ class _Room:
             self.classmates.pop(student_id, None)
 
     def _read(self, key: Key) -> Desk:
-        """The desk as it is now, to be left as it is."""
+        """Return the current desk, for reading only."""
         desk = self.unpacked.get(key)
         if desk is None:
             desk = self.unpacked[key] = self.state.desks[key].unpacked()
         return desk
 
     def _desk(self, key: Key) -> Desk:
-        """The desk, to be changed."""
+        """Return the desk for modification, and mark it to be repacked."""
         self.touched.add(key[0])
         desk = self.changed.get(key)
         if desk is None:
@@ -705,7 +745,8 @@ class _Room:
         told = self.state.told.get(episode.id)
         if told is not None and ALERT_RANK[alert] <= ALERT_RANK[told]:
             return Verdict(False, "already_told")
-        # Nobody sees these, so they spend nothing. A request for help costs nothing, and may be a new pupil's.
+        # Nobody sees these alerts, so they spend no budget. Help requests are exempt: they cost no budget,
+        # and may come from a student who is not on the roster yet.
         if episode.family != SignalFamily.HELP:
             if answer := self._answer_to(episode.id):
                 return Verdict(False, "dismissed" if answer.until_ms == NEVER else "already_told")
@@ -725,7 +766,7 @@ class _Room:
         return verdict
 
     def _answer_to(self, name: str) -> Stretch | None:
-        """For how long a teacher's answer to this episode or card holds, if one does now."""
+        """Return the interval of the teacher's response to this episode or card, if one is in effect now."""
         answer = self.controls.answered.get(name)
         return answer if answer and answer.since_ms <= self.state.clock_ms < answer.until_ms else None
 
@@ -733,7 +774,7 @@ class _Room:
         return not self.roster or student_id in self.roster
 
     def _open_card(self, episode: Episode) -> None:
-        """Open a class card if, with this episode, enough pupils are stuck on the same thing."""
+        """Open a class card if, with this episode, enough students are stuck on the same topic."""
         if episode.family not in STRUGGLE_FAMILIES or any(
             topic in self.state.cards for topic in topics_of(episode)
         ):
@@ -760,7 +801,11 @@ class _Room:
             return
 
     def _verdict_on_card(self, card: ClassCard) -> Verdict:
-        """Asked until it has interrupted: its first pupils have often spent the budget, and the others wait behind it."""
+        """Decide whether `card` interrupts now.
+
+        This is retried until it does, because the first students' own alerts have often used up the budget,
+        and the card holds back the alerts of the others.
+        """
         if card.id in self.state.told or self._answer_to(card.id):
             return Verdict(False, "already_told")
         self.budget, verdict = decide(
@@ -779,7 +824,7 @@ class _Room:
         return verdict
 
     def _review_cards(self) -> None:
-        """Close the cards too few are left for, and bring the others up to date."""
+        """Close the cards that have too few students left, and update the others."""
         active = self._active_pupils()
         for topic, card in list(self.state.cards.items()):
             students = self._stuck_on(topic)
@@ -829,7 +874,7 @@ _DECISIONS: dict[str, type[EpisodeOpened] | type[EpisodeUpdated] | type[EpisodeE
 
 
 def _due(desk: Desk) -> int:
-    """The clock time at which a desk has something to do next."""
+    """Return the clock time at which `desk` next has work to do."""
     timers_ms, forget_ms = _timers_at(desk), desk.seen_ms + engine.FORGET_MS
     due = timers_ms if timers_ms < forget_ms else forget_ms
     if desk.pending and (settles_ms := _settles_at(desk)) < due:
@@ -838,7 +883,7 @@ def _due(desk: Desk) -> int:
 
 
 def _timers_at(desk: Desk) -> int:
-    """The clock time at which the pupil's next timer runs, unless an observation comes first."""
+    """Return the clock time of the student's next timer, postponed while a backlog may still be arriving."""
     due_ms = desk.student.due_ms + REORDER_MS
     next_batch_ms = desk.seen_ms + (PAGE_GAP_MS if desk.is_page else BACKLOG_GAP_MS)
     if due_ms >= next_batch_ms:
@@ -848,7 +893,10 @@ def _timers_at(desk: Desk) -> int:
 
 
 def _is_help_ahead(desk: Desk) -> bool:
-    """Whether the latest is a request for help that may have overtaken a page's backlog, which would then be too late."""
+    """Return whether the latest buffered observation is a help request that may have overtaken a backlog.
+
+    Folding it now would move the watermark past the page's backlog, which would then be skipped as late.
+    """
     if not (desk.is_page and desk.pending):
         return False
     latest = desk.pending[-1]
@@ -857,7 +905,7 @@ def _is_help_ahead(desk: Desk) -> bool:
 
 
 def _settles_at(desk: Desk) -> int:
-    """The clock time from which the first that waits may be folded."""
+    """Return the clock time from which the first buffered observation may be folded."""
     observation = desk.pending[0]
     if observation.metric_type == HELP_REQUEST and len(desk.pending) <= HELD_MOST and _is_help_ahead(desk):
         return desk.seen_ms + PAGE_GAP_MS
@@ -866,6 +914,6 @@ def _settles_at(desk: Desk) -> int:
 
 
 def topics_of(episode: Episode) -> tuple[Topic, ...]:
-    """What the episode is about: its item, its skill."""
+    """Return the episode's item and skill as topics, where it has them."""
     item = (Topic("item", episode.item, episode.app_name),) if episode.item else ()
     return (*item, Topic("skill", episode.skill, episode.app_name)) if episode.skill else item

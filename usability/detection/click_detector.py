@@ -1,7 +1,7 @@
-"""What the rules about clicks that lead nowhere have in common.
+"""The shared logic of the dead, rage and error click detectors.
 
-The SDK finds such clicks itself and sends counts. They speak of the app: an element is told of once as app health.
-Only where it goes on for one pupil is it also a weak signal about that pupil's work.
+The SDK detects these clicks and sends counts. They point to a problem in the app, so each element is reported
+once as app health. Only if one student keeps making them do they also raise a weak signal about that student.
 """
 
 from typing import Annotated, ClassVar
@@ -14,15 +14,15 @@ from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength, newest
 from usability.detection.words import on_item, say
 
-COUNT_LIMIT = 100  # what one folded observation may add
-KEPT = 16  # reports remembered
-ELEMENTS = 8  # elements told of lately
+COUNT_LIMIT = 100  # the most that one observation can add
+KEPT = 16  # how many click reports are kept
+ELEMENTS = 8  # how many recently reported elements are kept
 
 REPEATED = "repeated"
 
 
 class ClickParams(Params, frozen=True, kw_only=True):
-    """`repeated` counts within `window_s` reach the pupil's card; `forget_s` without another clear it."""
+    """`repeated` clicks within `window_s` raise a student signal, and `forget_s` without one clears it."""
 
     repeated: Annotated[int, msgspec.Meta(ge=2, le=50)] = 3
     window_s: Annotated[int, msgspec.Meta(ge=10, le=900)] = 120
@@ -30,7 +30,11 @@ class ClickParams(Params, frozen=True, kw_only=True):
 
 
 class ClickState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Counts by event time in ms, the latest last; the elements told of; since when it is repeated (0: it is not)."""
+    """The recent clicks of one student.
+
+    `counts` holds (event time in ms, count) pairs, oldest first. `elements` were already reported as app
+    health. `since_ms` is the onset of the student signal, or 0 if it is not raised.
+    """
 
     counts: tuple[tuple[int, int], ...] = ()
     elements: tuple[str, ...] = ()
@@ -39,7 +43,7 @@ class ClickState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ClickDetector(Detector[ClickState, ClickParams]):
-    """Subclasses name the metric type and say it in words."""
+    """The base of the click detectors. Subclasses set the metric type and `what`, the text for teachers."""
 
     family = SignalFamily.APP_HEALTH
     State = ClickState
@@ -49,7 +53,7 @@ class ClickDetector(Detector[ClickState, ClickParams]):
     def advance(
         self, state: ClickState, observation: Observation, params: ClickParams
     ) -> tuple[ClickState, tuple[Signal, ...]]:
-        """Count a report, and tell of it."""
+        """Count the reported clicks and return any signals. A completion resets the count."""
         if observation.metric_type == MetricType.COMPLETION:
             return self._ended(state, observation.at_ms)
         count = min(int(observation.value), COUNT_LIMIT)
@@ -75,19 +79,19 @@ class ClickDetector(Detector[ClickState, ClickParams]):
         return after, signals
 
     def near(self, state: ClickState, now_ms: int, params: ClickParams) -> Evidence:
-        """How many there were lately; nothing where there were none."""
+        """Return the number of clicks in the window, or no evidence if there were none."""
         from_ms = now_ms - params.window_s * 1000
         total = sum(number for at_ms, number in state.counts if at_ms > from_ms)
         return Evidence({"count": total}, {"repeated": params.repeated}) if total else NO_EVIDENCE
 
     def due_ms(self, state: ClickState, params: ClickParams) -> int | None:
-        """When what is repeated is forgotten."""
+        """Return when the student signal expires, if it is raised."""
         return state.counts[-1][0] + params.forget_s * 1000 if state.since_ms else None
 
     def on_time(
         self, state: ClickState, now_ms: int, params: ClickParams
     ) -> tuple[ClickState, tuple[Signal, ...]]:
-        """Forget it."""
+        """Clear the student signal if it has expired."""
         due = self.due_ms(state, params)
         return self._ended(state, due) if due is not None and due <= now_ms else (state, NOTHING)
 

@@ -1,4 +1,4 @@
-"""The shape of a detector. One file in `detectors/` defines one and is found by the registry."""
+"""The detector interface. Each file in `detectors/` implements it once, and the registry finds them."""
 
 from typing import Any, ClassVar, Generic, TypeVar
 
@@ -11,7 +11,7 @@ from usability.detection.signals import Evidence, Reason, Signal, Strength
 NO_EVIDENCE = Evidence()
 NOTHING: tuple[Signal, ...] = ()
 
-# Counted, and told up to a second after they happened.
+# Metric types that clients aggregate into counts and report up to a second after they happened.
 COUNTS: frozenset[str] = frozenset(
     {
         MetricType.KEYPRESS,
@@ -21,7 +21,7 @@ COUNTS: frozenset[str] = frozenset(
         MetricType.CLICK,
     }
 )
-# What counts as the pupil doing something. Pauses, blur and the app's own counters do not.
+# Metric types that show the student doing something. Pauses, blur and an app's custom types do not.
 ACTIVITY: frozenset[str] = COUNTS | frozenset(
     {
         MetricType.ERROR,
@@ -33,21 +33,22 @@ ACTIVITY: frozenset[str] = COUNTS | frozenset(
         MetricType.HELP_REQUEST,
     }
 )
-# What a pupil's work came to. An app may send it by another way than the rest, from its server, and be overtaken.
+# The results of a student's work. An app may send these from its server, so they can arrive after later
+# metrics from the page.
 OUTCOMES: frozenset[str] = frozenset(
     {MetricType.ANSWER, MetricType.ERROR, MetricType.HINT, MetricType.COMPLETION}
 )
 
 
 def is_activity(observation: Observation) -> bool:
-    """Whether the pupil did something; a count of nothing is nothing, a wrong answer (0) is something."""
+    """Return whether the student did something. A count of 0 is no activity, but a wrong answer (0) is."""
     if observation.metric_type not in ACTIVITY:
         return False
     return observation.value > 0 or observation.metric_type == MetricType.ANSWER
 
 
 def is_failed_completion(observation: Observation) -> bool:
-    """Whether the pupil came to the end of something and did not get it right: it is closed, the struggle is not."""
+    """Return whether the student finished without success. That closes the item but does not end a struggle."""
     return observation.metric_type == MetricType.COMPLETION and observation.correct is False
 
 
@@ -62,34 +63,37 @@ P = TypeVar("P", bound=Params)
 
 
 class Detector(Generic[S, P]):
-    """A rule over one pupil's observations in one app.
+    """A rule over one student's observations in one app.
 
-    `advance` and `on_time` are pure and O(1) in time and state; they return the next state and the signals
-    of that moment. Observations come in event-time order, but one of `OUTCOMES` may follow later ones of other
-    types. `on_time` is called at `due_ms` and later; when it was called for a time beyond a late-coming
-    observation, that observation is still seen, in its turn.
-    A raised signal must be cleared by evidence or by time: nothing stays raised for ever.
-    States are encoded between steps and decoded as `State`, so each field holds just the type it names.
+    `advance` and `on_time` are pure and O(1) in time and space. They return the next state and any signals.
+    Observations arrive in event-time order, except that one of `OUTCOMES` may follow later observations of
+    other types. `on_time` is called at or after `due_ms`. An observation that arrives late is still
+    delivered, even if `on_time` has already been called for a later time.
+
+    Every raised signal must eventually be cleared, by evidence or by a timer. States are serialised between
+    steps and decoded as `State`, so each field must hold exactly its declared type.
     """
 
     name: ClassVar[str]
     version: ClassVar[int]
     family: ClassVar[SignalFamily]
     listens: ClassVar[frozenset[str]]
-    # Metric types handed over on receipt, before the reordering delay; `advance` must not mind their order.
+    # Metric types delivered on receipt, without the reordering delay. `advance` must accept them in any
+    # order.
     at_once: ClassVar[frozenset[str]] = frozenset()
-    # Whether answers at a skill come with the pupil's practice of it; see skill_detector.py.
+    # Whether the detector gets each answer together with the student's practice of its skill; see
+    # skill_detector.py.
     follows_practice: ClassVar[bool] = False
     State: ClassVar[type[Any]]
     Params: ClassVar[type[Any]]
 
     def start(self) -> S:
-        """The state before the first observation."""
+        """Return the state before the first observation."""
         state: S = self.State()
         return state
 
     def new_session(self, state: S) -> S:
-        """What is still known when a pupil who had left comes back; by default nothing."""
+        """Return the state to keep for when a student who has left comes back. By default nothing is kept."""
         return self.start()
 
     def advance(self, state: S, observation: Observation, params: P) -> tuple[S, tuple[Signal, ...]]:
@@ -97,15 +101,15 @@ class Detector(Generic[S, P]):
         raise NotImplementedError
 
     def due_ms(self, state: S, params: P) -> int | None:
-        """The event time at which `on_time` has something to do; None: no timer runs."""
+        """Return the event time at which `on_time` is next needed, or None if no timer is running."""
         return None
 
     def on_time(self, state: S, now_ms: int, params: P) -> tuple[S, tuple[Signal, ...]]:
-        """Fold the passing of time up to `now_ms`. Signals carry the time they were due, not `now_ms`."""
+        """Advance time to `now_ms`. Signals carry the time at which they were due, not `now_ms`."""
         return state, NOTHING
 
     def near(self, state: S, now_ms: int, params: P) -> Evidence:
-        """How far the condition is from being raised: numbers beside thresholds; none by default."""
+        """Return how close the rule is to firing, as numbers and thresholds for `explain`. Empty by default."""
         return NO_EVIDENCE
 
     def raised(
@@ -120,7 +124,7 @@ class Detector(Generic[S, P]):
         skill: str = "",
         condition: str = "",
     ) -> Signal:
-        """A raised signal of this detector; `condition` tells apart several that it keeps."""
+        """Build a raised signal. `condition` distinguishes several independent signals of one detector."""
         return Signal(
             detector=f"{self.name}.{condition}" if condition else self.name,
             version=self.version,
@@ -136,7 +140,7 @@ class Detector(Generic[S, P]):
         )
 
     def cleared(self, at_ms: int, condition: str = "") -> Signal:
-        """The signal that takes a raised one back."""
+        """Build the signal that clears a raised one."""
         return Signal(
             detector=f"{self.name}.{condition}" if condition else self.name,
             version=self.version,

@@ -1,7 +1,7 @@
-"""One pupil in one app: detectors and episodes, folded together in event time.
+"""The fold for one student in one app: it runs the detectors and feeds their signals into episodes.
 
-Timers run before each observation up to its time, in the order in which they are due, so the result does not
-depend on how often a worker looks.
+Everything here is in event time. Before each observation, the timers due up to its time run in order, so the
+result does not depend on how often a worker polls.
 """
 
 from collections.abc import Callable, Container
@@ -23,23 +23,26 @@ from usability.detection.skill_detector import AnySkillDetector, Standing
 from usability.detection.strip import StripPoint
 from usability.detection.student import FAMILIES, NEVER, OF_COUNTS, StudentState
 
-FORGET_MS = 7_200_000  # silent for so long: the pupil's state is dropped
-SESSIONS_KEPT = 3  # side by side: the page's, its server's, another tab's
-MARKS_NOTED = 8  # of the strip, before they go into the record without an answer
-# Each class with settings of its own has one for each app. Were fewer kept than are in use, each step would make its own.
+FORGET_MS = 7_200_000  # a student's state is dropped after this long without metrics
+SESSIONS_KEPT = 3  # sessions can run concurrently: the page's, its server's, another tab's
+MARKS_NOTED = 8  # strip marks buffered in the notes before they are flushed to the record
+# A class with its own settings has one plan per app. If the cache were smaller than the number in use, every
+# step would rebuild its plans.
 PLANS_KEPT = 4096
-TRAILING_MS = 1500  # counts so soon after a wrong answer or a completion are of the work that led to it
+# Counts this soon after a wrong answer or a completion belong to the work before it, and are not new
+# activity.
+TRAILING_MS = 1500
 
-# Signals of these make no episode: recovery makes a positive card, app health speaks of the app, a rating
-# joins what is open.
+# These families open no episodes. Recovery makes a positive card, app health is about the app, and a rating
+# joins the episodes that are already open.
 WITHOUT_EPISODES = frozenset({SignalFamily.RECOVERY, SignalFamily.APP_HEALTH, SignalFamily.RATING})
-# What says that nothing is done in an app: over once the pupil does something in another.
+# The families that report inactivity in an app. They end when the student is active in another app.
 ABSENCE = (SignalFamily.PAUSE, SignalFamily.AWAY)
 ABSENCE_STARTS = {detector.name: detector.start() for detector in DETECTORS if detector.family in ABSENCE}
 
 Happening = EpisodeChange | Signal
 SettingOf = Callable[[Signal, EpisodePolicy], lull.Setting]
-"""Asks the class what it does while a pupil is absent."""
+"""A callback that classifies a student's absence by what the rest of the class is doing."""
 
 
 class Listener(msgspec.Struct, frozen=True):
@@ -52,7 +55,11 @@ class Listener(msgspec.Struct, frozen=True):
 
 
 class Audience(msgspec.Struct, frozen=True):
-    """Who hears a metric type: in turn, on receipt, and with the practice of a skill."""
+    """The detectors subscribed to one metric type, grouped by when they are called.
+
+    `in_turn` are called after reordering, `at_once` on receipt, and `of_practice` for an answer that has a
+    skill.
+    """
 
     in_turn: tuple[Listener, ...] = ()
     at_once: tuple[Listener, ...] = ()
@@ -64,24 +71,24 @@ NOBODY = Audience()
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """A profile made ready: who listens to what, who has timers."""
+    """A profile compiled for the fold: the subscribers of each metric type, and the detectors with timers."""
 
     profile: Profile
     audiences: dict[str, Audience]
     enabled: tuple[Listener, ...]
-    turned_off: dict[str, object]  # the other detectors by name, each with the state it starts in
+    turned_off: dict[str, object]  # the initial state of each disabled detector, by name
     timers: tuple[Listener, ...]
     left_ms: int
-    at_once: frozenset[str]  # the metric types that somebody takes on receipt
+    at_once: frozenset[str]  # the metric types that some detector handles on receipt
 
     def audience(self, metric_type: str) -> Audience:
-        """Who hears this type; nobody where no detector knows it."""
+        """Return the subscribers of `metric_type`, which are empty for an unknown type."""
         return self.audiences.get(metric_type, NOBODY)
 
 
 @lru_cache(maxsize=PLANS_KEPT)
 def plan(profile: Profile) -> Plan:
-    """The plan of a profile: its enabled detectors by what they listen to."""
+    """Compile `profile` into a plan."""
     enabled = tuple(
         Listener(detector.name, detector, params, _has_timer(detector))
         for detector, params in zip(DETECTORS, profile.detectors, strict=True)
@@ -121,7 +128,10 @@ def _audience(name: str, enabled: tuple[Listener, ...]) -> Audience:
 
 
 def is_new(student: StudentState, observation: Observation) -> bool:
-    """Whether it comes after all that was folded; an outcome, after all of its type. A repeated one never does."""
+    """Return whether `observation` is past the watermark, which a duplicate never is.
+
+    An outcome only has to be past the watermark of its own type.
+    """
     turn, kind = (observation.at_ms, observation.id), observation.metric_type
     if turn > (student.watermark_ms, student.watermark_id):
         return True
@@ -129,7 +139,11 @@ def is_new(student: StudentState, observation: Observation) -> bool:
 
 
 def fold(student: StudentState, observation: Observation, ready: Plan, norms: Norms) -> list[Happening]:
-    """Fold one observation that `is_new` into `student`, whose timers have been run up to it by this plan."""
+    """Fold one observation into `student`.
+
+    The observation must pass `is_new`, and the timers must have been run up to its time with the plan
+    `ready`.
+    """
     at_ms, kind = observation.at_ms, observation.metric_type
     audience = ready.audiences.get(kind, NOBODY)
     happenings: list[Happening] = []
@@ -148,7 +162,8 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
         student.has_own_reason = not observation.correct if kind == ANSWER else kind == COMPLETION
     _mark(student, observation)
     listeners = audience.in_turn
-    if is_trailing or at_ms < student.elsewhere_ms:  # it would begin a silence that is known to be none
+    # It must not start an idle timer: the silence that follows it is already accounted for.
+    if is_trailing or at_ms < student.elsewhere_ms:
         listeners = tuple(each for each in listeners if each.name not in ABSENCE_STARTS)
     signals = _told(student, listeners, observation)
     if kind == ANSWER and observation.skill:
@@ -160,7 +175,7 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
 
 
 def fold_at_once(student: StudentState, observation: Observation, ready: Plan) -> list[Happening]:
-    """Fold an observation into the detectors that take its type on receipt, whatever else is still on its way."""
+    """Fold an observation into the detectors that handle its type on receipt, without reordering."""
     happenings = [] if student.plan is ready else _take_plan(student, observation.at_ms, ready)
     if signals := _told(student, ready.audience(observation.metric_type).at_once, observation):
         happenings += _heard(student, signals, ready)
@@ -169,12 +184,16 @@ def fold_at_once(student: StudentState, observation: Observation, ready: Plan) -
 
 
 def is_waited_for(student: StudentState) -> bool:
-    """Whether the app still looks for what the pupil does next."""
+    """Return whether any absence detector is tracking the student in this app."""
     return any(student.state_of(name) != start for name, start in ABSENCE_STARTS.items())
 
 
 def as_classmate(student: StudentState, ready: Plan) -> lull.Classmate:
-    """What a lull is judged by: work is unfinished where silence leads to a signal, or has led to leaving."""
+    """Summarise the student for lull detection.
+
+    Work counts as unfinished if an absence timer is running, or if the student has been marked as having
+    left.
+    """
     is_unfinished = student.has_left or any(
         each.detector.due_ms(student.state_of(each.name), each.params) is not None
         for each in ready.timers
@@ -184,7 +203,10 @@ def as_classmate(student: StudentState, ready: Plan) -> lull.Classmate:
 
 
 def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
-    """The pupil is at another app or in another session: until something is done here, silence says nothing."""
+    """Reset the absence detectors and clear their signals, as the student is in another app or session.
+
+    Silence in this app then means nothing until the student is active here again.
+    """
     happenings = [] if student.plan is ready else _take_plan(student, at_ms, ready)
     student.elsewhere_ms = at_ms
     for name, start in ABSENCE_STARTS.items():
@@ -194,7 +216,7 @@ def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happenin
 
 
 def run_timers(student: StudentState, until_ms: int, ready: Plan, setting_of: SettingOf) -> list[Happening]:
-    """Let time pass for `student` up to `until_ms`, each timer at the moment it is due."""
+    """Advance `student` to `until_ms`, running each timer at the time it is due."""
     happenings = [] if student.plan is ready else _take_plan(student, until_ms, ready)
     while student.due_ms <= until_ms:
         happenings += _run_due(student, student.due_ms, ready, setting_of)
@@ -203,12 +225,12 @@ def run_timers(student: StudentState, until_ms: int, ready: Plan, setting_of: Se
 
 
 def raised_signals(student: StudentState) -> list[Signal]:
-    """All that is raised now, shown or not yet."""
+    """Return all raised signals, including those that have not opened an episode yet."""
     return [signal for family in student.record.families.values() for signal in family.active]
 
 
 def _mark(student: StudentState, observation: Observation) -> None:
-    """Add to the strip. A bin gathers strokes until the next mark follows it."""
+    """Add `observation` to the evidence strip. A typing bin collects keystrokes until the next mark."""
     before = student.typing
     if observation.metric_type in strip.STROKES:
         student.typing = strip.typed(before, observation)
@@ -220,7 +242,7 @@ def _mark(student: StudentState, observation: Observation) -> None:
 
 
 def _note(student: StudentState, observation: Observation, *marks: StripPoint | None) -> None:
-    """Marks wait in the notes for an answer, which needs the record anyway."""
+    """Buffer `marks` in the notes, and flush them on an answer, which has to unpack the record anyway."""
     notes = student.notes
     notes.marks = strip.extended(notes.marks, *marks)
     if observation.metric_type == ANSWER or len(notes.marks) >= MARKS_NOTED:
@@ -228,7 +250,10 @@ def _note(student: StudentState, observation: Observation, *marks: StripPoint | 
 
 
 def _take_plan(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
-    """A plan that is new to this pupil. What it turns off is forgotten: nothing would ever clear its signals."""
+    """Switch the student to a new plan.
+
+    Detectors that it disables are reset and their signals cleared, since nothing else would ever clear them.
+    """
     student.plan = ready
     for name, start in ready.turned_off.items():
         student.set_state(name, start)
@@ -239,7 +264,7 @@ def _take_plan(student: StudentState, at_ms: int, ready: Plan) -> list[Happening
 
 
 def _take_back(student: StudentState, over: list[Signal], at_ms: int, ready: Plan) -> list[Happening]:
-    """Clear these signals for detectors that have begun anew."""
+    """Clear the signals in `over`, whose detectors have been reset, and recompute the timers."""
     cleared = [msgspec.structs.replace(signal, raised=False, at_ms=at_ms, since_ms=at_ms) for signal in over]
     happenings = _heard(student, cleared, ready) if cleared else []
     _plan_timers(student, ready)
@@ -247,7 +272,7 @@ def _take_back(student: StudentState, over: list[Signal], at_ms: int, ready: Pla
 
 
 def _plan_timers(student: StudentState, ready: Plan) -> None:
-    """Find anew when everything is due."""
+    """Recompute all of the student's timers."""
     student.dues = {}
     for listener in ready.timers:
         _plan_timer(student, listener)
@@ -307,9 +332,9 @@ def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: Settin
 
 
 def _told(student: StudentState, listeners: tuple[Listener, ...], observation: Observation) -> list[Signal]:
-    """Hand an observation to detectors; the signals they give.
+    """Pass an observation to `listeners` and return their signals.
 
-    Its loop does the work of `state_of`, `set_state` and `_plan_timer` itself: it is the hottest of the fold.
+    This is the hottest loop of the fold, so it inlines `state_of`, `set_state` and `_plan_timer`.
     """
     signals: list[Signal] = []
     dues = student.dues
@@ -332,7 +357,7 @@ def _told(student: StudentState, listeners: tuple[Listener, ...], observation: O
 def _told_practice(
     student: StudentState, listeners: tuple[Listener, ...], observation: Observation, norms: Norms
 ) -> list[Signal]:
-    """Count an answer at a skill, and hand it to the detectors of practice."""
+    """Add an answer to the student's practice, then pass it to the skill detectors and return their signals."""
     signals: list[Signal] = []
     record = student.record
     record.practice = record.practice.after(observation.skill, correct=bool(observation.correct), norms=norms)
@@ -348,8 +373,9 @@ def _told_practice(
 
 
 def _heard(student: StudentState, signals: list[Signal], ready: Plan) -> list[Happening]:
-    """Hand the signals of one moment to their families, each family's together."""
-    # What was overtaken, and its timers, take no episode's time back behind what is folded.
+    """Apply the signals of one moment to the episodes, one family at a time."""
+    # Signals from a late outcome, or from its timers, must not move an episode's time back before the
+    # watermark.
     signals = [
         msgspec.structs.replace(signal, at_ms=max(signal.at_ms, student.watermark_ms)) for signal in signals
     ]
@@ -374,7 +400,10 @@ def _is_absence(signal: Signal) -> bool:
 
 
 def _since_lull(signals: list[Signal], lull_ms: int) -> list[Signal]:
-    """Without what tells of the lull, such as the long pause that ends with it; an absence that outlasts it counts from it."""
+    """Drop the absence signals that the lull explains, such as the long pause that ends with it.
+
+    An absence that outlasts the lull is kept, with its onset moved up to the lull.
+    """
     return [
         msgspec.structs.replace(signal, since_ms=max(signal.since_ms, lull_ms))
         if _is_absence(signal)
@@ -385,7 +414,7 @@ def _since_lull(signals: list[Signal], lull_ms: int) -> list[Signal]:
 
 
 def _by_family(student: StudentState, signals: list[Signal]) -> dict[SignalFamily, list[Signal]]:
-    """The signals by the family that hears them; a rating is heard by whatever is open."""
+    """Group `signals` by family. A rating goes to every family that has an open episode."""
     heard: dict[SignalFamily, list[Signal]] = {}
     for signal in signals:
         if signal.family == SignalFamily.RATING:
@@ -404,7 +433,7 @@ def _changed(
     record.families[family] = after
     student.has_episode = any(state.episode for state in record.families.values())
     student.topics_seen_ms = class_stuck.topics_seen(raised_signals(student))
-    if family != SignalFamily.REFERENCE:  # a comparison is nothing to recover from
+    if family != SignalFamily.REFERENCE:  # a reference episode must not lead to a recovery card
         for change in changes:
             record.last_episode_ms = max(record.last_episode_ms, change.episode.changed_ms)
     return list(changes)
@@ -422,9 +451,9 @@ def _left_at(student: StudentState, ready: Plan) -> int:
 
 
 def leave(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
-    """The pupil has left, as a long silence or the end of a lesson says.
+    """Mark the student as having left, after a long silence or at the end of a lesson.
 
-    What is open ends, and every detector begins a new session. A request for help stays.
+    Open episodes close and the detectors start a new session. A help request stays open.
     """
     for detector in DETECTORS:
         if not detector.at_once:
@@ -436,12 +465,12 @@ def leave(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
 
 
 def end_day(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
-    """Close all before the state is dropped: a profile may wait longer than `FORGET_MS` for a pupil or for help."""
+    """Close all episodes before the state is dropped. A profile's timeouts may be longer than `FORGET_MS`."""
     return _close(student, student.record.families.keys(), at_ms, "left", ready)
 
 
 def _begin_session(student: StudentState, observation: Observation, ready: Plan) -> list[Happening]:
-    """The silence before a new session was no pause. What the pupil struggles with is still there."""
+    """Record a new session. The silence before it does not count as a pause, but other signals remain."""
     student.session_ids = (*student.session_ids, observation.session_id)[-SESSIONS_KEPT:]
     if observation.at_ms < student.watermark_ms:
         return []

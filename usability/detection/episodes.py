@@ -1,9 +1,11 @@
-"""From signals to episodes: one open episode per pupil, app and family.
+"""The state machine that turns signals into episodes, with at most one open per student, app and family.
 
-A condition must hold for `hold_s` before anything is shown (a request for help is shown at once). An open
-episode closes when none of its conditions has held for `clear_s`; after that the family is silent for
-`cooldown_s`, except for what is worse than the episode was: a short pause must not hide a long one. Severity is family weight x strength x persistence and never falls while the episode is open.
-All times are event times in unix ms.
+A signal must be raised for `hold_s` before an episode opens; a help request opens one at once. The episode
+closes when none of its signals has been raised for `clear_s`. The family then opens no episode for
+`cooldown_s`, unless the new one would be more severe: a short pause must not hide a long one.
+
+Severity is family weight x strength x persistence, and never falls while the episode is open. All times are
+event times in Unix ms.
 """
 
 from collections.abc import Iterable
@@ -19,7 +21,7 @@ from usability.detection.policy import EpisodePolicy
 from usability.detection.signals import Evidence, Reason, Signal, Strength
 from usability.detection.strip import StripPoint, shown
 
-# Persistence steps: after so many ms the factor applies. Lumilo's labels change at the same times.
+# (duration in ms, factor that applies from then on). Lumilo's labels change at the same durations.
 PERSISTENCE: tuple[tuple[int, float], ...] = (
     (0, 1.0),
     (45_000, 1.25),
@@ -50,10 +52,10 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Episode(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A continuous stretch of one kind of struggle signal.
+    """A continuous stretch of struggle signals of one family.
 
-    `id` is made from student, app, family and onset: the same observations give the same episode.
-    `revision` counts its changes from 1. `closed_ms` and `closed_by` are None while it is open.
+    `id` is derived from student, app, family and onset, so the same observations give the same episode.
+    `revision` numbers its changes from 1. `closed_ms` and `closed_by` are None while it is open.
     """
 
     id: str
@@ -76,26 +78,26 @@ class Episode(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class EpisodeChange(msgspec.Struct, frozen=True):
-    """One change of an episode, in the order they happened."""
+    """One change to an episode, with the episode as it is afterwards."""
 
     change: Change
     episode: Episode
-    has_moved: bool = False  # to another item or skill
+    has_moved: bool = False  # whether its item or skill changed
 
 
 class FamilyState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Where one family of one pupil stands. Zero times mean "none"."""
+    """The state of one signal family for one student. A time of 0 means "not set"."""
 
     active: tuple[Signal, ...] = ()
     onset_ms: int = 0
     episode: Episode | None = None
-    clear_ms: int = 0  # since when nothing is raised, while an episode is open
+    clear_ms: int = 0  # when the open episode's last signal was cleared
     closed_ms: int = 0  # when the last episode closed; the cooldown counts from here
     closed_severity: Severity = Severity.LOW
 
 
 class Subject(msgspec.Struct, frozen=True):
-    """Whose family it is and what an episode takes along."""
+    """The student, app and family being updated, with the strip and profile version for their episodes."""
 
     student_id: str
     app_name: str
@@ -109,7 +111,7 @@ NO_CHANGES: Changes = ()
 
 
 def severity_of(signals: tuple[Signal, ...], persisted_ms: int, weight: float) -> Severity:
-    """Severity of what is raised, after it has persisted for so long."""
+    """Return the severity of `signals` once they have lasted for `persisted_ms`."""
     factor = max(value for from_ms, value in PERSISTENCE if persisted_ms >= from_ms or from_ms == 0)
     score = weight * factor * max(signal.strength for signal in signals) / Strength.WARN
     return next((severity for least, severity in SEVERITY_FROM if score >= least), Severity.LOW)
@@ -118,13 +120,13 @@ def severity_of(signals: tuple[Signal, ...], persisted_ms: int, weight: float) -
 def hear(
     state: FamilyState, signals: Iterable[Signal], policy: EpisodePolicy, subject: Subject
 ) -> tuple[FamilyState, Changes]:
-    """The family after the signals of one moment, with one change at most."""
+    """Apply the signals of one moment to a family. Return its new state and at most one change."""
     active, before, at_ms = state.active, state.active, 0
     for signal in signals:
         at_ms = max(at_ms, signal.at_ms)
         active = tuple(known for known in active if known.detector != signal.detector)
         active = (*active, signal) if signal.raised else active
-    if all(known.detector == LowRating.name for known in active):  # it is evidence for the others
+    if all(known.detector == LowRating.name for known in active):  # a rating only supports other signals
         active = ()
     if active == before:
         return state, NO_CHANGES
@@ -136,7 +138,7 @@ def hear(
 
 
 def due_ms(state: FamilyState, policy: EpisodePolicy, family: SignalFamily) -> int | None:
-    """When time alone changes the family next; None: never."""
+    """Return when the family next changes without a new signal, or None if it never does."""
     if state.episode is None:
         return _open_at(state, policy, family) if state.active else None
     if not state.active:
@@ -147,7 +149,7 @@ def due_ms(state: FamilyState, policy: EpisodePolicy, family: SignalFamily) -> i
 def on_time(
     state: FamilyState, now_ms: int, policy: EpisodePolicy, subject: Subject
 ) -> tuple[FamilyState, Changes]:
-    """The family at `now_ms`, with one change at most: call again while `due_ms` is not after `now_ms`."""
+    """Apply at most one change that is due by `now_ms`. Call again until `due_ms` is after `now_ms`."""
     due = due_ms(state, policy, subject.family)
     if due is None or due > now_ms:
         return state, NO_CHANGES
@@ -161,7 +163,7 @@ def on_time(
 def close(
     state: FamilyState, at_ms: int, closed_by: ClosedBy, subject: Subject
 ) -> tuple[FamilyState, Changes]:
-    """The family with nothing raised and no open episode."""
+    """Drop the family's signals and close its episode, if one is open."""
     if state.episode is None:
         return _without_signals(state), NO_CHANGES
     ended_ms = state.clear_ms or at_ms
@@ -176,7 +178,8 @@ def close(
         ),
         strip=shown(subject.strip, at_ms),
     )
-    # What comes late may end it before its onset. The next one begins after that all the same: the onset names it.
+    # A late observation can close an episode before its onset. The next episode must still have a later
+    # onset, because the id is derived from it.
     after = FamilyState(closed_ms=max(at_ms, closed.onset_ms + 1), closed_severity=closed.severity)
     return after, (EpisodeChange("closed", closed),)
 
@@ -189,7 +192,7 @@ def _raised(
     onset_ms = min(signal.since_ms for signal in active)
     if state.active:
         onset_ms = min(onset_ms, state.onset_ms)
-    # What held before the last episode closed belongs to that one.
+    # The time before the last episode closed belongs to that episode.
     state = msgspec.structs.replace(state, active=active, onset_ms=max(onset_ms, state.closed_ms))
     if at_ms >= _open_at(state, policy, subject.family):
         return _opened(state, at_ms, policy, subject)
@@ -228,7 +231,7 @@ def _opened(
 def _judged(
     state: FamilyState, at_ms: int, policy: EpisodePolicy, subject: Subject
 ) -> tuple[FamilyState, Changes]:
-    """The family with its open episode brought up to date with what is raised."""
+    """Update the open episode from the signals that are raised now."""
     episode = state.episode
     assert episode is not None, "only an open episode is judged"
     now = severity_of(state.active, at_ms - state.onset_ms, policy.weights.of(subject.family))
@@ -254,12 +257,12 @@ def _judged(
 
 
 def headline(active: tuple[Signal, ...]) -> Signal:
-    """The signal whose words stand on the card: the strongest, of those the one that has held longest."""
+    """Return the signal whose reason the card shows: the strongest, and among equals the oldest."""
     return min(active, key=lambda signal: (-signal.strength, signal.since_ms, signal.detector))
 
 
 def _findings(active: tuple[Signal, ...], before: tuple[Finding, ...]) -> tuple[Finding, ...]:
-    """What is raised, and what was raised earlier in the episode, by detector name."""
+    """Return the findings of the raised signals and of those raised earlier, sorted by detector name."""
     found = {known.detector: msgspec.structs.replace(known, is_raised=False) for known in before}
     for signal in active:
         found[signal.detector] = Finding(
@@ -284,7 +287,7 @@ def _clear_ms(policy: EpisodePolicy, family: SignalFamily) -> int:
 
 
 def _exceeds_at(state: FamilyState, known: Severity, weight: float) -> int | None:
-    """The persistence step at which what is raised is worse than `known`; None: it never gets worse."""
+    """Return when persistence makes the raised signals more severe than `known`, or None if it never does."""
     for step_ms, _ in PERSISTENCE:
         severity = severity_of(state.active, step_ms, weight)
         if SEVERITY_RANK[severity] > SEVERITY_RANK[known]:
@@ -293,6 +296,6 @@ def _exceeds_at(state: FamilyState, known: Severity, weight: float) -> int | Non
 
 
 def episode_id(student_id: str, app_name: str, family: SignalFamily, onset_ms: int) -> str:
-    """A UUID that names the episode; the parts are length-prefixed, so no two pupils can collide."""
+    """Return the episode's deterministic UUID. The parts are length-prefixed, so students cannot collide."""
     parts = msgspec.msgpack.encode((student_id, app_name, family.value, onset_ms))
     return str(UUID(bytes=blake2b(parts, digest_size=16).digest(), version=5))

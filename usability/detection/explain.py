@@ -1,6 +1,6 @@
-"""Why a pupil is, or is not, on the teacher's screen at a moment. Pure: the state of that moment and its policy in.
+"""Explanations of why a student is or is not on the teacher's screen, from a state and its profile.
 
-The state of a moment in the past is `rebuild(..., now_ms=moment)` of the rows received up to it.
+To explain a past moment, pass the state from `rebuild(..., now_ms=moment)` of the rows received until then.
 """
 
 from collections.abc import Mapping
@@ -21,20 +21,20 @@ from usability.detection.skill_detector import AnySkillDetector, Standing
 
 Status = Literal[
     "interrupted",  # an open episode that has interrupted
-    "listed",  # an open episode in the ranked list; `held_back` says what keeps it from interrupting now
-    "held",  # something is raised, but not for long enough yet: until `until_ms`
-    "cooldown",  # something is raised, soon after an episode of its family: until `until_ms`
-    "closing",  # nothing is raised any more; the episode closes at `until_ms` unless it comes back
-    "lull",  # most of the class had stopped too, last seen at `since_ms`: no silence counts before `until_ms`
-    "elsewhere",  # in the lesson of another class since `since_ms`: what is done counts there
-    "below",  # the rule is below its threshold, by the numbers of `evidence`
-    "gone",  # nothing was received for so long, or since the lesson's end, that the pupil counts as gone
-    "unknown",  # nothing of this pupil is known at that moment
+    "listed",  # an open episode that is only listed; `held_back` says why it does not interrupt now
+    "held",  # a signal is raised, but its hold lasts until `until_ms`
+    "cooldown",  # a signal is raised, but its family's cooldown lasts until `until_ms`
+    "closing",  # no signal is raised; the episode closes at `until_ms` unless one returns
+    "lull",  # most of the class had also stopped as of `since_ms`; silence is ignored until `until_ms`
+    "elsewhere",  # in another class's lesson since `since_ms`, so the student's activity counts there
+    "below",  # the rule is below its threshold; `evidence` has the numbers
+    "gone",  # the student counts as having left, after a long silence or the end of the lesson
+    "unknown",  # there is no state for this student at that moment
 ]
 
 
 class Explanation(msgspec.Struct, frozen=True):
-    """Where one family, or below a threshold one rule, of a pupil stands. Times in unix ms, 0 where there is none."""
+    """The status of one signal family, or of one rule below its threshold. Times are Unix ms, or 0 if unset."""
 
     status: Status
     app_name: str = ""
@@ -56,7 +56,7 @@ def explain(
     app_profiles: Mapping[str, Profile] | None = None,
     controls: Controls | None = None,
 ) -> list[Explanation]:
-    """Everything that answers "why (not)?" for a pupil at `now_ms`, the clock of `state`; never empty."""
+    """Return at least one explanation for a student at `now_ms`, which must be the clock of `state`."""
     found: list[Explanation] = []
     for (student, app_name), desk in sorted(state.desks.items()):
         if student == student_id:

@@ -1,6 +1,6 @@
-"""The closed vocabularies of detection: metric types, signal families, severities.
+"""The enumerations of detection: metric types, signal families and severities.
 
-Pure data. Models, services and pages take their choices from here.
+Models, services and pages take their choices from here.
 """
 
 from enum import StrEnum
@@ -30,8 +30,8 @@ class MetricType(StrEnum):
     RATING = "rating"  # 1 to 5
 
 
-# For code that runs for every observation: Python 3.11 takes several times as long to find a member of an
-# enumeration and compare with it as with a plain text.
+# Plain strings for code that runs on every observation. In Python 3.11, looking up and comparing an enum
+# member takes several times as long.
 ANSWER = MetricType.ANSWER.value
 BACKSPACE = MetricType.BACKSPACE.value
 BLUR = MetricType.BLUR.value
@@ -42,17 +42,17 @@ HELP_REQUEST = MetricType.HELP_REQUEST.value
 class SignalFamily(StrEnum):
     """What kind of behaviour a signal is about; at most one episode is open per family."""
 
-    HELP = "help"  # the pupil asked
+    HELP = "help"  # the student asked for help
     ACCURACY = "accuracy"  # wrong answers and errors
     PROGRESS = "progress"  # many tries at a skill without mastering it
     TYPING = "typing"  # corrections
-    PACE = "pace"  # slower than the pupil's own pace
-    PAUSE = "pause"  # long pauses and nothing at all
-    AWAY = "away"  # the app is not in front
+    PACE = "pace"  # slower than the student's usual pace
+    PAUSE = "pause"  # long pauses and idleness
+    AWAY = "away"  # the app is not in the foreground
     GUESSING = "guessing"  # fast answers and hints clicked through
     RATING = "rating"  # low satisfaction ratings
-    APP_HEALTH = "app_health"  # dead, rage and error clicks: about the app, not about the pupil
-    RECOVERY = "recovery"  # things go well again
+    APP_HEALTH = "app_health"  # dead, rage and error clicks: about the app, not the student
+    RECOVERY = "recovery"  # answers are going well again
     REFERENCE = "reference"  # the thresholds of the reference engine, for comparison only
 
 
@@ -83,7 +83,7 @@ ALERT_SEVERITY: dict[Severity, AlertSeverity] = {
     Severity.CRITICAL: AlertSeverity.CRITICAL,
 }
 
-# Families that speak of a pupil's difficulty with the work; class_stuck counts these and no others.
+# The families that indicate difficulty with the work. class_stuck counts only these.
 STRUGGLE_FAMILIES: frozenset[SignalFamily] = frozenset(
     {
         SignalFamily.HELP,

@@ -1,21 +1,26 @@
-"""Whether an absence is the pupil's own, judged by what the class does meanwhile.
+"""Lull detection: whether a student's inactivity is individual or shared with the class.
 
-Asked whenever idle or away is said, which is each minute. It looks at the pupils who were active in the five minutes
-before this one stopped, or since.
+The check runs whenever idle or away is signalled, which is once a minute. It considers the *present*
+students: those who were active in the five minutes before this student stopped, or since.
 
-A *lull*: at least `max(lull_minimum, lull_share x these)` (5, two thirds) have stopped in the middle of their work, with
-an item open or the app out of sight, for half as long at least. The bell has rung, the teacher explains, the network is
-down: the silence is no signal of anybody. Who stopped at a completion or a wrong answer has a reason of their own and
-excuses nobody's idling: the last ones at a quiz are told, and so is a class that is stuck. Who stopped at a right answer
-may be done as well, and excuses only those who went idle within `TOGETHER_MS` (1 min) of that. Who does not come back with
-the others is told `AFTER_MS` (2 min) after the lull was last seen.
+A *lull*: at least `max(lull_minimum, lull_share x present)` (5, two thirds) have stopped mid-work, with an
+item open or the app in the background, for at least half as long as this student. The bell has rung, the
+teacher is explaining or the network is down, so nobody's silence is a signal.
+- Students who stopped after a completion or a wrong answer have their own reason and do not excuse anyone's
+  idling. The last students in a quiz are therefore still reported, and so is a class that is stuck.
+- Students who stopped after a right answer may simply be finished. They excuse only those who went idle
+  within `TOGETHER_MS` (1 min) of them.
+- A student who does not resume with the others is reported `AFTER_MS` (2 min) after the lull was last seen.
 
-A *group*: half that share has stopped in the middle of their work within `TOGETHER_MS` of this pupil. An access point has
-failed, the teacher explains at one table, or they are stuck at the same place. Nothing tells which, so idle is said, weakly.
+A *group*: half that share has stopped mid-work within `TOGETHER_MS` of this student. An access point may have
+failed, the teacher may be explaining at one table, or they may be stuck at the same place. There is no
+telling which, so idle is raised, but as a weak signal.
 
-*No lesson*: they are fewer than a quarter of the roster. Homework ends by closing the app, so away stays weak.
+*No lesson*: less than a quarter of the roster is present. Homework ends by closing the app, so away stays
+weak.
 
-Source: alarms that follow from one known state of the plant are suppressed together (state-based alarming, ISA-18.2).
+Source: alarms that follow from one known state of the plant are suppressed together (state-based alarming,
+ISA-18.2).
 """
 
 from collections.abc import Iterable
@@ -34,7 +39,7 @@ Setting = Literal["lesson", "lull", "group", "no_lesson"]
 
 
 class Classmate(NamedTuple):
-    """When a pupil last did something, in unix ms; whether that left work unfinished, and was a reason to stop."""
+    """A student's last activity in Unix ms, whether it left work unfinished, and whether it explains a stop."""
 
     last_activity_ms: int
     is_unfinished: bool
@@ -42,7 +47,10 @@ class Classmate(NamedTuple):
 
 
 def setting_of(signal: Signal, pupils: Iterable[Classmate], enrolled: int, policy: EpisodePolicy) -> Setting:
-    """Of the absence that `signal` tells of. `pupils` has each once, the signal's own too; `enrolled` 0: no roster."""
+    """Classify the absence that `signal` reports.
+
+    `pupils` has one entry per student, including the absent one. `enrolled` is 0 if there is no roster.
+    """
     halfway_ms = (signal.since_ms + signal.at_ms) // 2
     there = [pupil for pupil in pupils if pupil.last_activity_ms >= signal.since_ms - BEFORE_MS]
     stopped = [pupil for pupil in there if pupil.last_activity_ms <= halfway_ms]

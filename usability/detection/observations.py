@@ -1,6 +1,6 @@
-"""One metric as the detectors see it.
+"""Observations: metrics as the detectors see them.
 
-Typed text never gets here: every string is an id from a closed alphabet, checked at ingest.
+Typed text never gets here: every string is an id from a restricted alphabet, validated at ingest.
 """
 
 from collections.abc import Mapping
@@ -10,11 +10,11 @@ import msgspec
 
 
 class Observation(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One metric. `at_ms` is event time, `received_ms` receipt at the server; both unix milliseconds.
+    """One metric. `at_ms` is the event time and `received_ms` the server's receipt time, both in Unix ms.
 
-    Observations of one student are ordered by `(at_ms, id)`; ids are UUIDv7 text, so a batch keeps its order.
-    `at_ms` is never after `received_ms`: a client clock that runs ahead is cut back to receipt, because
-    a stamp in the future would keep windows open until then.
+    One student's observations are ordered by `(at_ms, id)`. Ids are UUIDv7 strings, so a batch keeps its
+    order. `at_ms` is capped at `received_ms`, because a future timestamp from a fast client clock would keep
+    windows open until then.
     """
 
     id: str
@@ -35,9 +35,9 @@ class Observation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     attempt: int | None = None
     duration_ms: int | None = None
     late: bool = False
-    # What the class has taken for the item; the fold adds it to an answer when its turn comes.
+    # The class's usual time for the item. The fold sets this on an answer just before folding it.
     item_usual_ms: float | None = None
-    sdk: str = ""  # the version of gaia.js, in the first metric of each of its batches
+    sdk: str = ""  # the version of gaia.js, set on the first metric of each batch it sends
 
 
 _SHAPES: dict[str, type] = {
@@ -45,7 +45,7 @@ _SHAPES: dict[str, type] = {
     **dict.fromkeys(("correct", "similar", "is_bottom", "late"), bool),
     **dict.fromkeys(("hint_level", "attempt", "duration_ms"), int),
 }
-"""What is taken from a metric's metadata, where it is of this type."""
+"""The metadata keys that are copied to an observation, with the type each must have."""
 
 
 def from_metric(
@@ -60,9 +60,9 @@ def from_metric(
     session_id: str = "",
     metadata: Mapping[str, object] | None = None,
 ) -> Observation:
-    """The observation of a stored metric; fields are those of the API, times in unix milliseconds.
+    """Build an observation from a stored metric. The fields are the API's, with times in Unix ms.
 
-    An `answer` is right when `metadata.correct` says so, else when its value is 1.
+    An `answer` takes `correct` from its metadata. Without that key, it is right if its value is 1.
     """
     given: dict[str, Any] = {"correct": metric_value >= 0.5} if metric_type == "answer" else {}
     for name, value in (metadata or {}).items():

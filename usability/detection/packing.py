@@ -1,26 +1,26 @@
-"""Small forms of what is kept in memory."""
+"""Compact encodings for the state that is kept in memory."""
 
 import zlib
 from hashlib import blake2b
 
 import msgspec
 
-USUAL_BYTES = 4096  # what is longer makes the buffer grow
-# This is the last of zlib's fast levels. On a few KiB it is as quick as the first, and the result is 4 % smaller.
+USUAL_BYTES = 4096  # initial size of the encoding buffer, which grows if needed
+# The highest of zlib's fast levels. On a few KiB it is as fast as level 1, and the result is 4 % smaller.
 COMPRESSION_LEVEL = 3
-# For the record of a pupil with four open episodes or so. It takes twice as long, and the result is 5 % smaller again.
+# For large records, with about four open episodes. It takes twice as long and saves another 5 %.
 THOROUGH_LEVEL = 6
 THOROUGH_FROM_BYTES = 15_000
-# The first two bytes where the flag FDICT is set, by the four classes of level (RFC 1950, 2.2).
+# The zlib headers that have the FDICT flag set, one for each of the four level classes (RFC 1950, 2.2).
 _HEADS_WITH_DICTIONARY = (b"\x78\x3f", b"\x78\x7d", b"\x78\xbb", b"\x78\xf9")
 _ENCODER = msgspec.msgpack.Encoder()
 
 
 def encoded(value: object) -> bytes:
-    """MessagePack that holds no more memory than its length.
+    """Encode `value` as MessagePack, in a bytes object without spare capacity.
 
-    What `msgspec.msgpack.encode` returns holds on to the buffer it grew in, up to half as much again, and
-    `sys.getsizeof` does not show it.
+    The result of `msgspec.msgpack.encode` keeps its whole buffer, which is up to 50 % larger than the data,
+    although `sys.getsizeof` does not show that.
     """
     buffer = bytearray(USUAL_BYTES)
     _ENCODER.encode_into(value, buffer)
@@ -28,7 +28,7 @@ def encoded(value: object) -> bytes:
 
 
 def compressed(payload: bytes, *, beside: bytes = b"") -> bytes:
-    """In zlib's format. What also stands in `beside`, its preset dictionary (RFC 1950, 2.2), is only referred to."""
+    """Compress `payload` with zlib, using `beside` as the preset dictionary if given (RFC 1950, 2.2)."""
     if not beside:
         return zlib.compress(payload, COMPRESSION_LEVEL)
     level = THOROUGH_LEVEL if len(beside) + len(payload) > THOROUGH_FROM_BYTES else COMPRESSION_LEVEL
@@ -37,17 +37,17 @@ def compressed(payload: bytes, *, beside: bytes = b"") -> bytes:
 
 
 def decompressed(packed: bytes, *, beside: bytes = b"") -> bytes:
-    """What was `compressed` beside the same, or beside nothing. Raises zlib.error for other bytes."""
+    """Reverse `compressed`, given the same dictionary if it used one. Raises `zlib.error` for other input."""
     if has_references(packed):
         return zlib.decompressobj(zdict=beside).decompress(packed)
     return zlib.decompress(packed)
 
 
 def has_references(packed: bytes) -> bool:
-    """Whether it was compressed beside something, without which it cannot be read."""
+    """Return whether `packed` needs a preset dictionary to be decompressed."""
     return packed.startswith(_HEADS_WITH_DICTIONARY)
 
 
 def digest(*names: str) -> int:
-    """64 bits that stand for names without spaces, where these are only compared."""
+    """Return a 64-bit hash of `names`, to save memory where they are only compared. They must have no spaces."""
     return int.from_bytes(blake2b(" ".join(names).encode(), digest_size=8).digest())

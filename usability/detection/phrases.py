@@ -1,12 +1,12 @@
-"""What the evidence of most episodes says. A record that is compressed beside it holds references in its place.
+"""The strings common in episode evidence, used as zlib's preset dictionary for a student's record.
 
-Nothing that is stored depends on it, so it may change at any time. What is missing here only takes more memory.
+Snapshots do not depend on the dictionary, so it may change at any time. A missing phrase only costs memory.
 """
 
 from usability.detection.packing import encoded
 
-# A line for each kind of finding: its key, the steady parts of its sentence, and the names of its parameters, numbers and
-# thresholds. The more frequent stand last, where a reference is shorter.
+# One line per kind of finding: its key, the fixed parts of its sentence, and the names of its parameters,
+# numbers and thresholds. Frequent ones come last, where back-references are shorter.
 _LINES = """
 asked_for_help|Asked for help|times|requests
 away|The app has not been in front for |away_s|strong_s

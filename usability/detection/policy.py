@@ -1,4 +1,4 @@
-"""A detector profile: every parameter of detection, as versioned data that can be checked and compared."""
+"""Detector profiles: all parameters of detection, as versioned data that can be validated and compared."""
 
 from collections.abc import Mapping
 from typing import Annotated, Any
@@ -9,7 +9,7 @@ from usability.detection.detector import Params
 from usability.detection.kinds import SignalFamily
 from usability.detection.registry import BY_NAME, DETECTORS
 
-ALERTS_LIMIT = 20  # of a budget: in ten minutes, and at once
+ALERTS_LIMIT = 20  # upper bound for both a budget's alerts per ten minutes and its burst
 
 Seconds = Annotated[int, msgspec.Meta(ge=0, le=86_400)]
 Weight = Annotated[float, msgspec.Meta(ge=0, le=10)]
@@ -17,7 +17,7 @@ Clock = Annotated[str, msgspec.Meta(pattern=r"\A([01][0-9]|2[0-3]):[0-5][0-9]\Z"
 
 
 class InvalidProfile(ValueError):
-    """A profile that is not acceptable. `errors` names each place (`loc`) and what is wrong there (`msg`)."""
+    """A profile that failed validation. `errors` holds a (location, message) pair for each problem."""
 
     def __init__(self, errors: list[tuple[tuple[str, ...], str]]) -> None:
         super().__init__("; ".join(f"{'.'.join(loc) or 'profile'}: {msg}" for loc, msg in errors))
@@ -25,7 +25,7 @@ class InvalidProfile(ValueError):
 
 
 class Weights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a family contributes to severity. Idle and away weigh least: alone they do not mean struggle."""
+    """Each family's factor in severity. Idle and away weigh least, as alone they do not indicate struggle."""
 
     help: Weight = 2.0
     accuracy: Weight = 2.0
@@ -38,31 +38,33 @@ class Weights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     reference: Weight = 2.0
 
     def of(self, family: SignalFamily) -> float:
-        """The weight of a family; 0 for one that makes no episodes."""
+        """Return the weight of `family`, or 0 if it opens no episodes."""
         return float(getattr(self, family.value, 0.0))
 
 
 class EpisodePolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When signals become an episode and when it ends. `hold_s`: Lumilo shows a state only after 25 s."""
+    """When signals open an episode and when it closes. `hold_s` follows Lumilo, which waits 25 s."""
 
     hold_s: Seconds = 25
-    clear_s: Seconds = 10  # nothing raised for so long ends it; shorter gaps do not
+    clear_s: Seconds = 10  # an episode closes after this long without a raised signal
     cooldown_s: Seconds = 300
-    left_s: Annotated[int, msgspec.Meta(ge=60, le=86_400)] = 900  # nothing received: the pupil has left
-    lull_minimum: Annotated[int, msgspec.Meta(ge=2, le=10_000)] = 5  # so many must stop together; see lull.py
+    # After this long without metrics, the student counts as having left.
+    left_s: Annotated[int, msgspec.Meta(ge=60, le=86_400)] = 900
+    # The fewest students who must stop together to make a lull; see lull.py.
+    lull_minimum: Annotated[int, msgspec.Meta(ge=2, le=10_000)] = 5
     lull_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.66
     weights: Weights = Weights()
 
 
 class BudgetPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Interruptions of a classroom: one in `interval_s` sustained, `burst` at once (after EEMUA 191)."""
+    """A classroom's interruption rate: one per `interval_s` sustained, `burst` at once (after EEMUA 191)."""
 
     interval_s: Annotated[int, msgspec.Meta(ge=30, le=86_400)] = 600
     burst: Annotated[int, msgspec.Meta(ge=0, le=ALERTS_LIMIT)] = 3
 
 
 class ClassStuckPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How many of the active pupils, on one item or skill within `window_s`, make a class card."""
+    """How many active students must be stuck on one item or skill within `window_s` to open a class card."""
 
     minimum: Annotated[int, msgspec.Meta(ge=2, le=100)] = 4
     share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.25
@@ -70,7 +72,10 @@ class ClassStuckPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
 
 class QuietHours(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Local times between which nothing interrupts; `end` not after `start` is on the next day. Monday is 0."""
+    """A period of local time in which nothing interrupts.
+
+    If `end` is not after `start`, the period ends on the next day. In `days`, Monday is 0.
+    """
 
     start: Clock
     end: Clock
@@ -78,9 +83,9 @@ class QuietHours(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
-    """Everything detection is told. `detectors` holds parameters in the order of the registry.
+    """The complete configuration of detection. `detectors` holds their parameters in registry order.
 
-    Each step finds its plan by the hash.
+    The hash is cached because every step uses it to look up the profile's plan.
     """
 
     name: str = "default"
@@ -107,9 +112,9 @@ _PARTS: dict[str, Any] = {
 
 
 def from_dict(raw: Mapping[str, object]) -> Profile:
-    """The profile a stored or submitted mapping describes; what is absent has its default.
+    """Build a profile from a stored or submitted mapping, with defaults for whatever is absent.
 
-    Raises InvalidProfile with every error found, each with its place.
+    Raises `InvalidProfile` with the location of every error found.
     """
     errors: list[tuple[tuple[str, ...], str]] = []
     parts: dict[str, Any] = {}
@@ -126,7 +131,7 @@ def from_dict(raw: Mapping[str, object]) -> Profile:
 
 
 def to_dict(profile: Profile) -> dict[str, Any]:
-    """The complete mapping of a profile, defaults included; `from_dict` gives the same profile again."""
+    """Return `profile` as a complete mapping, including defaults. `from_dict` is the inverse."""
     raw: dict[str, Any] = {name: msgspec.to_builtins(getattr(profile, name)) for name in _PARTS}
     raw["detectors"] = {
         detector.name: msgspec.to_builtins(params)
@@ -136,7 +141,7 @@ def to_dict(profile: Profile) -> dict[str, Any]:
 
 
 def only(name: str, *detectors: str) -> Profile:
-    """A profile of this name with these detectors and no others, otherwise the default."""
+    """Return a default profile called `name` in which only `detectors` are enabled."""
     chosen = {detector.name: {"enabled": detector.name in detectors} for detector in DETECTORS}
     return from_dict({"name": name, "detectors": chosen})
 
@@ -160,7 +165,7 @@ def _converted(
     try:
         return msgspec.convert(value, kind)
     except msgspec.ValidationError as invalid:
-        # msgspec appends the place within the value: "Expected `int` - at `$.warn`".
+        # msgspec appends the location within the value: "Expected `int` - at `$.warn`".
         message, _, place = str(invalid).partition(" - at `")
         inner = tuple(
             part
@@ -171,5 +176,5 @@ def _converted(
         return None
 
 
-# The thresholds of the reference engine alone, for comparison: what it says is listed and interrupts nobody.
+# Only the reference engine's thresholds, for comparison. Its alerts are listed but never interrupt.
 REFERENCE = only("reference", "reference")

@@ -1,23 +1,25 @@
-"""How a pupil's practice of each skill goes, and how likely it is not to be mastered in time.
+"""Each student's practice of each skill, and the score that predicts wheel-spinning.
 
-A skill is mastered by three right answers in a row; a pupil is wheel-spinning on a skill when that has not
-happened within the first ten opportunities (Beck and Gong 2013).
+A skill is mastered by three right answers in a row. A student is wheel-spinning on a skill if that has not
+happened within the first ten opportunities (Beck and Gong 2013). The score estimates the probability of that
+outcome from the answers so far, in three stages:
 
-The score answers: after these answers, how likely are ten opportunities to pass without three right in a row?
-First a small model of the answers: the logit of a right answer is the skill's (as far as the class is known)
-plus the pupil's (from the other skills) plus a part of its own for this pupil at this skill, which starts
-unknown, moves a little from answer to answer, and is followed exactly on a grid of seven points (a hidden
-Markov model). For each point the chance of no three in a row in the tries that remain is a walk over the states
-"0, 1, 2 right in a row". That chance and a few plain numbers are then weighed by a logistic model. It begins with weights (`weights.py`)
-that were fitted by `bench/fit_wheel_spin.py`, which says on what, as worth some thousand examples, and goes on
-learning in use: each pair of a pupil and skill whose end is known moves them a little (online Newton, that is
-recursive Bayes for a logistic model; Bishop 2006, 4.5, and West and Harrison 1997, 14). To its logit is added what
-the weights leave over of the skill, shrunk towards nothing: how often its pairs came out wheel-spinning beyond what
-was expected of them (an intercept of the skill's own, by one scoring step from zero; Breslow and Clayton 1993).
+1. A hidden Markov model of the answers (`no_mastery`). The logit of a right answer is the sum of the skill's
+   easiness (from the class), the student's ability (from other skills) and a latent term for this student and
+   skill. The latent term starts unknown, drifts a little between answers, and is tracked exactly on a grid of
+   seven points. For each point, a walk over the states "0, 1, 2 right in a row" gives the probability that
+   the remaining tries contain no three in a row.
+2. A logistic model over that probability and a few simple features (`Weighing`). Its prior is `weights.py`,
+   fitted by `bench/fit_wheel_spin.py` (which describes the data) and worth a few thousand examples. It keeps
+   learning in use: each (student, skill) pair with a known outcome moves the weights a little (online Newton,
+   that is recursive Bayes for a logistic model; Bishop 2006, 4.5, and West and Harrison 1997, 14).
+3. A per-skill intercept added to the logit (`SkillNorm.leaning`). It measures how much more often the skill's
+   pairs ended in wheel-spinning than the weights predicted, shrunk towards zero (one scoring step from zero;
+   Breslow and Clayton 1993).
 
-Everything is O(1) an answer, looks at nothing later, and knows no pupil by name: what is known of a pupil
-begins with the first answer of the day, what is known of a skill with the first pupil whose day is over.
-The intercept of the score stays that of `weights.py`: a score means the same in the morning and at night.
+Each answer costs O(1), nothing looks ahead, and no student is identified. Data about a student starts with
+the first answer of the day, and data about a skill with the first student whose day is over. The global
+intercept stays that of `weights.py`, so a score means the same in the morning and at night.
 """
 
 from collections.abc import Iterable
@@ -32,42 +34,44 @@ from usability.detection import weights
 MASTERY_RUN = 3
 SPINNING_AFTER = 10
 OPEN_AFTER = 4
-KEPT_SKILLS = 128  # the latest practised ones; a year of a tutor's exercises has about as many
-KEPT_NORMS = 512  # skills of one app that a class remembers
-LEARNED_AFTER = (4, 5, 6)  # tries; what was seen then is kept until it is known what became of it
-EXAMPLE = 0.5  # what each of these counts, as up to three are of one pair and say much the same
+KEPT_SKILLS = 128  # the most recently practised; a year of a tutor's exercises has about this many
+KEPT_NORMS = 512  # skills kept per class and app
+# After these tries the features are saved, to be learned from once the outcome is known.
+LEARNED_AFTER = (4, 5, 6)
+# The weight of each such example, since one pair yields up to three that are strongly correlated.
+EXAMPLE = 0.5
 
-# The grid of the pupil's own part at a skill: standard normal points -2 … 2 times GRID_SD logits.
+# The latent term's grid is POINTS (standard normal, -2 … 2) times GRID_SD logits.
 GRID_SD = 0.9
-GRID_MOVE = 0.2  # variance of its movement from one answer to the next, in logits squared
+GRID_MOVE = 0.2  # variance of its drift between two answers, in logits squared
 POINTS = tuple(-2.0 + 4.0 * index / 6 for index in range(7))
-BASE_STEPS = 20  # the logit both share is rounded to a twentieth, so that equal histories are computed once
+BASE_STEPS = 20  # The base logit is rounded to 1/20, so that equal histories hit the cache of `no_mastery`.
 
-# What is taken for granted of a skill or pupil before anything is known, as so many answers.
+# Strengths of the priors for a skill or student without data, as pseudo-counts.
 SKILL_ANSWERS = 10.0
 SKILL_PUPILS = 8.0
 PUPIL_INFORMATION = 4.0
-SKILL_INFORMATION = 24.0  # chance x (1 - chance), summed; for what the score gets wrong about a skill
-LEANING_MOST = 2.0  # a straight line from where the score was: farther it would overshoot
+SKILL_INFORMATION = 24.0  # prior strength of a skill's intercept, as a sum of p x (1 - p)
+LEANING_MOST = 2.0  # cap on that intercept: it is a linear approximation and would overshoot
 LATELY = 0.15  # weight of the newest answer in `lately`
 
 
 class SkillNorm(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What pupils whose day is over have done at a skill, in their first ten opportunities each."""
+    """Totals for one skill over the first ten opportunities of each student whose day is over."""
 
     answers: float = 0.0
     right: float = 0.0
     firsts: float = 0.0
     firsts_right: float = 0.0
-    decided: float = 0.0  # mastered, or ten opportunities had
-    spinning: float = 0.0  # of those, not mastered
-    open: float = 0.0  # of those decided, not mastered after four tries
-    # Over the examples of those decided, summed: outcome - its chance as the weights had it, chance x (1 - chance).
+    decided: float = 0.0  # students who mastered the skill or had ten opportunities
+    spinning: float = 0.0  # decided students who did not master it in time
+    open: float = 0.0  # decided students who had not mastered it after four tries
+    # Sums of (outcome - p) and of p x (1 - p) over the decided students' examples, where p is the prediction.
     surprise: float = 0.0
     information: float = 0.0
 
     def plus(self, other: "SkillNorm") -> "SkillNorm":
-        """Both together."""
+        """Return the field-by-field sum."""
         return SkillNorm(
             self.answers + other.answers,
             self.right + other.right,
@@ -82,39 +86,39 @@ class SkillNorm(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def leaning(self) -> float:
-        """What the score has said too little about the skill so far, in logits; below 0 too much.
+        """The skill's intercept in logits: positive if the score has been too low for it, negative if too high.
 
-        It counts by its reliability once more: up to three examples of one pair say much the same, so that a
-        skill seen seldom would be moved by chance.
+        The estimate is shrunk by its reliability a second time. Up to three examples of one pair are
+        correlated, so a rarely seen skill would otherwise be moved by noise.
         """
         leaning = self.surprise * self.information / (self.information + SKILL_INFORMATION) ** 2
         return max(-LEANING_MOST, min(LEANING_MOST, leaning))
 
 
 NO_NORM = SkillNorm()
-# Before a class is known: what tutors usually see, weighing as much as one pupil.
+# The prior for a class without data: typical values from tutoring systems, with the weight of one student.
 USUAL = SkillNorm(10.0, 6.5, 10.0, 6.0, 8.0, 1.0, 4.0)
 
 
 class Weighing(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What the weights are believed to be, of features less their centres: means, and how they vary together."""
+    """The posterior of the weights for centred features: their `means` and covariance (`spread`)."""
 
     means: tuple[float, ...] = weights.WEIGHTS
     spread: tuple[tuple[float, ...], ...] = weights.SPREAD
 
     def logit(self, x: tuple[float, ...]) -> float:
-        """What the means make of centred features, with the intercept that does not move."""
+        """Return the logit for the centred features `x`, using the fixed intercept."""
         return weights.WEIGHTS[0] + _product(self.means[1:], x[1:])
 
     def left_over(self, x: tuple[float, ...], *, is_spinning: bool) -> SkillNorm:
-        """What the belief does not explain of an example: its surprise and information alone."""
+        """Return an example's residual, as a norm with only `surprise` and `information` set."""
         chance = _logistic(_product(self.means, x))
         return SkillNorm(
             surprise=EXAMPLE * (is_spinning - chance), information=EXAMPLE * chance * (1.0 - chance)
         )
 
     def after(self, x: tuple[float, ...], *, is_spinning: bool) -> "Weighing":
-        """The belief after an example: centred features, and what became of the pair."""
+        """Return the posterior after one example with the centred features `x` and a known outcome."""
         along = tuple(_product(row, x) for row in self.spread)
         chance = _logistic(_product(self.means, x))
         information = EXAMPLE * chance * (1.0 - chance)
@@ -130,9 +134,9 @@ class Weighing(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Norms(msgspec.Struct, frozen=True, array_like=True):
-    """What a class is known to find hard in one app, and what its practice has taught of the weights.
+    """What has been learned from one class in one app: the difficulty of skills, and the weights.
 
-    A new one replaces it when a pupil's day is over.
+    It is replaced by an updated copy whenever a student's day is over.
     """
 
     total: SkillNorm = USUAL
@@ -140,7 +144,7 @@ class Norms(msgspec.Struct, frozen=True, array_like=True):
     weighing: Weighing = Weighing()
 
     def expected(self, skill: str) -> "Expected":
-        """What is to be expected of a pupil nobody knows."""
+        """Return the probabilities at `skill` for a student about whom nothing is known."""
         known, total = self.skills.get(skill, NO_NORM), self.total
         right, first, spinning, stuck = (
             total.right / total.answers,
@@ -161,9 +165,10 @@ class Norms(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Expected(msgspec.Struct, frozen=True, gc=False):
-    """Chances at a skill, shrunk towards those of all skills.
+    """The probabilities for one skill, shrunk towards the averages over all skills.
 
-    Of a right answer, of the first one, of wheel-spinning, and of it when four tries have not been enough.
+    `right` is for any answer being right and `first` for the first one. `spinning` is for wheel-spinning, and
+    `stuck` for wheel-spinning given no mastery after four tries. The `_usual` fields are the averages.
     """
 
     right: float
@@ -178,10 +183,11 @@ NO_NORMS = Norms()
 
 
 class SkillPractice(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One pupil's answers at one skill so far.
+    """One student's answers at one skill so far.
 
-    `run` counts right answers in a row. `marks` holds the first ten, 1 right, 0 wrong, behind a leading 1.
-    `seen` holds the centred features as they were after each of `LEARNED_AFTER`, while not mastered.
+    `run` counts right answers in a row. `marks` holds the first ten answers as bits (1 right, 0 wrong) after
+    a leading 1. `seen` holds the centred features after each try in `LEARNED_AFTER` at which the skill was
+    not yet mastered.
     """
 
     opportunities: int = 0
@@ -192,7 +198,7 @@ class SkillPractice(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seen: tuple[tuple[float, ...], ...] = ()
 
     def after(self, *, correct: bool) -> "SkillPractice":
-        """The practice after one more answer."""
+        """Return the practice after one more answer."""
         run = self.run + 1 if correct else 0
         return SkillPractice(
             self.opportunities + 1,
@@ -205,7 +211,7 @@ class SkillPractice(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def was_mastered_in_time(self) -> bool:
-        """Whether three in a row were among the first ten."""
+        """Whether the first ten answers include three right in a row."""
         return has_run(self.marks)
 
 
@@ -213,10 +219,11 @@ UNPRACTISED = SkillPractice()
 
 
 class Practice(msgspec.Struct, frozen=True, array_like=True):
-    """One pupil's day in one app.
+    """One student's practice during one day in one app.
 
-    `surprise` sums (answer - its chance) and `information` chance x (1 - chance), over all answers and over the
-    first ones at each skill; `lately` is the surprise weighted towards the latest answers.
+    With p the expected probability of a right answer, `surprise` sums (answer - p) and `information` sums p x
+    (1 - p). The `first_` fields do the same for the first answer at each skill. `lately` is an exponentially
+    weighted average of the surprise.
     """
 
     skills: dict[str, SkillPractice] = {}
@@ -227,11 +234,11 @@ class Practice(msgspec.Struct, frozen=True, array_like=True):
     lately: float = 0.0
 
     def of(self, skill: str) -> SkillPractice:
-        """The pupil's practice of a skill."""
+        """Return the student's practice of `skill`."""
         return self.skills.get(skill, UNPRACTISED)
 
     def after(self, skill: str, *, correct: bool, norms: Norms) -> "Practice":
-        """The day after one more answer; beyond `KEPT_SKILLS` the skill practised longest ago is forgotten."""
+        """Return the practice after an answer, evicting the least recently used skill beyond `KEPT_SKILLS`."""
         expected = norms.expected(skill)
         before = self.skills.get(skill, UNPRACTISED)
         skills = {name: known for name, known in self.skills.items() if name != skill}
@@ -259,7 +266,7 @@ NO_PRACTICE = Practice()
 
 
 def learned(norms: Norms, practice: Practice) -> Norms:
-    """The norms after a pupil's day; beyond `KEPT_NORMS` the skill heard of longest ago is forgotten."""
+    """Return `norms` with a student's day added, evicting the stalest skill beyond `KEPT_NORMS`."""
     total, skills, weighing = norms.total, dict(norms.skills), norms.weighing
     for skill, done in practice.skills.items():
         added = _norm_of(done)
@@ -276,7 +283,7 @@ def learned(norms: Norms, practice: Practice) -> Norms:
 
 
 def score(practice: Practice, skill: str, norms: Norms) -> float:
-    """How likely the pupil is not to master the skill within ten opportunities, 0 … 1, after the last answer."""
+    """Return the probability that the student will not master `skill` within ten opportunities."""
     done = practice.of(skill)
     if done.is_mastered and done.was_mastered_in_time:
         return 0.0
@@ -287,10 +294,10 @@ def score(practice: Practice, skill: str, norms: Norms) -> float:
 
 
 def features(practice: Practice, skill: str, norms: Norms) -> tuple[float, ...]:
-    """What the score weighs, in the order of `weights.NAMES`; for a skill not mastered yet, before the tenth try."""
+    """Return the features in the order of `weights.NAMES`, for an unmastered skill before the tenth try."""
     done, expected = practice.of(skill), norms.expected(skill)
     tries = done.opportunities
-    # What this skill has told of the pupil is left out of what the other skills tell.
+    # Estimate ability from the other skills only, by subtracting this skill's contribution.
     surprise = practice.surprise - (done.right - tries * expected.right)
     information = practice.information - tries * expected.right * (1.0 - expected.right)
     ability = surprise / (max(0.0, information) + PUPIL_INFORMATION)
@@ -312,15 +319,15 @@ def features(practice: Practice, skill: str, norms: Norms) -> tuple[float, ...]:
 
 
 def centred(found: tuple[float, ...]) -> tuple[float, ...]:
-    """Features less what they usually are, so that a weight that moves leaves the usual score where it was."""
+    """Subtract each feature's usual value, so that a change of a weight leaves the usual score unchanged."""
     return tuple(x - centre for x, centre in zip(found, weights.CENTRES, strict=True))
 
 
 @lru_cache(maxsize=1 << 16)
 def no_mastery(marks: int, base: int) -> float:
-    """The chance that no three right in a row come by the tenth try, after these marks (see `SkillPractice`).
+    """Return the probability of no three right in a row by the tenth try, given `marks` (see `SkillPractice`).
 
-    `base` is the logit of a right answer for this pupil at this skill, without the own part, in twentieths.
+    `base` is the logit of a right answer for this student and skill without the latent term, in twentieths.
     """
     chances = [_logistic(base / BASE_STEPS + GRID_SD * point) for point in POINTS]
     belief, run = list(PRIOR), 0
@@ -335,7 +342,7 @@ def no_mastery(marks: int, base: int) -> float:
 
 
 def has_run(marks: int) -> bool:
-    """Whether three right in a row are among the marks (behind a leading 1)."""
+    """Return whether `marks`, without its leading 1, contains three right answers in a row."""
     body = marks & ~(1 << (marks.bit_length() - 1))
     return bool(body & body >> 1 & body >> 2)
 
@@ -356,7 +363,7 @@ def _norm_of(done: SkillPractice) -> SkillNorm:
 
 
 def _moved(belief: list[float]) -> list[float]:
-    """The belief, made to sum to one, after the own part may have moved one point up or down."""
+    """Normalise `belief` and apply one drift step, in which the latent term may move one point up or down."""
     total = sum(belief)
     last = len(belief) - 1
     moved = [0.0] * len(belief)
@@ -369,7 +376,7 @@ def _moved(belief: list[float]) -> list[float]:
 
 
 def _without_run(chance: float, run: int, tries: int) -> float:
-    """The chance of no three right in a row in so many tries that begin after `run` right ones."""
+    """Return the probability of no three right in a row in `tries` more tries, after `run` right answers."""
     zero, one, two = float(run == 0), float(run == 1), float(run == 2)
     for _ in range(tries):
         zero, one, two = (zero + one + two) * (1.0 - chance), zero * chance, one * chance

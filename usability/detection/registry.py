@@ -1,4 +1,4 @@
-"""All detectors, found by looking into `detectors/`: one more detector is one more file there."""
+"""The list of all detectors, discovered by importing every module in `detectors/`."""
 
 from importlib import import_module
 from pkgutil import iter_modules

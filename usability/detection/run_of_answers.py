@@ -1,4 +1,4 @@
-"""What some answers in a row have in common. A signal over several items or skills belongs to none of them."""
+"""The item and skill that consecutive answers share. A signal that spans several is attributed to none."""
 
 import msgspec
 
@@ -14,11 +14,11 @@ class RunOfAnswers(msgspec.Struct, frozen=True, array_like=True, gc=False):
     at_skill: int = 0
 
     def after(self, answer: Observation) -> "RunOfAnswers":
-        """With one more answer."""
+        """Return the run after one more answer."""
         on_item = self.on_item if answer.item == self.item else 0
         at_skill = self.at_skill if answer.skill == self.skill else 0
         return RunOfAnswers(answer.item, answer.skill, on_item + 1, at_skill + 1)
 
     def shared_by(self, latest: int) -> tuple[str, str]:
-        """The item and the skill of so many latest answers; "" where they had several."""
+        """Return the item and skill that the last `latest` answers share, with "" for one that varies."""
         return self.item if self.on_item >= latest else "", self.skill if self.at_skill >= latest else ""

@@ -1,4 +1,4 @@
-"""What a detector says: a condition was raised or cleared, why, and on what evidence."""
+"""Signals, the output of detectors: a condition was raised or cleared, with a reason and evidence."""
 
 from collections.abc import Iterable
 from enum import IntEnum
@@ -7,11 +7,11 @@ import msgspec
 
 from usability.detection.kinds import SignalFamily
 
-EVIDENCE_OBSERVATIONS = 12  # ids kept with a signal; the newest ones
+EVIDENCE_OBSERVATIONS = 12  # how many of the newest observation ids a signal keeps
 
 
 class Strength(IntEnum):
-    """How far beyond its threshold a condition is; in halves, a factor of severity, never a probability."""
+    """How far a condition is past its threshold. Half the value is a factor of severity, not a probability."""
 
     WEAK = 1
     WARN = 2
@@ -19,7 +19,7 @@ class Strength(IntEnum):
 
 
 class Reason(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Why, as a message key with parameters for translation and as the English sentence made of them."""
+    """The reason for a signal: a message key and parameters for translation, and the English sentence."""
 
     key: str
     text: str
@@ -27,17 +27,17 @@ class Reason(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Evidence(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What was found: numbers, the thresholds they were held against, ids of observations (oldest first)."""
+    """The measured numbers, the thresholds they were compared with, and observation ids (oldest first)."""
 
-    numbers: dict[str, int | float] = {}  # a count that was encoded is still a whole number
+    numbers: dict[str, int | float] = {}  # `int` keeps a count an integer after serialisation
     thresholds: dict[str, int | float] = {}
     observations: tuple[str, ...] = ()
 
 
 class Signal(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A detector's condition at event time `at_ms`; it holds since `since_ms` (the onset, not its discovery).
+    """A detector's condition at event time `at_ms`. `since_ms` is its onset, not when it was detected.
 
-    A raised signal replaces the earlier one of the same `detector`; `raised=False` takes it back.
+    A raised signal replaces the previous one with the same `detector`, and `raised=False` clears it.
     """
 
     detector: str
@@ -54,5 +54,5 @@ class Signal(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def newest(ids: Iterable[str], added: str) -> tuple[str, ...]:
-    """The ids to keep as evidence after one more."""
+    """Append `added` to the evidence ids, keeping only the newest."""
     return (*ids, added)[-EVIDENCE_OBSERVATIONS:]

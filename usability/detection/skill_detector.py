@@ -1,8 +1,8 @@
-"""What the rules about a pupil's practice of a skill have in common.
+"""The shared logic of the detectors that judge a student's practice of a skill.
 
-The engine counts practice once (`practice.py`) and hands it to each of them with the answer. A condition is about
-one skill at a time: it holds while the predicate does, and ends with an answer at another skill or after
-`forget_s` without an answer.
+The engine updates the practice once (`practice.py`) and passes it to each of them with the answer. A signal
+is about one skill at a time. It stays raised while `found` returns a finding, and ends with an answer at
+another skill or after `forget_s` without an answer.
 """
 
 from typing import Annotated, Any, Generic, NamedTuple, TypeVar
@@ -17,7 +17,7 @@ from usability.detection.signals import Evidence, Reason, Signal, Strength, newe
 
 
 class Standing(NamedTuple):
-    """Where a pupil stands at a skill after an answer."""
+    """A student's standing at a skill after an answer."""
 
     skill: str
     practice: Practice
@@ -25,22 +25,22 @@ class Standing(NamedTuple):
 
     @property
     def done(self) -> SkillPractice:
-        """The pupil's answers at the skill."""
+        """The student's answers at the skill."""
         return self.practice.of(self.skill)
 
     def score(self) -> float:
-        """How likely the skill is not to be mastered in ten tries, as `practice.score` says."""
+        """Return the probability that the skill will not be mastered in ten tries; see `practice.score`."""
         return score(self.practice, self.skill, self.norms)
 
 
 class SkillParams(Params, frozen=True, kw_only=True):
-    """Parameters of every rule about a skill."""
+    """Parameters that every skill detector has."""
 
     forget_s: Annotated[int, msgspec.Meta(ge=30, le=3600)] = 300
 
 
 class SkillState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The skill a condition is raised about ("" where none is), since when, and on which answers."""
+    """The skill that the raised signal is about ("" if none is raised), with its times and answer ids."""
 
     skill: str = ""
     since_ms: int = 0
@@ -54,7 +54,7 @@ P = TypeVar("P", bound=SkillParams)
 
 
 class SkillDetector(Detector[SkillState, P], Generic[P]):
-    """A rule over a pupil's practice of one skill. Subclasses give `found` and its words."""
+    """A rule over a student's practice of one skill. Subclasses implement `found` and `near_practice`."""
 
     family = SignalFamily.PROGRESS
     listens = frozenset({MetricType.ANSWER})
@@ -62,7 +62,7 @@ class SkillDetector(Detector[SkillState, P], Generic[P]):
     State = SkillState
 
     def found(self, standing: Standing, params: P, *, is_raised: bool) -> "Finding | None":
-        """What the rule has found at the skill, given whether it is raised about it already."""
+        """Return a finding if the rule holds. `is_raised` says whether it already held for this skill."""
         raise NotImplementedError
 
     def advance_practice(
@@ -82,15 +82,15 @@ class SkillDetector(Detector[SkillState, P], Generic[P]):
         return after, (self._signal(after, observation, found),)
 
     def near_practice(self, standing: Standing, params: P) -> Evidence:
-        """How far the condition is from being raised about the skill of the latest answer."""
+        """Return how close the rule is to firing for the skill of the latest answer."""
         raise NotImplementedError
 
     def due_ms(self, state: SkillState, params: P) -> int | None:
-        """When a raised condition is forgotten."""
+        """Return when the signal expires, if it is raised."""
         return state.last_ms + params.forget_s * 1000 if state.skill else None
 
     def on_time(self, state: SkillState, now_ms: int, params: P) -> tuple[SkillState, tuple[Signal, ...]]:
-        """Forget it."""
+        """Clear the signal if it has expired."""
         due = self.due_ms(state, params)
         return (NOT_RAISED, (self.cleared(due),)) if due is not None and due <= now_ms else (state, NOTHING)
 
@@ -107,7 +107,7 @@ class SkillDetector(Detector[SkillState, P], Generic[P]):
 
 
 class Finding(NamedTuple):
-    """How strongly a rule holds, in words and numbers."""
+    """The result of a rule that holds: its strength, reason, numbers and thresholds."""
 
     strength: Strength
     reason: Reason

@@ -1,4 +1,4 @@
-"""The evidence strip: what a pupil did in the last minutes, small enough to be stored with an episode."""
+"""The evidence strip: a timeline of a student's last minutes, small enough to store with an episode."""
 
 from operator import attrgetter
 from typing import Literal
@@ -16,11 +16,15 @@ StripKind = Literal["right", "wrong", "error", "hint", "pause", "help", "complet
 
 
 class StripPoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One mark. `value`: a count, the seconds of a pause, the strokes of a typing bin; `corrections` of those."""
+    """One mark on the strip.
+
+    `value` is a count, the seconds of a pause, or the keystrokes in a typing bin, of which `corrections` were
+    backspaces.
+    """
 
     at_ms: int
     kind: StripKind
-    value: int | float = 1  # encoded, a small whole number has one byte and a float nine
+    value: int | float = 1  # in msgpack, a small integer takes one byte and a float nine
     corrections: int | float = 0
 
 
@@ -37,7 +41,7 @@ STROKES = frozenset({MetricType.KEYPRESS, MetricType.BACKSPACE})
 
 
 def typed(typing: StripPoint | None, strokes: Observation) -> StripPoint:
-    """The bin of 30 s that holds these strokes: `typing` with them, or a new one where that is over or None."""
+    """Add `strokes` to the 30 s bin `typing`, or start a new bin if that one is over or None."""
     corrections = strokes.value if strokes.metric_type == BACKSPACE else 0
     if typing is None or strokes.at_ms >= typing.at_ms + TYPING_BIN_MS:
         return StripPoint(strokes.at_ms, "typing", strokes.value, corrections)
@@ -45,7 +49,7 @@ def typed(typing: StripPoint | None, strokes: Observation) -> StripPoint:
 
 
 def mark_of(observation: Observation) -> StripPoint | None:
-    """The mark of what is no stroke; None where it leaves none."""
+    """Return the mark for an observation other than a keystroke, or None if its type has no mark."""
     kind = observation.metric_type
     if kind == ANSWER:
         return StripPoint(observation.at_ms, "right" if observation.correct else "wrong")
@@ -53,11 +57,11 @@ def mark_of(observation: Observation) -> StripPoint | None:
 
 
 def extended(strip: tuple[StripPoint, ...], *marks: StripPoint | None) -> tuple[StripPoint, ...]:
-    """The strip with those of the marks that are not None."""
+    """Append the `marks` that are not None, keeping only the newest `STRIP_POINTS`."""
     return (*strip, *filter(None, marks))[-STRIP_POINTS:]
 
 
 def shown(strip: tuple[StripPoint, ...], now_ms: int) -> tuple[StripPoint, ...]:
-    """The part of the strip that is not older than ten minutes, in the order of time."""
+    """Return the marks of the last ten minutes, in time order."""
     recent = (point for point in strip if point.at_ms > now_ms - STRIP_MS)
     return tuple(sorted(recent, key=attrgetter("at_ms")))

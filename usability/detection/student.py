@@ -1,10 +1,11 @@
-"""What is known of one pupil in one app, in three parts by how often it is needed.
+"""The state of one student in one app, split into three parts by how often each is needed.
 
-Five of six observations are counts of strokes and movement, and need `StudentState` alone. The others need its
-`Notes`. Most of the state is the `Record`, which only answers and signals need. Between steps all three are encoded,
-and the two inner ones stay so until they are asked for. So each field holds just the type it names. A whole
-number in a field typed `float` comes back as a fraction; any other wrong type, also a bool for a number, is not decoded and
-breaks the room.
+Five in six observations are counts of keystrokes or movement, which need only `StudentState`. The others also
+need its `Notes`. Most of the state is in the `Record`, which only answers and signals need. Between steps all
+three are serialised, and the two inner parts are decoded only on access.
+
+Each field must therefore hold exactly its declared type. An int in a `float` field comes back as a float. Any
+other mismatch, including a bool for a number, fails to decode and breaks the fold for the whole classroom.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -21,15 +22,15 @@ from usability.detection.registry import DETECTORS
 from usability.detection.strip import StripPoint
 
 NEVER = 1 << 62
-FAMILIES = ""  # among the timers, which go by the names of detectors: the next of any family
-# The names of the detectors, by the part that holds their states.
+FAMILIES = ""  # The key in `dues`, next to the detector names, for the earliest timer of any family.
+# Detector names, grouped by the part that holds their state: StudentState, Record and Notes.
 OF_COUNTS = frozenset(detector.name for detector in DETECTORS if detector.listens & COUNTS)
 OF_ANSWERS = frozenset(detector.name for detector in DETECTORS if detector.listens == {ANSWER})
 OF_THE_REST = frozenset(detector.name for detector in DETECTORS) - OF_COUNTS - OF_ANSWERS
 
 
 def _states_type(names: frozenset[str]) -> type[msgspec.Struct]:
-    """A struct with a field for each of these detectors, so that each state is decoded as its own type."""
+    """Define a struct with one field per detector in `names`, so that each state decodes as its own type."""
     fields = [
         (detector.name, detector.State, msgspec.field(default_factory=detector.start))
         for detector in DETECTORS
@@ -47,70 +48,71 @@ else:
 
 
 class Record(msgspec.Struct, array_like=True, gc=False):
-    """What answers and signals change. Kept compressed: ids, names and evidence stand in it several times."""
+    """The state that answers and signals change. It is kept compressed, since ids, names and evidence repeat."""
 
     states: StatesOfAnswers = msgspec.field(default_factory=StatesOfAnswers)
     families: dict[SignalFamily, FamilyState] = {}
-    strip: tuple[StripPoint, ...] = ()  # goes on in `Notes.marks`
+    strip: tuple[StripPoint, ...] = ()  # continued in `Notes.marks`
     practice: Practice = NO_PRACTICE
     last_episode_ms: int = 0  # when an episode was last open
-    timed: tuple[int, ...] = ()  # items whose times have one of this pupil's, each by 16 bits
-    at_once_ids: tuple[str, ...] = ()  # of the latest observations that were folded on receipt
+    timed: tuple[int, ...] = ()  # 16-bit hashes of the items that this student has added a time to
+    at_once_ids: tuple[str, ...] = ()  # ids of the latest observations folded on receipt, to skip duplicates
 
 
 class Notes(msgspec.Struct, array_like=True, gc=False):
-    """What changes between answers, as with a hint, a completion or a page that is turned."""
+    """The state that changes between answers, such as on a hint, a completion or a page turn."""
 
     states: StatesOfTheRest = msgspec.field(default_factory=StatesOfTheRest)
-    marks: tuple[StripPoint, ...] = ()  # the strip's latest; it ends with `StudentState.typing`
+    marks: tuple[StripPoint, ...] = ()  # the newest strip marks, followed only by `StudentState.typing`
     outcome_watermarks: dict[str, tuple[int, str]] = {}  # by metric type
 
 
 class StudentState(msgspec.Struct, array_like=True, gc=False):
-    """Everything known of one pupil in one app. The engine changes it in place."""
+    """The whole state of one student in one app. The engine modifies it in place."""
 
     student_id: str
     app_name: str
     states: StatesOfCounts = msgspec.field(default_factory=StatesOfCounts)
-    kept_notes: Notes | bytes = msgspec.field(default_factory=Notes)  # read them as `notes`
-    kept_record: Record | bytes = msgspec.field(default_factory=Record)  # read it as `record`
-    session_ids: tuple[str, ...] = ()  # those that began last
+    kept_notes: Notes | bytes = msgspec.field(default_factory=Notes)  # access through `notes`
+    kept_record: Record | bytes = msgspec.field(default_factory=Record)  # access through `record`
+    session_ids: tuple[str, ...] = ()  # the most recently started sessions
     watermark_ms: int = 0  # (watermark_ms, watermark_id): the latest observation folded
     watermark_id: str = ""
     last_activity_ms: int = 0
     has_left: bool = False
-    # Two things of the record that the class may ask at each step, while that stays compressed.
-    has_episode: bool = False  # one that is open
-    topics_seen_ms: dict[int, int] = {}  # of `class_stuck.topics_seen`
-    typing: StripPoint | None = None  # the strip's last mark, while that gathers strokes
+    # Two summaries of the record, so that the classroom can read them without decompressing it.
+    has_episode: bool = False  # whether any episode is open
+    topics_seen_ms: dict[int, int] = {}  # the result of `class_stuck.topics_seen`
+    typing: StripPoint | None = None  # the typing bin that is still collecting keystrokes
     due_ms: int = NEVER  # event time of the next timer
-    # When the timers that run are due, by detector and FAMILIES; they hold for the plan below only.
+    # The due time of each running timer, by detector name or FAMILIES. It is valid only for `plan`.
     dues: dict[str, int] = {}
     plan: Any = None
-    lull_ms: int = 0  # when the class was last seen to share this pupil's absence
-    has_own_reason: bool = False  # to stop: the last activity was a completion or a wrong answer
-    elsewhere_ms: int = 0  # when the pupil was last found at another app or in another session
+    lull_ms: int = 0  # when this student's absence was last found to be part of a lull
+    # The last activity was a completion or a wrong answer, which explains a stop.
+    has_own_reason: bool = False
+    elsewhere_ms: int = 0  # when the student was last seen in another app or session
 
     @property
     def notes(self) -> Notes:
-        """The notes, to be read or changed."""
+        """The mutable notes, decoded on first access."""
         if isinstance(self.kept_notes, bytes):
             self.kept_notes = _NOTES.decode(self.kept_notes)
         return self.kept_notes
 
     @property
     def record(self) -> Record:
-        """The record, to be read or changed. To fetch it and put it away takes as long as four observations."""
+        """The mutable record, decoded on first access. Unpacking and repacking it costs four observations."""
         if isinstance(self.kept_record, bytes):
             self.kept_record = _RECORD.decode(decompressed(self.kept_record, beside=PHRASES))
         return self.kept_record
 
     def take_out(self) -> None:
-        """Decode notes and record. Raises msgspec.DecodeError or zlib.error where they are not ours."""
+        """Decode the notes and record now. Raises `msgspec.DecodeError` or `zlib.error` if they are invalid."""
         self.kept_notes, self.kept_record = self.notes, self.record
 
     def put_away(self) -> bytes:
-        """Encode notes and record, where they were asked for; the record as it is kept from now on."""
+        """Encode the notes and record if they are decoded, and return the compressed record."""
         if type(self.kept_notes) is Notes:
             self.kept_notes = encoded(self.kept_notes)
         if not isinstance(self.kept_record, bytes):
@@ -119,17 +121,17 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
         return self.kept_record
 
     def states_with(self, name: str) -> msgspec.Struct:
-        """The states among which this detector's is, as the field of its name."""
+        """Return the struct that holds the state of detector `name`, in the field of that name."""
         part = self if name in OF_COUNTS else self.record if name in OF_ANSWERS else self.notes
         states: msgspec.Struct = part.states
         return states
 
     def state_of(self, name: str) -> Any:
-        """The state of the detector of this name."""
+        """Return the state of detector `name`."""
         return getattr(self.states_with(name), name)
 
     def set_state(self, name: str, state: object) -> None:
-        """Replace the state of the detector of this name."""
+        """Replace the state of detector `name`."""
         setattr(self.states_with(name), name, state)
 
 

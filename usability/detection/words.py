@@ -1,4 +1,4 @@
-"""Small pieces of the sentences a teacher reads: behaviour and numbers, never a feeling."""
+"""Fragments of the sentences that teachers read. They describe behaviour and numbers, never feelings."""
 
 import re
 
@@ -9,23 +9,23 @@ _DIGEST = re.compile(r"[0-9a-f-]{24,}([0-9a-f]{8})", re.IGNORECASE)
 
 
 def on_item(item: str) -> str:
-    """Say " on item 8", or nothing where the app names no item."""
+    """Return " on item 8", or "" if the app names no item."""
     return f" on {named_item(item)}" if item else ""
 
 
 def named_item(item: str) -> str:
-    """Say "item 8", and "item-8" where the id says already what it names."""
+    """Return "item 8", or just the id if it already starts with "item", as in "item-8"."""
     return shortened(item) if item.casefold().startswith("item") else f"item {shortened(item)}"
 
 
 def named_skill(skill: str) -> str:
-    """Say "fractions", and "skill 311" where the id begins with no word."""
+    """Return "fractions", or "skill 311" if the id does not start with a letter."""
     short = shortened(skill)
     return short if short[:1].isalpha() else f"skill {short}"
 
 
 def shortened(name: str) -> str:
-    """Of a UUID or a long address the end, in which those of one app differ. Words stay whole."""
+    """Shorten a UUID or a long path to its end, where one app's ids differ. Path segments are never split."""
     name = _DIGEST.sub(r"…\1", name)
     parts = name.rstrip("/").split("/")
     if len(name) <= ADDRESS_SHOWN or len(parts) == 1:
@@ -36,29 +36,29 @@ def shortened(name: str) -> str:
 
 
 def at_skill(skill: str) -> str:
-    """Say " at fractions", or nothing where the app names no skill."""
+    """Return " at fractions", or "" if the app names no skill."""
     return f" at {named_skill(skill)}" if skill else ""
 
 
 def duration(ms: int) -> str:
-    """Say "40 s" under two minutes, then whole minutes: "4 min"."""
+    """Return "40 s" below two minutes, and whole minutes such as "4 min" from then on."""
     seconds = ms // 1000
     return f"{seconds} s" if seconds < 120 else f"{seconds // 60} min"
 
 
 def hints_opened(count: int) -> str:
-    """Say ", 1 hint opened", ", 2 hints opened"; of none nothing, for the app may have no hints."""
+    """Return ", 1 hint opened" or ", 2 hints opened", but "" for none, since the app may have no hints."""
     if count == 0:
         return ""
     return f", {count} hint opened" if count == 1 else f", {count} hints opened"
 
 
 def percent(share: float) -> int:
-    """A share of 0..1 in whole per cent."""
+    """Convert a share from 0 to 1 into a whole percentage."""
     return round(share * 100)
 
 
 def say(key: str, template: str, **params: str | float) -> Reason:
-    """The reason with this key: its English template filled with `params`, which keep a `skill` whole."""
+    """Build a `Reason` from an English template. A `skill` is shortened in the text but not in `params`."""
     said = params | {"skill": named_skill(str(params["skill"]))} if "skill" in params else params
     return Reason(key=key, text=template.format(**said), params=params)

@@ -1,1 +1,1 @@
-"""One detector a file. A module here has a `DETECTOR`; the registry needs nothing else to know it."""
+"""The detectors, one per file. The registry picks up the `DETECTOR` of every module here."""

@@ -1,9 +1,10 @@
-"""asked_for_help: the pupil pressed the help button.
+"""asked_for_help: the student pressed the help button.
 
-Rule: a `help_request` of 1 raises it at once, before the reordering delay and without a hold; 0 takes it back.
-A completion that has not failed or `right` (3) right answers in a row clear it, and so do `expire_s` (900 s).
-Source: pupils want to ask without losing face, and teachers want to hear of it at once (Holstein, McLaren,
-Aleven 2019); the request is seen by the teacher alone.
+Rule: a `help_request` of 1 raises the signal at once, without the reordering delay or a hold, and one of 0
+withdraws it. It is also cleared by a completion that has not failed, by `right` (3) right answers in a row,
+or after `expire_s` (900 s).
+Source: students want to ask without losing face, and teachers want to know at once (Holstein, McLaren, Aleven
+2019). Only the teacher sees the request.
 """
 
 from typing import Annotated
@@ -23,7 +24,7 @@ class AskedForHelpParams(Params, frozen=True, kw_only=True):
 
 
 class AskedForHelpState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    since_ms: int = 0  # 0: no request is open
+    since_ms: int = 0  # 0 if no request is open
     last_ms: int = 0
     requests: int = 0
     right: int = 0
@@ -46,9 +47,10 @@ class AskedForHelp(Detector[AskedForHelpState, AskedForHelpParams]):
         if observation.metric_type == MetricType.HELP_REQUEST:
             if observation.value > 0:
                 return self._asked(state, observation, params)
-            # A request overtakes what waits in the page's queue, also the taking back of an earlier one.
+            # A request skips the page's queue, so the withdrawal of an earlier request can arrive after it.
             return (state, NOTHING) if observation.at_ms < state.last_ms else self._ended(state, observation)
-        # Answers come later than requests that were handed over at once; older ones say nothing about them.
+        # Requests skip the reordering delay, so an answer folded later may predate the request and must not
+        # clear it.
         if not state.since_ms or observation.at_ms <= state.last_ms:
             return state, NOTHING
         if is_failed_completion(observation):

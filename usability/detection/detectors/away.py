@@ -1,9 +1,9 @@
-"""away: the app is not in front.
+"""away: the app is not in the foreground.
 
-Rule: raised when `away_s` (60 s) have passed since `blur` without `focus` or anything else done in the app;
-strong after `strong_s` (300 s). A profile may choose 30 or 15 s.
-Source: the lenient, moderate and strict settings (60, 30, 15 s) of GoGuardian's off-task alerts. A pupil may
-work in another window for good reasons, hence its low weight.
+Rule: raised `away_s` (60 s) after a `blur` if there was no `focus` or other activity in the app since, and
+strong after `strong_s` (300 s). A profile may choose 30 or 15 s instead.
+Source: the lenient, moderate and strict settings (60, 30, 15 s) of GoGuardian's off-task alerts. The weight
+is low because a student may have good reasons to work in another window.
 """
 
 from typing import Annotated
@@ -16,7 +16,7 @@ from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import duration, say
 
-SAY_AGAIN_MS = 60_000  # the sentence names whole minutes
+SAY_AGAIN_MS = 60_000  # the signal is repeated each minute, because its text states whole minutes
 
 
 class AwayParams(Params, frozen=True, kw_only=True):
@@ -29,9 +29,9 @@ class AwayParams(Params, frozen=True, kw_only=True):
 
 
 class AwayState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    since_ms: int = 0  # when the focus was lost; 0: the app is in front
+    since_ms: int = 0  # when the focus was lost, or 0 if the app has it
     blur_id: str = ""
-    said_ms: int = 0  # when it was last signalled; 0: not raised
+    said_ms: int = 0  # when it was last signalled, or 0 if not raised
 
 
 class Away(Detector[AwayState, AwayParams]):

@@ -1,14 +1,14 @@
-"""correction_burst: far more corrections than this pupil usually makes.
+"""correction_burst: far more corrections than this student usually makes.
 
-Rule: key presses are gathered in bins of `bin_s` (30 s) from the first stroke on; a bin with at least
-`bin_strokes` (15) strokes counts, with x = asin(sqrt(corrections / strokes)). Each pupil has a running mean and
-variance of x (exponentially weighted, weight `weight` 0.1, winsorised at 3 standard deviations, variance at
-least 1 / 4n, the variance of x for n strokes). After `warm_up` (6) bins, two bins in a row with z >= `z` (2)
-and at least `corrections` (5) corrections raise it; four make it strong. A bin under `z_clear` (1), or
-`forget_s` (120 s) without typing, clears it.
-Units: shares of strokes; strokes are key presses and corrections together.
-Source: our measurement on 323 classroom writing sessions (4.3 alerts a class at z 2, 1.5 at z 2.5); the
-transform is the variance-stabilising one of a binomial share (Anscombe 1948).
+Rule: strokes are collected in bins of `bin_s` (30 s), starting at the first stroke. A bin with at least
+`bin_strokes` (15) strokes yields x = asin(sqrt(corrections / strokes)). Each student has a running mean and
+variance of x, exponentially weighted by `weight` (0.1) and winsorised at 3 standard deviations. The variance
+is at least 1 / 4n, which is the variance of x for n strokes. After `warm_up` (6) bins, two bins in a row with
+z >= `z` (2) and at least `corrections` (5) corrections raise the signal, and four make it strong. It is
+cleared by a bin under `z_clear` (1), or after `forget_s` (120 s) without typing.
+Units: shares of strokes, where strokes are key presses plus corrections.
+Source: our measurement on 323 classroom writing sessions (4.3 alerts per class at z 2, 1.5 at z 2.5). The
+transform stabilises the variance of a binomial share (Anscombe 1948).
 """
 
 from math import asin, sin, sqrt
@@ -43,7 +43,7 @@ class CorrectionBurstParams(Params, frozen=True, kw_only=True):
 
 
 class CorrectionBurstState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    bin_ms: int = 0  # start of the open bin; 0: no bin is open
+    bin_ms: int = 0  # start of the open bin, or 0 if none is open
     strokes: float = 0.0
     corrections: float = 0.0
     ids: tuple[str, ...] = ()
@@ -67,7 +67,7 @@ class CorrectionBurst(Detector[CorrectionBurstState, CorrectionBurstParams]):
     Params = CorrectionBurstParams
 
     def new_session(self, state: CorrectionBurstState) -> CorrectionBurstState:
-        """The baseline is the pupil's own and outlives the session."""
+        """Keep the student's baseline across sessions."""
         return CorrectionBurstState(mean=state.mean, variance=state.variance, seen=state.seen)
 
     def advance(
@@ -186,7 +186,7 @@ class CorrectionBurst(Detector[CorrectionBurstState, CorrectionBurstParams]):
 def _learn(
     state: CorrectionBurstState, x: float, sd: float, params: CorrectionBurstParams
 ) -> CorrectionBurstState:
-    """The baseline after one more bin: a plain mean at first, exponentially weighted from then on."""
+    """Add one bin to the baseline, which is a plain mean at first and exponentially weighted later."""
     weight = max(params.weight, 1.0 / (state.seen + 1))
     if state.seen >= params.warm_up:
         x = min(max(x, state.mean - WINSOR_SD * sd), state.mean + WINSOR_SD * sd)
@@ -200,7 +200,7 @@ def _learn(
 
 
 def _share(x: float) -> float:
-    """The share whose transform is x."""
+    """Invert the transform: return the share of corrections that corresponds to `x`."""
     return sin(max(0.0, x)) ** 2
 
 

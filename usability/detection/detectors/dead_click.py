@@ -1,8 +1,8 @@
-"""dead_click: a click that nothing answers.
+"""dead_click: a click that has no effect.
 
-Rule: the SDK counts a click after which nothing changes for 2.5 s; inputs and links are left out. Each report is told once per element
-as app health. `repeated` (3) within `window_s` (120 s) are also a weak signal about the pupil's work; a completion
-or `forget_s` (60 s) without another clears it.
+Rule: the SDK counts a click after which nothing changes for 2.5 s, except on inputs and links. Each element
+is reported once as app health. `repeated` (3) such clicks within `window_s` (120 s) also raise a weak signal
+about the student, which is cleared by a completion or after `forget_s` (60 s) without another.
 Source: the dead click rule of PostHog (2.5 s without a change of the page).
 """
 

@@ -1,9 +1,9 @@
-"""doing_well: most of the last answers are right. Off unless a profile turns it on.
+"""doing_well: most of the recent answers are right. Off unless a profile turns it on.
 
-Rule: of the last `window` (10) answers at least `high` (8) are right, none taken for granted; told once, and again
-only after fewer than `again_under` (6) were. In a class at work this holds for most pupils most of the time, so a
-card about each would hide the others: hence off, and as every good news it is shown only of a pupil who had an
-episode in the quarter of an hour before.
+Rule: at least `high` (8) of the last `window` (10) answers are right, and there are that many answers. It is
+signalled once, and again only after the count has dropped below `again_under` (6). It is off by default
+because it holds for most students most of the time, and their cards would hide the others. Like every
+positive card, it is shown only for a student who had an episode in the last 15 minutes.
 Source: Lumilo's "doing well" (at least 8 of the last 10 right; Holstein, McLaren, Aleven 2018).
 """
 

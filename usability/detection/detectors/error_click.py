@@ -1,8 +1,8 @@
-"""error_click: a click that fails.
+"""error_click: a click that causes an error.
 
-Rule: the SDK counts a click followed by a script error within 100 ms. Each report is told once per element
-as app health. `repeated` (3) within `window_s` (120 s) are also a weak signal about the pupil's work; a completion
-or `forget_s` (60 s) without another clears it.
+Rule: the SDK counts a click followed by a script error within 100 ms. Each element is reported once as app
+health. `repeated` (3) such clicks within `window_s` (120 s) also raise a weak signal about the student, which
+is cleared by a completion or after `forget_s` (60 s) without another.
 Source: the error click rule of Datadog RUM (an error at most 100 ms after the action).
 """
 

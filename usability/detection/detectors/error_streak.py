@@ -1,9 +1,10 @@
 """error_streak: wrong answers and errors in a row.
 
-Rule: a wrong answer adds 1, an `error` adds its value (a client may fold several into one); a right answer or
-a completion that has not failed ends the streak. Raised at `warn` (3), strong at `strong` (5). A streak is forgotten
-after `forget_s` (300 s) without another error, so that an app that never reports success cannot keep it raised.
-Source: the thresholds 3 and 5 of the reference engine, with the semantics of "consecutive" its name promised.
+Rule: a wrong answer adds 1, and an `error` adds its value (a client may combine several into one). A right
+answer or a completion that has not failed ends the streak. The signal is raised at `warn` (3) and strong at
+`strong` (5). A streak expires after `forget_s` (300 s) without another error, so that an app that never
+reports success cannot keep it raised.
+Source: the reference engine's thresholds of 3 and 5. Here the errors really have to be consecutive.
 """
 
 from typing import Annotated
@@ -16,7 +17,7 @@ from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength, newest
 from usability.detection.words import hints_opened, on_item, say
 
-COUNT_LIMIT = 1000  # what one folded observation may add
+COUNT_LIMIT = 1000  # the most that one observation can add
 HINTS_KEPT = 8
 
 
@@ -40,7 +41,8 @@ class ErrorStreakState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     skill: str = ""
     ids: tuple[str, ...] = ()
     is_raised: bool = False
-    # For errors that were overtaken: the last success, and the hints since the last answer or error.
+    # For errors that arrive out of order: the times of the last success and of hints since the last answer or
+    # error.
     succeeded_ms: int = 0
     hints_ms: tuple[int, ...] = ()
 
@@ -130,7 +132,7 @@ def _grown(
         hints=len(later_hints_ms) if is_first else state.hints,
         since_ms=observation.at_ms if is_first else state.since_ms,
         last_ms=max(state.last_ms, observation.at_ms),
-        # A streak over several items belongs to none of them.
+        # A streak that spans several items is attributed to none of them.
         item=observation.item if is_first or state.item == observation.item else "",
         skill=observation.skill if is_first or state.skill == observation.skill else "",
         ids=newest(state.ids, observation.id),

@@ -1,17 +1,21 @@
-"""hesitation: long pauses that end with work.
+"""hesitation: long pauses after which the student resumed work.
 
-Rule: a pause is what the app reports (`hesitation`, `pause`: seconds), or, for an app that reports none, a gap
-between two activities while an item is open and in front. A pause of at least `pause_s` (30 s) is prolonged.
-One is a weak signal, `repeated` (2) within `window_s` (300 s), or one of `long_s` (300 s), raise it, twice that
-makes it strong. A right answer or a completion that has not failed clears it, and so do `settle_s` (60 s) after
-the last one.
-Who has typed `text_strokes` (100) since the last answer or completion is writing a text, and who writes stops to
-think: that clears it too, and no pause counts until the next answer. A long silence is told by idle all the same.
-A gap that ends by going to another page is reading: a course of slides reports nothing else.
-A pause that has not ended is the business of idle; one with the app in the background is of away.
-It holds since the pause it began with: those before it, over when it was cleared, count but do not lengthen it.
-Source: 30 s is the reference engine's threshold; 90 % of the writing sessions we measured hold one such pause,
-therefore a single one under `long_s` never gets beyond the list. A pupil there makes 17 of them an hour.
+Rule: a pause is what the app reports as `hesitation` or `pause`, in seconds. For an app that reports neither,
+it is a gap between two activities while an item is open and in the foreground. Pauses of at least `pause_s`
+(30 s) count. One is a weak signal. `repeated` (2) within `window_s` (300 s), or one of `long_s` (300 s), make
+it a warning, and twice either makes it strong. It is cleared by a right answer, by a completion that has not
+failed, or `settle_s` (60 s) after the last pause.
+
+- A student who has typed `text_strokes` (100) keys since the last answer or completion is writing a text, and
+  writers stop to think. This clears the signal, and no pause counts until the next answer. The idle detector
+  still reports a long silence.
+- A gap that ends with a navigation is reading and does not count. A slide course reports nothing else.
+- A pause that has not ended is left to idle, and one with the app in the background to away.
+- The onset is the start of the pause that raised the signal. Pauses from before it was last cleared still
+  count, but do not move the onset back.
+
+Source: 30 s is the reference engine's threshold. Of the writing sessions we measured, 90 % contain such a
+pause and students average 17 an hour, so a single pause under `long_s` is only listed and never interrupts.
 """
 
 from typing import Annotated
@@ -36,7 +40,7 @@ STROKES = frozenset({MetricType.KEYPRESS, MetricType.BACKSPACE})
 HANDED_IN = frozenset({MetricType.ANSWER, MetricType.COMPLETION})
 LEAVING = frozenset({MetricType.BLUR, MetricType.NAVIGATION})
 REPORTED = frozenset({MetricType.HESITATION, MetricType.PAUSE})
-LONGEST_PAUSE_S = 3600.0  # a longer one is a pupil who left
+LONGEST_PAUSE_S = 3600.0  # anything longer means that the student left
 
 
 class HesitationParams(Params, frozen=True, kw_only=True):
@@ -62,12 +66,12 @@ class Pause(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class HesitationState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     pauses: tuple[Pause, ...] = ()
     last_ms: int = 0  # last activity
-    is_open: bool = False  # an item is open and in front
+    is_open: bool = False  # an item is open and in the foreground
     has_reports: bool = False
     item: str = ""
     skill: str = ""
-    since_ms: int = 0  # since when it is raised; 0: it is not
-    typed: int = 0  # strokes since the last answer or completion, counted up to `text_strokes`
+    since_ms: int = 0  # onset of the signal, or 0 if not raised
+    typed: int = 0  # strokes since the last answer or completion, capped at `text_strokes`
 
 
 class Hesitation(Detector[HesitationState, HesitationParams]):
@@ -95,9 +99,10 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
             return state, NOTHING
         is_done = kind == COMPLETION or (kind == ANSWER and observation.correct is True)
         has_succeeded = is_done and not is_failed_completion(observation)
-        if observation.at_ms < state.last_ms:  # it was overtaken, and ends no gap
+        if observation.at_ms < state.last_ms:  # it arrived out of order, so it ends no gap
             state = msgspec.structs.replace(state, typed=0 if kind in HANDED_IN else state.typed)
-            # Later pauses end too: where answers are so late, those that would excuse them are still on their way.
+            # A success also clears later pauses: if answers arrive this late, the ones that would clear those
+            # pauses are still in transit.
             return self._calm(state, observation.at_ms) if has_succeeded else (state, NOTHING)
         gap_ms = observation.at_ms - state.last_ms if state.is_open and not state.has_reports else 0
         signals: tuple[Signal, ...] = NOTHING

@@ -1,11 +1,11 @@
-"""hint_avoid: wrong answer after wrong answer on an item, few right lately, and no hint opened though there are hints.
+"""hint_avoid: repeated wrong answers on an item and few right lately, without opening an available hint.
 
-Rule: at least `wrong` (3) wrong answers on the present item without a hint on it, while of the last `window` (10)
-answers, taken as right before there were any, at most `low` (5) are right. It speaks only of a pupil who has
-opened a hint in this app before: an app without hints cannot be told from one whose hints are avoided. A hint, a
-right answer, a completion that has not failed or another item clears it, and so do `forget_s` (300 s) without an answer.
-A wrong answer from before such a break does not date the onset.
-Source: Lumilo's struggle detector says "not using hints" (Holstein, McLaren, Aleven 2018).
+Rule: at least `wrong` (3) wrong answers on the current item without a hint, while at most `low` (5) of the
+last `window` (10) answers are right. Missing answers count as right. The rule applies only to a student who
+has opened a hint in this app before, because otherwise the app may simply have none. The signal is cleared by
+a hint, a right answer, a completion that has not failed, another item, or `forget_s` (300 s) without an
+answer. A wrong answer from before such a break is not used as the onset.
+Source: the "not using hints" state of Lumilo's struggle detector (Holstein, McLaren, Aleven 2018).
 """
 
 from typing import Annotated
@@ -34,12 +34,12 @@ class HintAvoidState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_hints: bool = False
     answers: tuple[bool, ...] = ()
     item: str = ""
-    wrong: int = 0  # on the item, since the last hint or right answer
+    wrong: int = 0  # wrong answers on the item since the last hint or right answer
     since_ms: int = 0
     last_ms: int = 0
     ids: tuple[str, ...] = ()
     is_raised: bool = False
-    from_ms: int = 0  # the last hint or completion: wrong answers that it has overtaken are over
+    from_ms: int = 0  # time of the last hint or completion; earlier wrong answers no longer count
 
 
 class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
@@ -51,7 +51,7 @@ class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
     Params = HintAvoidParams
 
     def new_session(self, state: HintAvoidState) -> HintAvoidState:
-        """That the app has hints stays true."""
+        """Keep only the knowledge that the app has hints."""
         return HintAvoidState(has_hints=state.has_hints)
 
     def advance(

@@ -1,9 +1,10 @@
 """hint_rush: hints clicked through faster than they can be read.
 
-Rule: `hints` (3) hints in a row, each less than `fast_s` (3 s) after the one before (or, where the app says so,
-read for less than that: `duration_ms`). Five make it strong. An answer or a completion clears it, and so do
-`forget_s` (60 s) without another hint; after these the count begins anew.
-Source: 3 s a hint is Lumilo's limit for hunting the last hint (after Paquette, de Carvalho and Baker 2014).
+Rule: `hints` (3) hints in a row, each opened less than `fast_s` (3 s) after the previous one. If the app
+reports `duration_ms`, that reading time is used instead. Five make the signal strong. An answer, a completion
+or `forget_s` (60 s) without another hint clears it and resets the count.
+Source: 3 s per hint is Lumilo's limit for clicking through to the last hint (after Paquette, de Carvalho and
+Baker 2014).
 """
 
 from typing import Annotated

@@ -1,12 +1,14 @@
-"""idle: an item is open and in front, and nothing is typed or tapped.
+"""idle: an item is open and in the foreground, and nothing is typed or tapped.
 
-Rule: time since the last activity, while the app has the focus and an item is open (a completion or a right
-answer closes it, anything else the pupil does opens it). Raised at `warn_s` (120 s), weakly; strong at `strong_s`
-(300 s), or at once when the last thing was a wrong answer. Any activity, losing the focus or a
-completion clears it. The seat shows "idle" from 20 s on without a signal.
-Source: the tiers 20 s, 2 min, 5 min of the Lumilo idle detector (Holstein, McLaren, Aleven 2018). Idle alone
-does not mean struggle: in our measurement its share did not predict grades (AUC 0.45), hence its low weight. Who
-writes a text stops for two minutes twice an hour, for five minutes once in four hours.
+Rule: measures the time since the last activity, while the app has the focus and an item is open. A completion
+or a right answer closes the item, and any other activity opens it. The signal is raised as weak at `warn_s`
+(120 s). It is strong at `strong_s` (300 s), or from the start if the last activity was a wrong answer. Any
+activity, a completion or losing the focus clears it. The dashboard's seat shows "idle" after 20 s, without a
+signal.
+Source: the tiers of 20 s, 2 min and 5 min of Lumilo's idle detector (Holstein, McLaren, Aleven 2018). The
+weight is low because idleness alone does not mean struggle: in our measurement, the share of idle time did
+not predict grades (AUC 0.45). A student writing a text stops for two minutes twice an hour, and for five
+minutes once in four hours.
 """
 
 from typing import Annotated
@@ -19,7 +21,7 @@ from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import duration, say
 
-SAY_AGAIN_MS = 60_000  # the sentence names whole minutes
+SAY_AGAIN_MS = 60_000  # the signal is repeated each minute, because its text states whole minutes
 
 
 class IdleParams(Params, frozen=True, kw_only=True):
@@ -38,7 +40,7 @@ class IdleState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     skill: str = ""
     is_open: bool = False
     is_after_wrong: bool = False
-    said_ms: int = 0  # when it was last signalled; 0: not raised
+    said_ms: int = 0  # when it was last signalled, or 0 if not raised
 
 
 class Idle(Detector[IdleState, IdleParams]):

@@ -1,9 +1,9 @@
-"""low_rating: the pupil rated the work low.
+"""low_rating: the student gave the work a low rating.
 
-Rule: a rating of `low` (2) or less of five joins, as evidence, whatever episode of the pupil is open at that moment.
-It opens none and keeps none open: it is taken back after `joined_s` (10 s), and the episode goes on saying that it
-was given. A rating above joins nothing.
-Source: the reference's 1 to 5 ratings; a rating is an opinion about the work, given by the pupil.
+Rule: a rating of `low` (2) or less out of five is added as evidence to the student's open episodes. It never
+opens an episode or keeps one open. The signal is cleared after `joined_s` (10 s), but stays among the
+episode's findings. Higher ratings are ignored.
+Source: the reference engine's ratings from 1 to 5. A rating is the student's own opinion of the work.
 """
 
 from typing import Annotated
@@ -23,7 +23,7 @@ class LowRatingParams(Params, frozen=True, kw_only=True):
 
 
 class LowRatingState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    at_ms: int = 0  # of the rating that is raised; 0: none is
+    at_ms: int = 0  # time of the rating, or 0 if not raised
 
 
 class LowRating(Detector[LowRatingState, LowRatingParams]):

@@ -1,8 +1,8 @@
-"""low_recent_success: few of the last answers are right.
+"""low_recent_success: few of the recent answers are right.
 
-Rule: the last `window` (10) answers, taken as right before there were any. Raised at `low` (3) right or fewer,
-strong at `very_low` (1); cleared at `clear` (5) or more, so that one right answer does not flip it,
-and after `forget_s` (300 s) without an answer.
+Rule: counts the right answers among the last `window` (10), where missing answers count as right. The signal
+is raised at `low` (3) or fewer, and strong at `very_low` (1). It is cleared at `clear` (5) or more, so that
+one right answer does not flip it, or after `forget_s` (300 s) without an answer.
 Source: Lumilo's struggle detector (window 10, three right; Holstein, McLaren, Aleven 2018).
 """
 
@@ -33,7 +33,7 @@ class LowRecentSuccessParams(Params, frozen=True, kw_only=True):
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     correct: bool
     at_ms: int
-    id: str  # of a wrong one alone: no other is evidence, and ids do not compress
+    id: str  # set only for wrong answers: only those are evidence, and ids do not compress
 
 
 class LowRecentSuccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -59,7 +59,7 @@ class LowRecentSuccess(Detector[LowRecentSuccessState, LowRecentSuccessParams]):
         answers = (*state.answers, answer)[-params.window :]
         wrong = [answer for answer in answers if not answer.correct]
         right = params.window - len(wrong)
-        # What is older than `forget_s` has been forgotten and does not date the onset.
+        # Answers older than `forget_s` are not used as the onset.
         from_ms = observation.at_ms - params.forget_s * 1000
         is_raised = right < params.clear if state.is_raised else right <= params.low and not answer.correct
         after = LowRecentSuccessState(

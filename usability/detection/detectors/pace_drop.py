@@ -1,13 +1,17 @@
-"""pace_drop: answers take several times as long as this pupil's usual, and as the item's.
+"""pace_drop: answers take several times as long as is usual for both the student and the item.
 
-Rule: x is the logarithm of the seconds an answer took (the app's `duration_ms`, else since the item was shown or
-the answer before). Against the pupil's own last `kept` (20) answers, z = (x - median) / (1.4826 x MAD), the spread
-at least `floor` (0.4, that is half as long again). Where the class is known to take longer for the item (the median of
-its latest right answers with a `duration_ms`), that stands in place of the pupil's median: a hard item is slow for
-everybody. Raised at `times` (2) answers in a row with z >= `z` (2.5), once `warm_up` (8) answers are known; cleared by
-an answer with z < `z_clear` (1.5) and after `forget_s` (300 s) without an answer. Slow answers enter the baseline, so a
-pace that stays slow becomes the usual one. A slow answer from before a break of `forget_s` does not date the onset.
-Source: median and MAD as robust baseline (Hampel 1974); "hesitates relative to usual" as in Domoscio's alerts.
+Rule: x is the logarithm of the seconds an answer took (the app's `duration_ms`, else the time since the item
+was shown or since the previous answer). Over the student's last `kept` (20) answers, z = (x - median) /
+(1.4826 x MAD), with a denominator of at least `floor` (0.4, a factor of 1.5 in time). If the class takes
+longer for the item (the median of its latest right answers with a `duration_ms`), that replaces the student's
+median, because a hard item is slow for everybody.
+
+Once `warm_up` (8) answers are known, `times` (2) answers in a row with z >= `z` (2.5) raise the signal. It is
+cleared by an answer with z < `z_clear` (1.5), or after `forget_s` (300 s) without an answer. Slow answers
+enter the baseline, so a pace that stays slow becomes the usual one. A slow answer from before a break of
+`forget_s` is not used as the onset.
+Source: median and MAD as a robust baseline (Hampel 1974); "hesitates relative to usual" as in Domoscio's
+alerts.
 """
 
 from math import exp, log
@@ -44,7 +48,7 @@ class PaceDropParams(Params, frozen=True, kw_only=True):
 
 class PaceDropState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     clock: AnswerClock = AnswerClock()
-    logs: tuple[float, ...] = ()  # logarithms of seconds, the latest last
+    logs: tuple[float, ...] = ()  # logarithms of the answer times in seconds, oldest first
     slow: int = 0
     since_ms: int = 0
     last_ms: int = 0
@@ -61,7 +65,7 @@ class PaceDrop(Detector[PaceDropState, PaceDropParams]):
     Params = PaceDropParams
 
     def new_session(self, state: PaceDropState) -> PaceDropState:
-        """The baseline is the pupil's own and outlives the session."""
+        """Keep the student's baseline across sessions."""
         return PaceDropState(logs=state.logs)
 
     def advance(

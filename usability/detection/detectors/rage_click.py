@@ -1,8 +1,9 @@
-"""rage_click: quick clicks on one place.
+"""rage_click: rapid clicks on one spot.
 
-Rule: the SDK counts three clicks within a second, at most 30 px apart, without selection, scrolling or a stepper. Each report is told once per element
-as app health. `repeated` (3) within `window_s` (120 s) are also a weak signal about the pupil's work; a completion
-or `forget_s` (60 s) without another clears it.
+Rule: the SDK counts three clicks within a second and at most 30 px apart, unless they select, scroll or work
+a stepper. Each element is reported once as app health. `repeated` (3) such bursts within `window_s` (120 s)
+also raise a weak signal about the student, which is cleared by a completion or after `forget_s` (60 s)
+without another.
 Source: the click rules of PostHog (3 clicks, 1 s, 30 px) and Datadog RUM (no selection, no scroll).
 """
 

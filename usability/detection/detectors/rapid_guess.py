@@ -1,10 +1,12 @@
 """rapid_guess: wrong answers given too fast to have been worked out.
 
-Rule: among the last `clip` (5) answers, at least `wrong` (3) are wrong and took less than `fast_s` (5 s). The
-time is the app's `duration_ms`, else the time since the pupil's answer before it. Four make it strong. Cleared
-when the clip holds fewer than `wrong` - 1 of them, or after `forget_s` (300 s) without an answer.
-Source: clips of five actions and the 5 s limit of the gaming detector of Paquette, de Carvalho and Baker 2014,
-as used in Lumilo. Answers the app marks as `similar` to the one before are counted as evidence.
+Rule: at least `wrong` (3) of the last `clip` (5) answers are wrong and took less than `fast_s` (5 s). The
+time is the app's `duration_ms`, else the time since the student's previous answer. Four make the signal
+strong. It is cleared when fewer than `wrong` - 1 of them remain in the clip, or after `forget_s` (300 s)
+without an answer.
+Source: the clips of five actions and the 5 s limit of the gaming detector of Paquette, de Carvalho and Baker
+2014, as used in Lumilo. Answers that the app marks as `similar` to the previous one are counted in the
+evidence.
 """
 
 from typing import Annotated
@@ -35,7 +37,7 @@ class Guess(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_fast_wrong: bool
     is_similar: bool
     at_ms: int
-    id: str  # of a fast wrong one alone: no other is evidence, and ids do not compress
+    id: str  # set only for fast wrong answers: only those are evidence, and ids do not compress
 
 
 class RapidGuessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -131,15 +133,17 @@ class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
 
 
 def _onset(state: RapidGuessState, fast_wrong: tuple[Guess, ...], from_ms: int) -> int:
-    """Since when it holds; a guess older than `forget_s` has been forgotten and does not date the onset."""
+    """Return the signal's onset, ignoring guesses older than `forget_s`."""
     return (
         state.since_ms if state.is_raised else next(each.at_ms for each in fast_wrong if each.at_ms > from_ms)
     )
 
 
 def _took_ms(state: RapidGuessState, observation: Observation) -> float:
-    """Time for this answer. Without a duration it is unknown, and so not fast, for a first answer and for those of
-    one moment: a quiz that is handed in whole tells all its answers then.
+    """Return how long the answer took, or infinity (never fast) if that is unknown.
+
+    Without `duration_ms`, it is unknown for the first answer and for near-simultaneous answers, which come
+    from a quiz that was submitted all at once.
     """
     if observation.duration_ms is not None:
         return observation.duration_ms

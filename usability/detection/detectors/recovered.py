@@ -1,9 +1,9 @@
-"""recovered: answers go well again after they did not.
+"""recovered: answers are going well again after a bad stretch.
 
-Rule: of the last `window` (10) answers at most `dip` (5) were right at some time, and now at least `high` (8)
-are; it is then signalled once. Before there were any, answers count as right.
-Source: Lumilo's "doing well" (at least 8 of 10 right). It makes a positive card, and only for a pupil who had
-an episode shortly before.
+Rule: the number of right answers among the last `window` (10) dropped to `dip` (5) or fewer, and is now at
+least `high` (8). This is signalled once. Missing answers count as right.
+Source: Lumilo's "doing well" (at least 8 of 10 right). It makes a positive card, but only for a student who
+recently had an episode.
 """
 
 from typing import Annotated
@@ -29,7 +29,7 @@ class RecoveredParams(Params, frozen=True, kw_only=True):
 
 class RecoveredState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     answers: tuple[bool, ...] = ()
-    dip_ms: int = 0  # when the answers were last too often wrong; 0: they were not
+    dip_ms: int = 0  # when the count was last at or below `dip`, or 0 if there is no dip to recover from
 
 
 class Recovered(Detector[RecoveredState, RecoveredParams]):

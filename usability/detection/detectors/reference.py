@@ -2,9 +2,9 @@
 
 Rule: within `window_s` (60 s), `errors_warn` and `errors_strong` (3, 5) errors, `corrections_warn` and
 `corrections_strong` (10, 20) backspaces, or a reported hesitation over `hesitation_s` (30 s). Each is a
-condition of its own, with its own evidence, cleared when the window no longer holds it.
-Source: the reference engine's constants. Not taken over: its tumbling window, that success and time clear
-nothing, and that one check overwrites another.
+separate condition with its own evidence, and is cleared when the window no longer meets it.
+Source: the reference engine's constants. Three of its behaviours are not copied: its window is tumbling,
+neither success nor time clears anything, and one check overwrites another.
 """
 
 from typing import Annotated
@@ -32,7 +32,7 @@ class ReferenceParams(Params, frozen=True, kw_only=True):
 
 
 class Second(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What one second held: errors, corrections, the longest hesitation."""
+    """The errors, corrections and longest hesitation within one second."""
 
     at_s: int
     errors: float = 0.0
@@ -42,9 +42,9 @@ class Second(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class ReferenceState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seconds: tuple[Second, ...] = ()  # at most window_s of them
-    first_ms: int = 0  # seconds are counted from here, so that a shift of all times changes nothing
+    first_ms: int = 0  # the origin of `at_s`, so that shifting all times does not change the result
     ids: tuple[str, ...] = ()
-    since_ms: dict[str, int] = {}  # of what is raised, by condition
+    since_ms: dict[str, int] = {}  # onset of each raised condition
 
 
 class Reference(Detector[ReferenceState, ReferenceParams]):
@@ -61,7 +61,7 @@ class Reference(Detector[ReferenceState, ReferenceParams]):
         if observation.value <= 0:
             return state, NOTHING
         first_ms = state.first_ms or observation.at_ms
-        latest_s = state.seconds[-1].at_s if state.seconds else 0  # an error may have been overtaken
+        latest_s = state.seconds[-1].at_s if state.seconds else 0  # an error may arrive out of order
         second = _second(max(latest_s, (observation.at_ms - first_ms) // 1000), observation)
         state = msgspec.structs.replace(
             state,
@@ -169,7 +169,7 @@ def _thresholds(name: str, params: ReferenceParams) -> dict[str, float]:
 
 
 def _strength(name: str, number: float, params: ReferenceParams) -> Strength | None:
-    """How far the number is beyond its threshold; None: not at all."""
+    """Return the strength of condition `name` at `number`, or None if it is below the threshold."""
     if name == "hesitation":
         return Strength.WEAK if number > params.hesitation_s else None
     limits = _thresholds(name, params)

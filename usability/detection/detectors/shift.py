@@ -1,14 +1,17 @@
-"""shift: answers have become slower than this pupil's usual, a little each, for a while. Off unless turned on.
+"""shift: many answers in a row are somewhat slower than the student's usual. Off unless turned on.
 
-Rule: a one-sided CUSUM of x, the logarithm of the seconds an answer took: S = max(0, S + z - `k`), z = (x - mean) /
-sd but at most 2, mean and sd the pupil's own, exponentially weighted (`weight` 0.05) after the first `warm_up` (15)
-answers and held still while S > 0. Raised at S >= `h` (8) where S has grown by at least `k` (0.5) an answer, cleared
-under `h` / 2, and after `forget_s` (300 s) without an answer. S is kept at most 2 `h`, so that a pupil who is back at
-the usual pace clears it soon. pace_drop sees two very slow answers; this sees many that are somewhat slow.
-Off, because the time an answer takes depends on the item as much as on the pupil: in two calm simulated lessons it
-was above information three times and twice, about half of what a teacher should get from all rules together.
-Source: Page 1954; k = 0.5 sd answers a shift by 1 sd soonest (Montgomery, Statistical Quality Control, who takes
-h = 5 where mean and sd are known; here they are estimated, hence more).
+Rule: a one-sided CUSUM of x, the logarithm of the seconds an answer took: S = max(0, S + z - `k`), where z =
+(x - mean) / sd, capped at 2. Mean and sd are the student's own. After the first `warm_up` (15) answers they
+are exponentially weighted (`weight` 0.05), and frozen while S > 0. The signal is raised at S >= `h` (8) if S
+has grown by at least `k` (0.5) per answer. It is cleared under `h` / 2, or after `forget_s` (300 s) without
+an answer. S is capped at 2 `h`, so that it clears soon after the student is back at the usual pace. pace_drop
+detects two very slow answers, whereas this detects many slightly slow ones.
+
+It is off by default because answer time depends on the item as much as on the student. In two calm simulated
+lessons it reached warning level three times and twice, about half of what a teacher should get from all rules
+together.
+Source: Page 1954. k = 0.5 sd detects a shift of 1 sd soonest (Montgomery, Statistical Quality Control).
+Montgomery uses h = 5 for a known mean and sd; here they are estimated, so h is higher.
 """
 
 from math import exp, log, sqrt
@@ -23,7 +26,7 @@ from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength, newest
 from usability.detection.words import duration, say
 
-WINSOR_SD = 2.0  # what one answer may count for at most
+WINSOR_SD = 2.0  # cap on the z of one answer
 
 
 class ShiftParams(Params, frozen=True, kw_only=True):
@@ -32,7 +35,7 @@ class ShiftParams(Params, frozen=True, kw_only=True):
     h: Annotated[float, msgspec.Meta(ge=1, le=50)] = 8.0
     warm_up: Annotated[int, msgspec.Meta(ge=5, le=100)] = 15
     weight: Annotated[float, msgspec.Meta(gt=0, le=0.5)] = 0.05
-    floor: Annotated[float, msgspec.Meta(ge=0.05, le=2)] = 0.3  # least standard deviation of x
+    floor: Annotated[float, msgspec.Meta(ge=0.05, le=2)] = 0.3  # lower bound for the sd of x
     forget_s: Annotated[int, msgspec.Meta(ge=30, le=3600)] = 300
 
 
@@ -41,8 +44,8 @@ class ShiftState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     mean: float = 0.0
     variance: float = 0.0
     seen: int = 0
-    total: float = 0.0  # S
-    answers: int = 0  # since S left zero
+    total: float = 0.0  # the CUSUM statistic S
+    answers: int = 0  # answers since S was last zero
     since_ms: int = 0
     last_ms: int = 0
     ids: tuple[str, ...] = ()
@@ -58,7 +61,7 @@ class Shift(Detector[ShiftState, ShiftParams]):
     Params = ShiftParams
 
     def new_session(self, state: ShiftState) -> ShiftState:
-        """The baseline is the pupil's own and outlives the session."""
+        """Keep the student's baseline across sessions."""
         return ShiftState(mean=state.mean, variance=state.variance, seen=state.seen)
 
     def advance(
@@ -145,7 +148,7 @@ class Shift(Detector[ShiftState, ShiftParams]):
 
 
 def _is_shift(total: float, answers: int, params: ShiftParams) -> bool:
-    """Whether S is reached at a pace: what drifts there in many small steps is chance."""
+    """Return whether S reached `h` quickly enough. A slow drift in many small steps is only noise."""
     return total >= params.h and total >= params.k * answers
 
 

@@ -1,12 +1,12 @@
 """wheel_spin_risk: an early warning that a skill is not being mastered.
 
-Rule: from the `from_try`-th (4) answer at a skill, until it is mastered or wheel_spinning takes over (10), raised
-while the score of `practice.py` (the chance that ten tries pass without three right in a row) is at least
-`score`. Cleared when the score falls under `score_clear`, on mastery, by an answer at another skill, when
-wheel_spinning takes over, or after `forget_s` (300 s) without an answer.
-Source: the score was fitted and measured on tutor sequences (bench/fit_wheel_spin.py, bench/wheelspin.py); the default
-threshold flags the highest fifth of the not yet mastered after five answers. It is shown as a count of tries, not
-as a probability.
+Rule: from answer number `from_try` (4) at a skill, the signal is raised while the score of `practice.py` (the
+probability that ten tries pass without three right in a row) is at least `score`. It is cleared when the
+score falls under `score_clear`, on mastery, by an answer at another skill, when wheel_spinning takes over at
+the tenth try, or after `forget_s` (300 s) without an answer.
+Source: the score was fitted and measured on tutor sequences (bench/fit_wheel_spin.py, bench/wheelspin.py).
+The default threshold flags the top fifth of the students who have not mastered a skill after five answers.
+Teachers see a count of tries, not a probability.
 """
 
 from typing import Annotated

@@ -1,8 +1,8 @@
-"""wheel_spinning: many tries at a skill, never mastered.
+"""wheel_spinning: many tries at a skill without mastering it.
 
-Rule: at least `opportunities` (10) answers at a skill without three right in a row. It holds while the pupil
-works at that skill; mastering it clears it, and so do an answer at another skill and `forget_s` (300 s) without
-an answer.
+Rule: at least `opportunities` (10) answers at a skill without three right in a row. The signal stays raised
+while the student works on that skill. It is cleared by mastery, by an answer at another skill, or after
+`forget_s` (300 s) without an answer.
 Source: Beck and Gong 2013 (wheel-spinning: not mastered within 10 opportunities).
 """
 
