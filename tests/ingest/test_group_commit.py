@@ -263,6 +263,19 @@ async def test_a_key_with_another_body_is_refused_within_a_group_and_across(
     assert await count() == 1
 
 
+async def test_a_key_that_is_twice_in_a_group_is_compared_with_the_stored_body(
+    commits: buffer.GroupCommit,
+) -> None:
+    await commits.store(batch(1, key="k", body=b"one"))
+    again = [batch(1, key="k", body=body) for body in (b"two", b"two", b"one")]
+
+    answers = await asyncio.gather(*map(commits.store, again), return_exceptions=True)
+
+    assert [type(answer) for answer in answers] == [buffer.Mismatch, buffer.Mismatch, bool]
+    assert answers[2] is True
+    assert await count() == 1
+
+
 async def test_a_full_buffer_refuses_with_503_and_loses_nothing(
     ingest: Ingest, monkeypatch: pytest.MonkeyPatch
 ) -> None:

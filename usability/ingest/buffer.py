@@ -104,6 +104,7 @@ class Batch:
     encoded: Encoded
     batch_key: BatchKey | None = None
     fingerprint: bytes = b""
+    stored_fingerprint: bytes | None = None  # set if the database already had the batch's id
     size_bytes: int = 0
     done: asyncio.Future[bool] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
@@ -495,7 +496,8 @@ class GroupCommit:
         )
         first = {(scope, key): bytes(fingerprint) for scope, key, fingerprint in await rows.fetchall()}
         for batch in known:
-            if first.get(batch.batch_key) not in (None, batch.fingerprint):
+            batch.stored_fingerprint = first.get(batch.batch_key)
+            if batch.stored_fingerprint not in (None, batch.fingerprint):
                 batch.fail(Mismatch("the batch id was used with another body"))
 
     @staticmethod
@@ -593,7 +595,9 @@ def _without_repetitions(group: list[Batch]) -> tuple[list[tuple[Batch, Batch]],
 
 
 def _settle_repetition(batch: Batch, first: Batch) -> None:
-    if batch.fingerprint == first.fingerprint:
+    # If the id was known before this group, `first` was not stored and may itself be a mismatch.
+    stored = first.fingerprint if first.stored_fingerprint is None else first.stored_fingerprint
+    if batch.fingerprint == stored:
         batch.settle(is_duplicate=True)
     else:
         batch.fail(Mismatch("the batch id was used with another body"))
