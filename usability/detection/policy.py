@@ -148,7 +148,7 @@ def only(name: str, *detectors: str) -> Profile:
 
 def _detectors(value: object, errors: list[tuple[tuple[str, ...], str]]) -> tuple[Params, ...]:
     if not isinstance(value, Mapping):
-        errors.append((("detectors",), "must be an object with a detector's name for each key"))
+        errors.append((("detectors",), "must be an object whose keys are detector names"))
         return ()
     errors.extend((("detectors", str(name)), "is not a detector") for name in value if name not in BY_NAME)
     return tuple(

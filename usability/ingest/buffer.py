@@ -169,7 +169,7 @@ class GroupCommit:
         Raises `Overloaded`, `Unavailable`, `Refused` or `Mismatch`.
         """
         if self._waiting_bytes + batch.size_bytes > WAITING_BYTES_LIMIT or self._closing:
-            raise Overloaded("too much waits to be stored")
+            raise Overloaded("the write buffer is full or closing")
         self._start()
         self._waiting.append(batch)
         self._waiting_bytes += batch.size_bytes
@@ -194,7 +194,7 @@ class GroupCommit:
         for writer in self._writers:
             writer.cancel()
         await asyncio.gather(*self._writers, return_exceptions=True)
-        self._fail_waiting(Unavailable("the process ends"))
+        self._fail_waiting(Unavailable("the process is shutting down"))
 
     # ------------------------------------------------------------ the writers
 
@@ -332,7 +332,7 @@ class GroupCommit:
             log.error("ingest_commit_refused", extra={"batches": len(group), "error": type(error).__name__})  # noqa: TRY400
             return await self._store_singly(connection, group, error)
         except BaseException:
-            self._fail_group(group, Unavailable("the process ends"))
+            self._fail_group(group, Unavailable("the process is shutting down"))
             raise
         return connection
 

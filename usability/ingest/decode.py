@@ -34,7 +34,7 @@ METADATA_ID_LIMIT = 100
 VERSION_LIMIT = 32
 NUMBER_LIMIT = 1e15
 KEY_SHOWN_LIMIT = 60
-LINK_RULE = "Neither . nor .. may stand alone or between slashes."
+LINK_RULE = "The id must not be . or .., or contain either between slashes."
 
 METRIC_TYPES = frozenset(
     {
@@ -307,7 +307,7 @@ def _lenient(body: bytes) -> tuple[Any, bool]:
 
 def _check_marks(body: bytes) -> None:
     if len(body) - len(body.translate(None, b",[{")) > _MARKS_LIMIT:
-        raise TooManyItems("more values than a batch can have")
+        raise TooManyItems("the body has more JSON values than a full batch can have")
 
 
 def _whole_number(digits: str) -> float:
@@ -465,7 +465,7 @@ def can_be_linked(student_id: str) -> bool:
 
 
 def _id_rule(limit: int) -> str:
-    return f"expected 1 to {limit} of letters, digits and . _ : / -"
+    return f"expected 1 to {limit} characters: ASCII letters, digits and . _ : / -"
 
 
 def _judge(batch: _Batch, received_at: dt.datetime, rules: Rules) -> Decoded:
@@ -660,7 +660,11 @@ def _wrong_value(metric: Metric, rules: Rules) -> Wrong | None:
     if not is_id(metric.metric_type, TYPE_LIMIT) or metric.metric_type not in rules.own_types(
         metric.app_name
     ):
-        return ("metric_type",), "no such metric type; an app may register its own", "unknown_type"
+        return (
+            ("metric_type",),
+            "unknown metric type; a custom type must be registered for the app",
+            "unknown_type",
+        )
     return None
 
 
@@ -676,11 +680,11 @@ def _wrong_metadata(metadata: Metadata) -> Wrong | None:
 
 def _wrong_time(at_us: int, bounds_us: _Bounds) -> Wrong | None:
     if at_us < bounds_us.oldest:
-        return ("timestamp",), f"more than {TIMESTAMP_BEFORE_RECEIPT.days} days before receipt", "too_old"
+        return ("timestamp",), f"more than {TIMESTAMP_BEFORE_RECEIPT.days} days in the past", "too_old"
     if at_us > bounds_us.newest:
         return (
             ("timestamp",),
-            f"more than {TIMESTAMP_AFTER_RECEIPT.seconds // 60} minutes after receipt",
+            f"more than {TIMESTAMP_AFTER_RECEIPT.seconds // 60} minutes in the future; check the clock or send sent_at",
             "too_new",
         )
     return None

@@ -298,7 +298,7 @@ class Ingest:
             return await self._buffer.store(batch)
         except Overloaded as error:
             raise Problem(
-                "overloaded", "More metrics wait to be stored than may wait; send again."
+                "overloaded", "Too many metrics are waiting to be stored. Send the batch again later."
             ) from error
         except Unavailable as error:
             raise _not_now() from error
@@ -420,11 +420,13 @@ def _noted(call: Call) -> bool | None:
 
 
 def _not_now() -> Problem:
-    return Problem("overloaded", "The metrics could not be stored now; send again.", retry_after_s=2)
+    return Problem(
+        "overloaded", "The metrics could not be stored in time. Send the batch again.", retry_after_s=2
+    )
 
 
 def _mismatch() -> Problem:
-    return Problem("idempotency-mismatch", "The Idempotency-Key came before with another body.")
+    return Problem("idempotency-mismatch", "This Idempotency-Key was already used with a different body.")
 
 
 def who_asks(decoded: Decoded) -> list[tuple[str, str]]:

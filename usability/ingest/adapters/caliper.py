@@ -65,23 +65,23 @@ def meaning_of(
     `app_name` is the app that the API key is bound to, or "". `skew` is added to the event time.
     """
     if not isinstance(event, dict) or not isinstance(event.get("type"), str):
-        return LeftOut("wrong_type", "not an object with a type")
+        return LeftOut("wrong_type", "expected an object with a string as its type")
     if "eventTime" not in event:
-        return LeftOut("no_event", "an entity, which says nothing by itself")
+        return LeftOut("no_event", "not an event: it has no eventTime")
     maker = _MAKERS.get((event["type"], str(event.get("action"))))
     if maker is None:
-        return LeftOut("unknown_event", "this type with this action says nothing that detection looks for")
+        return LeftOut("unknown_event", "detection does not use events with this type and action")
     try:
         at = moment(event["eventTime"], ("eventTime",)) + skew
     except (Wrong, OverflowError):
-        return LeftOut("bad_time", "eventTime is not a time of RFC 3339")
+        return LeftOut("bad_time", "eventTime is not an RFC 3339 timestamp")
     learner = student_id(last_part(_id(event.get("actor"))))
     app = app_name or _app_of(event)
     made = maker(_Event(event, learner, app, at))
     if not isinstance(made, LeftOut) and not (
         made.student_id if isinstance(made, Rating) else made["student_id"]
     ):
-        return LeftOut("no_pseudonym", "the last part of its actor's id is no pseudonym")
+        return LeftOut("no_pseudonym", "the last part of actor.id is not a valid student id")
     return made
 
 
@@ -147,14 +147,16 @@ def _graded(told: _Event) -> Metric | LeftOut:
     attempt, score = told.part("object"), told.part("generated")
     given, most = score.get("scoreGiven"), score.get("maxScore")
     if not _is_number(given) or not _is_number(most) or most <= 0:
-        return LeftOut("no_score", "its score has no scoreGiven and maxScore")
+        return LeftOut("no_score", "generated must have a numeric scoreGiven and a positive maxScore")
     learner = student_id(last_part(_id(attempt.get("assignee"))))
     if not learner:
-        return LeftOut("no_pseudonym", "the graded attempt has no assignee with a pseudonym")
+        return LeftOut(
+            "no_pseudonym", "object.assignee is missing or its id does not end in a valid student id"
+        )
     assignable = attempt.get("assignable")
     kind = assignable.get("type") if isinstance(assignable, dict) else ""
     if kind not in ("AssessmentItem", ""):
-        return LeftOut("no_item", "what was graded is not a single item")
+        return LeftOut("no_item", "object.assignable is not an AssessmentItem")
     is_right = given >= most
     return told.metric(
         "answer", float(is_right), _id(assignable), learner, correct=is_right, **_details(attempt)
@@ -187,14 +189,14 @@ def _ranked(told: _Event) -> Rating | LeftOut:
     scale = question.get("scale") if isinstance(question, dict) else None
     selections = rating.get("selections")
     if not isinstance(scale, dict) or not isinstance(selections, list) or len(selections) != 1:
-        return LeftOut("no_scale", "its rating has no single selection on a scale")
+        return LeftOut("no_scale", "generated must have a question.scale and exactly one selection")
     share = _share(scale, selections[0])
     if share is None:
-        return LeftOut("no_scale", "the selection does not lie on the scale")
+        return LeftOut("no_scale", "the selection is not a value of the scale")
     least, most = RATINGS
     session = told.session_id or last_part(_id(told.event))
     if not is_id(session, SESSION_ID_LIMIT):
-        return LeftOut("no_session", "neither a session nor an id of its own")
+        return LeftOut("no_session", "a rating needs a valid session id or event id")
     return Rating(told.learner, told.app_name, session, round(least + share * (most - least)), told.at)
 
 

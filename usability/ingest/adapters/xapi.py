@@ -43,12 +43,12 @@ def metric_of(statement: dict[str, Any], *, app_name: str) -> Metric | LeftOut:
     verb = last_part(statement["verb"]["id"]).lower().replace("_", "-")
     maker = _MAKERS.get(verb)
     if maker is None:
-        return LeftOut("unknown_verb", "this verb says nothing that detection looks for")
+        return LeftOut("unknown_verb", "detection does not use this verb")
     if statement["object"].get("objectType", "Activity") != "Activity":
-        return LeftOut("no_activity", "its object is not an activity")
+        return LeftOut("no_activity", "the object is not an Activity")
     learner = _learner(statement["actor"])
     if not learner:
-        return LeftOut("no_pseudonym", "its actor is not an agent with a pseudonym as account name")
+        return LeftOut("no_pseudonym", "the actor must be an Agent whose account.name is a valid student id")
     told = maker(statement)
     if isinstance(told, LeftOut):
         return told
@@ -71,7 +71,7 @@ def _answer(statement: dict[str, Any]) -> Told | LeftOut:
     result = statement.get("result", {})
     is_right = _is_right(result)
     if is_right is None:
-        return LeftOut("no_success", "neither result.success nor a score says whether it was right")
+        return LeftOut("no_success", "an answer needs result.success or a score that shows if it was right")
     metadata: dict[str, Any] = {"correct": is_right}
     if "duration" in result:
         metadata["duration_ms"] = min(NUMBER_LIMIT, round(values.duration_s(result["duration"], ()) * 1000))
@@ -84,7 +84,7 @@ def _attempt(statement: dict[str, Any]) -> Told | LeftOut:
     Courses also send this verb when they start, sometimes with the score so far.
     """
     if "success" not in statement.get("result", {}):
-        return LeftOut("no_success", "result.success does not say whether it was right")
+        return LeftOut("no_success", "this verb counts as an answer only with result.success")
     return _answer(statement)
 
 
