@@ -601,7 +601,7 @@ class _Room:
     def _fold_next(self, desk: Desk, plan: Plan) -> None:
         observation, student = desk.pending.pop(0), desk.student
         if observation.metric_type == ANSWER:
-            observation = self._beside_others(desk, observation)
+            observation = self._with_usual_time(desk, observation)
         norms = self.state.norms.get(student.app_name, NO_NORMS)
         if student.due_ms <= observation.at_ms or student.plan is not plan:
             happenings = self._run_timers(student, observation.at_ms, plan)
@@ -616,7 +616,7 @@ class _Room:
         if len(self.state.apps_of[student.student_id]) > 1 and is_activity(observation):
             self._end_absence_elsewhere(observation)
 
-    def _beside_others(self, desk: Desk, observation: Observation) -> Observation:
+    def _with_usual_time(self, desk: Desk, observation: Observation) -> Observation:
         """Return the answer with its item's usual duration added.
 
         A student's first right answer to an item also becomes a sample for later answers.
@@ -671,11 +671,11 @@ class _Room:
 
     def _setting_of(self, absent_id: str, signal: Signal, policy: EpisodePolicy) -> lull.Setting:
         for student_id in self.touched if self.classmates else self.state.apps_of:
-            self._look_at(student_id)
+            self._update_classmate(student_id)
         self.touched = {absent_id}  # this student's desk is still being changed
         return lull.setting_of(signal, self.classmates.values(), len(self.roster), policy)
 
-    def _look_at(self, student_id: str) -> None:
+    def _update_classmate(self, student_id: str) -> None:
         """Update the student's entry in `classmates`, using the app in which they were last active."""
         in_apps = [
             engine.as_classmate(self._read((student_id, app_name)).student, self.plans[app_name])

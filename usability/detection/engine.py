@@ -165,9 +165,9 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
     # It must not start an idle timer: the silence that follows it is already accounted for.
     if is_trailing or at_ms < student.elsewhere_ms:
         listeners = tuple(each for each in listeners if each.name not in ABSENCE_STARTS)
-    signals = _told(student, listeners, observation)
+    signals = _run_detectors(student, listeners, observation)
     if kind == ANSWER and observation.skill:
-        signals += _told_practice(student, audience.of_practice, observation, norms)
+        signals += _run_skill_detectors(student, audience.of_practice, observation, norms)
     if signals:
         happenings += _heard(student, signals, ready)
     student.due_ms = _next_due(student, ready)
@@ -177,7 +177,7 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
 def fold_at_once(student: StudentState, observation: Observation, ready: Plan) -> list[Happening]:
     """Fold an observation into the detectors that handle its type on receipt, without reordering."""
     happenings = [] if student.plan is ready else _take_plan(student, observation.at_ms, ready)
-    if signals := _told(student, ready.audience(observation.metric_type).at_once, observation):
+    if signals := _run_detectors(student, ready.audience(observation.metric_type).at_once, observation):
         happenings += _heard(student, signals, ready)
     student.due_ms = _next_due(student, ready)
     return happenings
@@ -331,7 +331,9 @@ def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: Settin
     return happenings
 
 
-def _told(student: StudentState, listeners: tuple[Listener, ...], observation: Observation) -> list[Signal]:
+def _run_detectors(
+    student: StudentState, listeners: tuple[Listener, ...], observation: Observation
+) -> list[Signal]:
     """Pass an observation to `listeners` and return their signals.
 
     This is the hottest loop of the fold, so it inlines `state_of`, `set_state` and `_plan_timer`.
@@ -354,7 +356,7 @@ def _told(student: StudentState, listeners: tuple[Listener, ...], observation: O
     return signals
 
 
-def _told_practice(
+def _run_skill_detectors(
     student: StudentState, listeners: tuple[Listener, ...], observation: Observation, norms: Norms
 ) -> list[Signal]:
     """Add an answer to the student's practice, then pass it to the skill detectors and return their signals."""

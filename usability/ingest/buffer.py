@@ -323,10 +323,10 @@ class GroupCommit:
             OSError,
             TimeoutError,
         ) as error:
-            self._give_back(counts)
-            return await self._lose(connection, group, error)
+            self._requeue_counts(counts)
+            return await self._handle_outage(connection, group, error)
         except (psycopg.Error, UnicodeError) as error:
-            self._give_back(counts)
+            self._requeue_counts(counts)
             FAILURES.labels("refused").inc()
             # Log no traceback, because the error message quotes the row.
             log.error("ingest_commit_refused", extra={"batches": len(group), "error": type(error).__name__})  # noqa: TRY400
@@ -336,7 +336,7 @@ class GroupCommit:
             raise
         return connection
 
-    async def _lose(
+    async def _handle_outage(
         self, connection: psycopg.AsyncConnection | None, group: list[Batch], error: Exception
     ) -> None:
         """Handle a database that is down or too slow: fail `group`, disconnect and pause before retrying."""
@@ -555,7 +555,7 @@ class GroupCommit:
             self._counts_due_s = asyncio.get_running_loop().time() + COUNTS_EVERY_S
         return counts
 
-    def _give_back(self, counts: Counter[CountKey]) -> None:
+    def _requeue_counts(self, counts: Counter[CountKey]) -> None:
         # Postpone all counts, even if more are pending, so that the metrics are retried without them.
         if counts:
             self._counts.update(counts)

@@ -118,9 +118,9 @@ def ids_from(received_us: int, count: int) -> range:
     """
     milliseconds = received_us // 1000 & 0xFFFF_FFFF_FFFF
     # Avoid `os.urandom`: it releases the GIL, and the event loop would have to wait to get it back.
-    chance = uuid4().int
+    random_bits = uuid4().int
     # Use only 61 of the 62 random bits below the variant field, so that counting up cannot overflow into it.
-    start = milliseconds << 80 | 7 << 76 | (chance & (0xFFF << 64)) | 1 << 63 | (chance % 2**61)
+    start = milliseconds << 80 | 7 << 76 | (random_bits & (0xFFF << 64)) | 1 << 63 | (random_bits % 2**61)
     return range(start, start + count)
 
 

@@ -79,7 +79,7 @@ _DEPTH_KEPT = 8
 # The most commas and opening brackets in a body that is parsed item by item. A full batch with every field
 # set has 110,000. A few compressed kilobytes can expand to millions, and parsing them would block the event
 # loop.
-_MARKS_LIMIT = 150_000
+_VALUES_LIMIT = 150_000
 _DIGITS_LIMIT = 400
 
 # The bounds also reject NaN.
@@ -228,7 +228,7 @@ def decode(body: bytes, *, is_lines: bool, received_at: dt.datetime, rules: Rule
 
     Raises `Malformed` if the body cannot be split into metrics, and `TooManyItems` beyond `BATCH_LIMIT`.
     """
-    batch = _lines(body) if is_lines else _whole(body)
+    batch = _lines(body) if is_lines else _parse_document(body)
     if batch.size > BATCH_LIMIT:
         raise TooManyItems(f"{batch.size} metrics in one batch; at most {BATCH_LIMIT}")
     return _judge(batch, received_at, rules)
@@ -256,7 +256,7 @@ class _Batch:
         return self.prefix if index < 0 else (*self.prefix, index)
 
 
-def _whole(body: bytes) -> _Batch:
+def _parse_document(body: bytes) -> _Batch:
     """Parse one JSON document: in a single call if it is well formed, otherwise item by item."""
     try:
         if body.lstrip(b" \t\r\n")[:1] == b"[":
@@ -292,7 +292,7 @@ def _lenient(body: bytes) -> tuple[Any, bool]:
     that contains them, not the whole batch. For the same reason, values nested too deeply to parse are
     replaced by null.
     """
-    _check_marks(body)
+    _check_value_count(body)
     text = body.decode("utf-8-sig", "surrogateescape")  # .NET clients send a byte order mark
     try:
         try:
@@ -305,8 +305,8 @@ def _lenient(body: bytes) -> tuple[Any, bool]:
         raise Malformed(("body",), why) from error
 
 
-def _check_marks(body: bytes) -> None:
-    if len(body) - len(body.translate(None, b",[{")) > _MARKS_LIMIT:
+def _check_value_count(body: bytes) -> None:
+    if len(body) - len(body.translate(None, b",[{")) > _VALUES_LIMIT:
         raise TooManyItems("the body has more JSON values than a full batch can have")
 
 
@@ -375,7 +375,7 @@ def _converted(items: list[Any], prefix: Place) -> _Batch:
 
 def _lines(body: bytes) -> _Batch:
     """Parse NDJSON, one metric per line. Blank lines are skipped and get no index."""
-    _check_marks(body)
+    _check_value_count(body)
     metrics, indexes, rejected, index = [], [], [], 0
     # Iterate lazily: a list of all lines can take fifty times the memory of the body.
     for found in _LINE.finditer(body):
@@ -482,8 +482,8 @@ def _judge(batch: _Batch, received_at: dt.datetime, rules: Rules) -> Decoded:
     )
     seen = _seen_by(rules)
     judged = Decoded([], [], [], batch.rejected, batch.batch_id)
-    for begin in range(0, len(batch.metrics), _AT_ONCE):
-        metrics = batch.metrics[begin : begin + _AT_ONCE]
+    for begin in range(0, len(batch.metrics), _CHUNK_METRICS):
+        metrics = batch.metrics[begin : begin + _CHUNK_METRICS]
         at = _moments_us(metrics, received_at, received_us, skew_us)
         sittings = seen.sittings_of(metrics)
         is_own = not rules.student_id or {one.student_id for one in metrics} == {rules.student_id}
@@ -581,7 +581,7 @@ class _Seen:
 
 
 # Metrics are validated in chunks of this size, so an uncached id sends only its own chunk down the slow path.
-_AT_ONCE = 100
+_CHUNK_METRICS = 100
 
 # One cache per app that callers are bound to, because what is valid for one app may not be for another. There
 # are normally few apps, but nothing guarantees that.

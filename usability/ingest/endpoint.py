@@ -150,7 +150,7 @@ class Ingest:
             return _answer(200, verdict, is_duplicate=False)
         call = _call_of(request)
         if call is not None and (decoded.batch_id is not None or not verdict.accepted):
-            return await self._take_twice_named(request, decoded, verdict, call)
+            return await self._take_with_separate_key(request, decoded, verdict, call)
         is_known, help_ids = await self._keep(request, decoded, verdict, call)
         # A repeated Idempotency-Key replays the first response, which did not say "duplicate".
         is_replay = is_known and call is not None
@@ -158,7 +158,7 @@ class Ingest:
             202, verdict, is_duplicate=is_known and not is_replay, help_ids=help_ids, is_replay=is_replay
         )
 
-    async def _take_twice_named(
+    async def _take_with_separate_key(
         self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: Call
     ) -> HotResponse:
         """Handle an Idempotency-Key that cannot be the batch's key: the batch has its own id, or no valid rows.

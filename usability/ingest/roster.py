@@ -76,9 +76,11 @@ def places_of(student_ids: Collection[str], *, is_of_now: bool = True) -> dict[s
     if classless := [student_id for student_id in student_ids if student_id not in found]:
         known = Student.objects.filter(student_id__in=classless).values_list("student_id", flat=True)
         found |= dict.fromkeys(known, ())
-    if is_of_now and (torn := [student_id for student_id, places in found.items() if len(places) > 1]):
+    if is_of_now and (in_several := [student_id for student_id, places in found.items() if len(places) > 1]):
         now = timezone.now()
-        for classroom_id, _, _, learners in Enrollment.objects.filter(student_id__in=torn).lessons(now, now):
+        for classroom_id, _, _, learners in Enrollment.objects.filter(student_id__in=in_several).lessons(
+            now, now
+        ):
             found |= dict.fromkeys(learners, (Place(classroom_id, frozenset()),))
     return found
 
