@@ -307,7 +307,7 @@ def _lenient(body: bytes) -> tuple[Any, bool]:
 
 def _check_value_count(body: bytes) -> None:
     if len(body) - len(body.translate(None, b",[{")) > _VALUES_LIMIT:
-        raise TooManyItems("the body has more JSON values than a full batch can have")
+        raise TooManyItems("the body has more values than a full batch can have")
 
 
 def _whole_number(digits: str) -> float:
