@@ -1,9 +1,13 @@
-"""The verbs of usability: the only writers besides ingest and the detection worker.
+"""The write operations of the usability half. The only other writers are ingest and the detection worker.
 
-`who` is a signed-in `User` or an API `Principal` (gaia_site.keys); it decides what is visible, and somebody
-else's object is `NotFound`. `now` is an aware datetime, the clock of the shell where left out. Every service is
-one transaction; each change of an alert takes the next `seq` of its classroom and is pushed after commit.
-Errors are those of `usability.errors`.
+Conventions shared by the services:
+
+- `who` is a signed-in `User` or an API `Principal` (`gaia_site.keys`). It determines which objects are
+  visible; somebody else's object raises `NotFound`.
+- `now` is an aware datetime and defaults to the current time.
+- A service runs in one transaction unless it says otherwise. Each change to an alert takes the next `seq` of
+  its classroom and is pushed to dashboards after the commit.
+- Errors are the exceptions in `usability.errors`.
 """
 
 from usability.services.alerts import (

@@ -1,7 +1,10 @@
-"""What a teacher does with an alert. Every step is remembered with what was before it, so it can be undone.
+"""Raising and expiring alerts, and the actions that a teacher takes on them.
 
-An alert is a teacher's matter, its event is the pupil's: a click never ends an episode, evidence does.
-All steps are safe to repeat: a tap that was sent twice changes nothing the second time.
+Each action ("step") is stored as an `AlertStep` together with the alert's previous state, so that it can be
+undone. Steps are safe to repeat: a tap that is sent twice changes nothing the second time.
+
+An alert tracks the teacher's response, while its frustration event tracks the student. Closing an alert
+therefore never ends the episode; only evidence does.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 UNDO_WITHIN = dt.timedelta(seconds=10)
-# A tap travels and a clock ticks: the button shows ten seconds, the server grants this much more.
+# The undo button is shown for `UNDO_WITHIN`. The server allows this much extra for the request to arrive.
 UNDO_GRACE = dt.timedelta(seconds=5)
 SNOOZE_LIMIT_MINUTES = 24 * 60
 NOTE_LIMIT = 1000
@@ -48,7 +51,7 @@ EXPIRE_AFTER = dt.timedelta(minutes=60)
 NEWS_EXPIRES_AFTER = dt.timedelta(minutes=10)
 LOST_AFTER = dt.timedelta(hours=3)
 
-# What a step may change, and so what undo puts back.
+# The alert fields that a step may change, and that undo therefore restores.
 _RESTORED = (
     "state",
     "acknowledged_at",
@@ -80,10 +83,10 @@ def raise_alert(
     detected_at: dt.datetime | None = None,
     now: dt.datetime | None = None,
 ) -> TeacherDashboardAlert:
-    """A new alert, routed to a classroom, numbered in it and pushed after commit.
+    """Create an alert in a classroom, give it the next `seq`, and push it after the commit.
 
-    `student_id` None: about the whole class. Raises `NotFound` for a pupil nobody knows, `Invalid` where the
-    pupil is in no classroom, for then there is nobody to tell.
+    `student_id` is None for an alert about the whole class. Raises `NotFound` for an unknown student, and
+    `Invalid` if the student is in no classroom, because there is then no teacher to alert.
     """
     now = now or timezone.now()
     if severity not in AlertSeverity.values:
@@ -116,7 +119,7 @@ def raise_alert(
 def acknowledge_alert(
     alert_id: Any, *, who: Any, note: str = "", now: dt.datetime | None = None
 ) -> TeacherDashboardAlert:
-    """Seen by a teacher. The first one is remembered; a note is kept where one is given."""
+    """Mark the alert as seen. Only the first acknowledgement is kept; a non-empty `note` is stored."""
 
     def change(alert: TeacherDashboardAlert, at: dt.datetime) -> None:
         _acknowledge(alert, who, at)
@@ -126,7 +129,7 @@ def acknowledge_alert(
 
 
 def on_my_way(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherDashboardAlert:
-    """A teacher is going there; co-teachers see it. The first to say so stays the helper."""
+    """Record that a teacher is on the way, for co-teachers to see. The first to say so stays the helper."""
 
     def change(alert: TeacherDashboardAlert, at: dt.datetime) -> None:
         _acknowledge(alert, who, at)
@@ -140,9 +143,10 @@ def on_my_way(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> Tea
 def helped(
     alert_id: Any, *, who: Any, category: str, note: str = "", now: dt.datetime | None = None
 ) -> TeacherDashboardAlert:
-    """A teacher has helped: an intervention is kept and the alert resolved.
+    """Record an intervention and resolve the alert.
 
-    An alert that closed meanwhile, because the pupil recovered, keeps its state; the help is kept all the same.
+    If the alert has closed in the meantime, for example because the student recovered, it keeps its state and
+    the intervention is still recorded.
     """
     _check_kind(category, "category")
 
@@ -161,7 +165,7 @@ def helped(
 def dismiss_alert(
     alert_id: Any, *, who: Any, note: str = "", now: dt.datetime | None = None
 ) -> TeacherDashboardAlert:
-    """Not a problem: closes the alert and labels it for the back-test. The episode goes on by itself."""
+    """Close the alert as not a problem, which labels it for back-tests. The episode is not affected."""
 
     def change(alert: TeacherDashboardAlert, at: dt.datetime) -> None:
         _acknowledge(alert, who, at)
@@ -174,7 +178,7 @@ def dismiss_alert(
 def resolve_alert(
     alert_id: Any, *, who: Any, note: str = "", now: dt.datetime | None = None
 ) -> TeacherDashboardAlert:
-    """Dealt with, without saying how."""
+    """Close the alert as dealt with, without recording an intervention."""
 
     def change(alert: TeacherDashboardAlert, at: dt.datetime) -> None:
         _acknowledge(alert, who, at)
@@ -187,7 +191,10 @@ def resolve_alert(
 def snooze_alert(
     alert_id: Any, *, who: Any, minutes: float = 10, now: dt.datetime | None = None
 ) -> TeacherDashboardAlert:
-    """Nothing about this pupil interrupts for so many minutes; help requests do. The alert stays open."""
+    """Stop alerts about this student from interrupting for `minutes`, except for help requests.
+
+    The alert stays open.
+    """
     if not 0 < minutes <= SNOOZE_LIMIT_MINUTES:
         raise Invalid("minutes", f"more than 0 and at most {SNOOZE_LIMIT_MINUTES}, not {minutes}")
 
@@ -202,7 +209,10 @@ def snooze_alert(
 def record_intervention(
     alert_id: Any, *, who: Any, kind: str, note: str = "", now: dt.datetime | None = None
 ) -> Intervention:
-    """What a teacher did about an alert; its effect is measured some minutes later. The alert stays as it is."""
+    """Record the help that a teacher gave, without changing the alert's state.
+
+    The effect of the intervention is measured some minutes later.
+    """
     _check_kind(kind, "kind")
     _check_note(note)
     now = now or timezone.now()
@@ -221,12 +231,15 @@ def record_intervention(
 def undo(
     alert_id: Any, *, who: Any, of: Collection[dt.datetime] = (), now: dt.datetime | None = None
 ) -> TeacherDashboardAlert:
-    """Takes back this person's last step with the alert, within ten seconds of it.
+    """Undo the caller's last step on the alert, if it was taken in the last ten seconds.
 
-    Else their "On my way", also after the signal has ended: plans change. Not once a person has closed the alert, or
-    they have noted their help. With `of` only their step of one of these moments, and nothing where that is undone
-    already: that is safe to repeat.
-    Raises `Conflict` where there is no step, where it is too late, or where somebody else has acted since.
+    Otherwise withdraw the caller's "On my way". That has no time limit and works even after the signal has
+    ended, until a person closes the alert or the caller records an intervention.
+
+    If `of` is given, only a step that the caller took at one of those times is undone, and nothing happens if
+    it is already undone. This makes the call idempotent.
+
+    Raises `Conflict` if there is no step to undo, if it is too old, or if somebody else has acted since.
     """
     now = now or timezone.now()
     found = get_alert(who, alert_id)
@@ -271,15 +284,16 @@ _STEPS = {
 def take_tap(
     seen: Mapping[TeacherDashboardAlert, int], verb: AlertVerb, *, who: Any, category: str
 ) -> list[AlertStep]:
-    """A tap on a card, whose alerts come with the `seq` that it showed; answers the steps which the tap has left.
+    """Apply a tap on a dashboard card to each of the card's alerts, and return the resulting steps.
 
-    Where this person has taken that step since the card was drawn, the tap is one that was sent again: whatever has
-    happened in between, it takes none and answers the same.
+    `seen` maps each alert to the `seq` it had when the card was rendered. If the caller has already taken
+    this step since then, the tap is a duplicate: it changes nothing and returns the same steps, whatever has
+    happened in between.
     """
     first = next(iter(seen))
 
     def step(alert_id: uuid.UUID) -> AlertStep | None:
-        # One visit is one intervention, whatever else it was about.
+        # One visit counts as one intervention, so the card's other alerts are only resolved.
         own = AlertVerb.RESOLVE if verb == AlertVerb.HELPED and alert_id != first.pk else verb
         left = AlertStep.objects.filter(
             alert=alert_id, actor=person(who), verb=own, undone_at=None, before__seq__gte=seqs[alert_id]
@@ -294,10 +308,10 @@ def take_tap(
 
 
 def step_with_each(alerts: Iterable[TeacherDashboardAlert], step: Callable[[uuid.UUID], _T]) -> list[_T]:
-    """The step with each, in one transaction and with no other step between; answers what it answered.
+    """Call `step` for each alert in one transaction, with no other step in between, and return the results.
 
-    One that refuses, because it closed meanwhile or has nothing to undo, does not hold up the others; raises its
-    `Conflict` where all refuse.
+    An alert whose step raises `Conflict`, because it has closed or has nothing to undo, is skipped. If every
+    step raises, the first `Conflict` is raised again.
     """
     taken, refusals, alerts = [], [], list(alerts)
     with transaction.atomic():
@@ -313,7 +327,11 @@ def step_with_each(alerts: Iterable[TeacherDashboardAlert], step: Callable[[uuid
 
 
 def _lock_events_of(alerts: list[TeacherDashboardAlert]) -> None:
-    """As a worker does, who may end them for the pupil's other class: the classrooms, then the events by id."""
+    """Lock the alerts' classrooms and then their events, each in id order.
+
+    Detection workers lock in the same order. That prevents a deadlock with a worker that is ending these
+    events on behalf of another of the student's classes.
+    """
     for model, keys in (
         (Classroom, [one.classroom_id for one in alerts]),
         (FrustrationEvent, [one.event_id for one in alerts]),
@@ -322,10 +340,11 @@ def _lock_events_of(alerts: list[TeacherDashboardAlert]) -> None:
 
 
 def expire_alerts(*, now: dt.datetime | None = None, limit: int = 500) -> int:
-    """Close open alerts that nothing has touched for long and whose episode is over; how many, at most `limit`.
+    """Expire up to `limit` stale alerts and return how many were closed.
 
-    An hour for a signal, ten minutes for good news. An episode that nobody has closed for three hours, because
-    its state was lost, is ended where it was last heard of.
+    An alert is stale if its episode is over and it has not changed for an hour; a `recovered` alert is stale
+    after ten minutes. An open episode that has not been updated for three hours, because detection lost its
+    state, is first ended at the time of its last update.
     """
     now = now or timezone.now()
     _end_lost_episodes(now)
@@ -340,13 +359,14 @@ def expire_alerts(*, now: dt.datetime | None = None, limit: int = 500) -> int:
 
 
 def _untouched(length: dt.timedelta, now: dt.datetime) -> Q:
-    """Last changed so long ago, or so far ahead: by a clock that has been set back since."""
+    """Match rows last updated more than `length` ago, or that far ahead if the clock was set back."""
     return ~Q(updated_at__range=(now - length, now + length))
 
 
 def _expire(classroom_id: uuid.UUID, alert_id: uuid.UUID, now: dt.datetime) -> int:
-    """Close one, if nobody has acted on it since it was found; 1 or 0."""
-    closed_at = Greatest(F("updated_at"), now)  # by a clock that is years behind it would be deleted as old
+    """Expire one alert unless it has changed since it was selected. Return 1 if it was closed, else 0."""
+    # If the clock is years behind, a `closed_at` of `now` would get the alert deleted as old.
+    closed_at = Greatest(F("updated_at"), now)
     with transaction.atomic():
         seq = take_seq(classroom_id)
         changed = (
@@ -378,10 +398,10 @@ def _step(
     closed: bool = False,
     intervention: dict[str, str] | None = None,
 ) -> TeacherDashboardAlert:
-    """Apply `change` to the alert, remember it, number it, push it.
+    """Apply `change` to the alert, record it as an `AlertStep`, take a new `seq` and push the update.
 
-    The same step again by the same person returns the alert as it is. On a closed alert only a step with
-    `closed` is taken; another raises `Conflict`.
+    A repeat of the last step returns the alert unchanged. A step on a closed alert raises `Conflict`, unless
+    `closed` allows it.
     """
     _check_note(note)
     now = now or timezone.now()
@@ -408,7 +428,7 @@ def _step(
 
 
 def _locked(alert_id: uuid.UUID) -> TeacherDashboardAlert:
-    """Raises `NotFound` where it was erased since it was found."""
+    """Lock and return the alert. Raises `NotFound` if it was erased after it was looked up."""
     alert = TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk=alert_id).first()
     if alert is None:
         raise NotFound
@@ -416,16 +436,22 @@ def _locked(alert_id: uuid.UUID) -> TeacherDashboardAlert:
 
 
 def _is_repeat(alert: TeacherDashboardAlert, verb: AlertVerb, who: Any, note: str) -> bool:
-    """Whether the last step was this very one: what a tap sent twice looks like. An alert that is new came back."""
+    """Return whether this step repeats the last one, as it does when a tap is sent twice.
+
+    If the alert is `new` again, it was reopened after the last step, so this one is not a repeat.
+    """
     if verb == AlertVerb.ON_MY_WAY and alert.is_open:
-        return alert.state == AlertState.HELPING  # not by the last step: a visit may be called off beneath it
+        # Check the state rather than the last step, because a visit can be withdrawn while later steps
+        # remain.
+        return alert.state == AlertState.HELPING
     last = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id").first()
     if last is None or last.verb != verb or verb == AlertVerb.SNOOZE or alert.state == AlertState.NEW:
         return False
     if (note and note != alert.note) or (verb == AlertVerb.HELPED and _has_closed_anew(alert, last)):
         return False
     if last.actor_id != getattr(person(who), "pk", None):
-        # A co-teacher says the same: that is the same step, but two who helped are two visits.
+        # The same action by a co-teacher counts as a repeat, except that two teachers who helped made two
+        # visits.
         return verb in (AlertVerb.ACKNOWLEDGE, AlertVerb.ON_MY_WAY) or (
             verb != AlertVerb.HELPED and not alert.is_open
         )
@@ -433,12 +459,12 @@ def _is_repeat(alert: TeacherDashboardAlert, verb: AlertVerb, who: Any, note: st
 
 
 def _has_closed_anew(alert: TeacherDashboardAlert, step: AlertStep) -> bool:
-    """Whether it came back after this step, which left it closed, and has ended since."""
+    """Return whether the alert was reopened after `step` left it closed, and has closed again since."""
     return alert.closed_at != (_parsed("closed_at", step.before["closed_at"]) or step.at)
 
 
 def _acknowledge(alert: TeacherDashboardAlert, who: Any, at: dt.datetime) -> None:
-    """Note the first teacher who took notice, on the alert and on its event."""
+    """Record the first acknowledgement on the alert and on its event."""
     if alert.acknowledged_at is None:
         alert.acknowledged_at, alert.acknowledged_by = at, person(who)
     if alert.state == AlertState.NEW:
@@ -461,7 +487,11 @@ def _snooze_pupil(alert: TeacherDashboardAlert, until: dt.datetime | None) -> No
 
 
 def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
-    """The alert as it was before the step; what evidence closed since stays closed, what came back waits."""
+    """Restore the alert to what it was before `step`.
+
+    What detection has done since then is kept: an alert that it closed stays closed, and one that it reopened
+    stays `new`.
+    """
     kept: Collection[str] = ()
     if alert.state == AlertState.NEW:
         kept = {*_HOW_IT_ENDED, "helping_at", "helping_by_id"}
@@ -471,12 +501,12 @@ def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
         if name not in kept:
             setattr(alert, name, _parsed(name, step.before[name]))
     if alert.is_open and alert.how_it_ended is not None:
-        # Detection found the alert closed and left it so; nobody else would close it now.
+        # The signal ended while the alert was closed, so detection will not close it again. Close it here.
         alert.state, alert.closed_at, alert.closed_by = alert.how_it_ended, step.at, None
     alert.seq = seq
     alert.save()
     if step.verb == AlertVerb.SNOOZE:
-        # The pupil may rest because of another alert, whose card was snoozed before.
+        # The student may still be snoozed through an earlier snooze of another alert.
         others = AlertStep.objects.filter(
             alert__classroom=alert.classroom_id,
             alert__student=alert.student_id,
@@ -489,12 +519,19 @@ def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
 
 
 def _is_noted(set_out: AlertStep) -> bool:
-    """Whether the visit took place. Help that is noted after its signal has ended closes nothing."""
+    """Return whether the teacher has recorded an intervention since the "On my way" step `set_out`.
+
+    The alert's `closed_by` cannot show this, because help that is recorded after the signal has ended does
+    not close the alert.
+    """
     return set_out.alert.interventions.filter(teacher=set_out.actor_id, at__gte=set_out.at).exists()
 
 
 def _call_off(alert: TeacherDashboardAlert, seq: int) -> None:
-    """Nobody is on the way. What was done since stays, and undoing that does not bring the visit back."""
+    """Withdraw "On my way" while keeping the steps taken since.
+
+    Their saved states are rewritten, so that undoing one of them does not bring the visit back.
+    """
     for later in alert.steps.filter(before__helping_at=_plain(alert.helping_at)):
         later.before |= {"helping_at": None, "helping_by_id": None}
         if later.before["state"] == AlertState.HELPING:

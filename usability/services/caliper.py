@@ -1,4 +1,4 @@
-"""Caliper envelopes: their events become metrics and ratings; nothing else of them is kept."""
+"""Recording Caliper envelopes. Their events become metrics and ratings, and nothing else is kept."""
 
 from __future__ import annotations
 
@@ -29,7 +29,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class _Envelope:
-    """One that was read. `name` is the digest of its events; `metrics` are yet to be judged, each with its event's index."""
+    """A parsed envelope.
+
+    `name` is the digest of its events, used to detect duplicates. `metrics` are not validated yet; each is
+    paired with the index of its event.
+    """
 
     name: str
     metrics: list[tuple[int, dict[str, Any]]]
@@ -45,9 +49,10 @@ def record_envelope(
     received_at: dt.datetime,
     committed: direct.Committed | None = None,
 ) -> Recorded:
-    """Take an envelope's events in, all or none; the same events again are acknowledged and left.
+    """Store an envelope's events atomically. A duplicate is acknowledged but not stored again.
 
-    `owner` tells whose events these are, for the record of repetitions. Raises values.Wrong for what is no envelope.
+    `owner` identifies the sender, and duplicates are detected per owner. Raises `values.Wrong` if `value` is
+    not an envelope.
     """
     envelope = adapter.envelope(value)
     meant = _sorted_out(envelope.data, app_name, received_at - envelope.sent_at, received_at)
@@ -74,7 +79,8 @@ def _record(
         new, decoded = list(compress(envelopes, are_new)), Decoded.joined(compress(judged, are_new))
         ratings = [SatisfactionRating(**asdict(rating)) for one in new for rating in one.ratings]
         if ratings:
-            # All pupils first, and in one order: another transaction may be about the same ones.
+            # Create all the students up front and in one order, to avoid a deadlock with another transaction
+            # that creates the same ones.
             Student.objects.ensure({one.student_id: one.app_name for one in (*decoded.metrics, *ratings)})
         direct.store(decoded, received_at=received_at, committed=committed)
         if ratings:
@@ -95,7 +101,7 @@ def _rejected(envelope: _Envelope, judged: Decoded) -> list[Rejection]:
 def _sorted_out(
     data: list[Any], app_name: str, skew: dt.timedelta, received_at: dt.datetime
 ) -> tuple[list[tuple[int, dict[str, Any]]], list[Rating], list[Rejection]]:
-    """Metrics with the index of their event, ratings, and what is neither."""
+    """Split the events into metrics (each with its event's index), ratings and rejections."""
     metrics, ratings, rejected = [], [], []
     for index, event in enumerate(data):
         made = adapter.meaning_of(event, app_name=app_name, skew=skew)
@@ -112,7 +118,7 @@ def _sorted_out(
 
 
 def _out_of_time(at: dt.datetime, received_at: dt.datetime) -> LeftOut | None:
-    """A rating has the bounds of a metric."""
+    """Return the rejection for a rating whose time is outside the bounds for metrics, else None."""
     if at < received_at - TIMESTAMP_BEFORE_RECEIPT:
         return LeftOut(
             "too_old", f"eventTime is more than {TIMESTAMP_BEFORE_RECEIPT.days} days before receipt"
@@ -123,7 +129,7 @@ def _out_of_time(at: dt.datetime, received_at: dt.datetime) -> LeftOut | None:
 
 
 def _of_event(rejection: Rejection, index: int) -> Rejection:
-    """The refusal of a metric, at the event it was made from."""
+    """Return a metric's rejection with its location changed to the event that the metric came from."""
     return Rejection(
         index, ("body", "data", index), f"{rejection.loc[-1]}: {rejection.msg}", rejection.reason
     )

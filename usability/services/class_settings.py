@@ -1,6 +1,7 @@
-"""What a teacher sets for a class: lesson, pause, budget, quiet hours, which signals, seats.
+"""What a teacher sets for a class: lessons, pauses, alert budget, quiet hours, detectors and seats.
 
-Each change of detection's policy is a new version of the class's profile; the old ones stay for the back-test.
+Each change to the detection settings creates a new version of the class's detector profile. Old versions are
+kept for back-tests.
 """
 
 from __future__ import annotations
@@ -34,20 +35,25 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
 PAUSE_LIMIT_MINUTES = 24 * 60
-# A request for help that is older when a lesson begins is taken for one of the lesson before.
+# When a lesson begins, a help request older than this is assumed to belong to the previous lesson.
 HAND_STILL_UP = dt.timedelta(minutes=5)
 CLOCK = re.compile(r"([01]\d|2[0-3]):[0-5]\d")
 
 
 def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -> Classroom:
-    """The pupils are here: for `LESSON_LENGTH`, or until another of their classes begins one, all they do counts in this class."""
+    """Begin a lesson, during which all activity of the class's students counts in this class.
+
+    The lesson lasts for `LESSON_LENGTH`, or for a given student until another of their classes begins one.
+    Recent unanswered help requests from other classes are moved to this one.
+    """
     now = now or timezone.now()
     with transaction.atomic():
         classroom = _set(classroom_id, who, lesson_begun_at=now, lesson_ends_at=now + LESSON_LENGTH)
         pupils = pupils_of(classroom.pk)
         record_looks(who, student_ids=pupils, action="begin_lesson")
         waiting = HelpRequest.objects.filter(
-            # One that detection has yet to see has no card; nor have the earlier ones of a button in a loop.
+            # A request has no alert if detection has not seen it yet, or if it is an earlier one of many sent
+            # by a looping button. Of those without an alert, only the latest counts.
             Q(alert__state=AlertState.NEW) | Q(alert=None, pk__in=latest_requests(set(pupils))),
             student__in=pupils,
             requested_at__gte=now - HAND_STILL_UP,
@@ -58,7 +64,7 @@ def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None)
 
 
 def end_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -> Classroom:
-    """What the pupils do counts where it would without this lesson. One that is over keeps its end."""
+    """End the current lesson, if there is one. A lesson that is already over keeps its end time."""
     now, classroom = now or timezone.now(), get_classroom(who, classroom_id)
     return _set(classroom_id, who, lesson_ends_at=now) if classroom.lesson_until(now) else classroom
 
@@ -71,10 +77,11 @@ def note_help(
     at: dt.datetime | None,
     instead_of: dt.datetime | None = None,
 ) -> dt.datetime | None:
-    """When the pupil was last helped without a signal; answers what was noted before, which undoes it.
+    """Set when a student without an alert was last helped, and return the previous value for undo.
 
-    It is no intervention: without an episode there is nothing to measure or to compare with. Raises `NotFound`, and
-    `Conflict` where an undo finds another note than the one it is `instead_of`.
+    This is not an intervention: without an episode there is no effect to measure or compare. An undo passes
+    the value that it expects to replace as `instead_of`, and gets `Conflict` if help has been noted again
+    since. Raises `NotFound` if the student is not in the class.
     """
     classroom = get_classroom(who, classroom_id)
     place = Enrollment.objects.current().filter(classroom=classroom, student_id=student_id)
@@ -89,7 +96,7 @@ def note_help(
 
 
 def pause_class(classroom_id: Any, *, who: Any, minutes: float, now: dt.datetime | None = None) -> Classroom:
-    """Nothing interrupts for so many minutes, help requests aside; the list goes on."""
+    """Pause interruptions, except for help requests, for `minutes`. Alerts are still listed."""
     if not 0 < minutes <= PAUSE_LIMIT_MINUTES:
         raise Invalid("minutes", f"more than 0 and at most {PAUSE_LIMIT_MINUTES}, not {minutes}")
     until = (now or timezone.now()) + dt.timedelta(minutes=minutes)
@@ -97,7 +104,7 @@ def pause_class(classroom_id: Any, *, who: Any, minutes: float, now: dt.datetime
 
 
 def resume_class(classroom_id: Any, *, who: Any) -> Classroom:
-    """Ends the pause."""
+    """End the class's pause."""
     return _set(classroom_id, who, paused_until=None)
 
 
@@ -133,7 +140,7 @@ def _quiet_entry(given: Mapping[str, Any]) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What the settings page asks for, all of it at once. `preset` None keeps the parameters an admin has tuned."""
+    """The values submitted by the settings page. A `preset` of None keeps the parameters an admin tuned."""
 
     alerts: float
     per_minutes: float
@@ -146,10 +153,11 @@ class Wanted:
 def save_settings(
     classroom_id: Any, *, who: Any, wanted: Wanted, known_version: int, offered: Collection[str]
 ) -> DetectorProfile | None:
-    """One new version with all of it; None where it is what holds already.
+    """Save the settings as one new profile version, or return None if they are already in effect.
 
-    `offered` are the detectors the page could turn off; the others stay as they are. Raises `Conflict` where the
-    class's active version (0: none) is not the one the page was made from: somebody has changed it meanwhile.
+    `offered` names the detectors that the page has a switch for; the others are left as they are.
+    `known_version` is the class's active version when the page was rendered, or 0 if it had none. Raises
+    `Conflict` if somebody has changed it since.
     """
     changes = {
         **_budget_changes(wanted.alerts, wanted.per_minutes, wanted.burst),
@@ -164,7 +172,8 @@ def save_settings(
         changes["parameters"] = _parameters(base.parameters, wanted, offered)
         holds = {name: getattr(base, name) for name in changes} | {"parameters": parts_of(base.parameters)}
         if holds == changes:
-            return None  # whatever the version: a save that is sent again has made the newest itself
+            # Checked before the version, because a retried save has already advanced the version itself.
+            return None
         own = base if base.classroom_id else None
         if (own.version if own else 0) != known_version:
             name = name_of(own.state_by if own else None) or "Somebody"
@@ -173,7 +182,7 @@ def save_settings(
 
 
 def _parameters(stored: Mapping[str, Any], wanted: Wanted, offered: Collection[str]) -> dict[str, Any]:
-    """Stored parameters with the page's preset and switches; whatever else an admin has tuned stays."""
+    """Return `stored` with the page's preset and switches applied, keeping whatever else an admin tuned."""
     found = parts_of(stored) if wanted.preset == preset_of(stored) else with_preset(stored, wanted.preset)
     detectors = found["detectors"]
     for name in offered:
@@ -190,9 +199,10 @@ def _parameters(stored: Mapping[str, Any], wanted: Wanted, offered: Collection[s
 
 
 def set_seats(classroom_id: Any, *, who: Any, seats: Mapping[str, str]) -> dict[str, str]:
-    """Who sits where, by pseudonym; "" takes a pupil off the map. Pupils not named keep their place.
+    """Assign `seats` (pseudonym to seat) and return the class's complete seating plan.
 
-    Answers the whole plan. Raises `Invalid` naming the seat that is no place or taken twice.
+    An empty seat takes the student off the map, and students who are not named keep their seats. Raises
+    `Invalid` for a seat that is malformed or assigned twice.
     """
     classroom = get_classroom(who, classroom_id)
     for student_id, place in seats.items():
@@ -206,7 +216,7 @@ def set_seats(classroom_id: Any, *, who: Any, seats: Mapping[str, str]) -> dict[
         plan = {student_id: seats.get(student_id, row.seat) for student_id, row in rows.items()}
         _check_places(plan)
         moved = [row for student_id, row in rows.items() if plan[student_id] != row.seat]
-        # Everybody stands up before anybody sits down: two may change places.
+        # Clear the old seats first, so that two students can swap without violating uniqueness.
         Enrollment.objects.filter(pk__in=[row.pk for row in moved]).update(seat="")
         for row in moved:
             row.seat = plan[row.student_id]

@@ -1,4 +1,4 @@
-"""Frustration events that somebody records or settles by hand; the detection worker writes its own."""
+"""Recording, acknowledging and resolving frustration events outside the detection worker."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ def record_event(
     params_version: str = "",
     classroom: Classroom | None = None,
 ) -> FrustrationEvent:
-    """The open event of that student, app and type: a new one, or the one that is open already.
+    """Return the open event for this student, app and type, creating it if there is none.
 
-    A second record of an open event raises its severity where the new one is worse and replaces the evidence
-    then; it never opens another. Raises `NotFound` for a pupil nobody knows, `Invalid` for a severity.
+    If one is already open and `severity` is higher, its severity and evidence are replaced. Raises `NotFound`
+    for an unknown student and `Invalid` for an unknown severity.
     """
     if severity not in EventSeverity.values:
         raise Invalid("severity", f"one of {', '.join(EventSeverity.values)}, not {severity!r}")
@@ -52,9 +52,9 @@ def record_event(
             detector=detector,
             params_version=params_version,
         )
-        # The partial unique index decides between two at once; the loser finds the winner's row.
+        # The partial unique index decides a race between two inserts; the loser reads the winner's row.
         kept = None
-        while kept is None:  # the winner's may end in between
+        while kept is None:  # retry if the winner's event ends between the insert and the read
             FrustrationEvent.objects.bulk_create([event], ignore_conflicts=True)
             kept = (
                 FrustrationEvent.objects.open()
@@ -69,12 +69,12 @@ def record_event(
 
 
 def acknowledge_event(event_id: Any, *, who: Any, now: dt.datetime | None = None) -> FrustrationEvent:
-    """Seen: time and person of the first who says so stay."""
+    """Mark the event as seen. Only the first acknowledgement's time and user are kept."""
     return _settle(event_id, "acknowledged", who, now or timezone.now())
 
 
 def resolve_event(event_id: Any, *, who: Any, now: dt.datetime | None = None) -> FrustrationEvent:
-    """Settled by a person: time and person of the first stay. An event nobody had seen is seen by this."""
+    """Mark the event as resolved, and as seen if it was not. Only the first time and user are kept."""
     now = now or timezone.now()
     _settle(event_id, "acknowledged", who, now)
     return _settle(event_id, "resolved", who, now)

@@ -1,7 +1,8 @@
-"""A raised hand follows its pupil: requests for help that wait in one class are made again in another.
+"""Moving pending help requests ("raised hands") to the class that a student is in now.
 
-They are made as metrics, and so end as any other does. The first card stays, for the change of class may be a mistake.
-The pupil's screen follows the new one.
+A hand is all of one student's pending requests in one app. It is raised again in the new class as a
+`help_request` metric, so it follows the normal life cycle from there. The alert in the old class stays,
+because the change of class may be a mistake. The student's screen shows the state of the new alert.
 """
 
 from __future__ import annotations
@@ -27,9 +28,12 @@ HANDS_A_CALL = 100
 
 
 def ask_again(requests: QuerySet[HelpRequest], classroom_id: uuid.UUID) -> int:
-    """Bring these to the class in which their pupils count now; how many hands that were. Within a transaction."""
+    """Move `requests` to the classroom that their students are in now, and return the number of hands.
+
+    Must be called in a transaction.
+    """
     waiting = requests.select_for_update(of=["self"], skip_locked=True)
-    # By hand and not by request: a button in a loop makes thousands.
+    # Group the requests by student and app, because a looping button can send thousands.
     hands: defaultdict[tuple[str, str], list[uuid.UUID]] = defaultdict(list)
     for key, student_id, app_name in waiting.values_list("pk", "student_id", "app_name"):
         hands[student_id, app_name].append(key)
@@ -51,12 +55,13 @@ def ask_again(requests: QuerySet[HelpRequest], classroom_id: uuid.UUID) -> int:
 
 
 def pass_on_hands(*, now: dt.datetime) -> int:
-    """Bring hands that are up in a class which their pupil has left to the present one; how many.
+    """Move hands from classes that their students have left to the current ones, and return the count.
 
-    They are looked for, not told: a move may be an import, or two forms of the admin with a pause between them.
+    This polls instead of being notified of a move, because a move can be a roster import, or two separate
+    admin forms with a pause between them.
     """
     waiting = _left_behind(now)
-    # The latest request says how a hand stands: the pupil may have asked again, and been heard.
+    # Only the latest request decides: the student may have asked again and been answered.
     latest = latest_requests(set(waiting.values_list("student_id", flat=True)))
     hands = list(waiting.filter(pk__in=latest).values_list("student_id", "app_name")[:HANDS_A_CALL])
     roster = Roster(places_of({student_id for student_id, _ in hands}))
@@ -69,15 +74,20 @@ def pass_on_hands(*, now: dt.datetime) -> int:
 
 
 def _taken_back(student_ids: set[str]) -> list[tuple[str, str]]:
-    """The hands that are down, as pupil and app. A card does not hear of that where it was said in another class."""
+    """Return the (student, app) pairs whose latest request was withdrawn.
+
+    The alert does not show this if the withdrawal counted in another class.
+    """
     latest = HelpRequest.objects.filter(pk__in=latest_requests(student_ids))
     return list(latest.filter(alert=None, done_at__isnull=False).values_list("student_id", "app_name"))
 
 
 def latest_requests(student_ids: set[str]) -> list[uuid.UUID]:
-    """Of each in each app, by when it was made: a request may overtake the taking back of an earlier one.
+    """Return the id of each student's latest request in each app.
 
-    Asked by itself: within another query the planner may compare each request with each.
+    Requests are ordered by when they were made, because a new one can arrive before the withdrawal of an
+    earlier one. This is a separate query because, as a subquery, the planner may compare every request with
+    every other.
     """
     requests = HelpRequest.objects.filter(student__in=student_ids)
     latest_first = requests.order_by("student_id", "app_name", "-requested_at", "-pk")
@@ -85,7 +95,10 @@ def latest_requests(student_ids: set[str]) -> list[uuid.UUID]:
 
 
 def _left_behind(now: dt.datetime) -> QuerySet[HelpRequest]:
-    """Requests to which nobody is on the way, of pupils who have a class and no longer the one in which they asked."""
+    """Return the pending requests of students who have left the class they asked in and are in another.
+
+    Requests to which a teacher is already on the way are excluded.
+    """
     places = Enrollment.objects.current().filter(student=OuterRef("student"))
     return HelpRequest.objects.filter(
         Q(alert=None) | Q(alert__state__in=(AlertState.NEW, AlertState.ACKNOWLEDGED)),

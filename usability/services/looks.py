@@ -1,4 +1,4 @@
-"""Who has looked at one learner: the record that the law and the parents may ask for."""
+"""The access log: who has looked at which student. The law or parents may require this record."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from usability.access import person
 from usability.models import StudentAccess
 
 VISIT = dt.timedelta(hours=1)
-"""For so long a page that draws a part of itself anew is the look that opened it."""
+"""For this long after a page is opened, refreshing a part of it is not logged as another access."""
 
 
 def record_look(who: Any, *, student_id: str, action: str) -> None:
-    """Note that the caller has seen, or done something with, one learner's records. Never changed later."""
+    """Log that the caller has viewed or acted on a student's records. Entries are never changed."""
     record_looks(who, student_ids=[student_id], action=action)
 
 
 def continue_look(who: Any, *, student_id: str, action: str) -> None:
-    """The same, unless this person's look is in the record from less than a `VISIT` ago."""
+    """Log an access, unless this user's same `action` on the student was logged within the last `VISIT`."""
     recent = StudentAccess.objects.filter(student_id=student_id, at__gt=timezone.now() - VISIT)
     if not recent.filter(user=person(who), action=action).exists():
         record_look(who, student_id=student_id, action=action)
 
 
 def record_looks(who: Any, *, student_ids: Iterable[str], action: str) -> None:
-    """The same for several learners at once, such as those of a list."""
+    """Log one access for each of several students, such as those in a list."""
     key_name = who.name if isinstance(who, Principal) and who.kind == "key" else ""
     user = person(who)
     StudentAccess.objects.bulk_create(

@@ -1,4 +1,4 @@
-"""Recording metrics from code; requests of apps go by the buffer of ingest, past the same door."""
+"""Recording metrics from Python code, with the same validation as ingest but without its buffer."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from usability.models import App
 
 
 def record_metrics(metrics: Sequence[Mapping[str, Any]]) -> Recorded:
-    """Store metrics, each a mapping with the fields of the API; those that break a rule are named and left out.
+    """Store metrics, given as mappings with the API's fields. Invalid ones are skipped and reported.
 
-    Durable once the surrounding transaction has committed.
+    They are durable once the surrounding transaction has committed.
     """
     now = timezone.now()
     decoded = judge_values(list(metrics), received_at=now, rules=Rules(own_types=own_types))
@@ -25,6 +25,6 @@ def record_metrics(metrics: Sequence[Mapping[str, Any]]) -> Recorded:
 
 
 def own_types(app_name: str) -> list[str]:
-    """The metric types an app has registered beyond the common ones."""
+    """Return the metric types that the app has registered in addition to the built-in ones."""
     found = App.objects.filter(name=app_name).values_list("metric_types", flat=True).first()
     return found or []

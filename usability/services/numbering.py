@@ -1,4 +1,4 @@
-"""The order of change within a classroom: one counter, taken with the row locked."""
+"""Per-classroom sequence numbers (`seq`), which order the changes that dashboards follow."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 
 def take_seq(classroom_id: uuid.UUID) -> int:
-    """A fresh number of the classroom; the classroom's row stays locked until commit.
+    """Return the classroom's next sequence number, locking its row until the commit.
 
-    Because the row is locked, numbers become visible in their order: a reader that has seen n has seen all
-    below n. Must be called within a transaction, and before any alert of the classroom is locked, so that
-    two writers meet on the classroom first.
+    The lock makes numbers visible in order: a reader that has seen n has seen everything below n. Call this
+    in a transaction and before locking any of the classroom's alerts, so that all writers lock the classroom
+    first.
     """
     assert connection.in_atomic_block, "a number taken outside a transaction orders nothing"
     with connection.cursor() as cursor:
@@ -33,7 +33,10 @@ def take_seq(classroom_id: uuid.UUID) -> int:
 
 
 def take_seqs_of_free(counts: Mapping[uuid.UUID, int]) -> dict[uuid.UUID, int]:
-    """As `take_seq`, the first of so many numbers, of each classroom that is there and that nobody else has locked."""
+    """Reserve `counts[id]` sequence numbers in each classroom, and return the first number of each.
+
+    Like `take_seq`, but classrooms that are locked by another transaction or do not exist are skipped.
+    """
     assert connection.in_atomic_block, "a number taken outside a transaction orders nothing"
     with connection.cursor() as cursor:
         cursor.execute(

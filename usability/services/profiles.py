@@ -1,7 +1,8 @@
-"""Versions of detector profiles: written once, checked before they are stored, moved from state to state.
+"""Creating versions of detector profiles and moving them between states.
 
-A version never changes; what changes is whether it is a draft, in shadow, active or retired. The worker reads
-the active ones every second.
+A version is validated before it is stored, and its settings never change afterwards. Only its state does:
+draft, shadow, active or retired. Versions are numbered per scope, which is a classroom (or all of them) and
+an app (or all of them). The worker reads the active versions every second.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from usability.push import hint_after_commit
 from usability.services.numbering import take_seq
 
 SETTLED = ("parameters", "alerts_per_10_min", "alert_burst", "quiet_hours")
-# "gaia profiles" in ASCII: versions of profiles for every class come one by one.
+# The advisory lock that serialises changes to profiles without a classroom: "gprf" in ASCII.
 _LOCK = 0x67707266
 
 
@@ -38,9 +39,10 @@ def save_version(
     note: str = "",
     changes: Mapping[str, Any],
 ) -> DetectorProfile:
-    """A new version for that place: the active one there, else the newest, else what holds for all, with changes.
+    """Create a new version for `classroom` and `app_name`, with `changes` applied.
 
-    Raises `Invalid` naming the parameter where detection would not accept it.
+    It starts from the scope's active version, else its newest version, else the active global profile. Raises
+    `Invalid`, naming the parameter, if detection would not accept the result.
     """
     if state not in (ProfileState.DRAFT, ProfileState.SHADOW, ProfileState.ACTIVE):
         raise Invalid("state", f"draft, shadow or active, not {state!r}")
@@ -68,7 +70,10 @@ def save_version(
 
 
 def set_state(profile_id: Any, state: str, *, who: Any) -> DetectorProfile:
-    """Move a version to another state; the one that was there before it is retired. Raises `NotFound`, `Conflict`."""
+    """Move a version to `state`, retiring any active or shadow version that it replaces.
+
+    Raises `NotFound`, or `Conflict` if an active version would move to any state but retired.
+    """
     if state not in ProfileState.values:
         raise Invalid("state", f"one of {', '.join(ProfileState.values)}, not {state!r}")
     with transaction.atomic():
@@ -81,7 +86,9 @@ def set_state(profile_id: Any, state: str, *, who: Any) -> DetectorProfile:
             return row
         if row.state == ProfileState.ACTIVE and state != ProfileState.RETIRED:
             raise Conflict(f"{row} is active: retire it, or make another version active in its place.")
-        if state != ProfileState.RETIRED:  # one of a restore, or of other detectors, must be able to go
+        # A version that is no longer valid (restored from a backup, or written for other detectors) can still
+        # be retired.
+        if state != ProfileState.RETIRED:
             checked(row)
         _enter(row, state, who, timezone.now())
         row.save(update_fields=["state", "state_at", "state_by", "updated_at"])
@@ -91,14 +98,17 @@ def set_state(profile_id: Any, state: str, *, who: Any) -> DetectorProfile:
 def made_active_since(
     moment: dt.datetime, classroom: Classroom | None, app_name: str
 ) -> DetectorProfile | None:
-    """The active version of that place, if it became so later. Within a transaction, until whose end no other does."""
+    """Return the scope's active version if it was activated after `moment`, else None.
+
+    Call this in a transaction. No other version can be activated in the scope until that ends.
+    """
     _lock(classroom)
     here = DetectorProfile.objects.filter(classroom=classroom, app_name=app_name)
     return here.filter(state=ProfileState.ACTIVE, state_at__gt=moment).first()
 
 
 def checked(row: DetectorProfile) -> None:
-    """Raises `Invalid` naming the parameter where detection would not accept the row."""
+    """Raise `Invalid`, naming the parameter, if detection would not accept the profile."""
     try:
         profile_of(row)
     except InvalidProfile as wrong:
@@ -111,7 +121,7 @@ def checked(row: DetectorProfile) -> None:
 
 
 def _enter(row: DetectorProfile, state: str, who: Any, now: dt.datetime) -> None:
-    """Put the row into the state, and out of it whichever was there."""
+    """Set the state of `row` without saving it, and retire the active or shadow version it replaces."""
     row.state, row.state_at, row.state_by = state, now, person(who)
     if state in (ProfileState.ACTIVE, ProfileState.SHADOW):
         others = DetectorProfile.objects.filter(
@@ -123,7 +133,7 @@ def _enter(row: DetectorProfile, state: str, who: Any, now: dt.datetime) -> None
 
 
 def _lock(classroom: Classroom | None) -> None:
-    """Versions of one place come one by one: by the class's row, or by a lock where there is no class."""
+    """Serialise changes to a scope's versions: lock the classroom's row, or `_LOCK` if there is none."""
     if classroom is not None:
         Classroom.objects.select_for_update(no_key=True).get(pk=classroom.pk)
         return
@@ -132,7 +142,10 @@ def _lock(classroom: Classroom | None) -> None:
 
 
 def save_candidate(wish: Wish, *, who: Any, classroom_id: Any, state: str, note: str = "") -> DetectorProfile:
-    """The parameters a back-test has tried, as a new version for that class (None: for every one) and its app."""
+    """Save the parameters that a back-test tried as a new version for its app.
+
+    A `classroom_id` of None saves them for all classrooms.
+    """
     try:
         classroom = Classroom.objects.get(pk=classroom_id) if classroom_id else None
     except (Classroom.DoesNotExist, ValidationError) as error:

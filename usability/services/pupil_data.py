@@ -1,8 +1,8 @@
-"""All that is kept about one pupil: handed out as a whole, and erased for good.
+"""Exporting and permanently erasing everything that is stored about one student.
 
-By the pseudonym, which is all that apps, metrics and statements know. Numbers of a class (snapshots, baselines,
-counts of an app's health) name nobody and stay. The record of who looked at a pupil stays as well, and so does the
-admin's of who changed the pupil's row: they are kept for the law, and by the pseudonym alone.
+Both work by pseudonym, which is all that apps, metrics and xAPI statements know. Aggregates (class snapshots,
+baselines, app health counts) identify nobody and are not erased. The access log and the admin's change log
+are kept for legal reasons, with the pseudonym only.
 """
 
 from __future__ import annotations
@@ -48,9 +48,10 @@ DAY = dt.timedelta(days=1)
 
 
 def export_pupil(student_id: str, *, who: Any) -> Generator[bytes, None, None]:
-    """JSON lines, each `{"record": "metric", …}` with one row as it is stored; the look is recorded. Raises NotFound.
+    """Log the access and return the student's data as JSON lines. Raises `NotFound`.
 
-    Read in parts: a pupil's year takes no more memory than a day.
+    Each line is one stored row, such as `{"record": "metric", …}`. Rows are read in batches, so memory use
+    does not grow with the amount of data.
     """
     if not is_known(student_id):
         raise NotFound
@@ -59,11 +60,13 @@ def export_pupil(student_id: str, *, who: Any) -> Generator[bytes, None, None]:
 
 
 def erase_pupil(student_id: str, *, who: Any) -> Iterator[tuple[str, int]]:
-    """Erases step by step, each a short transaction of its own: after each, what was erased and how many rows.
+    """Return an iterator that erases the student in short transactions. Raises `NotFound`.
 
-    Run to its end nothing is left; stopped anywhere, it goes on from there when it is begun again. A worker forgets
-    the pupil two hours after the last report, and an app that goes on reporting begins anew: end that first. Raises
-    NotFound.
+    After each step it yields the kind of record erased and the number of rows. Nothing is left once it is
+    exhausted. If it is interrupted, calling this again resumes the erasure.
+
+    A detection worker forgets the student two hours after their last metric. An app that keeps reporting
+    creates the student again, so stop it first.
     """
     if not is_known(student_id):
         raise NotFound
@@ -72,9 +75,10 @@ def erase_pupil(student_id: str, *, who: Any) -> Iterator[tuple[str, int]]:
 
 
 def erase_gone(*, since: dt.datetime) -> int:
-    """Erase who pupils were that have been in no class since then, some at a time; how many.
+    """Delete a batch of `Student` rows that have been in no class since `since`, and return how many.
 
-    Only where nothing is kept any more that a teacher could ask the name of.
+    A student is kept as long as an alert, event, help request or rating refers to them, because a teacher may
+    still need the name.
     """
     in_use = Q(classroom__is_archived=False) | Q(classroom__updated_at__gte=since)
     there = Enrollment.objects.filter(Q(ended_on__gte=since.date()) | Q(in_use, ended_on=None))
@@ -85,7 +89,7 @@ def erase_gone(*, since: dt.datetime) -> int:
     with transaction.atomic():
         free = rows.select_for_update(of=["self"], skip_locked=True)
         locked = list(free.values_list("pk", flat=True)[:GONE_A_CALL])
-        # Asked again: one may have been put into a class before the row was locked.
+        # Check again, because a student may have been enrolled before the row was locked.
         gone = list(rows.filter(pk__in=locked).values_list("student_id", flat=True))
         for student_id in gone:
             _erase_log_names(student_id)
@@ -94,9 +98,10 @@ def erase_gone(*, since: dt.datetime) -> int:
 
 
 def erase_late_examples(result: dict[str, Any]) -> None:
-    """Take out of a back-test that has just been stored whoever was erased while it ran.
+    """Remove from a just-stored back-test the examples of students who were erased while it ran.
 
-    An erasure takes the metrics before the examples: of a pupil who has some still, it will find these itself.
+    Erasure deletes metrics before examples. If a student still has metrics, an erasure in progress will
+    therefore find these examples itself.
     """
     for student_id in {one["student_id"] for shown in result["examples"].values() for one in shown}:
         if student_id and not UsabilityMetric.objects.filter(student_id=student_id).exists():
@@ -104,8 +109,8 @@ def erase_late_examples(result: dict[str, Any]) -> None:
 
 
 def is_known(student_id: str) -> bool:
-    """Whether anything is kept about such a pupil, be it the name in a card about a class or in a back-test."""
-    # The empty id stands for nobody in the record store and in back-tests: those rows are the apps' own.
+    """Return whether anything is stored about the student, even a mention in a class alert or back-test."""
+    # In the xAPI store and in back-tests, an empty id marks rows that belong to the app and to no student.
     if not student_id:
         return False
     return (
@@ -116,7 +121,7 @@ def is_known(student_id: str) -> bool:
 
 
 def _kept(student_id: str) -> list[tuple[str, QuerySet[Any]]]:
-    """The rows about a pupil, by what a line of them is called."""
+    """Return the querysets of the student's rows, each with its record name in the export."""
     of_alert = Q(alert__student_id=student_id)
     return [
         ("student", Student.objects.filter(student_id=student_id)),
@@ -139,7 +144,7 @@ def _lines(student_id: str) -> Generator[bytes, None, None]:
     for kind, rows in [*_kept(student_id), ("look", looks)]:
         for row in _in_parts(rows):
             yield msgspec.json.encode({"record": kind, **_plain(row)}) + b"\n"
-    for row_id in attachments_of_student(student_id):  # one at a time: each may have megabytes
+    for row_id in attachments_of_student(student_id):  # one at a time, since each can be megabytes
         for row in XapiAttachment.objects.filter(pk=row_id):
             yield msgspec.json.encode({"record": "attachment", **_plain(row)}) + b"\n"
     for card in _in_parts(_cards_naming(student_id).order_by("id")):
@@ -150,7 +155,7 @@ def _lines(student_id: str) -> Generator[bytes, None, None]:
 
 
 def _examples(test: Any, student_id: str) -> list[dict[str, Any]]:
-    """What a back-test shows of the pupil: an alert that other parameters would have raised, lost or moved."""
+    """Return the student's examples in a back-test: alerts that its parameters would add, lose or move."""
     return [
         {"back_test_id": test.pk, "change": change, **one}
         for change, shown in test.result["examples"].items()
@@ -160,7 +165,7 @@ def _examples(test: Any, student_id: str) -> list[dict[str, Any]]:
 
 
 def _mention(card: Any, student_id: str) -> dict[str, Any]:
-    """Not the row as it is stored: its details name classmates, and so may a teacher's note."""
+    """Return the exportable fields of a class alert. Its details and note may name other students."""
     columns = ("classroom_id", "app_name", "alert_type", "detected_at", "closed_at")
     return {
         "alert_id": card.pk,
@@ -171,7 +176,10 @@ def _mention(card: Any, student_id: str) -> dict[str, Any]:
 
 
 def _in_parts(rows: QuerySet[Any]) -> Iterator[Model]:
-    """By their first order and their key. A cursor would need a transaction that is open while the client reads."""
+    """Yield `rows` in batches, using keyset pagination on their first ordering field and primary key.
+
+    A server-side cursor would keep a transaction open for as long as the client takes to read.
+    """
     by = str(next(iter(rows.query.order_by), "pk"))
     rows = left = rows.order_by(by, "pk")
     while part := list(left[:ROWS_A_READ]):
@@ -181,7 +189,7 @@ def _in_parts(rows: QuerySet[Any]) -> Iterator[Model]:
 
 
 def _plain(row: Model) -> dict[str, Any]:
-    """A row's columns by the names of its fields; what another row's key is has `_id`."""
+    """Return the row's columns by attribute name, so foreign keys end in `_id`."""
     return {field.attname: getattr(row, field.attname) for field in row._meta.concrete_fields}  # noqa: SLF001
 
 
@@ -189,15 +197,17 @@ def _erasing(student_id: str) -> Iterator[tuple[str, int]]:
     classrooms = _classrooms_of(student_id)
     yield "checkpoint", RoomCheckpoint.objects.filter(classroom_id__in=classrooms).delete()[0]
     yield from _erase_metrics(student_id)
-    if not hours.is_aggregate():  # TimescaleDB's own follows the rows
+    if not hours.is_aggregate():  # TimescaleDB's continuous aggregate catches up at its next refresh.
         yield "hour", hours.forget(student_id)
     yield "statement", delete_student(student_id)
     yield from _erase_examples(student_id)
     yield "log_name", _erase_log_names(student_id)
-    # Alerts before events, each with all that hangs on it; last the pupil, by whom all of it is found again.
+    # Delete alerts before events, each with its dependent rows. The student's row goes last, because a
+    # resumed erasure finds the rest through it.
     for kind in ("alert", "event", "help_request", "rating", "enrollment"):
         yield from _erase_rows(kind, student_id, classrooms)
-    yield from _erase_mentions(student_id)  # detection names whoever is enrolled
+    # After the enrollments, because detection would mention an enrolled student again.
+    yield from _erase_mentions(student_id)
     yield from _erase_rows("student", student_id, classrooms)
 
 
@@ -208,7 +218,7 @@ def _classrooms_of(student_id: str) -> list[uuid.UUID]:
 
 
 def _erase_metrics(student_id: str) -> Iterator[tuple[str, int]]:
-    """A day of event time at a time: one pupil's day is a few thousand rows, found by the table's own key."""
+    """Delete the student's metrics one day at a time: a few thousand rows, found by the table's key."""
     rows = UsabilityMetric.objects.filter(student_id=student_id)
     while (first := rows.aggregate(first=Min("timestamp"))["first"]) is not None:
         with connection.cursor() as cursor:
@@ -225,9 +235,9 @@ def _cards_naming(student_id: str) -> QuerySet[TeacherDashboardAlert]:
 
 
 def _erase_mentions(student_id: str) -> Iterator[tuple[str, int]]:
-    """The pupil's name in cards about the whole class; the card stays for the others.
+    """Remove the student from alerts about a whole class. The alerts remain for the other students.
 
-    Detection changes an open card too, so each is held while it is changed.
+    Each alert is locked while it is edited, because detection also updates open alerts.
     """
     cards = _cards_naming(student_id)
     while keys := list(cards.values_list("pk", flat=True)[:ROWS_A_STEP]):
@@ -249,7 +259,7 @@ def _tests_showing(student_id: str) -> QuerySet[BackTest]:
 
 
 def _erase_examples(student_id: str) -> Iterator[tuple[str, int]]:
-    """What back-tests show of the pupil as examples; their counts name nobody and stay."""
+    """Remove the student's examples from back-tests. Their counts identify nobody and are kept."""
     tests = _tests_showing(student_id)
     for key in list(tests.values_list("pk", flat=True)):
         with transaction.atomic():
@@ -265,7 +275,7 @@ def _erase_examples(student_id: str) -> Iterator[tuple[str, int]]:
 
 
 def _erase_log_names(student_id: str) -> int:
-    """The admin's record calls the pupil as the row did when it was changed: by name."""
+    """Replace the student's name with the pseudonym in the admin's change log, and return the count."""
     keys = [str(key) for key in Student.objects.filter(student_id=student_id).values_list("pk", flat=True)]
     entries = LogEntry.objects.filter(
         content_type=ContentType.objects.get_for_model(Student), object_id__in=keys
@@ -274,20 +284,25 @@ def _erase_log_names(student_id: str) -> int:
 
 
 def _erase_rows(kind: str, student_id: str, classrooms: list[uuid.UUID]) -> Iterator[tuple[str, int]]:
-    """Workers and teachers lock the classroom first: while a step has it, they neither hold these rows nor add to them."""
+    """Delete the student's rows of one `kind` in batches, each with the classrooms locked.
+
+    Workers and teachers lock the classroom first, so during a batch they neither hold these rows nor add to
+    them.
+    """
     rows = dict(_kept(student_id))[kind]
     while keys := list(rows.values_list("pk", flat=True)[:ROWS_A_STEP]):
         with transaction.atomic():
             list(Classroom.objects.select_for_update(no_key=True).filter(pk__in=classrooms).order_by("pk"))
             step = rows.model.objects.filter(pk__in=keys)
-            # Others hang rows on these too, and one that came after Django has looked would fail the commit.
+            # Lock the rows too. Other writers add rows that reference them, and one added after Django has
+            # collected the cascade would fail the commit.
             list(step.select_for_update().order_by("pk").values("pk"))
-            if rows.model is Student:  # an admin may have saved the row since
+            if rows.model is Student:  # an admin may have saved the row since the first pass
                 _erase_log_names(student_id)
             deleted = step.delete()[1]
         yield kind, deleted.get(rows.model._meta.label, 0)  # noqa: SLF001
 
 
 def export_name(student_id: str) -> str:
-    """What a file with the export is called."""
+    """Return the file name for the student's export."""
     return f"pupil-{student_id.replace('/', '_')}-{timezone.now():%Y-%m-%d}.jsonl"

@@ -1,4 +1,4 @@
-"""What pupils say about an app, and the tokens with which their browsers may say it."""
+"""Students' ratings of apps, and the session tokens with which their browsers send them."""
 
 from __future__ import annotations
 
@@ -36,11 +36,12 @@ def record_rating(
     now: dt.datetime | None = None,
     committed: direct.Committed | None = None,
 ) -> SatisfactionRating:
-    """The pupil's rating of this sitting; a second one of the same sitting replaces the first.
+    """Store a student's rating of an app session, replacing any earlier rating of the same session.
 
-    Detection hears of each rating once: a metric is stored with a new or another one, in the same transaction, and
-    `committed` is told of it after the commit (as `ingest.direct.store` does). A pupil nobody knew is kept,
-    unassigned. Raises `Invalid` for a rating outside 1..5 or too long a text.
+    A new or changed rating is also stored as a metric in the same transaction, so detection sees it exactly
+    once. `committed` is called with that metric after the commit, as in `ingest.direct.store`. An unknown
+    student is created without a class. Raises `Invalid` if the rating is outside 1..5 or the text is too
+    long.
     """
     if isinstance(rating, bool) or not isinstance(rating, int) or not 1 <= rating <= 5:
         raise Invalid("rating", f"a whole number from 1 to 5, not {rating!r}")
@@ -63,7 +64,10 @@ def _record_now(
     now: dt.datetime | None,
     committed: direct.Committed | None,
 ) -> list[SatisfactionRating]:
-    """At the bell a whole school rates. Those of one app share a transaction; of two for one sitting the later counts."""
+    """Store concurrent ratings of one app in one transaction, since a whole school rates at the bell.
+
+    Of two ratings for the same session, the later one wins.
+    """
     now = now or timezone.now()
     for one in told:
         one.created_at = now
@@ -77,16 +81,17 @@ def record_ratings(
     now: dt.datetime,
     committed: direct.Committed | None = None,
 ) -> list[SatisfactionRating]:
-    """`record_rating` for many at once, in a handful of queries whatever their number; what is stored of each now.
+    """Store many ratings like `record_rating`, in a constant number of queries, and return their rows.
 
-    Each was given at its `created_at`, and they are taken in that order. A row has the time of the rating that stands.
+    The ratings are applied, and their rows returned, in order of `created_at`, which is when each was given.
+    A row carries the time of its current rating.
     """
     told = sorted(told, key=lambda one: one.created_at)
     with transaction.atomic():
         places = roster.Roster(roster.look_up({one.student_id: one.app_name for one in told}))
         for one in told:
             one.classroom_id = places.classroom_of(one.student_id, one.app_name)
-        # In one order, so that two requests never wait for each other.
+        # Insert in a fixed order, so that two requests cannot deadlock.
         SatisfactionRating.objects.bulk_create(sorted(told, key=_sitting), ignore_conflicts=True)
         there = SatisfactionRating.objects.select_for_update().filter(
             student_id__in={one.student_id for one in told}, session_id__in={one.session_id for one in told}
@@ -95,12 +100,13 @@ def record_ratings(
         changed, again = {}, []
         for one in told:
             row = rows[_sitting(one)]
-            if one.created_at < min(row.created_at, now):  # overtaken on its way; one given now never is
+            # A later rating arrived first. A rating that is given right now is never skipped.
+            if one.created_at < min(row.created_at, now):
                 continue
             if row.pk == one.pk or row.rating != one.rating:
                 changed[row.pk] = one
             if (row.rating, row.feedback_text) != (one.rating, one.feedback_text):
-                row.classroom_id = one.classroom_id  # a sitting may outlast a lesson
+                row.classroom_id = one.classroom_id  # an app session may outlast a lesson
             if row.pk != one.pk:
                 row.rating, row.feedback_text, row.updated_at = one.rating, one.feedback_text, now
                 row.created_at = one.created_at
@@ -112,14 +118,17 @@ def record_ratings(
 
 
 def _sitting(rating: SatisfactionRating) -> tuple[str, str, str]:
-    """What has one rating."""
+    """Return the key of the app session, which has at most one rating."""
     return rating.student_id, rating.app_name, rating.session_id
 
 
 def _tell_detection(
     changed: list[SatisfactionRating], now: dt.datetime, committed: direct.Committed | None
 ) -> None:
-    """Store ratings as metrics. They name no sitting: one given on leaving must not look like a new beginning."""
+    """Store the ratings as metrics, so that detection sees them.
+
+    The metrics have no `session_id`: a rating given on leaving must not look like the start of a new session.
+    """
     if not settings.GAIA.usability_metrics_enabled:
         return
     metrics = [
@@ -138,7 +147,7 @@ def _tell_detection(
 
 @dataclass(frozen=True, slots=True)
 class SessionToken:
-    """A signed token a pupil's browser may hold, and when it ends."""
+    """A signed token that a student's browser may hold, and its expiry time."""
 
     token: str
     expires_at: dt.datetime
@@ -147,10 +156,10 @@ class SessionToken:
 def issue_session_token(
     *, who: Any, student_id: str, app_name: str, ttl_s: int = 3600, now: dt.datetime | None = None
 ) -> SessionToken:
-    """A token for one pupil in one app, for an app's own server to hand to the pupil's browser.
+    """Issue a token for one student in one app, which the app's server passes to the browser.
 
-    Raises `NotPermitted` where the key may not write metrics or belongs to another app, `Invalid` for a
-    lifetime outside 1 s to a day.
+    Raises `NotPermitted` if the key may not write metrics or belongs to another app, and `Invalid` if `ttl_s`
+    is not between one second and one day.
     """
     if not isinstance(who, keys.Principal) or who.kind != "key" or not who.has_any(Scope.METRICS_WRITE):
         raise NotPermitted("A session token is made with an API key of the scope metrics:write.")

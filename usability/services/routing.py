@@ -1,4 +1,4 @@
-"""Which classroom a pupil's signal belongs to when nobody says: the same rule as at the door of ingest."""
+"""Choosing the classroom for an alert or event that names none, by the same rule as ingest."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ from usability.models import Classroom
 
 
 def classroom_of(student_id: str, app_name: str = "") -> Classroom | None:
-    """The classroom the pupil is in now for that app; None where no current enrollment says."""
+    """Return the classroom in which the student's activity in the app counts now, or None."""
     classroom_id = Roster(look_up({student_id: app_name})).classroom_of(student_id, app_name)
     return None if classroom_id is None else Classroom.objects.filter(pk=classroom_id).first()
