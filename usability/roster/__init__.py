@@ -1,1 +1,1 @@
-"""Rosters as OneRoster CSV: `parse` reads a zip, `plan` compares it with the database, `apply` writes."""
+"""OneRoster CSV import: `parse` reads the zip, `plan` compares it with the database, `apply` writes."""

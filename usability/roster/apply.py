@@ -1,4 +1,4 @@
-"""Writes what a plan says, a set of rows at a time, all of it or nothing."""
+"""Writing an import plan to the database, with bulk statements in a single transaction."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from usability.roster.parse import RosterFile
 from usability.roster.plan import Change, Ending, Plan, plan_import
 
 ROWS_A_STATEMENT = 1_000
-# The advisory lock of this one duty: any number nobody else takes, here the letters "rost".
+# The advisory lock that serialises imports. Any unused number would do; this is "rost" in ASCII.
 LOCK = 0x726F7374
 PSEUDONYM_SALT = "usability.roster.pseudonym"
-PSEUDONYM_CHARACTERS = 24  # 96 bits: no two of a million pupils share one
+PSEUDONYM_CHARACTERS = 24  # 96 bits, so a collision among a million students is negligible
 
 
 def pseudonym_of(sourced_id: str) -> str:
-    """The stable pseudonym of a pupil whose roster has no usable one: keyed by SECRET_KEY, never the name."""
+    """Return a stable pseudonym for a student without a usable id: an HMAC keyed with SECRET_KEY."""
     digest = salted_hmac(PSEUDONYM_SALT, sourced_id, algorithm="sha256").hexdigest()
     return f"p-{digest[:PSEUDONYM_CHARACTERS]}"
 
 
 def import_roster(roster: RosterFile, *, now: dt.datetime, is_dry_run: bool = False) -> Plan:
-    """Compare and, unless it is a dry run, write in the same transaction; gives what was compared.
+    """Plan the import and, unless it is a dry run, apply it in the same transaction. Return the plan.
 
-    Imports come one after another. Raises RosterError, and Django's IntegrityError where somebody else
-    changed the roster in between; nothing is written then.
+    Imports run one at a time. Raises `RosterError`, or Django's `IntegrityError` if somebody else changed the
+    roster concurrently. Nothing is written in either case.
     """
     if is_dry_run:
         return plan_import(roster, now=now, pseudonym=pseudonym_of)
@@ -58,8 +58,8 @@ def _write(plan: Plan, now: dt.datetime) -> None:
     )
     _places(plan, class_keys, now)
     _teachers(plan, class_keys, now)
-    # Last, for whoever asks for help waits for the row of a pupil who is being added. That places name pupils who are not
-    # there yet is judged when the transaction ends.
+    # Write students last, because a help request blocks on the row of a student who is being inserted. The
+    # enrollments above may refer to them already, since foreign keys are checked at the commit.
     _pupils(plan, school_keys, now)
 
 
@@ -87,17 +87,18 @@ def _classes(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
 
     _create(Classroom, (room(row) for row in plan.classes.added))
     touched = [one.key for one in (*plan.classes.changed, *plan.classes.ended)]
-    # In the order in which detection takes classes, or each could wait for what the other has.
+    # Lock the classrooms in the same order as detection does, to avoid a deadlock.
     list(Classroom.objects.select_for_update(no_key=True).filter(pk__any=touched).order_by("pk"))
     changed = [room(change.row, pk=change.key, updated_at=now) for change in plan.classes.changed]
-    # A new Classroom object is not archived: one that comes back is used again.
+    # `is_archived` is False on these new instances, so a class that returns to the roster is unarchived.
     _update(Classroom, changed, ["name", "subject", "school", "is_archived"])
     ended = [ending.key for ending in plan.classes.ended]
     Classroom.objects.filter(pk__any=ended).update(is_archived=True, updated_at=now)
 
 
 def _pupils(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
-    # In the order of `StudentQuerySet.ensure`: an app may be naming the same pupils, and would wait for us as we for it.
+    # Insert in the same order as `StudentQuerySet.ensure`, to avoid a deadlock with an app that is reporting
+    # the same students.
     added = sorted(plan.pupils.added, key=lambda row: row.student_id)
     pupils = [
         Student(
@@ -108,8 +109,8 @@ def _pupils(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
         )
         for row in added
     ]
-    # An app may have named a pupil since the plan was made: the row it made is taken over. All by one statement, so that
-    # nobody waits while Django prepares the next ones.
+    # Upsert, because an app may have created a student since the plan was made. Use a single statement, so
+    # that nobody waits on our locks while Django prepares the next batch.
     Student.objects.bulk_create(
         pupils,
         update_conflicts=True,
@@ -139,7 +140,7 @@ def _accounts(plan: Plan) -> None:
                 username=row.username,
                 first_name=row.first_name,
                 last_name=row.last_name,
-                # None can be guessed: an admin sets one, or another sign-in does.
+                # The account has no usable password until one is set, for example through an invitation.
                 password=make_password(None),
             )
             for row in plan.accounts.added
@@ -148,7 +149,10 @@ def _accounts(plan: Plan) -> None:
 
 
 def _places(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
-    """Free, end, change, add: in this order no step meets a sourcedId or a place another still holds."""
+    """Write the enrollments: free sourcedIds, then end, change and add rows.
+
+    In this order, no step needs a sourcedId or a place in a class that another row still holds.
+    """
     rekeyed = [change.key for change in plan.places.changed if "sourced_id" in change.fields]
     Enrollment.objects.filter(pk__any=[*plan.freed, *rekeyed]).update(sourced_id=None, updated_at=now)
     for on, endings in _by_day(plan.places.ended).items():
@@ -170,7 +174,10 @@ def _places(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
 
 
 def _reopen(keys: list[Any], now: dt.datetime) -> None:
-    """Each with its seat, unless somebody has that now. Of several who come back to one, who left last has it."""
+    """Reopen ended enrollments, each with its old seat unless that is taken now.
+
+    If several returning students had the same seat, the one who left last gets it.
+    """
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE usability_enrollment e SET ended_on = NULL, updated_at = %s,"
@@ -229,8 +236,10 @@ def _create(model: Any, rows: Iterable[Any]) -> None:
 
 
 def _update(model: Any, rows: list[Any], fields: list[str]) -> None:
-    """By one statement. Django's `bulk_update` takes half a minute for ten thousand rows (measured), and the alerts of
-    changed classes wait until all is written.
+    """Update `fields` of `rows` in a single statement.
+
+    Django's `bulk_update` was measured at half a minute for ten thousand rows, and alerts in the changed
+    classes are blocked until the import commits.
     """
     if not rows:
         return

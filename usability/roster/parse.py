@@ -1,11 +1,11 @@
-"""Reading a OneRoster 1.2 or 1.1 CSV zip into typed rows, or into a list of what is wrong and where.
+"""Parsing a OneRoster 1.2 or 1.1 CSV zip into typed rows, or into a list of errors with their locations.
 
-Nothing here knows the database. Source: 1EdTech, "OneRoster 1.2 CSV Binding": a `manifest.csv` that says of
-each file whether it is there in full (`bulk`), holds changes alone (`delta`) or is `absent`. Columns may stand
-in any order, those nobody needs here are passed over, and so are files nobody needs here. `userProfiles`,
-passwords, telephone numbers, demographics and results are never read.
+This module does not use the database. The format is 1EdTech's "OneRoster 1.2 CSV Binding": `manifest.csv`
+declares each file as complete (`bulk`), changes only (`delta`) or `absent`. Columns may be in any order.
+Columns and files that GAIA does not need are ignored; in particular `userProfiles`, passwords, telephone
+numbers, demographics and results are never read.
 
-Version 1.1 has no `roles.csv`: there a user has one role and its orgs in `users.csv`.
+Version 1.1 has no `roles.csv`. Instead, `users.csv` gives each user one role and their orgs.
 """
 
 from __future__ import annotations
@@ -33,12 +33,13 @@ ISSUES_LIMIT = 20
 
 VERSIONS = ("1.2", "1.1")
 MANIFEST = "manifest"
-# Control characters are in no name; NUL would not even be taken by the database.
+# No name contains control characters, and the database would reject NUL.
 CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 WRONG_BOMS = {b"\xff\xfe": "UTF-16", b"\xfe\xff": "UTF-16"}
-# What spreadsheets put between cells in place of the comma.
+# Separators that spreadsheets export instead of the comma.
 WRONG_SEPARATORS = {";": "semicolons", "\t": "tabs"}
-# In full and without a row, each of these would empty every class. The binding permits no such file at all.
+# As a bulk file without rows, either of these would empty every class. The CSV binding forbids empty files
+# anyway.
 NEVER_EMPTY = frozenset({"classes", "enrollments"})
 
 Mode = Literal["bulk", "delta", "absent"]
@@ -47,7 +48,7 @@ R = TypeVar("R")
 
 @dataclass(frozen=True, slots=True)
 class Issue:
-    """What is wrong, and where: `line` 0 is the file as a whole, `column` empty the whole line."""
+    """An error and its location. `line` is 0 for the whole file, and `column` is empty for a whole line."""
 
     file: str
     line: int
@@ -61,7 +62,7 @@ class Issue:
 
 
 class RosterError(Exception):
-    """The roster cannot be used; `issues` says why, at most `ISSUES_LIMIT` of them, `found` how many in all."""
+    """The roster is invalid. `issues` holds the first `ISSUES_LIMIT` errors and `found` is the total."""
 
     def __init__(self, issues: list[Issue], found: int | None = None) -> None:
         self.issues = issues[:ISSUES_LIMIT]
@@ -71,7 +72,7 @@ class RosterError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Org:
-    """A school, or what schools belong to."""
+    """A school, or an organisation that schools belong to, such as a district."""
 
     sourced_id: str
     line: int
@@ -82,7 +83,7 @@ class Org:
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """A term or school year; over on `end_date` itself, which OneRoster counts out."""
+    """A term or school year. As everywhere in OneRoster, `end_date` is exclusive."""
 
     sourced_id: str
     line: int
@@ -92,7 +93,7 @@ class Session:
 
 @dataclass(frozen=True, slots=True)
 class Course:
-    """What several classes teach."""
+    """A course, which several classes may teach."""
 
     sourced_id: str
     line: int
@@ -116,7 +117,7 @@ class Class:
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A pupil, a teacher or anybody else; `role` is empty where `roles.csv` has it."""
+    """A student, a teacher or any other person. `role` is empty if roles come from `roles.csv`."""
 
     sourced_id: str
     line: int
@@ -126,19 +127,19 @@ class User:
     identifier: str
     given_name: str
     family_name: str
-    official_name: str  # the two above are those they prefer
+    official_name: str  # the two names above are the preferred ones, if the file has those
     orgs: tuple[str, ...]
     role: str
 
     @property
     def school(self) -> str:
-        """The first of their orgs; empty where the file names none."""
+        """The sourcedId of the user's first org, or empty if the file names none."""
         return next(iter(self.orgs), "")
 
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """What somebody is at an org."""
+    """A user's role at an org."""
 
     sourced_id: str
     line: int
@@ -152,7 +153,7 @@ class Role:
 
 @dataclass(frozen=True, slots=True)
 class Enrolled:
-    """Somebody in a class, as pupil or as teacher, from `begin_date` until the day before `end_date`."""
+    """A student's or teacher's enrollment in a class, from `begin_date` to `end_date` (exclusive)."""
 
     sourced_id: str
     line: int
@@ -167,7 +168,7 @@ class Enrolled:
 
 @dataclass(frozen=True, slots=True)
 class Table(Generic[R]):
-    """One file: how it is meant, and its rows by sourcedId in their order."""
+    """One CSV file: its mode from the manifest, and its rows by sourcedId in file order."""
 
     mode: Mode = "absent"
     rows: Mapping[str, R] = field(default_factory=dict)
@@ -175,7 +176,7 @@ class Table(Generic[R]):
 
 @dataclass(frozen=True, slots=True)
 class RosterFile:
-    """All of a zip that is used."""
+    """The files of a roster zip that the import uses."""
 
     orgs: Table[Org]
     sessions: Table[Session]
@@ -187,7 +188,7 @@ class RosterFile:
 
 
 class _Issues:
-    """Everything found wrong so far, so that a file is mended in one go."""
+    """A collector of errors, so that they are reported together and can be fixed in one go."""
 
     def __init__(self) -> None:
         self.found = 0
@@ -205,7 +206,11 @@ class _Issues:
 
 @lru_cache(maxsize=1024)
 def _key(column: str) -> str:
-    """A column's name however it is spelt: passed over, an `enableduser` would leave a disabled teacher the class."""
+    """Normalise a column name, ignoring case, spaces, underscores and hyphens.
+
+    A variant spelling must not be skipped as an unknown column: ignoring `enableduser` would let a disabled
+    teacher keep their classes.
+    """
     return re.sub(r"[ _-]", "", column).casefold()
 
 
@@ -214,7 +219,7 @@ def _by_key(cells: dict[str, str]) -> dict[str, str]:
 
 
 class _Cells:
-    """The cells of one line; a cell that cannot be read is noted and read as empty."""
+    """Typed access to the cells of one row. An invalid cell is recorded as an issue and read as empty."""
 
     def __init__(self, file: str, line: int, mode: Mode, cells: dict[str, str], issues: _Issues) -> None:
         self._file, self.line, self._cells, self._issues = file, line, _by_key(cells), issues
@@ -349,7 +354,7 @@ def _enrolled(row: _Cells) -> Enrolled:
     )
 
 
-# The files that are read: how a row is read, and the columns without which no row can be.
+# The files that are imported, each with its row parser and its required columns.
 READ: dict[str, tuple[Callable[[_Cells], object], tuple[str, ...]]] = {
     "orgs": (_org, ("name", "type")),
     "academicSessions": (_session, ("endDate",)),
@@ -362,7 +367,7 @@ READ: dict[str, tuple[Callable[[_Cells], object], tuple[str, ...]]] = {
 
 
 def read_roster(path: Path) -> RosterFile:
-    """The rows of a zip. Raises RosterError with everything that is wrong, OSError where it cannot be read."""
+    """Parse a roster zip. Raises `RosterError` if it is invalid, and `OSError` if it cannot be read."""
     issues = _Issues()
     texts = _texts(path, issues)
     modes = _manifest(texts, issues)
@@ -376,7 +381,7 @@ def read_roster(path: Path) -> RosterFile:
 
 
 def _texts(path: Path, issues: _Issues) -> dict[str, str]:
-    """The text of each file that is used, by its name without `.csv`."""
+    """Return the text of each needed file in the zip, keyed by its name without `.csv`."""
     size = path.stat().st_size
     if size > ZIP_LIMIT_BYTES:
         raise RosterError(
@@ -407,7 +412,7 @@ def _members(zip_name: str, archive: zipfile.ZipFile, issues: _Issues) -> dict[s
         elif entry.flag_bits & 1:
             issues.add(entry.filename, 0, "", "is encrypted")
         elif entry.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
-            # Python unpacks the other kinds whole, however little is asked for.
+            # Python decompresses other methods without a size limit, however few bytes are requested.
             issues.add(entry.filename, 0, "", "is not packed by deflate, as OneRoster asks")
         else:
             raw = _bytes(archive, entry, min(FILE_LIMIT_BYTES, room))
@@ -417,7 +422,7 @@ def _members(zip_name: str, archive: zipfile.ZipFile, issues: _Issues) -> dict[s
 
 
 def _bytes(archive: zipfile.ZipFile, entry: zipfile.ZipInfo, limit: int) -> bytes:
-    # What the entry says of its size is not believed: no more is unpacked than may be.
+    # The entry's declared size cannot be trusted, so limit the read itself.
     with archive.open(entry) as stream:
         raw = stream.read(limit + 1)
     if len(raw) > limit:
@@ -432,7 +437,7 @@ def _text(file: str, raw: bytes, issues: _Issues) -> str:
     try:
         return raw.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        # The text without its byte order mark is what `start` counts in.
+        # `error.start` is an offset into the bytes after the byte order mark.
         before = raw.removeprefix(b"\xef\xbb\xbf")[: error.start]
         place = len(before) - (before.rfind(b"\n") + 1) + 1
         msg = f"byte {place} of the line is not UTF-8; save the file as UTF-8"
@@ -503,7 +508,7 @@ def _table(name: str, mode: Mode, texts: dict[str, str], issues: _Issues) -> Tab
 def _lines(
     file: str, text: str, needed: tuple[str, ...], issues: _Issues
 ) -> list[tuple[int, dict[str, str]]]:
-    """The number of the line each row begins in, and its cells by column."""
+    """Return each data row as the number of its first line and its cells by column name."""
     rows: list[tuple[int, dict[str, str]]] = []
     reader = csv.reader(io.StringIO(text, newline=""), strict=True)
     header: list[str] | None = None
@@ -543,7 +548,7 @@ def _is_header(file: str, line: int, header: list[str], needed: tuple[str, ...],
         issues.add(file, line, "", f"is no header; the first line names the columns: {', '.join(needed)}")
         return False
     for key, column in {_key(column): column for column in header}.items():
-        if key and counts[key] > 1:  # a spreadsheet adds columns without a name
+        if key and counts[key] > 1:  # spreadsheets add unnamed columns, which may repeat
             issues.add(file, line, column, "is there more than once")
     for column in missing:
         issues.add(file, line, column, "is missing")
@@ -551,5 +556,5 @@ def _is_header(file: str, line: int, header: list[str], needed: tuple[str, ...],
 
 
 def _shown(value: str) -> str:
-    """A value as a message shows it: short and on one line."""
+    """Format a value for an error message: quoted, on one line, and truncated."""
     return repr(value if len(value) <= 40 else f"{value[:39]}…")

@@ -1,16 +1,18 @@
-"""What a roster would change in the database, as data. It reads and never writes.
+"""Comparing a roster with the database to produce a `Plan` of changes. This module never writes.
 
-Rules:
+A "place" is a student's enrollment in a class. The rules are:
 
-- What carries no sourcedId was made by hand and is never ended here; a pupil, and a place in a class, that the
-  roster names too is taken over.
-- A bulk file is the whole truth about the schools it names: their classes it does not have are archived, places
-  in them end, and a class it has is taught by whom it says alone. A delta changes what it names.
-- Rows are never deleted: a class is archived, a place in a class ends; only the right to see a class goes.
-- A row that points to something neither the file nor the database has is an orphan: told, and passed over.
-- A teacher keeps an archived class until the roster says that this person has left the school.
-- A pseudonym once given stays, whatever identifier or username a later file has; with the name it tells who a pupil
-  of a new sourcedId is.
+- A row without a sourcedId was created by hand. The import never ends such a class or place, but it adopts a
+  student or a place that the roster also lists.
+- A bulk file is authoritative for the schools it names. Classes that it omits are archived, places that it
+  omits end, and each class it lists is taught only by the teachers it lists. A delta changes only what it
+  names.
+- Classes are archived and places end, but neither is deleted. Only a teacher's access to a class is deleted.
+- A row that refers to something in neither the file nor the database is an orphan. It is reported and
+  skipped.
+- A teacher keeps access to an archived class until the roster shows that they have left the school.
+- A pseudonym never changes, whatever identifier or username a later file has. If a student's sourcedId
+  changes, they are recognised by pseudonym and name together.
 """
 
 from __future__ import annotations
@@ -42,10 +44,10 @@ from usability.selectors.signals import without_accents
 
 PSEUDONYM_LIMIT = 50
 USERNAME_LIMIT = 150
-# Shorter parts of a name are in half of all ids by chance.
+# Shorter parts of a name would occur in too many ids by coincidence.
 NAME_PART_AT_LEAST = 3
 _SPELT_OUT = str.maketrans({"ä": "ae", "å": "aa", "ö": "oe", "ø": "oe", "ü": "ue"})
-# Letters that Unicode does not take for a plain one with an accent.
+# Letters that Unicode does not decompose into a base letter and an accent.
 _PLAIN = str.maketrans(
     {"æ": "ae", "đ": "d", "ð": "d", "\u0131": "i", "ł": "l", "ø": "o", "œ": "oe", "þ": "th"}
 )
@@ -53,16 +55,16 @@ _PLAIN = str.maketrans(
 PUPIL_ROLES = frozenset({"student"})
 TEACHER_ROLES = frozenset({"teacher", "aide"})
 
-# Gives the stable pseudonym of a sourcedId; keyed, so that nobody without the key can tell whose it is.
+# Maps a sourcedId to a stable pseudonym. It is keyed, so it cannot be traced back without the key.
 Pseudonym = Callable[[str], str]
-# Who has which class of the roster, by (class, username).
+# The existing teacher assignments of imported classes, by (class sourcedId, username).
 Taught = dict[tuple[str, str], ClassroomTeacher]
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class SchoolRow:
-    """A school as it shall be."""
+    """The desired state of a school."""
 
     sourced_id: str
     name: str
@@ -70,7 +72,7 @@ class SchoolRow:
 
 @dataclass(frozen=True, slots=True)
 class ClassRow:
-    """A class as it shall be; `school` is a sourcedId."""
+    """The desired state of a class. `school` is a sourcedId."""
 
     sourced_id: str
     school: str
@@ -80,7 +82,7 @@ class ClassRow:
 
 @dataclass(frozen=True, slots=True)
 class PupilRow:
-    """A pupil as it shall be; `school` is a sourcedId, or empty where the roster does not say."""
+    """The desired state of a student. `school` is a sourcedId, or empty if the roster gives none."""
 
     sourced_id: str
     student_id: str
@@ -90,7 +92,7 @@ class PupilRow:
 
 @dataclass(frozen=True, slots=True)
 class AccountRow:
-    """The account of a teacher nobody has an account of yet."""
+    """A user account to create for a teacher who has none."""
 
     username: str
     first_name: str
@@ -99,7 +101,7 @@ class AccountRow:
 
 @dataclass(frozen=True, slots=True)
 class PlaceRow:
-    """A pupil's place in a class: the class by sourcedId, the pupil by pseudonym."""
+    """A student's enrollment in a class. `classroom` is a sourcedId and `student_id` the pseudonym."""
 
     sourced_id: str
     classroom: str
@@ -108,7 +110,7 @@ class PlaceRow:
 
 @dataclass(frozen=True, slots=True)
 class TeacherRow:
-    """Who teaches a class: the class by sourcedId, the account by username."""
+    """A teacher's assignment to a class. `classroom` is a sourcedId."""
 
     sourced_id: str
     classroom: str
@@ -119,7 +121,7 @@ class TeacherRow:
 
 @dataclass(frozen=True, slots=True)
 class Change(Generic[T]):
-    """A row that is there and shall be `row`; `key` is its primary key, `fields` what of it changes."""
+    """An update of the existing row with primary key `key` to `row`. `fields` names what differs."""
 
     key: Any
     row: T
@@ -128,7 +130,7 @@ class Change(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Ending(Generic[T]):
-    """A row that is there and shall be over; `on` is the day, where there is one."""
+    """The end of the existing row with primary key `key`. `on` is the end date, if the table has one."""
 
     key: Any
     row: T
@@ -137,7 +139,7 @@ class Ending(Generic[T]):
 
 @dataclass(slots=True)
 class Diff(Generic[T]):
-    """What happens to the rows of one table."""
+    """The planned changes to one table."""
 
     added: list[T] = field(default_factory=list)
     changed: list[Change[T]] = field(default_factory=list)
@@ -152,7 +154,7 @@ class Diff(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class PassedOver:
-    """A row of the file that has no effect, and why."""
+    """A row of the roster that has no effect, with the reason."""
 
     file: str
     line: int
@@ -165,9 +167,11 @@ class PassedOver:
 
 @dataclass(slots=True)
 class Plan:
-    """All a roster would do. `freed` are places that hold a sourcedId another place shall have.
+    """Everything that importing a roster would do.
 
-    `bulk_needed_on` is the next day on which an enrollment of a delta begins or ends: no later delta repeats it.
+    `freed` holds the primary keys of enrollments whose sourcedId must be cleared because another enrollment
+    takes it. `bulk_needed_on` is the next day on which an enrollment in a delta begins or ends. Later deltas
+    will not repeat that row, so a bulk import is needed on that day.
     """
 
     schools: Diff[SchoolRow] = field(default_factory=Diff)
@@ -182,7 +186,7 @@ class Plan:
     bulk_needed_on: dt.date | None = None
 
     def tables(self) -> dict[str, Diff[Any]]:
-        """The diffs by the words they are told in."""
+        """Return the diffs, keyed by the table names that the command prints."""
         return {
             "schools": self.schools,
             "classes": self.classes,
@@ -199,7 +203,10 @@ class Plan:
 
 
 def plan_import(roster: RosterFile, *, now: dt.datetime, pseudonym: Pseudonym) -> Plan:
-    """Compare a roster with the database. Raises RosterError where a row makes no account, or mixes up pupils."""
+    """Compare a roster with the database and return the changes.
+
+    Raises `RosterError` if a teacher's username is unusable, or if a student has another student's sourcedId.
+    """
     return _Planner(roster, now, pseudonym).plan()
 
 
@@ -213,7 +220,8 @@ class _Planner:
         }
         self.school_ids = set(self.schools)
         self.gone_schools: set[str] = set()
-        # The classes that go on: of the database until `_classes` has read the file.
+        # The classes that will be active. This starts from the database, and `_classes` applies the file to
+        # it.
         self.live_classes = {key for key, row in self.classes.items() if not row.is_archived}
         self.gone_classes: dict[str, str] = {}
         self.scope = self._scope()
@@ -237,7 +245,7 @@ class _Planner:
                 yield from (day for day in (row.begin_date, row.end_date) if day and day > today)
 
     def _today(self, school: str | None) -> dt.date:
-        """The day it is at that school; at one that is not there yet, in UTC."""
+        """Return today's date in the school's time zone, or in UTC if the school is not stored yet."""
         there = self.schools.get(school or "")
         return self.now.astimezone(zone_of(there.time_zone if there else "UTC")).date()
 
@@ -258,7 +266,7 @@ class _Planner:
 
     def _schools(self) -> None:
         for org in self.roster.orgs.rows.values():
-            # A deleted row need not have its type.
+            # A deleted row may omit its type.
             if org.kind != "school" and not (org.is_deleted and org.sourced_id in self.schools):
                 continue
             if org.is_deleted:
@@ -273,7 +281,7 @@ class _Planner:
                 _compare(self.made.schools, there.pk, row, {"name": there.name != row.name})
 
     def _classes(self) -> None:
-        """The classes of the file, and what becomes of those it lacks."""
+        """Plan the classes in the file, and archive those that have dropped out of the roster."""
         table = self.roster.classes
         staying_archived = self._staying_archived() if table.mode == "delta" else set()
         for row in table.rows.values():
@@ -285,7 +293,7 @@ class _Planner:
                 self._end_class(row.sourced_id, "all terms of the class are over")
             elif row.school not in self.school_ids:
                 self._orphan("classes.csv", row, f"no school has the sourcedId {row.school}")
-                # Not known whose it is: what the database has of it stays as it is.
+                # The class's school is unknown, so any stored class is left unchanged.
             elif row.sourced_id in staying_archived:
                 self._skip(
                     "classes.csv", row, "stays archived: the file has neither its terms nor anybody in it"
@@ -298,7 +306,11 @@ class _Planner:
                 self._end_class(key, "the class is not in the roster any more")
 
     def _staying_archived(self) -> set[str]:
-        """Archived classes whose terms may be over, for the file does not repeat them, and that it puts nobody into."""
+        """Return the archived classes that a delta lists but must not restore.
+
+        The delta does not include all their terms, which may therefore be over, and it enrolls nobody in
+        them.
+        """
         attended = {
             row.classroom
             for row in self.roster.enrollments.rows.values()
@@ -342,7 +354,7 @@ class _Planner:
         )
 
     def _scope(self) -> set[str]:
-        """The schools a bulk file speaks of."""
+        """Return the sourcedIds of the schools that the roster covers, for which a bulk file is authoritative."""
         named = {org.sourced_id for org in self.roster.orgs.rows.values() if org.kind == "school"}
         named |= {row.school for row in self.roster.classes.rows.values()}
         enrolled_in = {row.classroom for row in self.roster.enrollments.rows.values()} & self.classes.keys()
@@ -351,7 +363,7 @@ class _Planner:
     # ------------------------------------------------------------ who is in which class
 
     def _enrolled(self) -> list[Enrolled]:
-        """The enrollments that hold today, in classes that go on; the others told with their reason."""
+        """Return the enrollments that are in effect today in active classes, and report why others are not."""
         holding = []
         for row in self.roster.enrollments.rows.values():
             if row.is_deleted:
@@ -377,10 +389,10 @@ class _Planner:
                 self._orphan("enrollments.csv", row, f"no class has the sourcedId {row.classroom}")
         return holding
 
-    # ------------------------------------------------------------ pupils
+    # ------------------------------------------------------------ students
 
     def _pupils(self, enrolled: set[str]) -> dict[str, str]:
-        """Compare the pupils; gives the pseudonym of each by sourcedId."""
+        """Plan the students, and return their pseudonyms by sourcedId."""
         users = self.roster.users.rows
         at_school = self._roles()
         known = {
@@ -389,7 +401,8 @@ class _Planner:
                 sourced_id__any=enrolled | {user.sourced_id for user in users.values()}
             ).select_related("school")
         }
-        # A delta repeats neither the role nor the places of a pupil whose name changes.
+        # A delta that renames a student repeats neither their role nor their enrollments, so include known
+        # students.
         named = enrolled | known.keys() if self.roster.users.mode == "delta" else enrolled
         pupils = [
             user
@@ -433,7 +446,7 @@ class _Planner:
         _compare(self.made.pupils, there.pk, row, differs)
 
     def _roles(self) -> dict[tuple[str, str], str]:
-        """The org of each (user, role) that holds today."""
+        """Return the org of each (user, role) that is in effect today."""
         of_users = {
             (key, user.role): user.school for key, user in self.roster.users.rows.items() if user.role
         }
@@ -450,7 +463,7 @@ class _Planner:
         ]
 
     def _pseudonyms(self, users: list[User]) -> dict[str, str]:
-        """The pseudonyms of pupils who have none: identifier, else username, else the hash."""
+        """Choose pseudonyms for new sourcedIds: the identifier, else the username, else the keyed hash."""
         wished = {user.sourced_id: _ids_of(user) for user in users}
         holders = Counter(name for names in wished.values() for name in set(names))
         rostered = Student.objects.filter(student_id__any=holders).exclude(sourced_id=None)
@@ -468,7 +481,11 @@ class _Planner:
         }
 
     def _is_renumbered(self, there: Student, user: User) -> bool:
-        """Whether a pupil's old sourcedId is gone and this user has the name: an id alone may be a leaver's, given anew."""
+        """Return whether `user` is the stored student `there` under a new sourcedId.
+
+        The old sourcedId must be gone and the names must match. A matching id is not enough, because the id
+        of a student who has left may be reissued.
+        """
         old = self.roster.users.rows.get(there.sourced_id or "")
         is_gone = old.is_deleted if old else self._has_all_users_of(there.school)
         return is_gone and there.display_name == _name_of(user) != ""
@@ -479,10 +496,10 @@ class _Planner:
     # ------------------------------------------------------------ places
 
     def _places(self, rows: list[Enrolled], student_ids: dict[str, str]) -> None:
-        """Compare who sits in which class.
+        """Plan the students' enrollments.
 
-        A place is known by its class and pupil first, by its sourcedId second: an export that numbers its
-        enrollments anew neither empties a class nor loses its seats.
+        An enrollment is matched by class and student first and by sourcedId second. An export that renumbers
+        its enrollments therefore neither empties a class nor loses its seats.
         """
         there = list(
             Enrollment.objects.select_related("classroom").filter(classroom__sourced_id__any=self.classes)
@@ -529,7 +546,7 @@ class _Planner:
         left = self._students_of(user for user in self.roster.users.rows.values() if user.is_deleted)
         scope = self.scope if table.mode == "bulk" else set()
         freed = set(self.made.freed)
-        # An orphan says nothing about the place the database has.
+        # An orphaned row is no evidence that the stored enrollment has ended.
         orphans = {orphan.sourced_id for orphan in self.made.orphans if orphan.file == "enrollments.csv"}
         for row in there:
             key = row.classroom.sourced_id
@@ -582,7 +599,8 @@ class _Planner:
         for row in rows:
             user = self.roster.users.rows.get(row.user)
             if user is None:
-                # A delta has only the users who changed. Who has the class already needs no name.
+                # A delta lists only the users who changed. A teacher who already has the class is found
+                # through that assignment.
                 has = known.get((row.classroom, row.user))
                 if has is None or self.roster.users.mode == "bulk":
                     self._no_teacher(row)
@@ -606,7 +624,7 @@ class _Planner:
                 accounts[username] = user
             role = _role_of(row, is_aide=is_aide)
             pair = (row.classroom, username)
-            # Several rows of one teacher: the highest of the roles.
+            # If a teacher has several rows for one class, the highest role wins.
             if pair not in wanted or _RANK[role] < _RANK[wanted[pair].role]:
                 wanted[pair] = TeacherRow(row.sourced_id, row.classroom, username, role, row.user)
         if issues:
@@ -615,13 +633,17 @@ class _Planner:
         return wanted
 
     def _namesakes(self, sourced_ids: set[str], there: Taught) -> set[str]:
-        """Of these users, those whose username is somebody else's here: a leaver's, or a teacher's of another school."""
+        """Return those of `sourced_ids` whose username belongs to a different person's account.
+
+        That person may have left, or may teach at another school.
+        """
         users = [user for key, user in self.roster.users.rows.items() if key in sourced_ids]
         accounts = get_user_model().objects.filter(username__any={user.username for user in users})
         names = {
             username: name for username, *name in accounts.values_list("username", "first_name", "last_name")
         }
-        # Who has a class of a roster by this sourcedId, or from before those were kept, may change their name.
+        # A different name is only a name change if the account already has an imported class under this
+        # user's sourcedId, or one for which no user sourcedId is stored.
         theirs = {(username, has.user_sourced_id) for (_, username), has in there.items() if has.sourced_id}
         return {
             user.sourced_id
@@ -644,7 +666,7 @@ class _Planner:
         leaving = self._leaving(there)
         staying = self._staying()
         ended = self._ended_by_name({has.sourced_id for has in there.values()})
-        # Live classes first: who keeps one has not left.
+        # Handle active classes first: a teacher who keeps one has not left the school.
         for (key, username), has in sorted(there.items(), key=lambda one: one[0][0] not in self.live_classes):
             school = has.classroom.school
             if key in self.live_classes:
@@ -660,17 +682,22 @@ class _Planner:
                 staying.add((school.sourced_id, username))
 
     def _is_told_anew(self, has: ClassroomTeacher) -> bool:
-        """Whether a teacher has a live class only if this file gives it."""
-        # A class that comes back kept its teachers whatever became of their enrollments.
+        """Return whether the teacher keeps this active class only if the file lists the assignment."""
+        # This class is being restored. While archived, it kept its teachers even if their enrollments ended.
         if has.classroom.is_archived:
             return True
         table = self.roster.enrollments
-        if table.mode == "bulk":  # which may number all anew
+        if table.mode == "bulk":  # a bulk file may renumber all enrollments
             return has.classroom.school.sourced_id in self.scope
         return has.sourced_id in table.rows
 
     def _ended_by_name(self, kept: set[str | None]) -> set[tuple[str, str]]:
-        """Whose enrollment is over: (class, username). For teachers who were added by hand, or before ids were `kept`."""
+        """Return (class, username) for each teacher enrollment that the file deletes or ends.
+
+        This matches assignments that store no user sourcedId, such as those added by hand. `kept` holds the
+        stored enrollment sourcedIds; a deleted row that matches none of them and has no user is reported as
+        an orphan.
+        """
         ended = set()
         for row in self.roster.enrollments.rows.values():
             if row.role not in TEACHER_ROLES:
@@ -686,7 +713,10 @@ class _Planner:
         self._orphan("enrollments.csv", row, f"users.csv has no teacher with the sourcedId {row.user}")
 
     def _staying(self) -> set[tuple[str | None, str]]:
-        """Who belongs to which school: (school, username). No school is any: the file names a district, or nothing."""
+        """Return (school, username) for each school that a user still belongs to.
+
+        A school of None means any school: the file gives the user a district, or no org at all.
+        """
         users = self.roster.users.rows
         orgs = {key: set(user.orgs) for key, user in users.items()}
         for role in self._roles_not_over():
@@ -703,7 +733,11 @@ class _Planner:
         }
 
     def _is_teaching(self, row: Enrolled) -> bool:
-        """Also in a term that is over or yet to come, for many files name one org of each user. Not who left a class that goes on."""
+        """Return whether the enrollment shows that its user teaches at the class's school.
+
+        Past and future terms count too, because many files list only one org per user. An enrollment that has
+        ended in a class that is still active does not count.
+        """
         if row.role not in TEACHER_ROLES or row.is_deleted:
             return False
         is_over = _is_past(row.end_date, self._today_in(row.classroom))
@@ -713,8 +747,8 @@ class _Planner:
         return self.roster.users.mode == "bulk" and bool(self.scope) and school.sourced_id not in self.scope
 
     def _leaving(self, there: Taught) -> set[tuple[str, str]]:
-        """The classes of who is disabled or deleted: (class, username)."""
-        # A pupil may have the username of an account that a person was given by hand.
+        """Return (class, username) for each assignment of a teacher who is disabled or deleted."""
+        # Ignore students: one may have the same username as a staff account that was created by hand.
         roles = self._roles()
         pupils = set(
             Student.objects.filter(sourced_id__any=self.roster.users.rows).values_list(
@@ -728,10 +762,10 @@ class _Planner:
         ]
         namesakes = self._namesakes({user.sourced_id for user in staff}, there)
         staff = [user for user in staff if user.sourced_id not in namesakes]
-        # One person may have two records, the old one disabled.
+        # One person may have two user records, of which the old one is disabled.
         active = {user.username for user in staff if user.is_enabled and not user.is_deleted}
         usernames = {user.username for user in staff}
-        # A deleted row need not have the username, and it may be a new one.
+        # Match by sourcedId too, because a deleted row may have no username or a changed one.
         gone = {key for key, user in self.roster.users.rows.items() if user.is_deleted or not user.is_enabled}
         return {
             (key, username)
@@ -750,7 +784,7 @@ def _role_of(row: Enrolled, *, is_aide: bool) -> TeacherRole:
 
 
 def _compare(diff: Diff[T], key: Any, row: T, differs: dict[str, bool]) -> None:
-    """Count a row that is there as changed or unchanged."""
+    """Record an existing row in `diff` as changed or unchanged."""
     fields = tuple(name for name, is_other in differs.items() if is_other)
     if fields:
         diff.changed.append(Change(key, row, fields))
@@ -759,7 +793,7 @@ def _compare(diff: Diff[T], key: Any, row: T, differs: dict[str, bool]) -> None:
 
 
 def _is_past(end: dt.date | None, today: dt.date) -> bool:
-    """Whether an end date has come: OneRoster counts the end date itself out."""
+    """Return whether the end date has been reached. OneRoster end dates are exclusive."""
     return end is not None and end <= today
 
 
@@ -772,7 +806,7 @@ def _name_of(user: User) -> str:
 
 
 def _ids_of(user: User) -> tuple[str, ...]:
-    """What of a user may serve as a pseudonym: an id by its form that does not tell the name."""
+    """Return the user's ids that can serve as a pseudonym: well-formed, and not revealing the name."""
     names = {part for part in _all_names_of(user) if len(part) >= NAME_PART_AT_LEAST}
     return tuple(
         value
@@ -785,7 +819,10 @@ def _ids_of(user: User) -> tuple[str, ...]:
 
 
 def _is_other_name(user: User, name: Collection[str]) -> bool:
-    """Whether both are whole names, and the given or the family name of `name` is none of the user's."""
+    """Return whether `name` (given, family) belongs to somebody other than `user`.
+
+    It does if both names are complete and either part of `name` shares no word with the user's names.
+    """
     is_whole = all(map(_as_in_ids, (user.given_name, user.family_name, *name)))
     return is_whole and any(_all_names_of(user).isdisjoint(_as_in_ids(part)) for part in name)
 
@@ -795,14 +832,17 @@ def _all_names_of(user: User) -> set[str]:
 
 
 def _as_in_ids(name: str) -> set[str]:
-    """The words of a name in the ways that ids spell it, which have no accents: Müller is muller and mueller."""
+    """Return the words of a name as ids would spell them: Müller gives muller and mueller."""
     lower = unicodedata.normalize("NFC", name.casefold())
     both = f"{lower} {lower.translate(_SPELT_OUT)}".translate(_PLAIN)
     return set(re.findall(r"\w+", without_accents(both)))
 
 
 def _check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
-    """Raises RosterError where a pupil is in the file by id and name, and another has that pupil's sourcedId."""
+    """Raise `RosterError` if a stored student's sourcedId has been given to a different student.
+
+    This is detected when the stored student's pseudonym and name appear together on another line of the file.
+    """
     lines = {(one, _name_of(user)): user.line for user in pupils for one in _ids_of(user)}
     issues = []
     for user in pupils:
@@ -817,7 +857,7 @@ def _check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
 
 
 def _wrong_username(user: User, accounts: dict[str, User]) -> str:
-    """Why no account can have this username; empty if one can."""
+    """Return why the user's username cannot be used for an account, or "" if it can."""
     if not user.username:
         return "is empty, and a teacher signs in by it"
     if len(user.username) > USERNAME_LIMIT:
