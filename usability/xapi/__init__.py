@@ -1,7 +1,13 @@
-"""The learning record store at /xapi/: xAPI 1.0.3 and 2.0 (IEEE 9274.1.1), and its way into detection.
+"""The learning record store (LRS) at /xapi/, for xAPI 1.0.3 and 2.0 (IEEE 9274.1.1).
 
-One module a noun: `values` (atoms), `actors`, `activities`, `statement` (the data rules), `references` (what a
-statement can be found by), `sameness` (when two are the same), `shapes` (the formats of an answer), `multipart`
-and `signatures` (attachments), `store`, `query`, `documents` (the database), `pupils` (what a session token may
-do), `web` and `resources` (HTTP).
+It stores statements and documents, and turns statements into metrics for detection. Its modules are:
+
+- Validation: `values` (primitive types), `actors`, `activities` and `statement`.
+- Statement logic: `references` (search keys), `sameness` (duplicate detection), `shapes` (response formats),
+  `multipart` and `signatures` (attachments).
+- Database: `models`, `store` (writing and deleting statements), `query` (reading them) and `documents`.
+- Receiving statements: `receiving`, `taking` (from request body to rows and metrics) and `clocks` (device
+  clock correction).
+- HTTP: `web`, `resources`, `asking` (query parameters), `versions` and `pupils` (what a session token may
+  do).
 """

@@ -1,4 +1,4 @@
-"""Activities and their definitions: the rules of their data, and how two definitions of one activity join.
+"""Validating activities and their definitions, and merging two definitions of one activity.
 
 xAPI 1.0.3, part two, section 2.4.4; IEEE 9274.1.1, section 4.2.2.3.
 """
@@ -10,7 +10,7 @@ from typing import Any
 from usability.xapi import values
 from usability.xapi.values import Place, Wrong, list_at, object_at
 
-# The interaction types, and which lists of components each may have.
+# The interaction types, each with the component lists that it may have.
 COMPONENTS: dict[str, tuple[str, ...]] = {
     "true-false": (),
     "choice": ("choices",),
@@ -32,7 +32,7 @@ _DEFINITION = (
 
 
 def activity(value: Any, loc: Place) -> dict[str, Any]:
-    """An activity: its id and, if it likes, what it is."""
+    """Validate and return an activity, which has an id and optionally a definition."""
     found = object_at(value, loc, ("objectType", "id", "definition"), ("id",))
     if found.get("objectType", "Activity") != "Activity":
         raise Wrong((*loc, "objectType"), "must be Activity")
@@ -43,7 +43,7 @@ def activity(value: Any, loc: Place) -> dict[str, Any]:
 
 
 def definition(value: Any, loc: Place) -> dict[str, Any]:
-    """What an activity is."""
+    """Validate and return an activity definition."""
     found = object_at(value, loc, _DEFINITION)
     for name in _MAPS:
         if name in found:
@@ -59,7 +59,7 @@ def definition(value: Any, loc: Place) -> dict[str, Any]:
 
 
 def _interaction(found: dict[str, Any], loc: Place) -> None:
-    """The part of a definition that describes a question."""
+    """Validate the interaction properties of a definition, which describe a question."""
     kind = found.get("interactionType")
     if kind is not None and (not isinstance(kind, str) or kind not in COMPONENTS):
         raise Wrong((*loc, "interactionType"), f"must be one of {', '.join(COMPONENTS)}")
@@ -91,7 +91,11 @@ def _components(value: Any, loc: Place) -> None:
 
 
 def join(known: dict[str, Any], newer: dict[str, Any]) -> None:
-    """Add a definition to `known`, which began empty: of equal properties the newer counts, languages are gathered."""
+    """Merge the definition `newer` into `known` in place.
+
+    Newer properties replace older ones, while language maps and extensions are merged key by key. `known`
+    must have started as an empty dict, because its nested maps are modified.
+    """
     for name, told in newer.items():
         if name in (*_MAPS, "extensions"):
             known.setdefault(name, {}).update(told)

@@ -1,4 +1,4 @@
-"""Agents and groups: the rules of their data, and by what two of them are the same.
+"""Validating and identifying agents and groups.
 
 xAPI 1.0.3, part two, section 2.4.2; IEEE 9274.1.1, section 4.2.2.1.
 """
@@ -17,7 +17,7 @@ _GROUP = (*_AGENT, "member")
 
 
 def actor(value: Any, loc: Place) -> dict[str, Any]:
-    """An agent or a group."""
+    """Validate and return an agent or a group."""
     return (
         group(value, loc)
         if isinstance(value, dict) and value.get("objectType") == "Group"
@@ -26,7 +26,7 @@ def actor(value: Any, loc: Place) -> dict[str, Any]:
 
 
 def agent(value: Any, loc: Place) -> dict[str, Any]:
-    """An agent: exactly one identifier."""
+    """Validate and return an agent, which has exactly one identifier."""
     found = object_at(value, loc, _AGENT)
     if found.get("objectType", "Agent") != "Agent":
         raise Wrong((*loc, "objectType"), "must be Agent")
@@ -37,7 +37,7 @@ def agent(value: Any, loc: Place) -> dict[str, Any]:
 
 
 def group(value: Any, loc: Place) -> dict[str, Any]:
-    """A group: identified as an agent is, or anonymous with its members. Members are agents."""
+    """Validate and return a group, which has an identifier, members (all agents) or both."""
     found = object_at(value, loc, _GROUP)
     if found.get("objectType") != "Group":
         raise Wrong((*loc, "objectType"), "must be Group")
@@ -51,7 +51,7 @@ def group(value: Any, loc: Place) -> dict[str, Any]:
 
 
 def authority(value: Any, loc: Place) -> dict[str, Any]:
-    """An agent, or the anonymous group of an OAuth consumer and its user."""
+    """Validate and return an authority: an agent, or an anonymous group of OAuth consumer and user."""
     found = actor(value, loc)
     if found.get("objectType") == "Group" and (identifier_of(found) or len(found.get("member", ())) != 2):
         raise Wrong(loc, "must be an agent, or an anonymous group of two agents")
@@ -64,7 +64,7 @@ def _named(found: dict[str, Any], loc: Place) -> None:
 
 
 def _identified(found: dict[str, Any], loc: Place) -> str | None:
-    """The name of its identifier, which is checked; None: it has none. Two are one too many."""
+    """Validate the actor's identifier and return its property name, or None if it has none."""
     present = [name for name in IDENTIFIERS if name in found]
     if len(present) > 1:
         raise Wrong(loc, f"needs exactly one of {', '.join(IDENTIFIERS)}")
@@ -86,7 +86,7 @@ def _identified(found: dict[str, Any], loc: Place) -> str | None:
 
 
 def identifier_of(found: dict[str, Any]) -> str:
-    """What makes this agent or group the same as another; "" for an anonymous group."""
+    """Return the string by which agents and groups are compared, or "" for an anonymous group."""
     if "account" in found:
         return f"account {found['account']['homePage']} {found['account']['name']}"
     if "mbox" in found:
@@ -97,12 +97,12 @@ def identifier_of(found: dict[str, Any]) -> str:
 
 
 def identifiers_of(found: dict[str, Any]) -> Iterator[str]:
-    """Its own identifier and those of its members."""
+    """Yield the actor's own identifier and those of its members."""
     yield from filter(None, (identifier_of(one) for one in (found, *found.get("member", ()))))
 
 
 def as_ids(found: dict[str, Any]) -> dict[str, Any]:
-    """The least that names it (`format=ids`); an anonymous group is told by its members."""
+    """Reduce an actor to its identifier (`format=ids`), or an anonymous group to its members' identifiers."""
     kept = {name: found[name] for name in ("objectType", *IDENTIFIERS) if name in found}
     if found.get("objectType") == "Group" and not identifier_of(found):
         kept["member"] = [as_ids(member) for member in found["member"]]
@@ -110,17 +110,17 @@ def as_ids(found: dict[str, Any]) -> dict[str, Any]:
 
 
 def person(found: dict[str, Any]) -> dict[str, Any]:
-    """The Person of an agent: what the question itself says, each value in a list.
+    """Return the Person object for an agent, built only from the values in the request.
 
-    Nothing is gathered about a learner from statements: names and addresses that stand in them would otherwise
-    join the pseudonym to a person.
+    Nothing is collected from stored statements, because names and addresses in them would link the pseudonym
+    to a real person.
     """
     listed = {name: [found[name]] for name in ("name", *IDENTIFIERS) if name in found}
     return {"objectType": "Person", **listed}
 
 
 def pseudonym_of(found: dict[str, Any]) -> str:
-    """The account name of an agent, which is the learner's pseudonym; "" where it has none."""
+    """Return an agent's account name, which is the student's pseudonym, or "" if there is none."""
     if found.get("objectType", "Agent") != "Agent" or "account" not in found:
         return ""
     return found["account"]["name"]

@@ -1,4 +1,8 @@
-"""Parameters of the resources as values. Each raises Wrong with the place in the query."""
+"""Parsers for the query parameters of the xAPI resources.
+
+Each raises `Wrong` with the parameter's location if the value is invalid. Unless it says otherwise, it
+returns None if the parameter is absent.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from usability.xapi.web import Call
 
 
 def agent(call: Call, name: str = "agent", *, or_group: bool = False) -> dict[str, Any] | None:
-    """An agent in JSON; a group as well where that is allowed."""
+    """Parse an agent in JSON, or also a group if `or_group` is set."""
     text = call.parameters.get(name)
     if text is None:
         return None
@@ -28,25 +32,25 @@ def agent(call: Call, name: str = "agent", *, or_group: bool = False) -> dict[st
 
 
 def iri(call: Call, name: str) -> str | None:
-    """An IRI."""
+    """Parse an IRI."""
     text = call.parameters.get(name)
     return None if text is None else values.iri(text, ("query", name))
 
 
 def identity(call: Call, name: str) -> uuid.UUID | None:
-    """A UUID."""
+    """Parse a UUID."""
     text = call.parameters.get(name)
     return None if text is None else uuid.UUID(values.uuid(text, ("query", name)))
 
 
 def moment(call: Call, name: str) -> dt.datetime | None:
-    """A time."""
+    """Parse a timestamp."""
     text = call.parameters.get(name)
     return None if text is None else values.moment(text, ("query", name))
 
 
 def flag(call: Call, name: str) -> bool:
-    """True or false; false where it is left out."""
+    """Parse `true` or `false`. The default is false."""
     text = call.parameters.get(name, "false")
     if text not in ("true", "false"):
         raise Wrong(("query", name), "must be true or false")
@@ -54,7 +58,7 @@ def flag(call: Call, name: str) -> bool:
 
 
 def whole_number(call: Call, name: str) -> int:
-    """A number from 0; 0 where it is left out."""
+    """Parse a non-negative integer. The default is 0."""
     text = call.parameters.get(name, "0")
     if not (text.isascii() and text.isdigit() and len(text) < 10):
         raise Wrong(("query", name), "must be a whole number from 0")
@@ -62,7 +66,7 @@ def whole_number(call: Call, name: str) -> int:
 
 
 def name_of(call: Call, name: str, limit: int = 500) -> str | None:
-    """A name of at most `limit` characters."""
+    """Return a string of 1 to `limit` characters."""
     text = call.parameters.get(name)
     if text is not None and not 0 < len(text) <= limit:
         raise Wrong(("query", name), f"must have 1 to {limit} characters")
@@ -70,7 +74,7 @@ def name_of(call: Call, name: str, limit: int = 500) -> str | None:
 
 
 def place(call: Call, name: str = "cursor") -> tuple[dt.datetime, int] | None:
-    """Where the page before ended."""
+    """Parse a pagination cursor into the `(stored, id)` of the previous page's last statement."""
     text = call.parameters.get(name)
     if text is None:
         return None
@@ -84,6 +88,6 @@ def place(call: Call, name: str = "cursor") -> tuple[dt.datetime, int] | None:
 
 
 def place_text(stored: dt.datetime, identity_number: int) -> str:
-    """A place as `place` reads it."""
+    """Encode a pagination cursor, as the inverse of `place`."""
     stored_us = (stored - dt.datetime.fromtimestamp(0, dt.UTC)) // dt.timedelta(microseconds=1)
     return base64.urlsafe_b64encode(f"{stored_us}.{identity_number}".encode()).decode().rstrip("=")

@@ -1,8 +1,9 @@
-"""When the metrics of a pupil's device happened, whose clock may be wrong. Statements themselves stay as they came.
+"""Correcting the times of metrics for a wrong clock on a student's device. Statements are never changed.
 
-xAPI does not say when a request was sent, so all that is known is its lag: how long before the receipt its newest
-statement is dated. A lag below zero is a clock that is ahead. One above is a slow clock or a queue, and these differ
-over time: a clock's lag stays the same, and a queue's shrinks as it is worked off.
+xAPI does not say when a request was sent. All that is known is the request's lag: the time from its newest
+statement to its receipt. A negative lag means that the clock is ahead. A positive lag means either a slow
+clock or a backlog, and the two can be told apart over time: a slow clock's lag stays constant, while a
+backlog's lag shrinks as it is worked off.
 """
 
 from __future__ import annotations
@@ -17,19 +18,26 @@ from usability.ingest.adapters.xapi import Metric
 from usability.xapi.store import Arrival
 
 SAME_LAG = dt.timedelta(seconds=5)
-"""By so much the network makes the lags of one clock differ."""
+"""Lags that differ by at most this much count as equal, which allows for network jitter."""
 
 STEADY_FOR = dt.timedelta(seconds=20)
-"""So long before a request the same lag must have been seen. Several times `SAME_LAG`, or a queue would pass for a clock."""
+"""A clock counts as slow if the same lag was seen at least this long ago.
+
+This is several times `SAME_LAG`; otherwise a shrinking backlog would be mistaken for a slow clock.
+"""
 
 LAG_KNOWN_FOR = dt.timedelta(hours=1)
-"""How far back that is looked for: a lesson, after which the pupil may sit at another device."""
+"""How far back to look for an earlier lag: one lesson, after which the student may change devices."""
 
 HELP_LAG_LIMIT = dt.timedelta(hours=2)
-"""A request for help that lags less is of now: a needless call costs less than a lost one. Covers a wrong summer time."""
+"""A help request that lags by less than this is dated now.
 
-# Pupil by pupil, back along `statement_of_student` to the first that fits. The planner is told neither the times nor the
-# app: by statistics of before the lesson nobody has sent in the last hour, and it would read that hour of everybody.
+A needless alert costs less than a lost one. Two hours cover a wrong daylight saving setting.
+"""
+
+# For each student, scan `statement_of_student` backwards to the first match. The times and the app are hidden
+# from the planner: statistics from before the lesson say that nothing was stored in the last hour, so it
+# would scan that hour for all students.
 _LAST_LAGS = """
 SELECT pupil, lag FROM unnest(%s::text[]) pupil, LATERAL (
   SELECT stored - timestamp_given FROM xapi_statement
@@ -42,13 +50,13 @@ SELECT pupil, lag FROM unnest(%s::text[]) pupil, LATERAL (
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """What a device's clock is taken to have shown (`sent_at`) when its request was received."""
+    """A device's estimated clock: it showed `sent_at` when the request arrived at `received_at`."""
 
     sent_at: dt.datetime
     received_at: dt.datetime
 
     def dated(self, metric: Metric, given: dt.datetime) -> Metric:
-        """The metric of a statement with that timestamp, told by its age as gaia.js tells its own."""
+        """Return `metric` dated by `age_ms`, as gaia.js does it, from the statement's timestamp `given`."""
         is_call = metric["metric_type"] == "help_request" and self.received_at - given < HELP_LAG_LIMIT
         age_ms = 0 if is_call else (self.sent_at - given) // dt.timedelta(milliseconds=1)
         return metric | {"timestamp": None, "metadata": metric["metadata"] | {"age_ms": age_ms}}
@@ -61,9 +69,10 @@ def clocks_of(
     account: str,
     received_at: dt.datetime,
 ) -> list[Clock | None]:
-    """The clock behind each request, which is a pupil and statements; None without a pupil, for a server is trusted.
+    """Estimate the device clock for each request, given as (student id, statements).
 
-    `account` is the authority of the pupils' tokens.
+    The result is None for a request without a student, because a server's clock is trusted. `account` is the
+    authority account name of the students' tokens.
     """
     lags = [(student_id, _lag_of(arrivals, received_at)) for student_id, arrivals in requests]
     behind = {student_id for student_id, lag in lags if student_id and lag > SAME_LAG}
@@ -86,7 +95,7 @@ def _clock(lag: dt.timedelta, earlier_lag: dt.timedelta | None, received_at: dt.
 def _earlier_lags(
     student_ids: Collection[str], *, app_name: str, account: str, now: dt.datetime
 ) -> dict[str, dt.timedelta]:
-    """Of each pupil, the lag of the last statement that a token brought `STEADY_FOR` or longer ago."""
+    """Return each student's lag in the last statement that a token sent at least `STEADY_FOR` ago."""
     with connection.cursor() as cursor:
         cursor.execute(
             _LAST_LAGS,

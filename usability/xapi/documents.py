@@ -1,7 +1,8 @@
-"""Documents that apps leave: state of a learner in an activity, profiles of activities and agents.
+"""Storage for xAPI documents: a student's state in an activity, activity profiles and agent profiles.
 
-A document is written under a lock of its own name, so that what `If-Match` promised holds. The ETag is the SHA-1 of
-the content, as 1.0.3 prescribes. xAPI 1.0.3, part three, sections 2.2 and 3.1; IEEE 9274.1.1, sections 4.1.4 and 4.1.6.
+Each write holds an advisory lock on the document's name, so that checking `If-Match` and writing are atomic.
+The ETag is the SHA-1 of the content, as 1.0.3 requires. See xAPI 1.0.3, part three, sections 2.2 and 3.1;
+IEEE 9274.1.1, sections 4.1.4 and 4.1.6.
 """
 
 from __future__ import annotations
@@ -20,26 +21,26 @@ from usability.xapi.models import NO_REGISTRATION, XapiDocument
 from usability.xapi.values import Wrong
 
 LIST_LIMIT = 5_000
-"""Most ids of one list."""
+"""The maximum number of document ids in one listing."""
 
 JSON = "application/json"
 
 
 class Exists(Exception):
-    """There is such a document, and the caller did not say what it knew of it."""
+    """The document exists, and the request has no precondition that allows replacing it."""
 
 
 class Unconditional(Exception):
-    """There is no such document, and the caller must say that it expects none."""
+    """The document does not exist, and the request lacks the precondition required to create it."""
 
 
 class ConditionFailed(Exception):
-    """If-Match or If-None-Match does not hold."""
+    """The request's If-Match or If-None-Match precondition failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """Whose documents: an app's, of one kind, of an activity or an agent or both; `registration` for a state."""
+    """The scope of a set of documents: app, kind, activity and/or agent, and for state a registration."""
 
     app_name: str
     kind: str
@@ -50,16 +51,17 @@ class Owner:
 
     @property
     def key(self) -> uuid.UUID:
-        """Stands for activity and agent."""
+        """A fixed-size hash of the activity and agent, stored as `owner_key`."""
         text = f"{self.activity}\0{self.agent}".encode()
         return uuid.UUID(bytes=hashlib.blake2b(text, digest_size=16).digest())
 
 
 @dataclass(frozen=True, slots=True)
 class Conditions:
-    """The conditions of a request; empty where it has none.
+    """A request's precondition headers, which are empty if absent, and whether it must send one.
 
-    `is_required`: it needs one to replace a document; `is_always_required`: to make one as well.
+    `is_required` demands a precondition for replacing a document, and `is_always_required` also for creating
+    one.
     """
 
     if_match: str = ""
@@ -68,7 +70,10 @@ class Conditions:
     is_always_required: bool = False
 
     def check(self, etag: str | None, *, is_replacing: bool) -> None:
-        """Raises ConditionFailed, or Exists or Unconditional where one would be put blindly. `etag` None: none is there."""
+        """Check the preconditions against the current `etag`, which is None if there is no document.
+
+        Raises `ConditionFailed` if one fails, and `Exists` or `Unconditional` if a required one is missing.
+        """
         if self.if_match and (etag is None or not _names(self.if_match, etag)):
             raise ConditionFailed
         if self.if_none_match and etag is not None and _names(self.if_none_match, etag):
@@ -81,7 +86,7 @@ class Conditions:
 
 
 def _names(header: str, etag: str) -> bool:
-    """Whether a list of entity tags, or `*`, names this one (RFC 9110, section 13.1)."""
+    """Return whether `header`, a list of entity tags or `*`, matches `etag` (RFC 9110, section 13.1)."""
     tags = [tag.strip().removeprefix("W/").strip('"').lower() for tag in header[:4_000].split(",")]
     return "*" in tags or etag in tags
 
@@ -91,8 +96,9 @@ def _of(owner: Owner) -> dict[str, object]:
 
 
 def find(owner: Owner, document_id: str) -> XapiDocument | None:
-    """The document of that id."""
-    # Not by the ORM, here and in `_write`: content saves its state at every step, and to word the SQL took longer than to run it.
+    """Return the owner's document with this id, or None."""
+    # This and `_write` use raw SQL. Content saves its state at every step, and the ORM takes longer to build
+    # these queries than they take to run.
     found = XapiDocument.objects.raw(
         "SELECT id, content_type, content, etag, updated_at FROM xapi_document"
         " WHERE (app_name, kind, owner_key, registration, document_id) = (%s, %s, %s, %s, %s)",
@@ -106,7 +112,10 @@ def _name(owner: Owner, document_id: str) -> tuple[object, ...]:
 
 
 def ids(owner: Owner, since: dt.datetime | None) -> tuple[list[str], dt.datetime | None]:
-    """The ids of an owner's documents, changed after `since`, and the newest change. No registration: of any."""
+    """Return the ids of the owner's documents changed after `since`, and the time of the latest change.
+
+    An owner without a registration matches documents with any registration.
+    """
     found = XapiDocument.objects.filter(**_of(owner))
     if owner.registration is not None:
         found = found.filter(registration=owner.registration)
@@ -119,7 +128,7 @@ def ids(owner: Owner, since: dt.datetime | None) -> tuple[list[str], dt.datetime
 def replace(
     owner: Owner, document_id: str, content_type: str, content: bytes, conditions: Conditions
 ) -> None:
-    """Store a document in place of what is there. Raises Exists, Unconditional, ConditionFailed."""
+    """Create or replace a document. Raises `Exists`, `Unconditional` or `ConditionFailed`."""
     with transaction.atomic():
         known = _locked(owner, document_id)
         conditions.check(known.etag if known else None, is_replacing=True)
@@ -127,9 +136,10 @@ def replace(
 
 
 def merge(owner: Owner, document_id: str, content_type: str, content: bytes, conditions: Conditions) -> None:
-    """Store a document, or join an object with the one that is there: of equal names the new counts.
+    """Create a document, or merge a JSON object into the existing one, replacing top-level keys.
 
-    Raises ConditionFailed; Wrong where they cannot be joined; payload-too-large where they are more than a body holds.
+    Raises `ConditionFailed`, `Wrong` if either is not a JSON object, and payload-too-large if the result
+    exceeds the limit for a request body.
     """
     told = object_in(content, "body") if _is_json(content_type) else None
     with transaction.atomic():
@@ -148,7 +158,7 @@ def merge(owner: Owner, document_id: str, content_type: str, content: bytes, con
 
 
 def delete(owner: Owner, document_id: str | None, conditions: Conditions) -> None:
-    """Take out a document, or without an id all of an owner's. Raises ConditionFailed."""
+    """Delete a document, or all of the owner's if `document_id` is None. Raises `ConditionFailed`."""
     found = XapiDocument.objects.filter(**_of(owner))
     with transaction.atomic():
         if document_id is None:
@@ -161,7 +171,10 @@ def delete(owner: Owner, document_id: str | None, conditions: Conditions) -> Non
 
 
 def _locked(owner: Owner, document_id: str) -> XapiDocument | None:
-    """The document, which nobody else changes until this transaction ends; nor does anybody make it."""
+    """Lock the document's name for this transaction and return the document, or None.
+
+    An advisory lock also blocks concurrent creation, which a row lock would not.
+    """
     name = f"xapi {owner.app_name} {owner.kind} {owner.key} {owner.registration} {document_id}"
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", [name])
@@ -186,7 +199,7 @@ def _is_json(content_type: str) -> bool:
 
 
 def object_in(content: bytes, where: str) -> dict[str, msgspec.Raw]:
-    """The members of the JSON object in a content, each as it was written. Raises Wrong at `where`."""
+    """Split a JSON object into its members, leaving the values undecoded. Raises `Wrong` at `where`."""
     try:
         return msgspec.json.decode(content, type=dict[str, msgspec.Raw])
     except msgspec.ValidationError as error:

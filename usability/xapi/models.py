@@ -1,8 +1,8 @@
-"""The tables of the learning record store. Each app has a store of its own: `app_name` is part of every key.
+"""The tables of the learning record store. Each app has its own store: `app_name` is part of every key.
 
-Statements and documents hold what learners typed where an app sends it (`result.response`): they are kept for
-`XAPI_KEPT`, read by the app's own keys alone (a pupil's documents also by that pupil's token), and
-nothing of them is ever copied into a metric.
+Statements and documents may contain text that students typed, such as `result.response`. They are therefore
+kept only for `XAPI_KEPT`, and only the app's own keys can read them (a student's token can also read that
+student's documents). Such text is never copied into a metric.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from django.db import models
 from django.db.models import Q
 from django.utils import timezone
 
-# Rather than null, so that "none" is unique as well.
+# Used instead of NULL, so that the unique constraint also covers documents without a registration.
 NO_REGISTRATION = uuid.UUID(int=0)
 
 
 class DocumentKind(models.TextChoices):
-    """Which of the three document resources."""
+    """The three document resources of xAPI."""
 
     STATE = "state"
     ACTIVITY_PROFILE = "activity_profile"
@@ -28,7 +28,7 @@ class DocumentKind(models.TextChoices):
 
 
 class XapiStatement(models.Model):
-    """A statement as it is answered. The order of the store is (stored, id)."""
+    """A statement in the form in which it is returned. Statements are ordered by (stored, id)."""
 
     id = models.BigAutoField(primary_key=True)
     app_name = models.CharField(max_length=50, blank=True, default="")
@@ -83,7 +83,7 @@ class XapiStatement(models.Model):
 
 
 class XapiAttachment(models.Model):
-    """The bytes of an attachment, once an app however many statements bring them."""
+    """The content of an attachment, stored once per app however many statements include it."""
 
     id = models.BigAutoField(primary_key=True)
     app_name = models.CharField(max_length=50, blank=True, default="")
@@ -102,7 +102,7 @@ class XapiAttachment(models.Model):
 
 
 class XapiActivity(models.Model):
-    """What is known of an activity: its definitions joined, the newest word counting. Kept while a statement names it."""
+    """An activity's merged definition, in which newer values win. It is kept while a statement names it."""
 
     id = models.BigAutoField(primary_key=True)
     app_name = models.CharField(max_length=50, blank=True, default="")
@@ -122,7 +122,7 @@ class XapiActivity(models.Model):
 
 
 class XapiDocument(models.Model):
-    """A document an app left: a learner's state in an activity, a profile of an activity or of an agent."""
+    """A document stored by an app: a student's state in an activity, or an activity or agent profile."""
 
     Kind = DocumentKind
 

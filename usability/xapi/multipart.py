@@ -1,7 +1,7 @@
-"""multipart/mixed: a body of statements with their attachments, taken apart and put together.
+"""Parsing and building the multipart/mixed bodies that carry statements with their attachments.
 
-RFC 2046, section 5.1, with the headers of xAPI 1.0.3, part three, section 1.5.2. Bounded: a body is at most 5 MiB
-before it comes here, and has at most `PARTS_LIMIT` parts.
+See RFC 2046, section 5.1, and for the headers xAPI 1.0.3, part three, section 1.5.2. A body is limited to 5
+MiB before it gets here, and may have at most `PARTS_LIMIT` parts.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _BOUNDARY = re.compile(r"""boundary\s*=\s*(?:"([^"]{1,200})"|([^\s;"]{1,200}))""
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One part: headers with lower-case names, and its bytes."""
+    """One part of a body. The header names of a parsed part are in lower case."""
 
     content: bytes
     headers: dict[str, str] = field(default_factory=dict)
@@ -33,7 +33,7 @@ class Part:
 
 
 def boundary_of(content_type: str) -> str:
-    """The boundary a Content-Type names. Raises Wrong where it names none."""
+    """Return the boundary parameter of a Content-Type. Raises `Wrong` if there is none."""
     found = _BOUNDARY.search(content_type)
     if found is None:
         raise Wrong(("header", "content-type"), "multipart/mixed needs a boundary")
@@ -41,7 +41,7 @@ def boundary_of(content_type: str) -> str:
 
 
 def taken_apart(body: bytes, boundary: str) -> list[Part]:
-    """The parts between the boundaries. Raises Wrong where the body is not what it says."""
+    """Split a multipart body into its parts. Raises `Wrong` if it is malformed."""
     line = b"--" + boundary.encode("latin-1", "replace")
     pieces = (b"\r\n" + body).split(b"\r\n" + line)
     if len(pieces) < 3 or not pieces[-1].startswith(b"--"):
@@ -69,7 +69,7 @@ def _part(piece: bytes, loc: tuple[str | int, ...]) -> Part:
 
 
 def put_together(parts: Iterable[Part]) -> tuple[str, bytes]:
-    """The Content-Type and the body of these parts."""
+    """Return the Content-Type and the body of a multipart message with these parts."""
     boundary = secrets.token_hex(16)
     pieces: list[bytes] = []
     for part in parts:

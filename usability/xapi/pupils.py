@@ -1,11 +1,13 @@
-"""What a pupil's session token may do in the store: the whole rule. What is not allowed here is refused.
+"""All the rules for what a student's session token may do in the store. Anything else is refused.
 
-Whoever sits at the page holds the token and can send anything with it. It stores statements of that pupil about
-activities, and reads and writes that pupil's documents. So all it leaves has the pupil's pseudonym, by which it is
-exported and erased. The pupil is the account name on whichever home page, as for detection.
+Whoever uses the page holds the token and can send anything with it. The token may only store statements by
+that student about activities, and read and write that student's documents. Everything it stores thus carries
+the student's pseudonym, by which it is exported and erased. As in detection, the student is identified by the
+account name, whatever the `homePage`.
 
-In the scopes of xAPI 1.0.3, part three, section 4.2: `statements/write`, `state` and `profile` for one agent, without
-`define`. cmi5, sections 6.3 (no voiding), 8.2 (the token) and 10 (the launch data).
+In terms of the scopes of xAPI 1.0.3, part three, section 4.2, this is `statements/write`, `state` and
+`profile` for one agent, without `define`. See also cmi5, sections 6.3 (no voiding), 8.2 (the token) and 10
+(the launch data).
 """
 
 from __future__ import annotations
@@ -32,18 +34,22 @@ METHODS = {
     "activities/state": ("GET", "PUT", "POST", "DELETE"),
     "agents/profile": ("GET", "PUT", "POST", "DELETE"),
 }
-"""Not `activities`, whose definitions hold the right answers, nor `activities/profile`, which all pupils share."""
+"""The methods that a token may use, by resource.
+
+It excludes `activities`, whose definitions contain the right answers, and `activities/profile`, which all
+students share.
+"""
 
 CONTEXT = frozenset({"registration", "contextActivities", "revision", "platform", "language", "extensions"})
-"""The parts of a context that name no agent and no statement."""
+"""The context properties that a token may send: those that refer to no agent or statement."""
 
 LAUNCH_DATA = "LMS.LaunchData"
-"""The state in which a cmi5 platform tells the mode and the score that passes."""
+"""The state document in which a cmi5 platform sets the launch mode and the passing score."""
 
 BODY_LIMIT_BYTES = 256 * 1024
-"""Largest body and largest document: four times the 64,000 characters in which SCORM 2004 content suspends."""
+"""The size limit for a body or document: four times SCORM 2004's 64,000 characters of suspend data."""
 
-# Each of one pupil in one app, whoever stored them.
+# These limits apply per student and app, and count data stored by a key as well as by a token.
 DOCUMENTS_LIMIT = 2_000
 DOCUMENTS_LIMIT_BYTES = 16 * 1024**2
 DAY_LIMIT = 5_000
@@ -52,9 +58,10 @@ DAY_RETRY_S = 3_600
 
 
 def check_call(pupil: Principal, *, resource: str, method: str, content_type: str, body: bytes) -> None:
-    """Raises permission-denied unless tokens may do this and this one's key could; payload-too-large, rate-limited.
+    """Check that a token may make this request. Raises permission-denied, payload-too-large or rate-limited.
 
-    Whoever has a key can make any pupil's token, so a token must open nothing that is closed to its key.
+    The key that issued the token must have the permission too. Whoever has a key can issue a token for any
+    student, so a token must never allow more than its key.
     """
     assert pupil.issuer is not None
     if method not in METHODS.get(resource, ()):
@@ -65,7 +72,8 @@ def check_call(pupil: Principal, *, resource: str, method: str, content_type: st
         raise _refused(f"reads only if its key has the scope {Scope.METRICS_READ}")
     if len(body) > BODY_LIMIT_BYTES:
         raise too_large(limit=f"{BODY_LIMIT_BYTES // 1024} KiB")
-    if body and (resource == "statements" or content_type == JSON):  # any other document is kept unread
+    # Other document types are stored without being parsed.
+    if body and (resource == "statements" or content_type == JSON):
         Portion("store", app_name=pupil.app_name, student_id=pupil.student_id).spend(values=values_in(body))
 
 
@@ -73,7 +81,7 @@ def check_call(pupil: Principal, *, resource: str, method: str, content_type: st
 
 
 def check_parts(contents: Mapping[str, bytes]) -> None:
-    """Raises permission-denied where attachments came along; before a signature is checked, which may take long."""
+    """Raise permission-denied if the request has attachments. Call it before the slow signature check."""
     if contents:
         raise _refused("sends no attachments")
 
@@ -81,18 +89,23 @@ def check_parts(contents: Mapping[str, bytes]) -> None:
 def check_statements(
     statements: Sequence[dict[str, Any]], place: Callable[[int], Place], *, student_id: str
 ) -> None:
-    """Raises permission-denied unless all, found right before, are of this pupil alone."""
+    """Raise permission-denied unless all `statements`, already validated, concern only this student."""
     for index, statement in enumerate(statements):
         for loc, reason in _beyond_the_pupil(statement, student_id):
             raise _refused(reason, (*place(index), *loc))
 
 
 def check_day(*, app_name: str, student_ids: Collection[str]) -> None:
-    """Raises rate-limited where one had a full day. In the transaction that stores: their next requests wait for it."""
+    """Raise rate-limited if any of the students has reached the limit for 24 hours.
+
+    Call this in the transaction that stores the statements. It takes a lock that makes the students' other
+    requests wait until then.
+    """
     _take_turns(app_name, student_ids)
     with connection.cursor() as cursor:
         cursor.execute(
-            # The planner is told neither the app nor the time, or it may read the day of everybody by their indexes.
+            # Hide the app and the time from the planner, or it may use their indexes and scan the whole day
+            # for all students.
             "SELECT FROM unnest(%s::text[]) pupil, LATERAL (SELECT FROM xapi_statement"
             " WHERE student_id = pupil AND student_id <> '' AND (app_name = %s) IS TRUE"
             " AND stored > (SELECT %s::timestamptz) HAVING count(*) >= %s OR sum(size_bytes) >= %s) full_day",
@@ -122,7 +135,10 @@ def _beyond_the_pupil(statement: dict[str, Any], student_id: str) -> Iterator[tu
 
 
 def check_document(pupil: Principal, owner: Owner, document_id: str | None, *, is_changing: bool) -> None:
-    """Raises permission-denied unless it is the pupil's to read or change; before anybody looks whether it is there."""
+    """Raise permission-denied unless the student may read or change this document.
+
+    Call this before looking the document up, so that the response does not reveal whether it exists.
+    """
     if owner.student_id != pupil.student_id:
         raise _refused("opens only the agent whose account name is its pupil's", ("query", "agent"))
     if is_changing and document_id in (None, LAUNCH_DATA):
@@ -131,9 +147,10 @@ def check_document(pupil: Principal, owner: Owner, document_id: str | None, *, i
 
 @contextmanager
 def within_room(pupil: Principal) -> Iterator[None]:
-    """A change of the pupil's documents, one at a time, that is undone where it makes them grow beyond a bound.
+    """Serialise a change to the student's documents, and roll it back if it grows them beyond a limit.
 
-    Raises permission-denied then. What does not grow passes, so that a pupil without room still keeps their place.
+    Raises permission-denied in that case. A change that adds nothing is always allowed, so that a student who
+    is at the limit can still save their progress.
     """
     limits = (DOCUMENTS_LIMIT, DOCUMENTS_LIMIT_BYTES, BODY_LIMIT_BYTES)
     with transaction.atomic():
@@ -150,7 +167,7 @@ def within_room(pupil: Principal) -> Iterator[None]:
 
 
 def _room_taken(pupil: Principal) -> tuple[int, int, int]:
-    """How many documents, their bytes, and those of the largest."""
+    """Return the number of the student's documents, their total size and the largest size, in bytes."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT count(*), coalesce(sum(length(content)), 0), coalesce(max(length(content)), 0)"
@@ -161,7 +178,7 @@ def _room_taken(pupil: Principal) -> tuple[int, int, int]:
 
 
 def _take_turns(app_name: str, student_ids: Collection[str]) -> None:
-    """Until the transaction ends no other request of these pupils writes. In one order, or two could wait for each other."""
+    """Block these students' other writes until the transaction ends. Sorting the locks avoids deadlocks."""
     names = [f"xapi student:{app_name} {student_id}" for student_id in sorted(student_ids)]
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_xact_lock(hashtextextended(unnest(%s::text[]), 0))", [names])

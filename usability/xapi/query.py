@@ -1,8 +1,9 @@
-"""Questions to the store: one statement, a filtered page of them, what is known of an activity.
+"""Reading from the store: single statements, filtered pages, attachments and activity definitions.
 
-Voided is what another statement voids and is not itself a voiding one; that is looked up when it is read, so nothing
-has to be changed when either of the two arrives first. xAPI 1.0.3, part three, section 2.1.3 and part two, 2.3.2.
-Only when the voiding one is deleted is it noted at the other.
+A statement is voided if another statement voids it and it is not a voiding statement itself (xAPI 1.0.3, part
+three, section 2.1.3, and part two, section 2.3.2). This is evaluated on read, so the two may arrive in either
+order without an update. Only when the voiding statement is deleted is its target flagged, with
+`stays_voided`.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from usability.xapi.references import Role, key
 
 PAGE_MOST = 500
 PAGE_BYTES = 8 * 1024 * 1024
-"""A page ends when its statements and their attachments reach this; a single one may be larger."""
+"""The size limit for a page's statements and attachments. A single statement may exceed it."""
 
 encode = msgspec.json.Encoder().encode
 
-# Not EXISTS: PostgreSQL would gather all voiding statements into a hash for it. This looks one up in the index.
+# A scalar subquery does one index lookup. With EXISTS, PostgreSQL would hash all voiding statements.
 _VOIDED = (
     "(s.stays_voided OR NOT s.is_voiding AND (SELECT true FROM xapi_statement v WHERE v.app_name = s.app_name"
     " AND v.target_id = s.statement_id AND v.is_voiding LIMIT 1) IS NOT NULL)"
@@ -34,7 +35,7 @@ _VOIDED = (
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A stored statement: its body as JSON, and where it stands."""
+    """A stored statement: its position `(stored, id)`, its JSON body and its attachments' digests."""
 
     id: int
     stored: dt.datetime
@@ -42,13 +43,13 @@ class Found:
     attachments: tuple[str, ...]
 
     def decoded(self) -> dict[str, Any]:
-        """The statement."""
+        """Decode the statement's body."""
         return msgspec.json.decode(self.body)
 
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """What a page is asked for; `after` is the place of the last statement seen."""
+    """The filters for a page. `after` is the `(stored, id)` of the previous page's last statement."""
 
     keys: tuple[uuid.UUID, ...] = ()
     since: dt.datetime | None = None
@@ -60,14 +61,14 @@ class Filter:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Statements in their order; `has_more`: others follow."""
+    """A page of statements in order, and whether more follow."""
 
     statements: list[Found] = field(default_factory=list)
     has_more: bool = False
 
 
 def one(app_name: str, statement_id: uuid.UUID, *, is_voided: bool) -> Found | None:
-    """The statement of that id, if it is voided or not as asked."""
+    """Return the statement with this id if its voided status equals `is_voided`, else None."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT s.id, s.stored, s.body::text, s.attachments FROM xapi_statement s"  # noqa: S608 - constants
@@ -79,7 +80,7 @@ def one(app_name: str, statement_id: uuid.UUID, *, is_voided: bool) -> Found | N
 
 
 def page(app_name: str, asked: Filter) -> Page:
-    """The statements that pass all filters, as many as are asked for and a page holds."""
+    """Return the statements that match all filters, up to `asked.limit` and `PAGE_BYTES`."""
     order, beyond = ("", ">") if asked.is_ascending else (" DESC", "<")
     conditions, values = ["s.app_name = %s", f"NOT {_VOIDED}"], [app_name]
     for condition, value in (
@@ -91,10 +92,10 @@ def page(app_name: str, asked: Filter) -> Page:
             conditions.append(condition)
             values.append(value)
     if asked.after is not None:
-        # Not as a pair: the index would be read from `since` or `until` for every page.
+        # With a row comparison on (stored, id), every page would scan the index from `since` or `until`.
         conditions.append(f"s.stored {beyond}= %s AND (s.stored {beyond} %s OR s.id {beyond} %s)")
         values += [asked.after[0], *asked.after]
-    # A kept plan takes every key for a rare one, and sorts all statements that have it.
+    # A cached generic plan assumes that every key is rare, and would sort all statements that have it.
     with planned_anew(), connection.cursor() as cursor:
         cursor.execute(
             "SELECT id, stored, CASE WHEN is_within THEN body::text END, attachments, is_within FROM ("  # noqa: S608 - constants
@@ -117,7 +118,7 @@ def _found(row: Sequence[Any]) -> Found:
 
 
 def contents(app_name: str, digests: Collection[str]) -> dict[str, bytes]:
-    """The attachments that are here, by digest."""
+    """Return the content of each stored attachment among `digests`, by digest."""
     if not digests:
         return {}
     with connection.cursor() as cursor:
@@ -129,7 +130,7 @@ def contents(app_name: str, digests: Collection[str]) -> dict[str, bytes]:
 
 
 def definitions(app_name: str, iris: Collection[str]) -> dict[str, dict[str, Any]]:
-    """What is known of these activities, by IRI; of as many as a page holds."""
+    """Return the stored definitions of these activities by IRI, up to `PAGE_BYTES` in total."""
     if not iris:
         return {}
     with connection.cursor() as cursor:

@@ -1,4 +1,7 @@
-"""What the two addresses that take statements share: refusals as problems, detection told, the outcome as headers."""
+"""The code shared by the two endpoints that accept statements: /xapi/ and its alias in the API.
+
+It converts errors to problems, passes new metrics to detection, and reports the outcome in response headers.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +23,13 @@ METRICS = "X-Gaia-Metrics"
 
 
 def sender_of(caller: Principal, base_url: str, version: Version) -> Sender:
-    """Who sends with this key; the authority of its statements is the key, and tells where a token of it spoke."""
+    """Return the `Sender` for a caller. Its authority names the key and shows whether a token was used."""
     account = f"{'token' if caller.is_pupil else 'key'}:{caller.key_id}"
     return Sender(caller.app_name, base_url, account, version, caller.student_id)
 
 
 def receive(body: Body, sender: Sender, request: HttpRequest) -> Taken:
-    """Judge and store what a request brought. Raises a Problem that names every place that is wrong."""
+    """Validate and store a request's statements. Raises a `Problem` that lists the invalid locations."""
     if sender.student_id:
         pupils.check_parts(body.contents)
     try:
@@ -48,16 +51,23 @@ def receive(body: Body, sender: Sender, request: HttpRequest) -> Taken:
 
 
 def handing_over(request: HttpRequest) -> Committed | None:
-    """How detection learns at once of metrics that were stored; without an event loop it finds them as rows."""
+    """Return the callback that publishes committed metrics to detection at once.
+
+    Return None if there is no event loop; detection then finds the metrics in the table.
+    """
     return _hand_over if isinstance(request, ASGIRequest) else None
 
 
 def _hand_over(encoded: Encoded) -> None:
-    """The same function for all requests: only those with equal arguments share a transaction."""
+    """Publish committed metrics to detection.
+
+    All requests must use this one function object, because only calls with equal arguments share a
+    transaction.
+    """
     async_to_sync(hand_over)(encoded)
 
 
 def headers_of(found: Taken) -> dict[str, str]:
-    """What became of the new statements for detection: how many metrics, and why others made none."""
+    """Return the header that says how many new statements became metrics, and why the others did not."""
     left_out = [f"{reason}={count}" for reason, count in sorted(found.left_out.items())]
     return {METRICS: ", ".join([f"stored={found.metrics}", *left_out])}

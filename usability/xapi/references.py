@@ -1,7 +1,7 @@
-"""What a statement can be found by: one 128-bit key for each agent, verb, activity and registration it names.
+"""The search keys of a statement: a 128-bit hash for each agent, verb, activity and registration in it.
 
-All keys of a statement stand in one array with one index, so that any mixture of filters is one intersection.
-xAPI 1.0.3, part three, section 2.1.3; IEEE 9274.1.1, section 4.1.6.1.
+All of a statement's keys are stored in one indexed array, so any combination of filters is a single
+containment test. See xAPI 1.0.3, part three, section 2.1.3; IEEE 9274.1.1, section 4.1.6.1.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from usability.xapi.statement import CONTEXT_ACTIVITIES
 
 
 class Role(StrEnum):
-    """In which part of a statement something is named. `related_*` filters look in every part."""
+    """The part of a statement that a key stands for. `ANY_*` keys serve the `related_*` filters."""
 
     AGENT = "agent"
     ANY_AGENT = "any agent"
@@ -28,12 +28,12 @@ class Role(StrEnum):
 
 
 def key(role: Role, text: str) -> uuid.UUID:
-    """The key of that name in that role."""
+    """Return the search key for `text` in the given role."""
     return uuid.UUID(bytes=blake2b(f"{role}\0{text}".encode(), digest_size=16).digest())
 
 
 def keys_of(statement: dict[str, Any]) -> set[uuid.UUID]:
-    """Everything this statement can be found by, its `authority` included."""
+    """Return all search keys of a statement, including those of its `authority`."""
     found = {key(Role.VERB, statement["verb"]["id"])}
     found |= {key(Role.AGENT, name) for part in _main_agents(statement) for name in identifiers_of(part)}
     found |= {key(Role.ANY_AGENT, name) for part in agents_in(statement) for name in identifiers_of(part)}
@@ -53,7 +53,7 @@ def _main_agents(statement: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def agents_in(statement: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Every agent and group in any part of a statement."""
+    """Yield every agent and group anywhere in a statement."""
     yield from _main_agents(statement)
     if "authority" in statement:
         yield statement["authority"]
@@ -66,7 +66,7 @@ def agents_in(statement: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def activities_in(statement: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Every activity in any part of a statement."""
+    """Yield every activity anywhere in a statement."""
     found = statement["object"]
     match found.get("objectType", "Activity"):
         case "Activity":

@@ -1,9 +1,14 @@
-"""When a statement that comes again is the same: its canonical form and the digest of it.
+"""Deciding whether a resent statement equals the stored one, by a digest of its canonical form.
 
-Left out is what the store itself sets (id, stored, authority, version), what may change without the statement
-changing (definitions of activities, the display of verbs), and the order of what has none (members, context
-activities). A timestamp is compared apart: one that the client left out was set by the store. Durations count to a
-hundredth of a second. xAPI 1.0.3, part two, section 2.3.1; IEEE 9274.1.1, sections 4.2.6 and 4.2.7.
+The canonical form ignores:
+
+- what the store sets itself (id, stored, authority, version);
+- what may differ without making it another statement (activity definitions, verb displays);
+- the order of unordered lists (members, context activities);
+- the part of a duration beyond hundredths of a second.
+
+The timestamp is compared separately, because the store sets it if the client omits it. See xAPI 1.0.3, part
+two, section 2.3.1; IEEE 9274.1.1, sections 4.2.6 and 4.2.7.
 """
 
 from __future__ import annotations
@@ -23,7 +28,7 @@ _SET_BY_THE_STORE = frozenset({"id", "stored", "authority", "version", "timestam
 
 
 def digest(statement: dict[str, Any]) -> bytes:
-    """32 bytes that two statements share exactly if they are the same."""
+    """Return the SHA-256 of the statement's canonical form, which equal statements share."""
     return sha256(_encode(_told(statement))).digest()
 
 

@@ -1,6 +1,6 @@
-"""How a statement looks in an answer: as it was stored, canonical, or by ids alone.
+"""The response formats of a statement: `exact` (as stored), `canonical` and `ids`.
 
-xAPI 1.0.3, part three, section 2.1.3 (format) and part two, section 4.2 (language maps).
+See xAPI 1.0.3, part three, section 2.1.3 (format), and part two, section 4.2 (language maps).
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from usability.xapi.statement import CONTEXT_ACTIVITIES
 FORMATS = ("ids", "exact", "canonical")
 LANGUAGES_LIMIT = 10
 TAG_LIMIT = 35
-"""Characters of a language that is looked for; those of every tag in use are fewer (RFC 5646, section 4.4.1)."""
+"""The maximum length of a requested language tag. All tags in use fit (RFC 5646, section 4.4.1)."""
 
 
 def arranged(statement: dict[str, Any]) -> dict[str, Any]:
-    """A statement as it is stored: context activities always in lists."""
+    """Return a copy of the statement in its stored form, where context activities are always lists."""
     whole = dict(statement)
     if whole["object"].get("objectType") == "SubStatement":
         whole["object"] = arranged(whole["object"])
@@ -30,7 +30,7 @@ def arranged(statement: dict[str, Any]) -> dict[str, Any]:
 
 
 def ids_only(statement: dict[str, Any]) -> dict[str, Any]:
-    """What names agents, activities, verbs and groups, and no more of them."""
+    """Return the statement with its agents, groups, activities and verbs reduced to their identifiers."""
     small = dict(statement)
     small["actor"] = as_ids(statement["actor"])
     small["verb"] = {"id": statement["verb"]["id"]}
@@ -70,7 +70,7 @@ def _context_ids(context: dict[str, Any]) -> dict[str, Any]:
 def canonical(
     statement: dict[str, Any], definitions: Mapping[str, dict[str, Any]], languages: list[str]
 ) -> dict[str, Any]:
-    """With the definitions the store knows, and of each language map the one best entry."""
+    """Return the statement with the store's `definitions`, and only the best entry of each language map."""
     whole = dict(statement)
     if "display" in whole["verb"]:
         whole["verb"] = whole["verb"] | {"display": _best(whole["verb"]["display"], languages)}
@@ -103,7 +103,7 @@ def _activity(
 
 
 def canonical_definition(known: dict[str, Any], languages: list[str]) -> dict[str, Any]:
-    """A definition with one entry of each language map."""
+    """Return the definition with each language map reduced to its best entry."""
     form = _in_one_language(known, ("name", "description"), languages)
     for name in ("choices", "scale", "source", "target", "steps"):
         if name in form:
@@ -116,7 +116,7 @@ def _in_one_language(found: dict[str, Any], names: tuple[str, ...], languages: l
 
 
 def _best(told: dict[str, str], languages: list[str]) -> dict[str, str]:
-    """The entry that suits best, by the look-up of RFC 4647, section 3.4; the first where none does."""
+    """Return the entry that best matches `languages` (RFC 4647, section 3.4), or else the first entry."""
     by_tag = {tag.lower(): tag for tag in told}
     for wanted in languages:
         prefix = wanted
@@ -129,9 +129,9 @@ def _best(told: dict[str, str], languages: list[str]) -> dict[str, str]:
 
 
 def languages_of(header: str) -> list[str]:
-    """The tags of an Accept-Language header in lower case, the most wanted first; not endlessly many.
+    """Return up to `LANGUAGES_LIMIT` lower-case tags from an Accept-Language header, best first.
 
-    Each is looked for, part by part, among all languages of all texts of a page.
+    The limit matters because every prefix of every tag is compared with every language map on a page.
     """
     weighed: list[tuple[float, int, str]] = []
     for place, entry in enumerate(header[:1_000].split(",")):

@@ -1,8 +1,10 @@
-"""Signed statements: the signature is a JWS whose payload is the statement, and it is checked on receipt.
+"""Verifying signed statements, whose signature is a JWS attachment with the statement as its payload.
 
-xAPI 1.0.3, part two, section 2.6; IEEE 9274.1.1, section 4.2.8; RFC 7515 (compact form), RFC 7518 (RS256, RS384,
-RS512). Where the header brings the signer's certificate (`x5c`), the signature itself must be right by its key. Who
-the signer is, nobody vouches for: no chain is followed and no certificate is fetched.
+If the JWS header includes the signer's certificate (`x5c`), the signature must verify with its key. The
+signer's identity is not verified: no chain is followed and no certificate is fetched.
+
+See xAPI 1.0.3, part two, section 2.6; IEEE 9274.1.1, section 4.2.8; RFC 7515 (compact form); RFC 7518 (RS256,
+RS384, RS512).
 """
 
 from __future__ import annotations
@@ -33,18 +35,21 @@ Claims = frozenset[tuple[str, object]]
 
 
 def is_signature(attachment: dict[str, Any]) -> bool:
-    """Whether an attachment says that it is the signature of its statement."""
+    """Return whether an attachment declares itself the signature of its statement."""
     return attachment["usageType"] == SIGNATURE
 
 
 def check_type(attachment: dict[str, Any], loc: Place) -> None:
-    """Raises Wrong unless it has the media type of a signature."""
+    """Raise `Wrong` unless the attachment has the media type of a signature."""
     if attachment["contentType"].partition(";")[0].strip().lower() != "application/octet-stream":
         raise Wrong((*loc, "contentType"), "a signature has the type application/octet-stream")
 
 
 def signed_claims(content: bytes, loc: Place, version: Version) -> Claims:
-    """The `claims_of` the statement that `content` is a signature of. Raises Wrong where it is none; payload-too-large."""
+    """Verify the JWS in `content` and return the `claims_of` the statement that it signs.
+
+    Raises `Wrong` if it is not a valid signature, or payload-too-large.
+    """
     parts = content.split(b".")
     if len(parts) != 3:
         raise Wrong(loc, "a signature is a JWS in its compact form")
@@ -58,9 +63,10 @@ def signed_claims(content: bytes, loc: Place, version: Version) -> Claims:
 
 
 def claims_of(whole: dict[str, Any]) -> Claims:
-    """What a statement says, apart from its signatures. One is right for a statement that has all its claims.
+    """Return what a statement asserts, apart from its signatures, as a set of comparable claims.
 
-    It may have more: a store on its way adds an id and a time, and some signers leave attachments out.
+    A signature matches a statement if the signed claims are a subset of the statement's. The statement may
+    have more, because a forwarding store adds an id and a timestamp, and some signers leave out attachments.
     """
     told = {name: inner for name, inner in whole.items() if name != "attachments"}
     claims: set[tuple[str, object]] = {("digest", sameness.digest(told))}
@@ -94,7 +100,7 @@ def _bytes(part: bytes) -> bytes:
 def _check_key(
     header: dict[str, Any], parts: list[bytes], algorithm: hashes.HashAlgorithm, loc: Place
 ) -> None:
-    """Where a certificate came along, the signature must be made with its key."""
+    """Verify the signature against the certificate in the JWS header, if there is one."""
     chain = header.get("x5c")
     if chain is None:
         return

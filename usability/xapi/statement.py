@@ -1,6 +1,6 @@
-"""The rules of a statement's data, from top to bottom. What is not in the specification is refused.
+"""Validating the structure of a statement. Anything that the specification does not define is rejected.
 
-xAPI 1.0.3, part two, sections 2.2 to 2.4; IEEE 9274.1.1, section 4.2.
+See xAPI 1.0.3, part two, sections 2.2 to 2.4; IEEE 9274.1.1, section 4.2.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _VERSION_2 = re.compile(r"(?:1\.0|2\.0)(?:\.\d+)?")
 
 
 def statement(value: Any, loc: Place, version: Version) -> dict[str, Any]:
-    """A statement as a client may send it."""
+    """Validate and return a statement sent by a client. Raises `Wrong`."""
     found = object_at(value, loc, _STATEMENT, ("actor", "verb", "object"))
     if "id" in found:
         values.uuid(found["id"], (*loc, "id"))
@@ -47,7 +47,7 @@ def statement(value: Any, loc: Place, version: Version) -> dict[str, Any]:
 
 
 def _told(found: dict[str, Any], loc: Place, version: Version, *, is_inner: bool) -> None:
-    """What statements and substatements have in common."""
+    """Validate the properties that statements and substatements have in common."""
     actors.actor(found["actor"], (*loc, "actor"))
     _verb(found["verb"], (*loc, "verb"))
     _object(found["object"], (*loc, "object"), version, is_inner=is_inner)
@@ -95,7 +95,7 @@ def _object(value: Any, loc: Place, version: Version, *, is_inner: bool) -> None
 
 
 def statement_ref(value: Any, loc: Place) -> None:
-    """A pointer to another statement."""
+    """Validate a reference to another statement."""
     found = object_at(value, loc, ("objectType", "id"), ("objectType", "id"))
     if found["objectType"] != "StatementRef":
         raise Wrong((*loc, "objectType"), "must be StatementRef")
@@ -166,7 +166,7 @@ def _context_activities(value: Any, loc: Place) -> None:
 
 
 def _relevant(context: dict[str, Any], loc: Place, name: str, inner: str) -> None:
-    """Agents or groups with the types of their relevance (2.0)."""
+    """Validate `contextAgents` or `contextGroups`, including their `relevantTypes` (xAPI 2.0)."""
     if name not in context:
         return
     for index, one in enumerate(list_at(context[name], (*loc, name))):
@@ -200,6 +200,6 @@ def _attachment(value: Any, loc: Place) -> None:
 
 
 def attachments_of(found: dict[str, Any]) -> list[dict[str, Any]]:
-    """The attachments a statement speaks of, those of its substatement included."""
+    """Return the attachments that a statement declares, including those of its substatement."""
     inner = found["object"] if found["object"].get("objectType") == "SubStatement" else {}
     return [*found.get("attachments", ()), *inner.get("attachments", ())]

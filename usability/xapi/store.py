@@ -1,8 +1,11 @@
-"""Statements into the store: all of a request or none, in a handful of statements of SQL whatever their number.
+"""Writing and deleting statements. A batch is stored atomically, in a constant number of queries.
 
-A writer holds its app's advisory lock, shared with other writers; who points to another statement holds it alone, so
-that pointer and target, arriving at once, see each other. `stored` is read from the database's clock under the lock.
-So whatever is stored before the oldest writer's beginning is visible: that moment is `consistent_through`.
+Every writer holds its app's advisory lock, normally in shared mode. A writer whose batch references another
+statement holds it exclusively, so that a reference and its target see each other even if they arrive at the
+same time.
+
+`stored` is read from the database clock while the lock is held. Every statement stored before the oldest
+current writer began is therefore visible, and that time is `consistent_through`.
 """
 
 from __future__ import annotations
@@ -29,32 +32,35 @@ from usability.xapi.statement import VOIDED, attachments_of
 from usability.xapi.versions import Version
 
 BATCH_LIMIT = 500
-"""Most statements of one request."""
+"""The maximum number of statements in one request."""
 
-# The first half of the advisory locks' name ("xapi"); the second is the app.
+# The first key of the advisory locks: "xapi" in ASCII. The second key is a hash of the app's name.
 LOCK = 0x78617069
 CHAIN_LIMIT = 20
 NAMES_LIMIT = 50_000
-"""Most agents, activities and verbs that the statements of one request name together; each is an entry of an index."""
+"""The maximum number of search keys (agents, activities, verbs) per request. Each is an index entry."""
 PASSED_ON_LIMIT = 100
-"""What names more is not found by these through the statements that point to it: 500 of those are some hundred bytes."""
-ERASED_AT_ONCE = 500
-"""Most statements that one transaction of an erasure deletes; their app's writers may wait for it."""
-NEIGHBOURS = 50
-"""Among so many statements after the deleted ones an activity is looked for first."""
-NEIGHBOUR_KEYS = 30
-"""And among so many keys of each: one may have thousands."""
+"""A statement with more search keys than this does not pass them on to statements that reference it.
 
-# Every id in a statement's body. Those of its activities are among them, wherever they stand.
+Otherwise a small request could have thousands of keys copied to each of its 500 references.
+"""
+ERASED_AT_ONCE = 500
+"""The most statements that an erasure deletes per transaction, while the app's writers may be waiting."""
+NEIGHBOURS = 50
+"""How many statements after the deleted ones are checked for an activity before the index is used."""
+NEIGHBOUR_KEYS = 30
+"""How many keys of each such statement are checked, since a statement can have thousands."""
+
+# A JSON path to every id in a statement's body, which includes the ids of all its activities.
 _IDS = 'strict $.**.id ? (@.type() == "string")'
 
 _encode = msgspec.json.Encoder().encode
-# A statement without a version was told in the first of its generation.
+# The version given to a statement that has none: the first release of the request's major version.
 _VERSION_UNSAID = {Version.V1: "1.0.0", Version.V2: "2.0.0"}
 
 
 class Conflict(Exception):
-    """Another statement has this id."""
+    """The id of the statement at `index` already belongs to a different statement."""
 
     def __init__(self, index: int) -> None:
         super().__init__(index)
@@ -63,7 +69,7 @@ class Conflict(Exception):
 
 @dataclass(slots=True)
 class Arrival:
-    """A statement that obeys the rules and is to be stored."""
+    """A validated statement that is ready to be stored. `given` is the client's timestamp, if any."""
 
     statement: dict[str, Any]
     id: uuid.UUID
@@ -73,18 +79,18 @@ class Arrival:
 
     @property
     def target(self) -> uuid.UUID | None:
-        """The statement it points to."""
+        """The id of the statement that this one references, or None."""
         found = self.statement["object"]
         return uuid.UUID(found["id"]) if found.get("objectType") == "StatementRef" else None
 
     @property
     def is_voiding(self) -> bool:
-        """Whether it takes its target back."""
+        """Whether this statement voids its target."""
         return self.statement["verb"]["id"] == VOIDED
 
 
 def arrival(statement: dict[str, Any], new_id: uuid.UUID) -> Arrival:
-    """A statement that was found right, with `new_id` where it has none."""
+    """Wrap a validated statement as an `Arrival`, using `new_id` if it has no id."""
     given = statement.get("timestamp")
     return Arrival(
         statement=statement,
@@ -104,20 +110,23 @@ def store(
     version: Version,
     is_defining: bool = True,
 ) -> list[Arrival]:
-    """Store what is new, each with its attachments' `contents` by digest; which are new, in their order.
+    """Store the statements that are new, and return them in their original order.
 
-    A statement that is there already and the same is passed over. Raises Conflict where it is another. Runs inside
-    the caller's transaction, which is rolled back with it. `is_defining`: their definitions become the activities'.
+    `contents` holds the attachments by digest. If `is_defining`, the statements' activity definitions are
+    merged into the stored ones. A statement that is already stored is skipped, or raises `Conflict` if it
+    differs. Must be called in a transaction, which that exception rolls back.
     """
     assert connection.in_atomic_block
     begin = _begin(app_name, is_alone=any(one.target for one in arrivals))
-    # Before anything is written: names that are rolled back stay in their index for ever.
+    # Check for conflicts before writing: keys stay in the GIN index for good, even if the insert is rolled
+    # back.
     known = _known(arrivals, {one.id for one in arrivals if "id" in one.statement}, app_name)
     unknown = [one for one in arrivals if one.id not in known]
     for place, one in enumerate(unknown):
         _complete(one, begin + dt.timedelta(microseconds=place), authority, version)
     new_ids = _insert(unknown, contents, app_name, begin)
-    _known(arrivals, {one.id for one in unknown} - new_ids, app_name)  # another writer was quicker
+    # Also check the ids that a concurrent writer inserted first.
+    _known(arrivals, {one.id for one in unknown} - new_ids, app_name)
     new = [one for one in unknown if one.id in new_ids]
     if new:
         _pass_on_keys(new, app_name)
@@ -128,7 +137,10 @@ def store(
 
 
 def _begin(app_name: str, *, is_alone: bool) -> dt.datetime:
-    """Take the lock; the moment after that, which is when this request's first statement is stored."""
+    """Take the app's lock, exclusively if `is_alone`, and return the database time after acquiring it.
+
+    That time is the `stored` of the batch's first statement.
+    """
     lock = "pg_advisory_xact_lock" if is_alone else "pg_advisory_xact_lock_shared"
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT clock_timestamp() FROM {lock}(%s, %s)", [LOCK, _lock_of(app_name)])  # noqa: S608 - constants
@@ -140,10 +152,13 @@ def _lock_of(app_name: str) -> int:
 
 
 def consistent_through(app_name: str) -> dt.datetime:
-    """All statements stored before this moment can be read: the beginning of the oldest writer, now where none is."""
+    """Return the time before which all of the app's stored statements are visible.
+
+    This is when the oldest write in progress began, or now if there is none.
+    """
     with connection.cursor() as cursor:
         cursor.execute(
-            # Now is when we began to look: a writer may come while we do, and not be seen.
+            # Use the start of this query as "now", because it may miss a writer that begins while it runs.
             "SELECT least(statement_timestamp(), min(a.xact_start)) FROM pg_locks l JOIN pg_stat_activity a USING (pid)"
             " WHERE l.locktype = 'advisory' AND l.classid = %s AND l.objid = %s AND l.objsubid = 2"
             " AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())",
@@ -153,7 +168,7 @@ def consistent_through(app_name: str) -> dt.datetime:
 
 
 def _complete(one: Arrival, stored: dt.datetime, authority: dict[str, Any], version: Version) -> None:
-    """What the store adds to a statement."""
+    """Add the properties that the store sets: id, stored, timestamp, authority and version."""
     whole = arranged(one.statement)
     whole["id"] = str(one.id)
     whole["stored"] = values.moment_text(stored)
@@ -166,12 +181,13 @@ def _complete(one: Arrival, stored: dt.datetime, authority: dict[str, Any], vers
 def _insert(
     arrivals: Sequence[Arrival], contents: Mapping[str, bytes], app_name: str, begin: dt.datetime
 ) -> set[uuid.UUID]:
-    """The ids that were not there. In the order of ids, so that two requests never wait for each other."""
+    """Insert the statements and return the ids that were new. Inserting in id order avoids deadlocks."""
     ordered = sorted(enumerate(arrivals), key=lambda pair: pair[1].id)
     rows = [_row(one, begin + dt.timedelta(microseconds=place), contents) for place, one in ordered]
     if sum(len(row.keys) for row in rows) > NAMES_LIMIT:
         raise too_large("What the statements name together", f"{NAMES_LIMIT:,} agents, activities and verbs")
-    # One document rather than an array a column: psycopg quotes every element of an array in Python.
+    # Send one JSON document instead of an array per column, since psycopg quotes each array element in
+    # Python.
     document = _encode(rows)
     if stored_bytes(document) - len(document) > LIMIT_BYTES:
         raise too_large("What the statements' numbers take when they are written out")
@@ -181,7 +197,7 @@ def _insert(
             " timestamp_given, keys, target_id, is_voiding, attachments, size_bytes)"
             " SELECT %s, u.statement_id, u.stored, u.student_id, u.verb, u.body, decode(u.digest, 'hex'),"
             " u.timestamp_given, u.keys, u.target_id, u.is_voiding, u.attachments,"
-            # As it will be answered: 1e308 comes back with all its digits.
+            # Measure the body as it will be returned: 1e308 comes back with all its digits.
             " octet_length(u.body::text) + u.attached_bytes"
             " FROM json_to_recordset(%s::json) AS u (statement_id uuid, stored timestamptz, student_id text, verb text,"
             " body jsonb, digest text, timestamp_given timestamptz, keys uuid[], target_id uuid, is_voiding boolean,"
@@ -193,7 +209,7 @@ def _insert(
 
 
 class _Row(msgspec.Struct):
-    """A statement's row, as the insert reads it."""
+    """A statement's row, as the INSERT reads it from JSON."""
 
     statement_id: uuid.UUID
     stored: dt.datetime
@@ -211,7 +227,8 @@ class _Row(msgspec.Struct):
 
 def _row(one: Arrival, stored: dt.datetime, contents: Mapping[str, bytes]) -> _Row:
     pseudonym = pseudonym_of(one.statement["actor"])
-    # Only these are answered with it: what others have brought under the digest of a fileUrl is not in its size.
+    # Only attachments sent with the statement are returned with it. Content that others uploaded under the
+    # digest of a `fileUrl` attachment would not be counted in its size.
     brought = [sha2 for sha2 in one.attachments if sha2 in contents]
     return _Row(
         statement_id=one.id,
@@ -230,7 +247,7 @@ def _row(one: Arrival, stored: dt.datetime, contents: Mapping[str, bytes]) -> _R
 
 
 def _known(arrivals: Sequence[Arrival], ids: set[uuid.UUID], app_name: str) -> set[uuid.UUID]:
-    """Which of these ids are stored. Raises Conflict where one says something else than what arrived with it."""
+    """Return those of `ids` that are already stored. Raises `Conflict` if one differs from its arrival."""
     if not ids:
         return set()
     with connection.cursor() as cursor:
@@ -250,9 +267,10 @@ def _known(arrivals: Sequence[Arrival], ids: set[uuid.UUID], app_name: str) -> s
 
 
 def _pass_on_keys(new: Sequence[Arrival], app_name: str) -> None:
-    """A statement that points to another is found by what that one is found by, along chains of pointers.
+    """Copy search keys from referenced statements to those that reference them, along chains of references.
 
-    For those that arrived and point, and for those that have long pointed to what arrived now.
+    This lets filters match a statement through its target. It covers both new references and stored
+    references whose target has only now arrived.
     """
     ids = [one.id for one in new]
     with connection.cursor() as cursor:
@@ -292,7 +310,7 @@ def _keep_attachments(new: Sequence[Arrival], contents: Mapping[str, bytes], app
 
 
 def _keep_definitions(new: Sequence[Arrival], app_name: str) -> None:
-    """What the statements say about activities; of one activity's definitions the last of the batch counts."""
+    """Merge the statements' activity definitions into the stored ones. Later statements take precedence."""
     told: dict[str, dict[str, Any]] = {}
     for one in new:
         for activity in activities_in(one.statement):
@@ -307,19 +325,20 @@ def _keep_definitions(new: Sequence[Arrival], app_name: str) -> None:
             "INSERT INTO xapi_activity AS a (app_name, key, iri, definition, updated_at)"  # noqa: S608 - constants
             " SELECT %s, u.key, u.iri, u.definition, now()"
             " FROM unnest(%s::uuid[], %s::text[], %s::text[]::jsonb[]) AS u (key, iri, definition)"
-            # A conflict locks the row, changed or not: a class at one item would write one after the other.
+            # Skip unchanged definitions. ON CONFLICT locks the row even if it changes nothing, which would
+            # serialise all students working on one item.
             f" WHERE (SELECT k.definition = {_joined('k.definition', 'u.definition')} FROM xapi_activity k"
             " WHERE k.app_name = %s AND k.key = u.key) IS NOT TRUE"
             " ON CONFLICT (app_name, key) DO UPDATE"
             f" SET definition = {joined}, updated_at = now() WHERE a.definition <> {joined}"
-            # One that was told something new again and again would end larger than any answer.
+            # Cap the size, or a definition that keeps being extended would outgrow any response.
             " AND octet_length(a.definition::text) + octet_length(excluded.definition::text) <= %s",
             [app_name, *(list(column) for column in zip(*ordered, strict=True)), app_name, PAGE_BYTES],
         )
 
 
 def _joined(known: str, newer: str) -> str:
-    """`activities.join` in SQL, of two columns."""
+    """Return the SQL equivalent of `activities.join` for two jsonb columns."""
     deeper = " || ".join(
         f"CASE WHEN {known} ? '{name}' AND {newer} ? '{name}' THEN jsonb_build_object('{name}',"
         f" ({known} -> '{name}') || ({newer} -> '{name}')) ELSE '{{}}' END"
@@ -328,18 +347,19 @@ def _joined(known: str, newer: str) -> str:
     return f"({known} || {newer} || {deeper})"
 
 
-# ---------------------------------------------------------------- what is kept no longer
+# ---------------------------------------------------------------- retention and erasure
 
 
 def delete_older_than(moment: dt.datetime, *, most: int = 10_000) -> int:
-    """Take out statements, attachments and documents that were last touched before `moment`; how many.
+    """Delete up to `most` each of the statements, attachments and documents last touched before `moment`.
 
-    At most so many of each. An activity goes with the last statement that names it, an attachment with the last that
-    brought it; these are not counted.
+    Return the number deleted. An activity or attachment is also deleted along with the last statement that
+    uses it, and is not counted then.
     """
     return (
         _delete_statements("stored < %s", moment, most)
-        + _delete_old("xapi_attachment", "used_at", moment, most)  # what erasures of earlier versions left
+        # Attachments that no statement uses any more.
+        + _delete_old("xapi_attachment", "used_at", moment, most)
         + _delete_old("xapi_document", "updated_at", moment, most)
     )
 
@@ -348,7 +368,7 @@ def _delete_old(table: str, column: str, moment: dt.datetime, most: int) -> int:
     with connection.cursor() as cursor:
         cursor.execute(
             f"DELETE FROM {table} WHERE id IN (SELECT id FROM {table} WHERE {column} < %s"  # noqa: S608 - constants
-            # Asked again of the row itself: one that was being written is waited for, and is not old any more.
+            # Repeat the condition, so that it is checked again after waiting for a row that is being updated.
             f" ORDER BY {column} LIMIT %s) AND {column} < %s",
             [moment, most, moment],
         )
@@ -356,9 +376,9 @@ def _delete_old(table: str, column: str, moment: dt.datetime, most: int) -> int:
 
 
 def delete_student(student_id: str) -> int:
-    """Take out every statement and document of a learner, by the pseudonym; how many.
+    """Delete all of a student's statements and documents, and return how many there were.
 
-    Activities that nobody else has named go with them, and attachments that nobody else has brought.
+    Activities and attachments that no other statement uses are deleted with them.
     """
     deleted = 0
     while some := _delete_statements("student_id = %s AND student_id <> ''", student_id, ERASED_AT_ONCE):
@@ -369,7 +389,7 @@ def delete_student(student_id: str) -> int:
 
 
 def attachments_of_student(student_id: str) -> list[int]:
-    """The rows of those that a learner's statements have brought, oldest first."""
+    """Return the row ids of the attachments sent with a student's statements, oldest first."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT id FROM xapi_attachment WHERE (app_name, sha2) IN ("
@@ -381,9 +401,10 @@ def attachments_of_student(student_id: str) -> list[int]:
 
 
 def _delete_statements(condition: str, value: object, most: int) -> int:
-    """The oldest that meet the condition, with the activities that they alone name and the attachments they alone brought; how many.
+    """Delete up to `most` of the oldest statements that meet `condition`, and return how many.
 
-    A transaction has those of one app, and about a page's bytes of them: a body may hold thousands of ids.
+    Activities and attachments that only these statements use are deleted with them. Each transaction handles
+    one app and about `PAGE_BYTES` of statements, because a single body can contain thousands of ids.
     """
     with connection.cursor() as cursor:
         cursor.execute(
@@ -396,16 +417,19 @@ def _delete_statements(condition: str, value: object, most: int) -> int:
         parts = cursor.fetchall()
     for app_name, ids in parts:
         with transaction.atomic(), connection.cursor() as cursor:
-            # One at a time: of two that take an activity's last statements, each would still see the other's.
+            # Run one deletion at a time. If two deleted an activity's last statements concurrently, each
+            # would still see the other's and keep the activity.
             cursor.execute("SELECT pg_advisory_xact_lock(%s)", [LOCK])
             cursor.execute(
                 "SELECT DISTINCT jsonb_path_query(body, %s::jsonpath) #>> '{}' FROM xapi_statement WHERE id = ANY(%s)",
                 [_IDS, ids],
             )
-            # Asked twice, since what many statements name takes long to look up, and writers need not wait for that.
+            # Find the candidates before blocking writers, because widely used activities are slow to look up.
+            # They are checked again below.
             iris = _named_only_by(ids, [iri for (iri,) in cursor.fetchall()], app_name)
-            # A writer relies on a definition that it finds, and its statement is unseen until it commits.
-            # It also changes the statements that point to its own, in another order than they are deleted.
+            # Block the app's writers. A writer relies on a definition that it has found, while its own
+            # statement is invisible until it commits. It also updates referencing statements in a different
+            # order than this deletes them, which could deadlock.
             _begin(app_name, is_alone=True)
             if iris:
                 cursor.execute(
@@ -420,7 +444,10 @@ def _delete_statements(condition: str, value: object, most: int) -> int:
 
 
 def _keep_voided(ids: Sequence[int], app_name: str) -> None:
-    """What these statements void stays so without them. The caller holds the app's lock alone."""
+    """Flag the targets of the voiding statements among `ids`, so that they stay voided after the deletion.
+
+    The caller must hold the app's lock exclusively.
+    """
     with connection.cursor() as cursor:
         cursor.execute("SELECT target_id FROM xapi_statement WHERE id = ANY(%s) AND is_voiding", [ids])
         if targets := [target for (target,) in cursor.fetchall()]:
@@ -432,11 +459,14 @@ def _keep_voided(ids: Sequence[int], app_name: str) -> None:
 
 
 def _delete_attachments(digests: set[str], app_name: str) -> None:
-    """Those of them that no statement of the app has brought. The caller holds the app's lock alone."""
+    """Delete the attachments among `digests` that no statement of the app uses any more.
+
+    The caller must hold the app's lock exclusively.
+    """
     with connection.cursor() as cursor:
         cursor.execute(
             "DELETE FROM xapi_attachment a WHERE app_name = %s AND sha2 = ANY(%s) AND NOT EXISTS ("
-            # Materialized, or PostgreSQL would count on an early find and read the table.
+            # Without MATERIALIZED, PostgreSQL would expect an early match and scan the table.
             " WITH found AS MATERIALIZED (SELECT app_name FROM xapi_statement"
             " WHERE attachments <> '{}' AND attachments @> ARRAY[a.sha2])"
             " SELECT FROM found WHERE found.app_name = a.app_name)",
@@ -445,20 +475,22 @@ def _delete_attachments(digests: set[str], app_name: str) -> None:
 
 
 def _named_only_by(ids: Sequence[int], iris: Sequence[str], app_name: str) -> list[str]:
-    """Of these activities, those that no statement of the app names but the given ones."""
+    """Return the activities among `iris` that no statement of the app names, apart from those in `ids`."""
     own_keys, naming_keys = ([key(role, iri) for iri in iris] for role in (Role.ACTIVITY, Role.ANY_ACTIVITY))
     with connection.cursor() as cursor:
         cursor.execute(
-            # The index gathers all that have a key before it gives one: for a course, most of the store.
+            # Try the next few statements first. The GIN index collects all matches before it returns one, and
+            # for a course that is most of the store.
             "WITH near AS MATERIALIZED (SELECT id, app_name, body, keys[:%s] FROM xapi_statement"
             " WHERE id > %s ORDER BY id LIMIT %s)"
             " SELECT a.iri FROM xapi_activity a, unnest(%s::uuid[], %s::uuid[]) AS u (key, naming_key)"
             " WHERE a.app_name = %s AND a.key = u.key AND NOT EXISTS ("
-            # Materialized, or PostgreSQL would count on an early find and read the table for one that nobody names.
+            # Without MATERIALIZED, PostgreSQL would expect an early match and scan the whole table for an
+            # unused activity.
             " WITH found AS MATERIALIZED (SELECT id, app_name, body FROM near WHERE keys @> ARRAY[u.naming_key]"
             " UNION ALL SELECT id, app_name, body FROM xapi_statement WHERE keys @> ARRAY[u.naming_key])"
             " SELECT FROM found WHERE found.app_name = a.app_name AND found.id <> ALL(%s)"
-            # The key alone does not tell: a statement has those of its target as well.
+            # Check the body too, because a statement also carries the keys of its target.
             " AND jsonb_path_query_array(body, %s::jsonpath) ? a.iri)",
             [NEIGHBOUR_KEYS, max(ids), NEIGHBOURS, own_keys, naming_keys, app_name, ids, _IDS],
         )

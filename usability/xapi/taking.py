@@ -1,8 +1,11 @@
-"""A request's statements from bytes to rows: read, judged, stored, and what they mean for detection derived.
+"""Processing a request's statements: parsing, validating, storing, and deriving metrics for detection.
 
-The metrics of a statement are stored in the transaction that stores it, hence once, whoever sends it how often; the
-door is that of every metric: the same judgement, encoding and COPY (`usability.ingest.direct`). Content sends one
-statement a request, so short requests of one key, or of its tokens, share a transaction.
+A statement's metric is written in the transaction that stores the statement, so it counts once however often
+the statement is sent. It goes through the same validation, encoding and COPY as any other metric
+(`usability.ingest.direct`).
+
+Learning content typically sends one statement per request, so small concurrent requests from one key, or from
+its tokens, share a transaction (`Together`).
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ _DIGESTS = {56: hashlib.sha224, 64: hashlib.sha256, 96: hashlib.sha384, 128: has
 
 
 class SeveralWrong(ValueError):
-    """More than one statement of a request breaks a rule."""
+    """Several statements in a request are invalid. `wrongs` has one error for each."""
 
     def __init__(self, wrongs: list[Wrong]) -> None:
         super().__init__(wrongs[0].msg)
@@ -50,9 +53,9 @@ class SeveralWrong(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """Who sends: the app whose store it is, the account that answers for it, the version it speaks.
+    """The sender of a request: its app, the account recorded as the authority, and its xAPI version.
 
-    `student_id`: the pupil whose token it is; empty for a key.
+    `student_id` is the student of a session token, and empty for an API key.
     """
 
     app_name: str
@@ -63,13 +66,16 @@ class Sender:
 
     @property
     def authority(self) -> dict[str, Any]:
-        """The agent of that account."""
+        """The agent that is stored as the `authority` of the sender's statements."""
         return {"objectType": "Agent", "account": {"homePage": self.home_page, "name": self.account}}
 
 
 @dataclass(frozen=True, slots=True)
 class Body:
-    """A request's body: the statements as JSON values, the attachments by digest. `is_list`: they came in one."""
+    """A parsed request body: statements as JSON values, and attachment contents by digest.
+
+    `is_list` says whether the statements were sent as a JSON array.
+    """
 
     statements: list[Any]
     contents: dict[str, bytes] = field(default_factory=dict)
@@ -77,15 +83,16 @@ class Body:
     size_bytes: int = 0
 
     def place(self, index: int) -> Place:
-        """Where the statement of that index stands."""
+        """Return the error location of the statement at `index`."""
         return ("body", index) if self.is_list else ("body",)
 
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """What became of a request: ids in its order, how many metrics were made, and why others were not.
+    """The outcome of a request: its statement ids in order, and how many metrics they produced.
 
-    `consistent_through` is the store's after the commit; None where that is not known.
+    `left_out` counts, by reason, the new statements that produced none. `consistent_through` is the store's
+    value after the commit, or None if it is unknown.
     """
 
     ids: list[str]
@@ -96,7 +103,7 @@ class Taken:
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """One that was found right, and waits for its transaction."""
+    """A validated request that is waiting for its transaction."""
 
     arrivals: list[Arrival]
     contents: dict[str, bytes]
@@ -105,14 +112,14 @@ class _Request:
 
 @dataclass(frozen=True, slots=True)
 class _Meaning:
-    """What a request's new statements mean for detection, judged as every metric is; and why the others mean nothing."""
+    """The validated metrics from a request's new statements, and counts of why others produced none."""
 
     decoded: Decoded
     left_out: Counter[str]
 
 
 def body_of(content_type: str, content: bytes) -> Body:
-    """Read a body of that Content-Type. Raises Wrong."""
+    """Parse a JSON or multipart/mixed body. Raises `Wrong`."""
     media_type = content_type.partition(";")[0].strip().lower()
     if media_type == JSON:
         return _body(decode_json(content), {}, len(content))
@@ -144,17 +151,19 @@ def _body(value: Any, contents: dict[str, bytes], size_bytes: int) -> Body:
 
 
 def judged(body: Body, version: Version) -> list[Arrival]:
-    """The statements of a body, each obeying the rules. Raises Wrong or SeveralWrong."""
+    """Validate the body's statements and return them as arrivals. Raises `Wrong` or `SeveralWrong`."""
     arrivals, wrongs = [], []
     signed: dict[str, Claims] = {}
     for index, value in enumerate(body.statements):
         try:
             found = statement.statement(value, body.place(index), version)
             _check_attachments(found, body, body.place(index), version, signed)
-            # Not version 7 as elsewhere: clients that go by RFC 4122 refuse it, and every page it is on.
+            # UUID version 4, not 7 as elsewhere: clients that follow RFC 4122 reject version 7, and with it
+            # every page that contains such an id.
             arrivals.append(store.arrival(found, uuid.uuid4()))
         except Wrong as wrong:
-            wrongs.append(wrong.with_traceback(None))  # which holds all that was read of a signature
+            # The traceback would keep a decoded signature in memory.
+            wrongs.append(wrong.with_traceback(None))
             if len(wrongs) >= ERRORS_LIMIT:
                 break
     if wrongs:
@@ -172,10 +181,11 @@ def judged(body: Body, version: Version) -> list[Arrival]:
 def _check_attachments(
     found: dict[str, Any], body: Body, loc: Place, version: Version, signed: dict[str, Claims]
 ) -> None:
-    """Every attachment came along or says where it is, and signatures are right.
+    """Check that each attachment is in the request or has a `fileUrl`, and that signatures are valid.
 
-    The digest proves the content; a `length` that differs from it is the client's word and stays. To check a signature
-    takes as long as it is large: however often a request attaches it, it is read once, and `signed` keeps for what.
+    The digest proves the content, so a wrong `length` is accepted and stored as sent. Verifying a signature
+    takes time proportional to its size. Each is therefore verified once per request, and `signed` caches its
+    claims by digest.
     """
     claims = Claims()
     for index, one in enumerate(attachments_of(found)):
@@ -190,7 +200,7 @@ def _check_attachments(
             signatures.check_type(one, place)
             claims = claims or signatures.claims_of(found)
             if sha2 not in signed:
-                signed[sha2] = Claims()  # for nothing, where it is refused
+                signed[sha2] = Claims()  # stays empty if the next line rejects the signature
                 signed[sha2] = signatures.signed_claims(content, place, version)
             if not signed[sha2]:
                 raise Wrong(place, "this signature was refused with an earlier statement")
@@ -202,7 +212,10 @@ def _check_attachments(
 
 
 def take(arrivals: list[Arrival], body: Body, sender: Sender, committed: Committed | None = None) -> Taken:
-    """Store the statements and their metrics, all or nothing. Raises store.Conflict; rate-limited for a pupil."""
+    """Store the statements and their metrics atomically.
+
+    Raises `store.Conflict`, or rate-limited if a student has reached the daily limit.
+    """
     request = _Request(arrivals, body.contents, sender.student_id)
     return _take(request, replace(sender, student_id=""), committed, size_bytes=body.size_bytes)
 
@@ -220,12 +233,13 @@ def _take(requests: list[_Request], sender: Sender, committed: Committed | None)
         ]
         decoded = Decoded.joined(one.decoded for one in meanings)
         direct.store(decoded, received_at=received_at, committed=committed)
-    # After the commit: the counts of an app are one row for all its requests, which none shall hold for long.
+    # Count after the commit: all of an app's requests update the same health row, so none may hold it for
+    # long.
     left_out = sum((one.left_out for one in meanings), Counter())
     health.count(decoded, left_out, app_name=app_name, received_at=received_at)
     through = None
     if has_store:
-        with suppress(DatabaseError):  # who is not told of the commit would send again
+        with suppress(DatabaseError):  # Failing now would make the client resend what is already committed.
             through = store.consistent_through(app_name)
     return [
         Taken(
@@ -239,7 +253,7 @@ def _take(requests: list[_Request], sender: Sender, committed: Committed | None)
 
 
 def _stored(requests: Sequence[_Request], sender: Sender) -> list[list[Arrival]]:
-    """Into the store, as one batch; of each request those that are new."""
+    """Store the statements of all requests as one batch, and return the new ones of each request."""
     arrivals = [one for request in requests for one in request.arrivals]
     if len({one.id for one in arrivals}) < len(arrivals):
         raise ValueError("two requests have one id: the later is to be judged by what the earlier stored")
@@ -259,7 +273,10 @@ def _stored(requests: Sequence[_Request], sender: Sender) -> list[list[Arrival]]
 
 
 def _noted(requests: Sequence[_Request], app_name: str) -> list[list[Arrival]]:
-    """The same without a store of statements: each is known by its id, where the client gave one."""
+    """Return the new statements of each request without storing them, for when the store is disabled.
+
+    Duplicates are recognised by id. A statement without an id is always new.
+    """
     names = [
         hashlib.sha256(one.id.bytes).hexdigest() if "id" in one.statement else None
         for request in requests
@@ -278,14 +295,14 @@ def _meaning_of(
         if isinstance(found, adapter.LeftOut):
             left_out[found.reason] += 1
         elif settings.GAIA.usability_metrics_enabled:
-            if one.given:  # as it was read: a statement may write a time in more ways than a metric
+            if one.given:  # Use the parsed time, because xAPI allows more timestamp formats than metrics do.
                 found = clock.dated(found, one.given) if clock else found | {"timestamp": one.given}
             items.append(found)
     return _Meaning(judge_values(items, received_at=received_at, rules=Rules(app_name=app_name)), left_out)
 
 
 def one_statement(body: Body) -> Any:
-    """The single statement of a PUT."""
+    """Return the single statement in the body of a PUT. Raises `Wrong` for a list."""
     if body.is_list:
         raise Wrong(("body",), "must be one statement")
     return body.statements[0]

@@ -1,4 +1,4 @@
-"""The addresses below /xapi/, each with and without a slash at its end."""
+"""The URLs under /xapi/, each with an optional trailing slash."""
 
 from __future__ import annotations
 

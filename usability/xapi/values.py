@@ -1,7 +1,10 @@
-"""The atoms of xAPI data: strings with rules. Each check raises `Wrong`, which names the place and never the value.
+"""Validators for the primitive types of xAPI data.
 
-Sources: xAPI 1.0.3, part two, sections 2.2, 2.4 and 4; IEEE 9274.1.1-2023, section 4.2.7. IRIs: RFC 3987; times: RFC 3339;
-language tags: RFC 5646; durations: ISO 8601:2004, section 4.4.3.2.
+Each takes a value and its location `loc`. If the value is invalid it raises `Wrong`, which names the location
+but never includes the value.
+
+Sources: xAPI 1.0.3, part two, sections 2.2, 2.4 and 4; IEEE 9274.1.1-2023, section 4.2.7. IRIs: RFC 3987;
+times: RFC 3339; language tags: RFC 5646; durations: ISO 8601:2004, section 4.4.3.2.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ _YEAR_DAYS, _MONTH_DAYS = 365.25, 365.25 / 12
 
 
 class Wrong(ValueError):
-    """A rule of the data is broken at `loc`; `msg` says which, without the value."""
+    """A validation error at `loc`. `msg` states the rule that is broken, and never includes the value."""
 
     def __init__(self, loc: Place, msg: str) -> None:
         super().__init__(msg)
@@ -57,7 +60,7 @@ class Wrong(ValueError):
 def object_at(
     value: Any, loc: Place, known: Collection[str], required: Collection[str] = ()
 ) -> dict[str, Any]:
-    """The object there, with no property beyond `known`, all of `required`, and nothing null."""
+    """Validate an object that has only `known` properties, all `required` ones, and no null values."""
     if not isinstance(value, dict):
         raise Wrong(loc, "must be an object")
     for name, inner in value.items():
@@ -72,28 +75,28 @@ def object_at(
 
 
 def list_at(value: Any, loc: Place) -> list[Any]:
-    """The list there."""
+    """Validate a list."""
     if not isinstance(value, list):
         raise Wrong(loc, "must be a list")
     return value
 
 
 def string(value: Any, loc: Place) -> str:
-    """Any string."""
+    """Validate a string."""
     if not isinstance(value, str):
         raise Wrong(loc, "must be a string")
     return value
 
 
 def boolean(value: Any, loc: Place) -> bool:
-    """True or false."""
+    """Validate a boolean."""
     if not isinstance(value, bool):
         raise Wrong(loc, "must be true or false")
     return value
 
 
 def number(value: Any, loc: Place) -> float:
-    """A number; true and false are none."""
+    """Validate a number. Booleans do not count as numbers."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise Wrong(loc, "must be a number")
     return value
@@ -107,49 +110,49 @@ def _matching(value: Any, loc: Place, pattern: re.Pattern[str], what: str) -> st
 
 
 def iri(value: Any, loc: Place) -> str:
-    """An absolute IRI with its scheme."""
+    """Validate an absolute IRI, which must have a scheme."""
     return _matching(value, loc, _IRI, f"an IRI with its scheme, of at most {IRI_LIMIT:,} characters")
 
 
 def irl(value: Any, loc: Place) -> str:
-    """An IRI that says where something is."""
+    """Validate an IRL: an IRI that locates a resource, such as `https://example.com/x`."""
     return _matching(
         value, loc, _IRL, f"an address such as https://example.com/x, of at most {IRI_LIMIT:,} characters"
     )
 
 
 def uuid(value: Any, loc: Place) -> str:
-    """A UUID in its usual form."""
+    """Validate a UUID in its standard hyphenated form."""
     return _matching(value, loc, _UUID, "a UUID")
 
 
 def mbox(value: Any, loc: Place) -> str:
-    """mailto: and an address."""
+    """Validate a `mailto:` address."""
     return _matching(value, loc, _MBOX, "mailto: and an e-mail address")
 
 
 def sha1(value: Any, loc: Place) -> str:
-    """40 hexadecimal digits."""
+    """Validate a SHA-1 digest of 40 hexadecimal digits."""
     return _matching(value, loc, _SHA1, "40 hexadecimal digits")
 
 
 def sha2(value: Any, loc: Place) -> str:
-    """A digest of the SHA-2 family in hexadecimal digits: 224, 256, 384 or 512 bits."""
+    """Validate a hexadecimal SHA-2 digest of 224, 256, 384 or 512 bits."""
     return _matching(value, loc, _SHA2, "a SHA-2 digest in hexadecimal digits")
 
 
 def media_type(value: Any, loc: Place) -> str:
-    """An internet media type, parameters allowed."""
+    """Validate a media type, which may have parameters."""
     return _matching(value, loc, _MEDIA_TYPE, "a media type such as text/plain")
 
 
 def language(value: Any, loc: Place) -> str:
-    """A language tag."""
+    """Validate a language tag."""
     return _matching(value, loc, _LANGUAGE, "a language tag of RFC 5646")
 
 
 def language_map(value: Any, loc: Place) -> dict[str, str]:
-    """Language tags and strings."""
+    """Validate a map from language tags to strings."""
     if not isinstance(value, dict):
         raise Wrong(loc, "must be a map from language tags to strings")
     for tag, text in value.items():
@@ -159,7 +162,7 @@ def language_map(value: Any, loc: Place) -> dict[str, str]:
 
 
 def extensions(value: Any, loc: Place) -> dict[str, Any]:
-    """IRIs and anything at all, null included."""
+    """Validate a map from IRIs to arbitrary values, including null."""
     if not isinstance(value, dict):
         raise Wrong(loc, "must be a map from IRIs to values")
     for name in value:
@@ -168,9 +171,9 @@ def extensions(value: Any, loc: Place) -> dict[str, Any]:
 
 
 def moment(value: Any, loc: Place) -> dt.datetime:
-    """A moment in UTC; without an offset it is taken as UTC. Digits beyond microseconds are cut.
+    """Parse a timestamp into UTC, truncated to microseconds. Without an offset it is taken as UTC.
 
-    An offset of -00:00 says that the zone is unknown (RFC 3339, section 4.3) and is refused.
+    The offset -00:00 means that the zone is unknown (RFC 3339, section 4.3) and is rejected.
     """
     text = string(value, loc)
     found = _TIME.fullmatch(text) if len(text) <= 80 else None
@@ -190,20 +193,20 @@ def moment(value: Any, loc: Place) -> dt.datetime:
 
 
 def _six_digits(time: str) -> str:
-    """The time of day with at most six digits after the point, which is what a datetime holds."""
+    """Truncate or pad the fraction of a time to six digits, the precision of a datetime."""
     whole, _, fraction = time.replace(",", ".").partition(".")
     return f"{whole}.{fraction[:6].ljust(6, '0')}" if fraction else whole
 
 
 def moment_text(at: dt.datetime) -> str:
-    """A moment as we write it: RFC 3339 in UTC, at least milliseconds."""
+    """Format a UTC datetime as RFC 3339, with milliseconds, or with microseconds if needed."""
     if at.microsecond % 1000:
         return at.strftime("%Y-%m-%dT%H:%M:%S.%fZ").rjust(27, "0")
     return at.strftime("%Y-%m-%dT%H:%M:%S.").rjust(20, "0") + f"{at.microsecond // 1000:03d}Z"
 
 
 def duration_s(value: Any, loc: Place) -> float:
-    """A duration in seconds; a year counts as 365.25 days and a month as its twelfth."""
+    """Parse an ISO 8601 duration into seconds. A year is 365.25 days, and a month is a twelfth of that."""
     text = string(value, loc)
     found = _DURATION.fullmatch(text) if len(text) <= 200 else None
     if found is None:

@@ -1,7 +1,8 @@
-"""Which version of the specification a request speaks (xAPI 1.0.3, part three, section 3.3; IEEE 9274.1.1, 4.1.3).
+"""xAPI version negotiation (xAPI 1.0.3, part three, section 3.3; IEEE 9274.1.1, section 4.1.3).
 
-The answer names the newest patch we know of the version that was asked for. A request that names none, or one we
-do not speak, is refused in the version its caller spoke last: each generation of clients looks for its own there.
+A response names the latest supported patch of the requested version. A request with a missing or unsupported
+version is rejected. That response names the version that the caller last used, because 1.0 and 2.0 clients
+each expect their own version there.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ _ASKED = re.compile(r"(1|2)\.0(?:\.\d{1,3})?")
 
 
 class Version(Enum):
-    """The two we speak, each by its newest patch."""
+    """The two supported major versions, each with its latest patch as the value."""
 
     V1 = "1.0.3"
     V2 = "2.0.0"
@@ -29,7 +30,7 @@ _last: OrderedDict[str, Version] = OrderedDict()
 
 
 def asked_for(text: str | None) -> Version | None:
-    """The version a header names; None where it names none of ours."""
+    """Return the version that a header value requests, or None if it is missing or unsupported."""
     found = _ASKED.fullmatch(text or "")
     if found is None:
         return None
@@ -37,7 +38,7 @@ def asked_for(text: str | None) -> Version | None:
 
 
 def remember(caller: str, version: Version) -> None:
-    """Note what a caller speaks."""
+    """Record the version that a caller used, in a per-process LRU cache."""
     _last[caller] = version
     _last.move_to_end(caller)
     while len(_last) > CALLERS_REMEMBERED:
@@ -45,5 +46,5 @@ def remember(caller: str, version: Version) -> None:
 
 
 def last_of(caller: str) -> Version:
-    """What this caller spoke last; 1.0.3, which most clients speak, where it is new."""
+    """Return the version that a caller last used. The default is 1.0.3, which most clients use."""
     return _last.get(caller, Version.V1)

@@ -1,10 +1,10 @@
-"""HTTP for the resources of the store: who calls, in which version, with which parameters, and what every answer has.
+"""The HTTP layer of the xAPI resources: authentication, versioning, parameters and common headers.
 
-A caller sends HTTP Basic with any user name and an API key as password, or the key as Bearer. `metrics:write` lets it
-write, `metrics:read` lets it read. A pupil's session token comes the same ways, and may do what `pupils` says. Errors
-are problems as everywhere in the API.
+A caller sends an API key as the HTTP Basic password (with any user name) or as a Bearer token. Writing needs
+`metrics:write` and reading needs `metrics:read`. A student's session token is sent in the same ways and is
+restricted by `pupils`. Errors are problem documents, as in the rest of the API.
 
-xAPI 1.0.3, part three, sections 1, 3 and 4; IEEE 9274.1.1, section 4.1.
+See xAPI 1.0.3, part three, sections 1, 3 and 4; IEEE 9274.1.1, section 4.1.
 """
 
 from __future__ import annotations
@@ -41,12 +41,13 @@ EXPOSED_HEADERS = (
 )
 PARAMETERS_LIMIT = 50
 STRAYS_LIMIT = 1_000
-"""Most percent signs that begin no escape, in one name or value of a form."""
+"""The most percent signs that start no escape sequence to tolerate in one form name or value."""
 READING = frozenset({"GET", "HEAD"})
 WRITING = frozenset({"PUT", "POST", "DELETE"})
 
 _STRAY = re.compile(r"%(?![0-9A-Fa-f]{2})")
-# In the alternate request syntax these stand in the form and mean the headers of those names (1.0.3, 1.3).
+# In the alternate request syntax, form fields with these names stand for headers (xAPI 1.0.3, part three,
+# section 1.3).
 _FORM_HEADERS = {
     name.lower()
     for name in (
@@ -62,7 +63,7 @@ _FORM_HEADERS = {
 
 @dataclass(frozen=True)
 class Call:
-    """One request, taken apart. `headers` have lower-case names; `body` is inflated once the caller is known."""
+    """A parsed request. Header names are in lower case, and `body` is decompressed after authentication."""
 
     method: str
     path: str
@@ -76,13 +77,13 @@ class Call:
 
     @property
     def caller(self) -> Principal:
-        """Who calls."""
+        """The authenticated caller."""
         assert self.principal is not None
         return self.principal
 
     @property
     def app_name(self) -> str:
-        """Whose store: that of the key's app."""
+        """The caller's app, which selects the store."""
         return self.caller.app_name
 
     @property
@@ -93,22 +94,25 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class Allowed:
-    """The parameters of one method: all it knows, and those it needs."""
+    """The query parameters that one HTTP method accepts, and those that it requires."""
 
     known: frozenset[str] = field(default_factory=frozenset)
     required: tuple[str, ...] = ()
 
 
-@method_decorator(csrf_exempt, name="dispatch")  # no cookie is looked at: there is nothing to forge
+@method_decorator(csrf_exempt, name="dispatch")  # safe, since cookies are never used to authenticate
 class Resource(View):
-    """One address. A subclass has its `name`, `allowed`, and a method `do_get`, `do_put` … for each that is allowed."""
+    """The base view for an xAPI resource.
+
+    A subclass sets `name` and `allowed`, and defines `do_get`, `do_put` and so on for each allowed method.
+    """
 
     name: ClassVar[str]
     allowed: ClassVar[Mapping[str, Allowed]] = {}
     is_public: ClassVar[bool] = False
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
-        """The one way through: every answer, refusals included, has its headers."""
+        """Handle a request, and add the common headers to every response, including errors."""
         if request.method == "OPTIONS":
             return self._preflight(request)
         call, extra = None, {}
@@ -122,7 +126,8 @@ class Resource(View):
             answer = response(from_exception(error), request.path)
         if answer.status_code == 401:
             answer.headers["WWW-Authenticate"] = 'Basic realm="gaia", charset="UTF-8"'
-        if not extra and "Origin" in request.headers:  # no key has said which pages may read this
+        # No key was identified, so there is no list of allowed origins.
+        if not extra and "Origin" in request.headers:
             extra = cors.refusal_headers(request.headers["Origin"])
         version = call.version if call is not None else Version.V1
         answer.headers.setdefault(versions.HEADER, version.value)
@@ -136,12 +141,15 @@ class Resource(View):
         return answer
 
     def finish(self, call: Call | None, answer: HttpResponse) -> None:
-        """Add what all answers of this resource have; `call` None: it could not be read."""
+        """Add this resource's own headers to any response. `call` is None if the request was unparsable."""
 
     # ------------------------------------------------------------ steps
 
     def _known(self, call: Call, extra: dict[str, str]) -> Call:
-        """The call with its caller and its version. Raises a Problem for a caller who may not call."""
+        """Authenticate the caller, check the rate limit, origin and version, and return the completed call.
+
+        Adds the rate-limit and CORS response headers to `extra`. Raises a `Problem` if a check fails.
+        """
         if self.is_public and "authorization" not in call.headers:
             return call
         principal = _caller(call)
@@ -162,7 +170,7 @@ class Resource(View):
         return call
 
     def _answered(self, call: Call) -> HttpResponse:
-        """The answer of the method."""
+        """Check the method, permissions and parameters, then call the matching `do_*` handler."""
         method = "GET" if call.method == "HEAD" else call.method
         allowed = self.allowed.get(method)
         if allowed is None:
@@ -186,7 +194,7 @@ class Resource(View):
             return getattr(self, f"do_{method.lower()}")(call)
 
     def _permit(self, call: Call, method: str) -> None:
-        """Raises a Problem unless the caller may use this method here."""
+        """Raise a `Problem` unless the caller may use this method on this resource."""
         if call.caller.is_pupil:
             pupils.check_call(
                 call.caller, resource=self.name, method=method, content_type=call.content_type, body=call.body
@@ -195,7 +203,7 @@ class Resource(View):
             call.caller.demand(Scope.METRICS_READ if method == "GET" else Scope.METRICS_WRITE)
 
     def _preflight(self, request: HttpRequest) -> HttpResponse:
-        """A browser's question before it sends; asked without credentials."""
+        """Answer a CORS preflight request, which has no credentials."""
         methods = [*self.allowed, "HEAD"]
         headers = {"Allow": ", ".join(methods)} | cors.preflight_headers(
             request.headers.get("Origin"), methods
@@ -239,7 +247,10 @@ def _once_each(pairs: list[tuple[str, str]], where: str) -> dict[str, str]:
 
 
 def _told_in_form(call: Call) -> Call:
-    """The alternate request syntax of 1.0.3: POST ?method=X with everything else in a form. 2.0 does not have it."""
+    """Translate the alternate request syntax into an ordinary call, and return other calls unchanged.
+
+    That syntax is `POST ?method=X` with everything else in a form body. It exists in 1.0.3 but not in 2.0.
+    """
     method = call.parameters.get("method")
     if method is None:
         return call
@@ -262,16 +273,17 @@ def _told_in_form(call: Call) -> Call:
     if not all(value.isprintable() for value in told.values()):
         raise _refused(("body",), "what stands for a header must be one line", call)
     headers = {name: value for name, value in call.headers.items() if name != "content-type"} | told
-    headers.pop("content-encoding", None)  # `content` is text
+    headers.pop("content-encoding", None)  # the `content` field is plain text, never compressed
     if content is not None:
         headers.setdefault("content-type", "application/json")
     return replace(call, method=method, parameters=form, headers=headers, body=(content or "").encode())
 
 
 def fields_of(form: str) -> list[tuple[str, str]]:
-    """The names and values of a form. Raises ValueError where it is none.
+    """Parse a URL-encoded form into (name, value) pairs. Raises `ValueError` if it is malformed.
 
-    It is read before anybody is known. `parse_qsl` goes escape by escape: five megabytes cost it a gigabyte.
+    This runs before authentication, so it avoids `parse_qsl`, which decodes one escape at a time and can need
+    a gigabyte for a body of five megabytes.
     """
     fields = [one.partition("=") for one in form.split("&", PARAMETERS_LIMIT)] if form else []
     if len(fields) > PARAMETERS_LIMIT or not all(equals for _, equals, _ in fields):
@@ -280,14 +292,14 @@ def fields_of(form: str) -> list[tuple[str, str]]:
 
 
 def _unescaped(text: str) -> str:
-    """As `unquote_plus`, by way of Python's own escapes, which a codec reads at once."""
+    r"""Decode like `unquote_plus`, but in one codec pass, by rewriting `%XX` as Python's `\xXX` escapes."""
     escaped = _STRAY.sub("%25", text, count=STRAYS_LIMIT).encode().replace(b"+", b" ")
     ours = escaped.replace(b"\\", b"\\\\").replace(b"%", b"\\x")
     return ours.decode("unicode_escape").encode("latin-1").decode(errors="replace")
 
 
 def _refused(loc: tuple[str | int, ...], msg: str, call: Call) -> Problem:
-    """A refusal before the call is understood, in the version of its header where that is one of ours."""
+    """Return a validation problem that carries the requested xAPI version, if that is a supported one."""
     spoken = versions.asked_for(call.headers.get(versions.HEADER.lower())) or call.version
     problem = validation([FieldError(loc, msg)])
     problem.headers[versions.HEADER] = spoken.value
@@ -295,7 +307,7 @@ def _refused(loc: tuple[str | int, ...], msg: str, call: Call) -> Problem:
 
 
 def _caller(call: Call) -> Principal:
-    """The caller by its key. Raises not-authenticated; who has no key is counted by address."""
+    """Authenticate the caller. Raises not-authenticated; such failures are rate-limited by IP address."""
     try:
         return principal_of(basic_or_bearer(call.headers.get("authorization", "")))
     except Problem as problem:
@@ -305,12 +317,12 @@ def _caller(call: Call) -> Principal:
 
 
 def json_answer(value: Any, headers: Mapping[str, str] | None = None) -> HttpResponse:
-    """A JSON answer."""
+    """Return a JSON response."""
     return HttpResponse(
         msgspec.json.encode(value), content_type="application/json", headers=dict(headers or {})
     )
 
 
 def done(headers: Mapping[str, str] | None = None) -> HttpResponse:
-    """204."""
+    """Return a 204 No Content response."""
     return HttpResponse(status=204, headers=dict(headers or {}))

@@ -1,1 +1,1 @@
-"""The addresses below /xapi/, one module each."""
+"""The views for the resources under /xapi/."""

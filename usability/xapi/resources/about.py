@@ -1,4 +1,4 @@
-"""What this store speaks (xAPI 1.0.3, part three, section 2.8). Anybody may ask."""
+"""The About resource, which lists the supported xAPI versions (xAPI 1.0.3, part three, section 2.8)."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from usability.xapi.web import Allowed, Call, Resource, json_answer
 
 
 class About(Resource):
-    """`about`."""
+    """The view for /xapi/about, which needs no authentication."""
 
     name = "about"
     allowed = {"GET": Allowed()}
     is_public = True
 
     def do_get(self, call: Call) -> HttpResponse:
-        """The versions."""
+        """Return the supported versions, newest first."""
         return json_answer({"version": list(reversed(SPOKEN))})

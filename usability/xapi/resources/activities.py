@@ -1,4 +1,4 @@
-"""What is known of an activity (xAPI 1.0.3, part three, section 2.5)."""
+"""The Activities resource (xAPI 1.0.3, part three, section 2.5)."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from usability.xapi.web import Allowed, Call, Resource, json_answer
 
 
 class Activities(Resource):
-    """`activities`."""
+    """The view for /xapi/activities."""
 
     name = "activities"
     allowed = {"GET": Allowed(frozenset({"activityId"}), ("activityId",))}
 
     def do_get(self, call: Call) -> HttpResponse:
-        """The activity, with its definition where a statement has brought one."""
+        """Return the activity, with its definition if a statement has supplied one."""
         iri = asking.iri(call, "activityId") or ""
         known = query.definitions(call.app_name, [iri]).get(iri)
         definition = {} if known is None else {"definition": known}

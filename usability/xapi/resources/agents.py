@@ -1,4 +1,4 @@
-"""The Person of an agent (xAPI 1.0.3, part three, section 2.4)."""
+"""The Agents resource (xAPI 1.0.3, part three, section 2.4)."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from usability.xapi.web import Allowed, Call, Resource, json_answer
 
 
 class Agents(Resource):
-    """`agents`."""
+    """The view for /xapi/agents."""
 
     name = "agents"
     allowed = {"GET": Allowed(frozenset({"agent"}), ("agent",))}
 
     def do_get(self, call: Call) -> HttpResponse:
-        """What the question itself says, as a Person."""
+        """Return the requested agent as a Person object, without adding stored data."""
         return json_answer(actors.person(asking.agent(call) or {}))

@@ -1,4 +1,7 @@
-"""State, activity profiles and agent profiles (xAPI 1.0.3, part three, sections 2.2, 2.3, 2.6, 2.7)."""
+"""The three document resources: State, Activity Profile and Agent Profile.
+
+See xAPI 1.0.3, part three, sections 2.2, 2.3, 2.6 and 2.7.
+"""
 
 from __future__ import annotations
 
@@ -24,19 +27,20 @@ _UNSAID_TYPE = "application/octet-stream"
 
 
 class Documents(Resource):
-    """What the three have in common; `id_name` is the parameter that names one document."""
+    """The base view for the document resources. `id_name` is the query parameter that names a document."""
 
     kind: ClassVar[DocumentKind]
     id_name: ClassVar[str]
 
     def owner(self, call: Call) -> Owner:
-        """Whose documents the parameters name."""
+        """Return the owner of the documents that the query parameters select."""
         raise NotImplementedError
 
     def conditions(self, call: Call) -> Conditions:
-        """The conditions of the request. Profiles are never replaced blindly, states only by 1.0.3.
+        """Return the request's preconditions, and whether it is required to have one.
 
-        The conformance suite of 1.0.3 wants a condition even where a profile is new; 2.0 does not.
+        Replacing a profile always needs a precondition, and replacing a state needs one in 2.0. The 1.0.3
+        conformance suite also demands one for creating a profile.
         """
         is_profile = self.kind is not DocumentKind.STATE
         return Conditions(
@@ -47,7 +51,7 @@ class Documents(Resource):
         )
 
     def do_get(self, call: Call) -> HttpResponse:
-        """The document, or the ids of all where none is named."""
+        """Return the named document, or the list of document ids if none is named."""
         owner, name = self._named(call)
         if name is not None:
             found = documents.find(owner, name)
@@ -60,19 +64,19 @@ class Documents(Resource):
         )
 
     def do_put(self, call: Call) -> HttpResponse:
-        """Store it in place of what is there."""
+        """Create or replace the document."""
         return self._written(documents.replace, call)
 
     def do_post(self, call: Call) -> HttpResponse:
-        """Store it, or join it with the object that is there."""
+        """Create the document, or merge it into the existing JSON object."""
         return self._written(documents.merge, call)
 
     def do_delete(self, call: Call) -> HttpResponse:
-        """Take it out; a learner's states all at once where none is named."""
+        """Delete the named document, or all of the owner's state documents if none is named."""
         return self._obeyed(documents.delete, *self._named(call), self.conditions(call))
 
     def _named(self, call: Call) -> tuple[Owner, str | None]:
-        """Whose documents and which of them. Raises permission-denied where they are not the caller's to ask for."""
+        """Return the requested owner and document id. Raises permission-denied if a token may not use them."""
         name, owner = asking.name_of(call, self.id_name), self.owner(call)
         if call.caller.is_pupil:
             pupils.check_document(call.caller, owner, name, is_changing=call.method in WRITING)
@@ -109,7 +113,7 @@ def _document(found: XapiDocument) -> HttpResponse:
     headers = {
         "ETag": f'"{found.etag}"',
         "Last-Modified": http_date(found.updated_at.timestamp()),
-        # A document is whatever an app left; a browser shall not take it for a page of ours.
+        # An app can store anything in a document, so browsers must not render it as a page of this site.
         "Content-Security-Policy": "sandbox; default-src 'none'",
         "X-Content-Type-Options": "nosniff",
     }
@@ -125,7 +129,11 @@ def _agent(call: Call) -> dict[str, Any]:
 def _allowed(
     owner: tuple[str, ...], name: str, *beside: str, may_delete_all: bool = False
 ) -> dict[str, Allowed]:
-    """The parameters of each method: those of the owner always, the name of one document to change it."""
+    """Return the allowed query parameters for each method.
+
+    The `owner` parameters are always required, and the document id `name` is required for changes. `beside`
+    lists optional parameters.
+    """
     known = frozenset({*owner, name, *beside})
     one = Allowed(known, (*owner, name))
     return {
@@ -137,7 +145,7 @@ def _allowed(
 
 
 class State(Documents):
-    """`activities/state`."""
+    """The view for /xapi/activities/state."""
 
     name = "activities/state"
     kind = DocumentKind.STATE
@@ -145,7 +153,7 @@ class State(Documents):
     allowed = _allowed(("activityId", "agent"), "stateId", "registration", may_delete_all=True)
 
     def owner(self, call: Call) -> Owner:
-        """A learner in an activity."""
+        """Return the owner for the requested agent, activity and optional registration."""
         found = _agent(call)
         return Owner(
             app_name=call.app_name,
@@ -158,7 +166,7 @@ class State(Documents):
 
 
 class ActivityProfile(Documents):
-    """`activities/profile`."""
+    """The view for /xapi/activities/profile."""
 
     name = "activities/profile"
     kind = DocumentKind.ACTIVITY_PROFILE
@@ -166,12 +174,12 @@ class ActivityProfile(Documents):
     allowed = _allowed(("activityId",), "profileId")
 
     def owner(self, call: Call) -> Owner:
-        """An activity."""
+        """Return the owner for the requested activity."""
         return Owner(app_name=call.app_name, kind=self.kind, activity=asking.iri(call, "activityId") or "")
 
 
 class AgentProfile(Documents):
-    """`agents/profile`."""
+    """The view for /xapi/agents/profile."""
 
     name = "agents/profile"
     kind = DocumentKind.AGENT_PROFILE
@@ -179,7 +187,7 @@ class AgentProfile(Documents):
     allowed = _allowed(("agent",), "profileId")
 
     def owner(self, call: Call) -> Owner:
-        """An agent."""
+        """Return the owner for the requested agent."""
         found = _agent(call)
         return Owner(
             app_name=call.app_name,

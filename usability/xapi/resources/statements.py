@@ -1,4 +1,4 @@
-"""Statements: sent by PUT and POST, asked for by GET (xAPI 1.0.3, part three, section 2.1)."""
+"""The Statements resource: PUT and POST store, GET queries (xAPI 1.0.3, part three, section 2.1)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _MANY = frozenset(
 
 
 class Statements(Resource):
-    """`statements`."""
+    """The view for /xapi/statements."""
 
     name = "statements"
     allowed = {
@@ -54,17 +54,21 @@ class Statements(Resource):
     }
 
     def finish(self, call: Call | None, answer: HttpResponse) -> None:
-        """Until when everything stored can be read; asked before a page is, so that it never says too much."""
+        """Add the Consistent-Through header to a response for an authenticated caller, if it is missing.
+
+        `do_get` sets the header itself from a time read before its query, so that it never promises more than
+        the page reflects.
+        """
         if call is None or call.principal is None or CONSISTENT_THROUGH in answer.headers:
             return
         try:
             answer.headers[CONSISTENT_THROUGH] = values.moment_text(store.consistent_through(call.app_name))
         except DatabaseError:
-            # The answer says already that the database is away; the header is for those who can read.
+            # The database is unavailable, so nothing can be read and the header can be left out.
             return
 
     def do_put(self, call: Call) -> HttpResponse:
-        """Store one statement under the id of the address."""
+        """Store one statement under the id in the `statementId` parameter."""
         statement_id = asking.identity(call, "statementId")
         body = taking.body_of(call.headers.get("content-type", ""), call.body)
         value = taking.one_statement(body)
@@ -75,13 +79,13 @@ class Statements(Resource):
         return done(_headers_of(_received(call, body)))
 
     def do_post(self, call: Call) -> HttpResponse:
-        """Store one or many; the answer is their ids."""
+        """Store one or more statements and return their ids."""
         body = taking.body_of(call.headers.get("content-type", ""), call.body)
         found = _received(call, body)
         return json_answer(found.ids, headers=_headers_of(found))
 
     def do_get(self, call: Call) -> HttpResponse:
-        """One statement, or a page of those that pass the filters."""
+        """Return one statement by id, or a page of the statements that match the filters."""
         through = store.consistent_through(call.app_name)
         names = _ONE & call.parameters.keys()
         answer = _one(call, names) if names else _page(call)
@@ -101,11 +105,11 @@ def _headers_of(found: taking.Taken) -> dict[str, str]:
     return headers
 
 
-# ---------------------------------------------------------------- asking
+# ---------------------------------------------------------------- queries
 
 
 def _one(call: Call, names: frozenset[str] | set[str]) -> HttpResponse:
-    """The statement of an id; a voided one is only told to who asks for it as such."""
+    """Return one statement. A voided statement is found only by `voidedStatementId`."""
     extra = call.parameters.keys() - names - _BESIDE_ONE
     if len(names) > 1 or extra:
         raise Wrong(("query", min(extra or names)), "not beside statementId or voidedStatementId")
@@ -168,7 +172,7 @@ def _filter(call: Call) -> Filter:
 
 
 def _shaped(found: Sequence[Found], call: Call) -> list[bytes]:
-    """The statements in the format that was asked for; as stored, they are never decoded."""
+    """Encode the statements in the requested format. `exact` returns the stored JSON without decoding it."""
     form = call.parameters.get("format", "exact")
     if form not in shapes.FORMATS:
         raise Wrong(("query", "format"), f"must be one of {', '.join(shapes.FORMATS)}")
@@ -181,10 +185,11 @@ def _shaped(found: Sequence[Found], call: Call) -> list[bytes]:
 
 
 def _canonical(decoded: Sequence[dict[str, Any]], call: Call) -> list[bytes]:
-    """Statements with the definitions of their activities.
+    """Encode the statements in canonical format, with the store's definitions of their activities.
 
-    A definition stands wherever its activity is named, which may be a hundred thousand times: once they add as much as
-    a page holds, the statements that follow have what they were stored with.
+    A definition is repeated wherever its activity is named, which may be a hundred thousand times. Once the
+    definitions have added `PAGE_BYTES`, the remaining statements keep the definitions that they were stored
+    with.
     """
     named = [[activity["id"] for activity in activities_in(one)] for one in decoded]
     known = query.definitions(call.app_name, set(chain.from_iterable(named)))
@@ -198,7 +203,7 @@ def _canonical(decoded: Sequence[dict[str, Any]], call: Call) -> list[bytes]:
 
 
 def _answer(body: bytes, found: Sequence[Found], call: Call, headers: dict[str, str]) -> HttpResponse:
-    """The answer, with the attachments behind it where they were asked for."""
+    """Build the response, as multipart with the attachments after the JSON if they were requested."""
     if not asking.flag(call, "attachments"):
         return HttpResponse(body, content_type="application/json", headers=headers)
     digests = list(dict.fromkeys(sha2 for one in found for sha2 in one.attachments))
@@ -222,7 +227,7 @@ def _answer(body: bytes, found: Sequence[Found], call: Call, headers: dict[str, 
 
 
 def _types(found: Sequence[Found]) -> dict[str, str]:
-    """The media type of each attachment, as its statement says; it was checked to be one line."""
+    """Return each attachment's declared media type by digest. Validation made it safe for a header."""
     told: dict[str, Any] = {}
     for one in found:
         if one.attachments:
