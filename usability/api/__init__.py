@@ -1,1 +1,1 @@
-"""The calls under /api/v1/usability/."""
+"""The REST endpoints under /api/v1/usability/."""

@@ -1,4 +1,4 @@
-"""Alerts of the caller's classrooms, and what a teacher does with them."""
+"""Endpoints for the alerts of the caller's classrooms, and for a teacher's actions on them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ ALREADY_CLOSED = (
 
 
 class AlertFilter(django_filters.FilterSet):
-    """Which alerts."""
+    """The query filters of the alert list."""
 
     state = choices_filter(AlertState, method="in_state", help_text="Only alerts in this state.")
     severity = choices_filter(AlertSeverity, help_text="Only alerts of this severity.")
@@ -80,7 +80,7 @@ class AlertFilter(django_filters.FilterSet):
     def in_state(
         self, rows: TeacherDashboardAlertQuerySet, _name: str, state: str
     ) -> TeacherDashboardAlertQuerySet:
-        """Open ones are looked for among the few that are open."""
+        """Filter by state. For an open state, narrow the search to the few open alerts first."""
         return (rows.open() if state in OPEN_ALERT_STATES else rows).filter(state=state)
 
     def unnoticed(
@@ -89,7 +89,7 @@ class AlertFilter(django_filters.FilterSet):
         _name: str,
         wanted: bool,  # noqa: FBT001 - as django-filter calls it
     ) -> TeacherDashboardAlertQuerySet:
-        """Those, or all others."""
+        """Keep the unacknowledged alerts if `wanted`, and otherwise all the others."""
         return rows.filter(UNACKNOWLEDGED if wanted else ~UNACKNOWLEDGED)
 
 
@@ -134,7 +134,7 @@ class NewInterventionSerializer(StrictSerializer):
 
 
 class Alerts(UsabilityEndpoint):
-    """All alerts of the caller's classrooms."""
+    """The alerts of the caller's classrooms."""
 
     scopes = {"GET": TEACHERS}
 
@@ -147,7 +147,7 @@ class Alerts(UsabilityEndpoint):
         operation_id="list_alerts",
     )
     def get(self, request: Request) -> Response:
-        """One page, newest first."""
+        """Return a page of alerts, newest first by default."""
         rows = filtered(AlertFilter, request.query_params, access.visible_alerts(self.caller))
         found = page(request, rows.prefetch_related("interventions"), orderings=ORDERINGS)
         self.looked_at("list_alerts", *(alert.student_id for alert in found.rows if alert.student_id))
@@ -155,7 +155,7 @@ class Alerts(UsabilityEndpoint):
 
 
 class Alert(UsabilityEndpoint):
-    """One alert."""
+    """A single alert."""
 
     scopes = {"GET": TEACHERS}
 
@@ -168,7 +168,7 @@ class Alert(UsabilityEndpoint):
         operation_id="get_alert",
     )
     def get(self, request: Request, alert_id: uuid.UUID) -> Response:
-        """The alert with its interventions."""
+        """Return the alert with its interventions."""
         self.only()
         alert = access.get_alert(self.caller, alert_id)
         if alert.student_id:
@@ -177,13 +177,13 @@ class Alert(UsabilityEndpoint):
 
 
 class AlertStep(UsabilityEndpoint):
-    """Something a teacher does with an alert; a subclass says what."""
+    """The base for a teacher's actions on an alert. `remark` is the serializer of the request body."""
 
     scopes = {"POST": TEACHERS}
     remark: ClassVar[type[serializers.Serializer]] = RemarkSerializer
 
     def done(self, step: Callable[..., Any], alert_id: uuid.UUID) -> Response:
-        """The alert after the step."""
+        """Call the service `step` with the validated body, and respond with the updated alert."""
         self.only()
         given = self.body(self.remark)
         return Response(AlertSerializer(step(alert_id, who=self.caller, **given)).data)
@@ -204,7 +204,7 @@ def _describes_step(
 
 
 class AcknowledgeAlert(AlertStep):
-    """Seen."""
+    """The action that marks an alert as seen."""
 
     @_describes_step(
         "Acknowledge an alert",
@@ -215,12 +215,12 @@ class AcknowledgeAlert(AlertStep):
         ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
-        """The alert as it is now."""
+        """Acknowledge the alert and return it."""
         return self.done(services.acknowledge_alert, alert_id)
 
 
 class ResolveAlert(AlertStep):
-    """Dealt with."""
+    """The action that closes an alert as dealt with."""
 
     @_describes_step(
         "Resolve an alert",
@@ -231,12 +231,12 @@ class ResolveAlert(AlertStep):
         ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
-        """The alert as it is now."""
+        """Resolve the alert and return it."""
         return self.done(services.resolve_alert, alert_id)
 
 
 class DismissAlert(AlertStep):
-    """Not a problem."""
+    """The action that closes an alert as not a problem."""
 
     @_describes_step(
         "Dismiss an alert",
@@ -247,12 +247,12 @@ class DismissAlert(AlertStep):
         ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
-        """The alert as it is now."""
+        """Dismiss the alert and return it."""
         return self.done(services.dismiss_alert, alert_id)
 
 
 class OnMyWay(AlertStep):
-    """A teacher is going there."""
+    """The action that says a teacher is on the way to the student."""
 
     remark = EmptySerializer
 
@@ -267,12 +267,12 @@ class OnMyWay(AlertStep):
         ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
-        """The alert as it is now."""
+        """Mark the alert as being helped and return it."""
         return self.done(services.on_my_way, alert_id)
 
 
 class UndoAlert(AlertStep):
-    """Take the last step back."""
+    """The action that reverses the caller's last step on an alert."""
 
     remark = EmptySerializer
 
@@ -291,12 +291,12 @@ class UndoAlert(AlertStep):
         ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
-        """The alert as it was."""
+        """Undo the step and return the alert."""
         return self.done(services.undo, alert_id)
 
 
 class SnoozeAlert(AlertStep):
-    """Not now."""
+    """The action that suspends interruptions about an alert's student."""
 
     remark = SnoozeSerializer
 
@@ -310,12 +310,12 @@ class SnoozeAlert(AlertStep):
         ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
-        """The alert as it is now."""
+        """Snooze the alert and return it."""
         return self.done(services.snooze_alert, alert_id)
 
 
 class Interventions(UsabilityEndpoint):
-    """What was done about an alert."""
+    """The interventions recorded for an alert."""
 
     scopes = {"GET": TEACHERS, "POST": TEACHERS}
 
@@ -329,7 +329,7 @@ class Interventions(UsabilityEndpoint):
         operation_id="list_interventions",
     )
     def get(self, request: Request, alert_id: uuid.UUID) -> Response:
-        """One page, newest first, each with its effect once it is known."""
+        """Return a page of interventions, newest first, each with its effect once that is measured."""
         self.only("limit", "cursor", "ordering")
         alert = access.get_alert(self.caller, alert_id)
         if alert.student_id:
@@ -352,7 +352,7 @@ class Interventions(UsabilityEndpoint):
         operation_id="record_intervention",
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
-        """201 with what was stored."""
+        """Record an intervention and return it with 201."""
         self.only()
         given = self.body(NewInterventionSerializer)
         kept = services.record_intervention(

@@ -1,4 +1,4 @@
-"""What apps need: tokens for learners' browsers, the state of a request for help, their own health."""
+"""Endpoints for education apps: session tokens, the state of a help request, and app health."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class HelpStateSerializer(serializers.Serializer):
 
 
 class SessionTokens(UsabilityEndpoint):
-    """Tokens for learners' browsers."""
+    """Session tokens for students' browsers."""
 
     scopes = {"POST": ("metrics:write",)}
 
@@ -83,7 +83,7 @@ class SessionTokens(UsabilityEndpoint):
         operation_id="create_session_token",
     )
     def post(self, request: Request) -> Response:
-        """201 with the token."""
+        """Issue a token and return it with 201."""
         self.only()
         return Response(
             services.issue_session_token(who=self.caller, **self.body(NewSessionTokenSerializer)), status=201
@@ -91,7 +91,7 @@ class SessionTokens(UsabilityEndpoint):
 
 
 class HelpRequestState(UsabilityEndpoint):
-    """A request for help, for the learner's own page."""
+    """The state of a help request, which the student's page polls."""
 
     scopes = {"GET": ("metrics:write", "metrics:read", "teacher", "admin")}
     is_open_to_pages = True
@@ -109,13 +109,13 @@ class HelpRequestState(UsabilityEndpoint):
         operation_id="get_help_request",
     )
     def get(self, request: Request, request_id: uuid.UUID) -> Response:
-        """sent, seen, coming or done."""
+        """Return the state: `sent`, `seen`, `coming` or `done`."""
         self.only()
         return Response(selectors.help_request_state(request_id, who=self.caller))
 
 
 class AppHealthView(UsabilityEndpoint):
-    """How an app's clients behave."""
+    """The health report of an app and its clients."""
 
     scopes = {"GET": ("metrics:read", "teacher", "admin")}
 
@@ -133,7 +133,7 @@ class AppHealthView(UsabilityEndpoint):
         operation_id="get_app_health",
     )
     def get(self, request: Request, app_name: str) -> Response:
-        """The counts."""
+        """Return the app's health figures for the requested period."""
         self.only("since", "until")
         since, until = self.span()
         return Response(selectors.app_health(app_name, who=self.caller, since=since, until=until))

@@ -1,4 +1,4 @@
-"""Classrooms of the caller: numbers, the live picture, snapshots, who struggles."""
+"""Endpoints for the caller's classrooms: statistics, live state, snapshots and struggling students."""
 
 from __future__ import annotations
 
@@ -77,13 +77,13 @@ class SnapshotSerializer(RowSerializer):
 
 
 class ClassroomEndpoint(UsabilityEndpoint):
-    """A question about the caller's own classrooms."""
+    """The base for read-only endpoints about the caller's own classrooms."""
 
     scopes = {"GET": READERS}
 
 
 class Classrooms(ClassroomEndpoint):
-    """All of them."""
+    """The caller's classrooms that are not archived."""
 
     @describes(
         tag=TAG,
@@ -97,7 +97,7 @@ class Classrooms(ClassroomEndpoint):
         operation_id="list_classrooms",
     )
     def get(self, request: Request) -> Response:
-        """One page by name, each with what needs attention now."""
+        """Return a page of classrooms by name, each with the number of students who need attention."""
         self.only("limit", "cursor", "ordering")
         mine = access.visible_classrooms(self.caller).filter(is_archived=False)
         found = page(request, mine, orderings=ORDERINGS)
@@ -106,7 +106,7 @@ class Classrooms(ClassroomEndpoint):
 
 
 class ClassroomMetricsView(ClassroomEndpoint):
-    """Numbers of a class."""
+    """A classroom's totals and rates over a period."""
 
     @describes(
         tag=TAG,
@@ -121,7 +121,7 @@ class ClassroomMetricsView(ClassroomEndpoint):
         operation_id="get_classroom_metrics",
     )
     def get(self, request: Request, classroom_id: uuid.UUID) -> Response:
-        """The numbers."""
+        """Return the statistics, by default for the last hour."""
         self.only("since", "until", "app_name")
         since, until = self.span(METRICS_SPAN)
         found = selectors.classroom_metrics(
@@ -131,7 +131,7 @@ class ClassroomMetricsView(ClassroomEndpoint):
 
 
 class ClassroomLive(ClassroomEndpoint):
-    """A class now."""
+    """A classroom's live state."""
 
     @describes(
         tag=TAG,
@@ -146,13 +146,13 @@ class ClassroomLive(ClassroomEndpoint):
         operation_id="get_classroom_live",
     )
     def get(self, request: Request, classroom_id: uuid.UUID) -> Response:
-        """Signals, seats, tally and freshness."""
+        """Return the open alerts, the seat map, the students' states and the freshness of the data."""
         self.only()
         return Response(selectors.live_class(classroom_id, who=self.caller))
 
 
 class ClassroomSnapshots(ClassroomEndpoint):
-    """A class by windows of time."""
+    """A classroom's five-minute snapshots."""
 
     @describes(
         tag=TAG,
@@ -167,7 +167,7 @@ class ClassroomSnapshots(ClassroomEndpoint):
         operation_id="list_classroom_snapshots",
     )
     def get(self, request: Request, classroom_id: uuid.UUID) -> Response:
-        """One page, oldest first."""
+        """Return a page of snapshots, oldest first."""
         self.only("since", "until", "app_name", "limit", "cursor", "ordering")
         since, until = self.span()
         rows = selectors.snapshots(
@@ -178,7 +178,7 @@ class ClassroomSnapshots(ClassroomEndpoint):
 
 
 class ClassroomStruggling(ClassroomEndpoint):
-    """Who struggles."""
+    """The students of a classroom who have an open alert."""
 
     @describes(
         tag=TAG,
@@ -193,7 +193,7 @@ class ClassroomStruggling(ClassroomEndpoint):
         operation_id="list_classroom_struggling",
     )
     def get(self, request: Request, classroom_id: uuid.UUID) -> Response:
-        """All of them."""
+        """Return all struggling students in a single page."""
         self.only("app_name")
         return Response(
             results(selectors.struggling(classroom_id, who=self.caller, app_name=self.text("app_name")))

@@ -1,4 +1,4 @@
-"""What every call of the usability half shares: spans of time, filters, and answers made of frozen data."""
+"""The base view of the usability API, and the query parameters that its endpoints share."""
 
 from __future__ import annotations
 
@@ -45,12 +45,15 @@ class EmptySerializer(StrictSerializer):
 
 
 class UsabilityEndpoint(Endpoint):
-    """An address of the usability half."""
+    """The base view for usability endpoints, with helpers for query parameters and the access log."""
 
     writes_rows_alone = True
 
     def span(self, default: dt.timedelta = SPAN_DEFAULT) -> tuple[dt.datetime, dt.datetime]:
-        """`since` and `until` of the query. Raises where they are no moments or the wrong way round."""
+        """Return the query's `since` and `until`, which default to a period of length `default` ending now.
+
+        Raises validation-error if either is malformed, or if the period is empty or longer than `SPAN_MOST`.
+        """
         until = self.moment("until") or timezone.now()
         since = self.moment("since") or until - default
         if not since < until:
@@ -60,30 +63,30 @@ class UsabilityEndpoint(Endpoint):
         return since, until
 
     def moment(self, name: str) -> dt.datetime | None:
-        """A moment of the query, with its offset; None where it is not given."""
+        """Return a query parameter as an aware datetime, or None if it is absent."""
         return moment(self.request.query_params, name)
 
     def text(self, name: str) -> str | None:
-        """A short text of the query, None where it is not given."""
+        """Return a query parameter of 1 to `TEXT_MOST` characters, or None if it is absent."""
         text = self.request.query_params.get(name)
         if text is not None and not 0 < len(text) <= TEXT_MOST:
             raise invalid(("query", name), f"Must have 1 to {TEXT_MOST} characters.")
         return text
 
     def number(self, name: str, *, least: int, most: int) -> int | None:
-        """A whole number of the query, None where it is not given."""
+        """Return a query parameter as an integer from `least` to `most`, or None if it is absent."""
         return whole_number(self.request.query_params, name, least=least, most=most)
 
     def looked_at(self, action: str, *student_ids: str) -> None:
-        """Note that the caller has seen these learners' records."""
+        """Record in the access log that the caller has seen these students' records."""
         services.record_looks(self.caller, student_ids=student_ids, action=action)
 
     @property
     def sees_names(self) -> bool:
-        """Whether the caller may know who a pseudonym is: teachers and operators, never an app."""
+        """Whether the caller may see students' real names. Teachers and admins may, and apps may not."""
         return self.caller.has_any("teacher", "admin")
 
 
 def results(found: Sequence[Any]) -> dict[str, Any]:
-    """A short list in the shape of every list."""
+    """Wrap a complete list in the pagination envelope, as a single page."""
     return {"next": None, "previous": None, "results": list(found)}

@@ -1,4 +1,4 @@
-"""Frustration events: the list, and what a person says about one."""
+"""Endpoints for listing, acknowledging and resolving frustration events."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ORDERINGS = ("-detected_at", "created_at")
 
 
 class EventFilter(django_filters.FilterSet):
-    """Which events."""
+    """The query filters of the event list."""
 
     severity = choices_filter(EventSeverity, help_text="Only events of this severity.")
     app_name = django_filters.CharFilter(max_length=100, help_text="Only events in this app.")
@@ -55,12 +55,16 @@ class EventFilter(django_filters.FilterSet):
         fields: tuple[str, ...] = ()
 
     def going_on(self, rows: QuerySet, _name: str, wanted: bool) -> QuerySet:  # noqa: FBT001 - as django-filter calls it
-        """Those, or all others. An episode that was lost has an end and no `resolved_at`."""
+        """Keep the open events if `wanted`, and otherwise all the others.
+
+        Checking `resolved_at` would not be enough: an episode whose state was lost has ended without being
+        resolved.
+        """
         return rows.filter(OPEN_EVENT if wanted else ~OPEN_EVENT)
 
 
 class FrustrationEvents(UsabilityEndpoint):
-    """All events the caller may see."""
+    """The frustration events that the caller may see."""
 
     scopes = {"GET": ("metrics:read", "teacher", "admin")}
 
@@ -73,7 +77,7 @@ class FrustrationEvents(UsabilityEndpoint):
         operation_id="list_frustration_events",
     )
     def get(self, request: Request) -> Response:
-        """One page, newest first."""
+        """Return a page of events, newest first by default."""
         rows: QuerySet[FrustrationEvent] = filtered(
             EventFilter, request.query_params, access.visible_events(self.caller)
         )
@@ -83,7 +87,7 @@ class FrustrationEvents(UsabilityEndpoint):
 
 
 class AcknowledgeEvent(UsabilityEndpoint):
-    """Seen."""
+    """The action that marks an event as seen."""
 
     scopes = {"POST": ("teacher", "admin")}
 
@@ -100,7 +104,7 @@ class AcknowledgeEvent(UsabilityEndpoint):
         operation_id="acknowledge_frustration_event",
     )
     def post(self, request: Request, event_id: uuid.UUID) -> Response:
-        """The event as it is now."""
+        """Acknowledge the event and return it."""
         self.only()
         self.body(EmptySerializer)
         return Response(
@@ -109,7 +113,7 @@ class AcknowledgeEvent(UsabilityEndpoint):
 
 
 class ResolveEvent(UsabilityEndpoint):
-    """Settled by a person."""
+    """The action that marks an event as resolved by a person."""
 
     scopes = {"POST": ("teacher", "admin")}
 
@@ -126,7 +130,7 @@ class ResolveEvent(UsabilityEndpoint):
         operation_id="resolve_frustration_event",
     )
     def post(self, request: Request, event_id: uuid.UUID) -> Response:
-        """The event as it is now."""
+        """Resolve the event and return it."""
         self.only()
         self.body(EmptySerializer)
         return Response(FrustrationEventSerializer(services.resolve_event(event_id, who=self.caller)).data)

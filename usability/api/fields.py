@@ -1,4 +1,4 @@
-"""Fields of bodies: values come as what they are, and ids as ids."""
+"""Strict serializer fields for request bodies, and schema serializers generated from dataclasses."""
 
 from __future__ import annotations
 
@@ -29,43 +29,43 @@ ABOUT_PSEUDONYM = (
 
 
 class IdField(StrictCharField):
-    """An id: letters, digits and . _ : / - and nothing that could be a text."""
+    """An id of letters, digits and `. _ : / -`, which rules out free text."""
 
     def __init__(self, *, max_length: int, **options: Any) -> None:
         super().__init__(max_length=max_length, validators=[valid_id], **options)
 
 
 class PseudonymField(IdField):
-    """The id of a pupil, whose page has an address."""
+    """A student's pseudonym: an id that is also usable in the URL of the student's page."""
 
     def __init__(self) -> None:
         super().__init__(max_length=STUDENT_ID_LIMIT, help_text=ABOUT_PSEUDONYM)
 
     def to_internal_value(self, data: Any) -> str:
-        """As a metric may have it."""
+        """Validate the pseudonym by the same rule as a metric's `student_id`."""
         if not can_be_linked(student_id := super().to_internal_value(data)):
             raise serializers.ValidationError(LINK_RULE)
         return student_id
 
 
 class NoteField(StrictCharField):
-    """A text a person wrote: as it came, without control characters."""
+    """Free text written by a person. It is kept as sent and may be blank, but must not contain NUL."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(allow_blank=True, **options)
 
 
 class SlugField(StrictCharField):
-    """A word of a-z, 0-9, _ and -, at most 50 of them."""
+    """A slug of 1 to 50 characters from a-z, 0-9, `_` and `-`."""
 
     def __init__(self, **options: Any) -> None:
         validator = RegexValidator(SLUG_PATTERN, "Must be 1 to 50 of a-z, 0-9, _ and -.")
         super().__init__(max_length=50, validators=[validator], **options)
 
 
-# ---------------------------------------------------------------- answers made of frozen data
+# ---------------------------------------------------------------- response schemas from dataclasses
 
-# Modules of shapes may import these for type checkers alone.
+# Names for resolving annotations, since a dataclass's module may import them only under TYPE_CHECKING.
 _NAMES = {"datetime": dt.datetime, "date": dt.date, "dt": dt, "UUID": uuid.UUID, "uuid": uuid, "Any": Any}
 
 _serializers: dict[Any, type[serializers.Serializer]] = {}
@@ -82,7 +82,10 @@ _PLAIN: dict[Any, type[serializers.Field]] = {
 
 
 def described(shape: type, *, name: str | None = None) -> type[serializers.Serializer]:
-    """The serializer that describes a frozen dataclass in the schema; the data itself is encoded as it is."""
+    """Build a serializer class that describes a frozen dataclass in the OpenAPI schema.
+
+    It serves only as documentation. Responses encode the dataclass directly.
+    """
     hints = typing.get_type_hints(shape, localns=_NAMES)
     about, texts = SHAPE_TEXTS[shape.__name__]
     assert texts.keys() <= hints.keys(), f"{shape.__name__} has no {texts.keys() - hints.keys()}"
@@ -113,9 +116,9 @@ def _field(hint: Any, **options: Any) -> serializers.Field:
 
 
 def _remember(shape: Any) -> type[serializers.Serializer]:
-    """One serializer a shape, so that the schema names each once."""
+    """Return the cached serializer for a nested dataclass, so that the schema defines each only once."""
     made = _serializers.get(shape)
     if made is None:
-        # A shape may have the name of a row the API shows as well.
+        # The suffix avoids a clash with a model serializer of the same name.
         made = _serializers[shape] = described(shape, name=f"{shape.__name__}Shape")
     return made

@@ -1,4 +1,4 @@
-"""The calls of this half that are answered in front of Django."""
+"""The usability endpoints on the hot path, which are served before a request reaches Django."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from usability.ingest import endpoint
 
 
 def routes() -> tuple[Route, ...]:
-    """Taking metrics in, making tokens and telling how a request for help stands, while that part is switched on.
+    """Return the hot routes for ingest, help-request polling and session tokens, if metrics are enabled.
 
-    Ingest keeps its own record of repetitions, in the transaction that stores the rows.
+    The ingest route does not keep responses for replay, because ingest detects duplicates itself, in the
+    transaction that stores the rows.
     """
     if not settings.GAIA.usability_metrics_enabled:
         return ()
@@ -50,14 +51,14 @@ def routes() -> tuple[Route, ...]:
 
 
 async def _session_token(request: HotRequest) -> HotResponse:
-    """When a lesson begins a whole school asks for one."""
+    """Issue a session token. This is hot because a whole school asks for tokens when a lesson begins."""
     request.only()
     wish = request.validated(NewSessionTokenSerializer)
     return HotResponse(201, await in_database(services.issue_session_token, who=request.principal, **wish))
 
 
 async def _help_request_state(request: HotRequest) -> HotResponse:
-    """Each pupil who waits for help asks every few seconds."""
+    """Return a help request's state. This is hot because each waiting student polls every few seconds."""
     request.only()
     told = await in_database(selectors.help_request_state, request.path_values["id"], who=request.principal)
     return HotResponse(200, told)

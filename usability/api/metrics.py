@@ -1,6 +1,7 @@
-"""Taking metrics in, as Django serves it: the description, and the same door without the buffer.
+"""The Django view for metrics ingest, which also defines the endpoint's OpenAPI description.
 
-In a running site the hot route answers these calls before Django sees them.
+It validates like the hot route but writes directly, without the ingest buffer. In a running site, the hot
+route serves these requests before Django sees them.
 """
 
 from __future__ import annotations
@@ -172,29 +173,29 @@ class StoredSerializer(serializers.Serializer):
 
 
 class BytesParser(BaseParser):
-    """The inflated bytes; the batch is read from them behind the door."""
+    """A parser that returns the decompressed body as bytes, for the view to decode."""
 
     media_type = "*/*"
 
     def parse(
         self, stream: IO[bytes], media_type: str | None, parser_context: Mapping[str, Any] | None
     ) -> Any:
-        """The bytes, also left for the comparison of repeated calls."""
+        """Return the body, and keep it on the request for the idempotency check."""
         request = (parser_context or {})["request"]
         request.json_bytes = read(stream, request)
         return request.json_bytes
 
 
 class AnyBody(JSONWhateverIsAccepted):
-    """Every media type is read as bytes; which are allowed is decided behind the door."""
+    """Content negotiation that accepts any media type and leaves the view to reject unsupported ones."""
 
     def select_parser(self, request: Request, parsers: list[BaseParser]) -> BaseParser | None:
-        """The one parser; none for a form, in whose fields Django looks for the CSRF token of a login."""
+        """Return the only parser, or None for a form, in which Django looks for a login's CSRF token."""
         return None if is_form_media_type(request.content_type) else parsers[0]
 
 
 class Metrics(UsabilityEndpoint):
-    """Metrics of apps."""
+    """The endpoint to which apps send metrics."""
 
     scopes = {"POST": ("metrics:write",)}
     is_open_to_pages = True
@@ -248,7 +249,7 @@ class Metrics(UsabilityEndpoint):
         operation_id="send_metrics",
     )
     def post(self, request: Request) -> Response:
-        """202, or 200 for a judgement alone."""
+        """Store the valid metrics and return 202, or with `validate_only` just validate and return 200."""
         self.only("validate_only", "key")
         is_trial = asks_for_trial(request.query_params.get("validate_only"))
         received_at = dt.datetime.now(tz=dt.UTC)

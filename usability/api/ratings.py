@@ -1,4 +1,4 @@
-"""What learners say about an app."""
+"""Endpoints for students' ratings of apps."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class NewRatingSerializer(StrictSerializer):
 
 
 class RatingFilter(django_filters.FilterSet):
-    """Which ratings."""
+    """The query filters of the rating list."""
 
     student_id = django_filters.CharFilter(
         field_name="student_id", max_length=100, help_text="Only ratings by the pupil with this pseudonym."
@@ -68,7 +68,7 @@ class RatingFilter(django_filters.FilterSet):
 
 
 class Ratings(UsabilityEndpoint):
-    """All ratings the caller may see."""
+    """The ratings that the caller may see, and the endpoint for sending one."""
 
     scopes = {"GET": ("metrics:read", "teacher", "admin"), "POST": ("metrics:write",)}
     is_open_to_pages = True
@@ -82,7 +82,7 @@ class Ratings(UsabilityEndpoint):
         operation_id="list_ratings",
     )
     def get(self, request: Request) -> Response:
-        """One page, newest first."""
+        """Return a page of ratings, newest first by default."""
         rows = filtered(RatingFilter, request.query_params, access.visible_ratings(self.caller))
         found = page(request, rows, orderings=ORDERINGS)
         self.looked_at("list_ratings", *(rating.student_id for rating in found.rows))
@@ -106,7 +106,7 @@ class Ratings(UsabilityEndpoint):
         operation_id="record_rating",
     )
     def post(self, request: Request) -> Response:
-        """201 with what is stored now."""
+        """Store the rating and return it with 201."""
         self.only()
         given = self.body(NewRatingSerializer)
         check_own(self.caller, app_name=given["app_name"], student_id=given["student_id"])
@@ -116,7 +116,7 @@ class Ratings(UsabilityEndpoint):
 
 
 def check_own(caller: Principal, *, app_name: str, student_id: str) -> None:
-    """Refuses what belongs to another app than the key's, or to another learner than the token's."""
+    """Raise permission-denied if the caller is bound to a different app or student."""
     if caller.app_name and caller.app_name != app_name:
         raise Problem("permission-denied", "The key belongs to another app.")
     if caller.student_id and caller.student_id != student_id:
@@ -124,7 +124,7 @@ def check_own(caller: Principal, *, app_name: str, student_id: str) -> None:
 
 
 class RatingsSummaryView(UsabilityEndpoint):
-    """Mean and spread."""
+    """The mean and distribution of ratings."""
 
     scopes = {"GET": ("metrics:read", "teacher", "admin")}
 
@@ -140,7 +140,7 @@ class RatingsSummaryView(UsabilityEndpoint):
         operation_id="get_ratings_summary",
     )
     def get(self, request: Request) -> Response:
-        """Of the ratings the caller may see."""
+        """Return a summary of the ratings that the caller may see."""
         self.only("app_name", "since")
         found = selectors.ratings_summary(
             who=self.caller, app_name=self.text("app_name"), since=self.moment("since")

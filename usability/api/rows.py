@@ -1,4 +1,4 @@
-"""Rows as the API shows them."""
+"""Serializers for the model rows that the usability API returns."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class MetricSerializer(RowSerializer):
         )
 
     def get_metadata(self, metric: UsabilityMetric) -> dict[str, Any]:
-        """Stored as null where there is none, which takes no room."""
+        """Return the metadata as a dict. Empty metadata is stored as NULL to save space."""
         return metric.metadata or {}
 
 

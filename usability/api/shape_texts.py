@@ -1,4 +1,4 @@
-"""What the API's reference says about the selectors' shapes, whose own docstrings are for the code's readers."""
+"""The OpenAPI descriptions of the selectors' dataclasses, whose own docstrings address developers."""
 
 from __future__ import annotations
 
@@ -322,4 +322,4 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
         },
     ),
 }
-"""By the name of a shape: what it is, and the fields whose names do not explain them."""
+"""For each dataclass name: its description, and help texts for fields that are not self-explanatory."""

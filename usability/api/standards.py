@@ -1,4 +1,4 @@
-"""Two vocabularies of others, taken in like metrics: xAPI statements and Caliper events."""
+"""Endpoints that accept two standard formats as sources of metrics: xAPI statements and Caliper events."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ class TakenEventsSerializer(serializers.Serializer):
 
 
 class XapiStatements(UsabilityEndpoint):
-    """Another address of /xapi/statements, where POST with a Bearer key has the conventions of the API."""
+    """An alias of /xapi/statements at which a POST with a Bearer key follows the API's conventions."""
 
     scopes = {"POST": ("metrics:write",)}
     parser_classes: ClassVar[list[type[BaseParser]]] = [BytesParser]
     content_negotiation_class = AnyBody
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
-        """What only a client of record stores sends, the store answers, where there is one."""
+        """Delegate GET, HEAD, PUT and Basic-authenticated requests to the record store, if it is enabled."""
         is_basic = request.headers.get("Authorization", "").lower().startswith("basic ")
         if settings.GAIA.xapi_lrs_enabled and (is_basic or request.method in {"GET", "HEAD", "PUT"}):
             return Statements.as_view()(request)
@@ -108,7 +108,7 @@ class XapiStatements(UsabilityEndpoint):
         operation_id="send_xapi_statements",
     )
     def post(self, request: Request) -> Response:
-        """The ids."""
+        """Store the statements and return their ids."""
         self.only()
         told = request.headers.get(versions.HEADER)
         version = Version.V2 if told is None else versions.asked_for(told)
@@ -116,7 +116,7 @@ class XapiStatements(UsabilityEndpoint):
             raise invalid(("header", versions.HEADER), f"must be one of {', '.join(versions.SPOKEN)}")
         sender = receiving.sender_of(self.caller, request.build_absolute_uri("/xapi/"), version)
         try:
-            # DRF parses no body where there is none.
+            # For an empty body DRF skips the parser, so `request.data` is not bytes.
             body = taking.body_of(request.headers.get("Content-Type", ""), request.data or b"")
         except Wrong as wrong:
             if wrong.loc[:1] == ("header",):
@@ -128,7 +128,7 @@ class XapiStatements(UsabilityEndpoint):
 
 
 class CaliperEvents(UsabilityEndpoint):
-    """Events of Caliper sensors."""
+    """The endpoint to which Caliper sensors send events."""
 
     scopes = {"POST": ("metrics:write",)}
 
@@ -145,7 +145,7 @@ class CaliperEvents(UsabilityEndpoint):
         operation_id="send_caliper_events",
     )
     def post(self, request: Request) -> Response:
-        """202, once what was taken is durable."""
+        """Store the envelope's events, and return 202 once they are durable."""
         self.only()
         app_name = self.caller.app_name
         try:

@@ -1,4 +1,4 @@
-"""One learner: metrics, episodes, ratings, timeline. Every look is recorded."""
+"""Endpoints for one student's metrics, episodes, ratings and timeline. Every access is logged."""
 
 from __future__ import annotations
 
@@ -75,18 +75,18 @@ class StudentFrustrationSerializer(serializers.Serializer):
 
 
 class StudentEndpoint(UsabilityEndpoint):
-    """A question about one learner."""
+    """The base for read-only endpoints about one student."""
 
     scopes = {"GET": READERS}
 
     def look_at(self, student_id: str, action: str) -> None:
-        """Notes the look, once it is sure that the caller may. Raises not-found."""
+        """Check that the caller may see the student, then log the access. Raises not-found."""
         access.get_student(self.caller, student_id)
         self.looked_at(action, student_id)
 
 
 class StudentMetrics(StudentEndpoint):
-    """What a learner did."""
+    """A student's metrics."""
 
     @describes(
         tag=TAG,
@@ -101,7 +101,7 @@ class StudentMetrics(StudentEndpoint):
         operation_id="list_student_metrics",
     )
     def get(self, request: Request, student_id: str) -> Response:
-        """One page, or all stretches."""
+        """Return a page of metrics or, with `bucket_s`, all the time buckets."""
         self.only("since", "until", "app_name", "metric_type", "bucket_s", "limit", "cursor", "ordering")
         since, until = self.span()
         app_name, metric_type = self.text("app_name"), self.text("metric_type")
@@ -131,7 +131,7 @@ class StudentMetrics(StudentEndpoint):
 
 
 class StudentFrustration(StudentEndpoint):
-    """A learner's episodes."""
+    """A student's frustration events."""
 
     @describes(
         tag=TAG,
@@ -146,7 +146,7 @@ class StudentFrustration(StudentEndpoint):
         operation_id="list_student_frustration",
     )
     def get(self, request: Request, student_id: str) -> Response:
-        """One page."""
+        """Return a page of events, with the number still open and the time of the latest metric."""
         self.only("since", "until", "app_name", "metric_type", "bucket_s", "limit", "cursor", "ordering")
         since, until = self.span(YEAR)
         self.text("metric_type")
@@ -168,7 +168,7 @@ class StudentFrustration(StudentEndpoint):
 
 
 class StudentRatings(StudentEndpoint):
-    """A learner's ratings."""
+    """A student's ratings."""
 
     @describes(
         tag=TAG,
@@ -183,7 +183,7 @@ class StudentRatings(StudentEndpoint):
         operation_id="list_student_ratings",
     )
     def get(self, request: Request, student_id: str) -> Response:
-        """One page, newest first."""
+        """Return a page of ratings, newest first."""
         self.only("since", "until", "app_name", "metric_type", "bucket_s", "limit", "cursor", "ordering")
         since, until = self.span(YEAR)
         self.text("metric_type")
@@ -198,7 +198,7 @@ class StudentRatings(StudentEndpoint):
 
 
 class StudentTimeline(StudentEndpoint):
-    """All about a learner in one stretch of time."""
+    """A student's activity, episodes, interventions and ratings over a period."""
 
     @describes(
         tag=TAG,
@@ -216,7 +216,7 @@ class StudentTimeline(StudentEndpoint):
         operation_id="get_student_timeline",
     )
     def get(self, request: Request, student_id: str) -> Response:
-        """The page."""
+        """Return the timeline."""
         self.only("since", "until", "app_name", "metric_type", "bucket_s")
         since, until = self.span()
         app_name, metric_type = self.text("app_name"), self.text("metric_type")
@@ -234,7 +234,7 @@ class StudentTimeline(StudentEndpoint):
         return Response(self._nameless(found))
 
     def _nameless(self, found: StudentPage) -> Any:
-        """The page without the name where the caller knows the pseudonym alone."""
+        """Replace the name with the pseudonym and clear the seat, unless the caller may see names."""
         if self.sees_names:
             return found
         pseudonym = dict.fromkeys(("name", "short_name"), found.pupil.student_id)
@@ -242,7 +242,7 @@ class StudentTimeline(StudentEndpoint):
 
 
 class StudentExplain(StudentEndpoint):
-    """Why a learner was, or was not, on the teacher's screen at a moment."""
+    """An explanation of why a teacher was or was not alerted about a student at a given time."""
 
     scopes = {"GET": ("teacher", "admin")}
 
@@ -275,7 +275,7 @@ class StudentExplain(StudentEndpoint):
         operation_id="explain_student",
     )
     def get(self, request: Request, student_id: str) -> Response:
-        """The answer by class."""
+        """Return one explanation for each of the student's classrooms."""
         self.only("at", "app_name")
         now = timezone.now()
         at, app_name = self.moment("at") or now, self.text("app_name")

@@ -1,4 +1,4 @@
-"""Addresses of the usability API, below /api/v1/. A pseudonym may hold slashes."""
+"""The URLs of the usability API under /api/v1/. Pseudonyms may contain slashes, hence `<path:…>`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from django.conf import settings
 from gaia_site.api.addresses import address
 from usability.api import alerts, apps, classrooms, events, metrics, ratings, standards, students
 
-# Taking metrics in can be switched off; then these calls do not exist.
+# These endpoints exist only while metrics ingest is enabled.
 ingest = (
     [
         address("usability/metrics", metrics.Metrics),
