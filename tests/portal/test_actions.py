@@ -97,7 +97,7 @@ def test_what_a_co_teacher_has_closed_is_told_by_the_school_s_clock(as_alice, cl
     since = closed.closed_at.astimezone(ZoneInfo("Pacific/Auckland"))
     assert (answer.status_code, answer["X-Toast"]) == (
         409,
-        f"The alert is dismissed since {since:%H:%M %Z}.",
+        f"The alert was already dismissed at {since:%H:%M %Z}.",
     )
 
 

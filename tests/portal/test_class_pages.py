@@ -413,7 +413,7 @@ def test_what_a_co_teacher_changed_meanwhile_is_not_overwritten(as_alice, classr
     answer = save(as_alice, classroom)
 
     assert answer.status_code == 409
-    assert "Bob has changed these settings meanwhile" in answer.content.decode()
+    assert "Bob has changed these settings in the meantime" in answer.content.decode()
     assert DetectorProfile.objects.get().alerts_per_10_min == 3
 
 

@@ -278,7 +278,7 @@ def test_who_has_left_gets_no_class_of_a_new_teacher_with_their_username(
     run(zipped(anew))
 
     assert had == {("c1", "mr.aide", "assistant")}
-    assert "the account ms.novak bears another name" in str(told["skipped"])
+    assert "the account ms.novak has a different person's name" in str(told["skipped"])
     assert ClassroomTeacher.objects.get(role="lead").user.get_full_name() == f"{first} {last}"
 
 
@@ -437,7 +437,10 @@ def test_an_identifier_that_is_not_the_pseudonym_is_told(run: Any) -> None:
     told = run(zipped(edited("users", "S-001", "S-999")))
 
     assert [(row["sourced_id"], row["reason"]) for row in told["skipped"]] == [
-        ("u1", "the pseudonym stays S-001: what an app sends as S-999 is not this pupil's")
+        (
+            "u1",
+            "the pupil keeps the pseudonym S-001; what an app sends as S-999 will not count for this pupil",
+        )
     ]
 
 
@@ -478,7 +481,7 @@ def test_a_file_that_gives_the_sourced_id_of_a_pupil_to_another_is_refused(run: 
     before = everything()
     shifted = {file: text.replace("u2,", "u1,") for file, text in renumbered().items()}
 
-    with pytest.raises(CommandError, match=r"line 3.*so far that of the pupil in line 2"):
+    with pytest.raises(CommandError, match=r"line 3.*previously belonged to the pupil on line 2"):
         run(zipped(shifted))
 
     assert everything() == before
@@ -1202,26 +1205,26 @@ MODES = dict.fromkeys(BULK, "bulk")
 REFUSED = {
     "a date": (
         edited("enrollments", "e1,,,c1,o1,u1,student,,,", "e1,,,c1,o1,u1,student,,,soon"),
-        "enrollments.csv, line 2, column endDate: a date such as 2026-09-01, not 'soon'",
+        "enrollments.csv, line 2, column endDate: must be a date such as 2026-09-01, not 'soon'",
     ),
     "a missing column": (edited("orgs", ",type", ",sort"), "orgs.csv, line 1, column type: is missing"),
     "a column twice": (
         edited("orgs", ",type", ",name"),
-        "orgs.csv, line 1, column name: is there more than once",
+        "orgs.csv, line 1, column name: appears more than once",
     ),
     "too few cells": (
         edited("orgs", "o1,,,Oak Road School,school", "o1,school"),
-        "orgs.csv, line 2: 2 columns, and the header has 5",
+        "orgs.csv, line 2: has 2 columns, but the header has 5",
     ),
     "an empty sourcedId": (edited("orgs", "o1,,", ",,"), "orgs.csv, line 2, column sourcedId: is empty"),
     "a sourcedId twice": (
         edited("users", "u2,", "u1,"),
-        "users.csv, line 3, column sourcedId: 'u1' stands in line 2 already",
+        "users.csv, line 3, column sourcedId: 'u1' is already used on line 2",
     ),
-    "a quote left open": (edited("orgs", "Oak Road", '"Oak Road'), "orgs.csv, line 2: is not CSV"),
+    "a quote left open": (edited("orgs", "Oak Road", '"Oak Road'), "orgs.csv, line 2: is not valid CSV"),
     "an unknown status": (
         edited("orgs", "o1,,", "o1,gone,"),
-        "orgs.csv, line 2, column status: active or tobedeleted, not 'gone'",
+        "orgs.csv, line 2, column status: must be active or tobedeleted, not 'gone'",
     ),
     "a control character": (
         edited("orgs", "Oak", "O\x00k"),
@@ -1229,7 +1232,7 @@ REFUSED = {
     ),
     "a title too long": (
         edited("classes", "7B Maths", "7" * 201),
-        "classes.csv, line 2, column title: at most 200 characters, not 201",
+        "classes.csv, line 2, column title: must have at most 200 characters, not 201",
     ),
     "latin-1": (
         BULK | {"orgs": BULK["orgs"].replace("Oak", "Caf\xe9").encode("latin-1")},
@@ -1242,7 +1245,7 @@ REFUSED = {
     "an empty file": (BULK | {"orgs": ""}, "orgs.csv, line 1: has no header"),
     "an export that failed": (
         BULK | {"enrollments": BULK["enrollments"].splitlines()[0]},
-        "enrollments.csv: has a header and no rows",
+        "enrollments.csv: has a header but no rows",
     ),
     "semicolons": (
         BULK | {"orgs": BULK["orgs"].replace(",", ";")},
@@ -1250,36 +1253,36 @@ REFUSED = {
     ),
     "a title above the header": (
         BULK | {"orgs": "Our schools,,,,\n" + BULK["orgs"]},
-        "orgs.csv, line 1: is no header; the first line names the columns: sourcedId, name, type",
+        "orgs.csv, line 1: is not a header; the first line must name the columns sourcedId, name, type",
     ),
     "no manifest": (BULK | {"manifest.txt": "", "manifest": None}, "manifest.csv: is missing"),
     "another version": (
         BULK | {"manifest": manifest(MODES, "1.0")},
-        "manifest.csv, line 3, column value: oneroster.version is 1.2 or 1.1 here, not '1.0'",
+        "manifest.csv, line 3, column value: oneroster.version must be 1.2 or 1.1, not '1.0'",
     ),
     "a file that is not there": (
         BULK | {"manifest": manifest(MODES | {"courses": "bulk"})},
-        "courses.csv: is missing, and the manifest says bulk",
+        "courses.csv: is missing, but the manifest lists it as bulk",
     ),
     "a file that should not be there": (
         BULK | {"manifest": manifest(MODES | {"roles": "absent"})},
-        "roles.csv: is there, and the manifest says absent",
+        "roles.csv: is in the zip, but the manifest does not list it as bulk or delta",
     ),
     "an unknown mode": (
         BULK | {"manifest": manifest(MODES | {"roles": "some"})},
-        "column value: file.roles is bulk, delta or absent, not 'some'",
+        "column value: file.roles must be bulk, delta or absent, not 'some'",
     ),
     "a delta without its columns": (
         BULK | {"manifest": manifest(MODES | {"roles": "delta"})},
-        "roles.csv, line 2, column status: a delta needs active",
+        "roles.csv, line 2, column status: is empty, but a delta file needs active",
     ),
     "a folder": (
         {"school/manifest.csv": manifest(MODES), "manifest": None},
-        "school/manifest.csv: lies in a folder",
+        "school/manifest.csv: is in a folder",
     ),
     "two teachers of one username": (
         BULK | {"users": BULK["users"].replace("mr.aide", "ms.novak")},
-        "users.csv, line 6, column username: is the username of line 5 too",
+        "users.csv, line 6, column username: is already used on line 5",
     ),
     "a teacher without a username": (
         BULK | {"users": BULK["users"].replace("mr.aide", "")},
@@ -1339,7 +1342,7 @@ def test_all_files_together_have_a_bound_too(run: Any, monkeypatch: pytest.Monke
 
 @pytest.mark.parametrize("raw", [b"", b"sourcedId,name", b"PK\x03\x04 and no more"])
 def test_what_is_no_zip_is_refused_in_a_sentence(run: Any, raw: bytes) -> None:
-    with pytest.raises(CommandError, match="is not a zip that can be read"):
+    with pytest.raises(CommandError, match="is not a readable zip file"):
         run(raw)
 
 
@@ -1348,14 +1351,14 @@ def test_a_damaged_zip_is_refused_in_a_sentence(run: Any) -> None:
     at = raw.index(b"orgs.csv") + 20
     raw[at : at + 8] = bytes(byte ^ 0xFF for byte in raw[at : at + 8])
 
-    with pytest.raises(CommandError, match="is not a zip that can be read"):
+    with pytest.raises(CommandError, match="is not a readable zip file"):
         run(bytes(raw))
 
 
 def test_a_zip_whose_names_are_not_the_utf_8_they_claim_is_refused_in_a_sentence(run: Any) -> None:
     raw = zipped(BULK | {"\xe9.txt": ""}).replace(b"\xc3\xa9.txt", b"\xff\xff.txt")
 
-    with pytest.raises(CommandError, match="is not a zip that can be read"):
+    with pytest.raises(CommandError, match="is not a readable zip file"):
         run(raw)
 
 
@@ -1365,7 +1368,7 @@ def test_what_cannot_be_unpacked_within_a_bound_is_not_unpacked(run: Any, method
     with zipfile.ZipFile(out, "w", method) as archive:
         archive.writestr("manifest.csv", manifest({}))
 
-    with pytest.raises(CommandError, match="is not packed by deflate"):
+    with pytest.raises(CommandError, match="is not compressed with deflate"):
         run(out.getvalue())
 
 

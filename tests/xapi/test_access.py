@@ -209,7 +209,7 @@ def test_the_form_of_the_alternate_syntax_is_never_inflated(store: Store) -> Non
     )
 
     assert answer.status_code == 400
-    assert "packed" in answer.json()["errors"][0]["msg"]
+    assert "uncompressed" in answer.json()["errors"][0]["msg"]
 
 
 def test_a_body_is_inflated_for_known_callers_alone(store: Store) -> None:

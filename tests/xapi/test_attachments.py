@@ -261,7 +261,7 @@ def test_a_signature_of_another_statement_is_refused(store: Store) -> None:
     answer = store("POST", "statements", **signed(statement(), payload=statement("ben")))
 
     assert answer.status_code == 400
-    assert "not this statement" in answer.json()["detail"]
+    assert "does not match this statement" in answer.json()["detail"]
 
 
 ELSEWHERE = {"fileUrl": "https://files.example/p.png"}
@@ -289,7 +289,7 @@ def test_an_id_a_time_and_attachments_that_were_signed_cannot_be_changed(
     answer = store("POST", "statements", **signed(statement(**WHOLE | changed), payload=WHOLE))
 
     assert answer.status_code == 400
-    assert "not this statement" in answer.json()["detail"]
+    assert "does not match this statement" in answer.json()["detail"]
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,7 @@ class UsabilityEndpoint(Endpoint):
         if not since < until:
             raise invalid(("query", "since"), "Must be before until.")
         if until - since > SPAN_MOST:
-            raise invalid(("query", "since"), f"At most {SPAN_MOST.days} days before until.")
+            raise invalid(("query", "since"), f"Must be at most {SPAN_MOST.days} days before until.")
         return since, until
 
     def moment(self, name: str) -> dt.datetime | None:

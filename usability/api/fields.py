@@ -59,7 +59,7 @@ class SlugField(StrictCharField):
     """A slug of 1 to 50 characters from a-z, 0-9, `_` and `-`."""
 
     def __init__(self, **options: Any) -> None:
-        validator = RegexValidator(SLUG_PATTERN, "Must be 1 to 50 of a-z, 0-9, _ and -.")
+        validator = RegexValidator(SLUG_PATTERN, "Must be 1 to 50 characters from a-z, 0-9, _ and -.")
         super().__init__(max_length=50, validators=[validator], **options)
 
 

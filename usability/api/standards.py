@@ -120,7 +120,7 @@ class XapiStatements(UsabilityEndpoint):
             body = taking.body_of(request.headers.get("Content-Type", ""), request.data or b"")
         except Wrong as wrong:
             if wrong.loc[:1] == ("header",):
-                raise Problem("unsupported-media-type", wrong.msg) from wrong
+                raise Problem("unsupported-media-type", f"Content-Type: {wrong.msg}.") from wrong
             raise validation([FieldError(wrong.loc, wrong.msg)]) from wrong
         found = receiving.receive(body, sender, request._request)  # noqa: SLF001  DRF has no other name for it
         headers = {versions.HEADER: version.value, **receiving.headers_of(found)}

@@ -280,6 +280,6 @@ class StudentExplain(StudentEndpoint):
         now = timezone.now()
         at, app_name = self.moment("at") or now, self.text("app_name")
         if at > now:
-            raise invalid(("query", "at"), "Must not be after now.")
+            raise invalid(("query", "at"), "Must not be in the future.")
         self.look_at(student_id, "view_explanation")
         return Response(selectors.student_why(student_id, who=self.caller, at=at, app_name=app_name, now=now))

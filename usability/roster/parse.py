@@ -239,11 +239,11 @@ class _Cells:
         status = self._cell("status").casefold()
         if mode == "delta":
             if not self.moment("dateLastModified"):
-                self._wrong("dateLastModified", "a delta needs the moment of the change")
+                self._wrong("dateLastModified", "a delta file needs the date and time of the change here")
             if not status:
-                self._wrong("status", "a delta needs active or tobedeleted, and it is empty")
+                self._wrong("status", "is empty, but a delta file needs active or tobedeleted")
         if status not in {"", "active", "tobedeleted"}:
-            self._wrong("status", f"active or tobedeleted, not {_shown(status)}")
+            self._wrong("status", f"must be active or tobedeleted, not {_shown(status)}")
         return status == "tobedeleted"
 
     def text(self, column: str, *, limit: int = 255, is_needed: bool = False) -> str:
@@ -251,7 +251,7 @@ class _Cells:
         if is_needed and not value and (column == "sourcedId" or not self.is_deleted):
             self._wrong(column, "is empty")
         if len(value) > limit:
-            self._wrong(column, f"at most {limit} characters, not {len(value)}")
+            self._wrong(column, f"must have at most {limit} characters, not {len(value)}")
             return ""
         return value
 
@@ -261,7 +261,7 @@ class _Cells:
     def truth(self, column: str, *, default: bool) -> bool:
         value = self._cell(column).casefold()
         if value not in {"", "true", "false"}:
-            self._wrong(column, f"true or false, not {_shown(value)}")
+            self._wrong(column, f"must be true or false, not {_shown(value)}")
         return value == "true" if value else default
 
     def date(self, column: str) -> dt.date | None:
@@ -269,7 +269,7 @@ class _Cells:
         try:
             return dt.date.fromisoformat(value) if value else None
         except ValueError:
-            self._wrong(column, f"a date such as 2026-09-01, not {_shown(value)}")
+            self._wrong(column, f"must be a date such as 2026-09-01, not {_shown(value)}")
             return None
 
     def moment(self, column: str) -> dt.datetime | None:
@@ -277,7 +277,7 @@ class _Cells:
         try:
             return dt.datetime.fromisoformat(value) if value else None
         except ValueError:
-            self._wrong(column, f"a moment such as 2026-09-01T08:00:00Z, not {_shown(value)}")
+            self._wrong(column, f"must be a date and time such as 2026-09-01T08:00:00Z, not {_shown(value)}")
             return None
 
 
@@ -385,19 +385,21 @@ def _texts(path: Path, issues: _Issues) -> dict[str, str]:
     size = path.stat().st_size
     if size > ZIP_LIMIT_BYTES:
         raise RosterError(
-            [Issue(path.name, 0, "", f"at most {ZIP_LIMIT_BYTES // MIB} MiB, not {size} bytes")]
+            [Issue(path.name, 0, "", f"must be at most {ZIP_LIMIT_BYTES // MIB} MiB, not {size} bytes")]
         )
     try:
         with zipfile.ZipFile(path) as archive:
             return _members(path.name, archive, issues)
     except (zipfile.BadZipFile, zlib.error, EOFError, NotImplementedError, UnicodeDecodeError) as error:
-        raise RosterError([Issue(path.name, 0, "", f"is not a zip that can be read ({error})")]) from error
+        raise RosterError([Issue(path.name, 0, "", f"is not a readable zip file ({error})")]) from error
 
 
 def _members(zip_name: str, archive: zipfile.ZipFile, issues: _Issues) -> dict[str, str]:
     entries = archive.infolist()
     if len(entries) > ENTRIES_LIMIT:
-        raise RosterError([Issue(zip_name, 0, "", f"at most {ENTRIES_LIMIT} files, not {len(entries)}")])
+        raise RosterError(
+            [Issue(zip_name, 0, "", f"must contain at most {ENTRIES_LIMIT} files, not {len(entries)}")]
+        )
     wanted = {f"{name}.csv": name for name in (MANIFEST, *READ)}
     texts: dict[str, str] = {}
     room = TOTAL_LIMIT_BYTES
@@ -405,7 +407,7 @@ def _members(zip_name: str, archive: zipfile.ZipFile, issues: _Issues) -> dict[s
         name = wanted.get(entry.filename)
         if name is None:
             if entry.filename.endswith(f"/{MANIFEST}.csv") and not entry.filename.startswith("__MACOSX/"):
-                issues.add(entry.filename, 0, "", "lies in a folder; all files belong at the top of the zip")
+                issues.add(entry.filename, 0, "", "is in a folder; put all files at the top level of the zip")
             continue
         if name in texts:
             issues.add(entry.filename, 0, "", "is in the zip twice")
@@ -413,7 +415,7 @@ def _members(zip_name: str, archive: zipfile.ZipFile, issues: _Issues) -> dict[s
             issues.add(entry.filename, 0, "", "is encrypted")
         elif entry.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
             # Python decompresses other methods without a size limit, however few bytes are requested.
-            issues.add(entry.filename, 0, "", "is not packed by deflate, as OneRoster asks")
+            issues.add(entry.filename, 0, "", "is not compressed with deflate, which OneRoster requires")
         else:
             raw = _bytes(archive, entry, min(FILE_LIMIT_BYTES, room))
             room -= len(raw)
@@ -451,7 +453,7 @@ def _text(file: str, raw: bytes, issues: _Issues) -> str:
 def _manifest(texts: dict[str, str], issues: _Issues) -> dict[str, Mode]:
     file = f"{MANIFEST}.csv"
     if MANIFEST not in texts:
-        issues.add(file, 0, "", "is missing; a OneRoster zip has it at its top")
+        issues.add(file, 0, "", "is missing; it must be at the top level of the zip")
         issues.stop_if_any()
     issues.stop_if_any()
     rows = _lines(file, texts[MANIFEST], ("propertyName", "value"), issues)
@@ -460,7 +462,7 @@ def _manifest(texts: dict[str, str], issues: _Issues) -> dict[str, Mode]:
     issues.stop_if_any()
     line, version = said.get("oneroster.version", (0, ""))
     if version not in VERSIONS:
-        msg = f"oneroster.version is {' or '.join(VERSIONS)} here, not {_shown(version)}"
+        msg = f"oneroster.version must be {' or '.join(VERSIONS)}, not {_shown(version)}"
         issues.add(file, line, "value", msg)
     return {name: _mode(name, said, texts, issues) for name in READ}
 
@@ -471,13 +473,15 @@ def _mode(name: str, said: dict[str, tuple[int, str]], texts: Collection[str], i
     match value.casefold():
         case "bulk" | "delta" as mode:
             if not is_there:
-                issues.add(f"{name}.csv", 0, "", f"is missing, and the manifest says {mode}")
+                issues.add(f"{name}.csv", 0, "", f"is missing, but the manifest lists it as {mode}")
             return mode  # type: ignore[return-value]  # one of the two words
         case "absent":
             if is_there:
-                issues.add(f"{name}.csv", 0, "", "is there, and the manifest says absent")
+                issues.add(
+                    f"{name}.csv", 0, "", "is in the zip, but the manifest does not list it as bulk or delta"
+                )
         case _:
-            msg = f"file.{name} is bulk, delta or absent, not {_shown(value)}"
+            msg = f"file.{name} must be bulk, delta or absent, not {_shown(value)}"
             issues.add(f"{MANIFEST}.csv", line, "value", msg)
     return "absent"
 
@@ -494,13 +498,16 @@ def _table(name: str, mode: Mode, texts: dict[str, str], issues: _Issues) -> Tab
     for line, cells in _lines(file, texts[name], needed, issues):
         row = _Cells(file, line, mode, cells, issues)
         if row.sourced_id in seen:
-            msg = f"{_shown(row.sourced_id)} stands in line {seen[row.sourced_id]} already"
+            msg = f"{_shown(row.sourced_id)} is already used on line {seen[row.sourced_id]}"
             issues.add(file, line, "sourcedId", msg)
         seen.setdefault(row.sourced_id, line)
         rows[row.sourced_id] = read(row)
     if mode == "bulk" and name in NEVER_EMPTY and not rows and issues.found == found_before:
         issues.add(
-            file, 0, "", "has a header and no rows, as an export that failed; it would empty every class"
+            file,
+            0,
+            "",
+            "has a header but no rows, so it would empty every class; check whether the export failed",
         )
     return Table(mode, rows)
 
@@ -523,14 +530,14 @@ def _lines(
                 if not _is_header(file, begun, header, needed, issues):
                     return []
             elif len(cells) != len(header):
-                issues.add(file, begun, "", f"{len(cells)} columns, and the header has {len(header)}")
+                issues.add(file, begun, "", f"has {len(cells)} columns, but the header has {len(header)}")
             elif len(rows) >= ROWS_LIMIT:
-                issues.add(file, begun, "", f"at most {ROWS_LIMIT} rows")
+                issues.add(file, begun, "", f"the file must have at most {ROWS_LIMIT} rows")
                 return rows
             else:
                 rows.append((begun, dict(zip(header, map(str.strip, cells), strict=True))))
     except csv.Error as error:
-        issues.add(file, line, "", f"is not CSV ({error})")
+        issues.add(file, line, "", f"is not valid CSV ({error})")
     if header is None:
         issues.add(file, 1, "", "has no header")
     return rows
@@ -545,11 +552,13 @@ def _is_header(file: str, line: int, header: list[str], needed: tuple[str, ...],
     counts = Counter(map(_key, header))
     missing = [column for column in needed if _key(column) not in counts]
     if len(missing) == len(needed):
-        issues.add(file, line, "", f"is no header; the first line names the columns: {', '.join(needed)}")
+        issues.add(
+            file, line, "", f"is not a header; the first line must name the columns {', '.join(needed)}"
+        )
         return False
     for key, column in {_key(column): column for column in header}.items():
         if key and counts[key] > 1:  # spreadsheets add unnamed columns, which may repeat
-            issues.add(file, line, column, "is there more than once")
+            issues.add(file, line, column, "appears more than once in the header")
     for column in missing:
         issues.add(file, line, column, "is missing")
     return issues.found == before

@@ -271,7 +271,7 @@ class _Planner:
                 continue
             if org.is_deleted:
                 self.gone_schools.add(org.sourced_id)
-                self._skip("orgs.csv", org, "a school is never deleted by a roster; its classes are archived")
+                self._skip("orgs.csv", org, "an import never deletes a school; its classes are archived")
                 continue
             self.school_ids.add(org.sourced_id)
             row, there = SchoolRow(org.sourced_id, org.name), self.schools.get(org.sourced_id)
@@ -296,7 +296,7 @@ class _Planner:
                 # The class's school is unknown, so any stored class is left unchanged.
             elif row.sourced_id in staying_archived:
                 self._skip(
-                    "classes.csv", row, "stays archived: the file has neither its terms nor anybody in it"
+                    "classes.csv", row, "stays archived: the delta lacks its terms and enrols nobody in it"
                 )
             else:
                 self._class(row)
@@ -370,9 +370,13 @@ class _Planner:
                 continue
             today = self._today_in(row.classroom)
             if row.role not in PUPIL_ROLES | TEACHER_ROLES:
-                self._skip("enrollments.csv", row, f"the role {row.role} has no part in a class here")
+                self._skip(
+                    "enrollments.csv",
+                    row,
+                    f"the role {row.role} is not imported; only student, teacher and aide are",
+                )
             elif _is_past(row.end_date, today):
-                self._skip("enrollments.csv", row, f"over since {row.end_date}")
+                self._skip("enrollments.csv", row, f"ended on {row.end_date}")
             elif row.begin_date and row.begin_date > today:
                 self._skip("enrollments.csv", row, f"begins on {row.begin_date}")
             elif row.classroom in self.live_classes:
@@ -428,7 +432,8 @@ class _Planner:
             self._pupil(row, by_pseudonym.get(row.student_id))
             if (ids := _ids_of(user)) and row.student_id not in ids:
                 why = (
-                    f"the pseudonym stays {row.student_id}: what an app sends as {ids[0]} is not this pupil's"
+                    f"the pupil keeps the pseudonym {row.student_id}; "
+                    f"what an app sends as {ids[0]} will not count for this pupil"
                 )
                 self._skip("users.csv", user, why)
         return student_ids
@@ -518,7 +523,7 @@ class _Planner:
             place = PlaceRow(row.sourced_id, row.classroom, student_ids[row.user])
             pair = (place.classroom, place.student_id)
             if pair in wanted:
-                self._skip("enrollments.csv", row, "the pupil is in this class by another row already")
+                self._skip("enrollments.csv", row, "another row already enrols the pupil in this class")
                 continue
             wanted.add(pair)
             holder = by_id.get(row.sourced_id)
@@ -615,7 +620,8 @@ class _Planner:
                 continue
             elif row.user in namesakes:
                 why = (
-                    f"the account {user.username} bears another name: mend that, or give it another username"
+                    f"the account {user.username} has a different person's name; "
+                    "correct the name in the admin, or use another username"
                 )
                 self._skip("enrollments.csv", row, why)
                 continue
@@ -850,7 +856,7 @@ def _check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
         if there is None or there.display_name in ("", _name_of(user)):
             continue
         if line := lines.get((there.student_id, there.display_name)):
-            msg = f"was so far that of the pupil in line {line}, whose data would become this one's"
+            msg = f"previously belonged to the pupil on line {line}, whose data would go to this pupil"
             issues.append(Issue("users.csv", user.line, "sourcedId", msg))
     if issues:
         raise RosterError(issues)
@@ -859,12 +865,12 @@ def _check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
 def _wrong_username(user: User, accounts: dict[str, User]) -> str:
     """Return why the user's username cannot be used for an account, or "" if it can."""
     if not user.username:
-        return "is empty, and a teacher signs in by it"
+        return "is empty, but a teacher needs a username to sign in"
     if len(user.username) > USERNAME_LIMIT:
-        return f"at most {USERNAME_LIMIT} characters, not {len(user.username)}"
+        return f"must have at most {USERNAME_LIMIT} characters, not {len(user.username)}"
     if not re.match(UnicodeUsernameValidator.regex, user.username):
-        return "letters, digits and @ . + - _ alone make a username"
+        return "may contain only letters, digits and @ . + - _"
     other = accounts.get(user.username)
     if other is not None and other.sourced_id != user.sourced_id:
-        return f"is the username of line {other.line} too"
+        return f"is already used on line {other.line}"
     return ""

@@ -90,12 +90,12 @@ def raise_alert(
     """
     now = now or timezone.now()
     if severity not in AlertSeverity.values:
-        raise Invalid("severity", f"one of {', '.join(AlertSeverity.values)}, not {severity!r}")
+        raise Invalid("severity", f"must be one of {', '.join(AlertSeverity.values)}, not {severity!r}")
     if student_id is not None and not Student.objects.filter(student_id=student_id).exists():
         raise NotFound
     where = classroom or (classroom_of(student_id, app_name) if student_id else None)
     if where is None:
-        raise Invalid("student_id", "is enrolled in no classroom, so nobody can be told")
+        raise Invalid("student_id", "is not enrolled in any classroom, so there is no teacher to alert")
     with transaction.atomic():
         seq = take_seq(where.pk)
         alert = TeacherDashboardAlert.objects.create(
@@ -196,7 +196,7 @@ def snooze_alert(
     The alert stays open.
     """
     if not 0 < minutes <= SNOOZE_LIMIT_MINUTES:
-        raise Invalid("minutes", f"more than 0 and at most {SNOOZE_LIMIT_MINUTES}, not {minutes}")
+        raise Invalid("minutes", f"must be more than 0 and at most {SNOOZE_LIMIT_MINUTES}, not {minutes}")
 
     def change(alert: TeacherDashboardAlert, at: dt.datetime) -> None:
         until = at + dt.timedelta(minutes=minutes)
@@ -262,10 +262,12 @@ def undo(
             step = set_out
             _call_off(alert, seq)
         elif is_mine:
-            raise Conflict(f"A step can be undone for {UNDO_WITHIN.seconds} s; this one is older.")
+            raise Conflict(
+                f"Too late to undo: an action can only be undone within {UNDO_WITHIN.seconds} seconds."
+            )
         else:
             raise Conflict(
-                "There is no step of yours to undo: nothing was done, or somebody else acted since."
+                "Nothing to undo: you have not acted on this alert, or somebody else has acted since."
             )
         step.undone_at = now
         step.save(update_fields=["undone_at"])
@@ -413,7 +415,7 @@ def _step(
             return alert
         if not alert.is_open and not closed:
             raise Conflict(
-                f"The alert is {alert.state} since {timezone.localtime(alert.closed_at):%H:%M %Z}."
+                f"The alert was already {alert.state} at {timezone.localtime(alert.closed_at):%H:%M %Z}."
             )
         before = {name: _plain(getattr(alert, name)) for name in (*_RESTORED, "seq")}
         change(alert, now)
@@ -554,9 +556,9 @@ def _parsed(name: str, value: Any) -> Any:
 
 def _check_kind(kind: str, field: str) -> None:
     if not isinstance(kind, str) or not KIND_PATTERN.fullmatch(kind):
-        raise Invalid(field, "1 to 50 of a-z, 0-9, _ and -")
+        raise Invalid(field, "must be 1 to 50 characters from a-z, 0-9, _ and -")
 
 
 def _check_note(note: str) -> None:
     if not isinstance(note, str) or len(note) > NOTE_LIMIT or "\0" in note:
-        raise Invalid("note", f"a text of at most {NOTE_LIMIT} characters")
+        raise Invalid("note", f"must be text of at most {NOTE_LIMIT} characters, without NUL")

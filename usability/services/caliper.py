@@ -124,7 +124,7 @@ def _out_of_time(at: dt.datetime, received_at: dt.datetime) -> LeftOut | None:
             "too_old", f"eventTime is more than {TIMESTAMP_BEFORE_RECEIPT.days} days before receipt"
         )
     if at > received_at + TIMESTAMP_AFTER_RECEIPT:
-        return LeftOut("too_new", "eventTime is after receipt")
+        return LeftOut("too_new", "eventTime is in the future")
     return None
 
 

@@ -90,7 +90,7 @@ def note_help(
         if not before:
             raise NotFound
         if instead_of is not None and before[0] not in (instead_of, at):
-            raise Conflict("Help was noted again since; that stays.")
+            raise Conflict("This cannot be undone, because help has been noted again since.")
         place.update(helped_at=at)
     return before[0]
 
@@ -98,7 +98,7 @@ def note_help(
 def pause_class(classroom_id: Any, *, who: Any, minutes: float, now: dt.datetime | None = None) -> Classroom:
     """Pause interruptions, except for help requests, for `minutes`. Alerts are still listed."""
     if not 0 < minutes <= PAUSE_LIMIT_MINUTES:
-        raise Invalid("minutes", f"more than 0 and at most {PAUSE_LIMIT_MINUTES}, not {minutes}")
+        raise Invalid("minutes", f"must be more than 0 and at most {PAUSE_LIMIT_MINUTES}, not {minutes}")
     until = (now or timezone.now()) + dt.timedelta(minutes=minutes)
     return _set(classroom_id, who, paused_until=until)
 
@@ -120,21 +120,21 @@ def _set(classroom_id: Any, who: Any, **moments: dt.datetime | None) -> Classroo
 
 def _budget_changes(alerts: float, per_minutes: float, burst: int) -> dict[str, Any]:
     if not 0 <= alerts <= ALERTS_LIMIT:
-        raise Invalid("alerts", f"a number from 0 to {ALERTS_LIMIT}, not {alerts}")
+        raise Invalid("alerts", f"must be a number from 0 to {ALERTS_LIMIT}, not {alerts}")
     if not 1 <= per_minutes <= 24 * 60:
-        raise Invalid("per_minutes", f"from 1 to {24 * 60}, not {per_minutes}")
+        raise Invalid("per_minutes", f"must be from 1 to {24 * 60}, not {per_minutes}")
     if not 0 <= burst <= ALERTS_LIMIT:
-        raise Invalid("burst", f"a whole number from 0 to {ALERTS_LIMIT}, not {burst}")
+        raise Invalid("burst", f"must be a whole number from 0 to {ALERTS_LIMIT}, not {burst}")
     return {"alerts_per_10_min": alerts * (10 / per_minutes), "alert_burst": burst}
 
 
 def _quiet_entry(given: Mapping[str, Any]) -> dict[str, Any]:
     for name, key in (("starts_at", "from"), ("ends_at", "until")):
         if not CLOCK.fullmatch(given[key]):
-            raise Invalid(name, f"a time such as 15:30, not {given[key]!r}")
+            raise Invalid(name, f"must be a time such as 15:30, not {given[key]!r}")
     days = sorted(set(given["days"]))
     if not days or any(day not in range(1, 8) for day in days):
-        raise Invalid("days", "some of 1 to 7, Monday is 1")
+        raise Invalid("days", "must be one or more weekdays from 1 (Monday) to 7 (Sunday)")
     return {"days": days, "from": given["from"], "until": given["until"]}
 
 
@@ -164,7 +164,7 @@ def save_settings(
         "quiet_hours": [_quiet_entry(one) for one in wanted.quiet_hours],
     }
     if wanted.preset is not None and wanted.preset not in PRESETS:
-        raise Invalid("preset", f"one of {', '.join(PRESETS)}, not {wanted.preset!r}")
+        raise Invalid("preset", f"must be one of {', '.join(PRESETS)}, not {wanted.preset!r}")
     classroom = get_classroom(who, classroom_id)
     with transaction.atomic():
         Classroom.objects.select_for_update(no_key=True).get(pk=classroom.pk)
@@ -177,7 +177,7 @@ def save_settings(
         own = base if base.classroom_id else None
         if (own.version if own else 0) != known_version:
             name = name_of(own.state_by if own else None) or "Somebody"
-            raise Conflict(f"{name} has changed these settings meanwhile. Look at them and save again.")
+            raise Conflict(f"{name} has changed these settings in the meantime. Review them and save again.")
         return save_version(who=who, classroom=classroom, changes=changes)
 
 

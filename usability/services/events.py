@@ -36,7 +36,7 @@ def record_event(
     for an unknown student and `Invalid` for an unknown severity.
     """
     if severity not in EventSeverity.values:
-        raise Invalid("severity", f"one of {', '.join(EventSeverity.values)}, not {severity!r}")
+        raise Invalid("severity", f"must be one of {', '.join(EventSeverity.values)}, not {severity!r}")
     if not Student.objects.filter(student_id=student_id).exists():
         raise NotFound
     where = classroom or classroom_of(student_id, app_name)

@@ -20,7 +20,7 @@ def take_seq(classroom_id: uuid.UUID) -> int:
     in a transaction and before locking any of the classroom's alerts, so that all writers lock the classroom
     first.
     """
-    assert connection.in_atomic_block, "a number taken outside a transaction orders nothing"
+    assert connection.in_atomic_block, "sequence numbers must be taken inside a transaction"
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE usability_classroom SET alert_seq = alert_seq + 1 WHERE id = %s RETURNING alert_seq",
@@ -37,7 +37,7 @@ def take_seqs_of_free(counts: Mapping[uuid.UUID, int]) -> dict[uuid.UUID, int]:
 
     Like `take_seq`, but classrooms that are locked by another transaction or do not exist are skipped.
     """
-    assert connection.in_atomic_block, "a number taken outside a transaction orders nothing"
+    assert connection.in_atomic_block, "sequence numbers must be taken inside a transaction"
     with connection.cursor() as cursor:
         cursor.execute(
             "WITH free AS (SELECT id, count FROM usability_classroom"

@@ -45,7 +45,7 @@ def save_version(
     `Invalid`, naming the parameter, if detection would not accept the result.
     """
     if state not in (ProfileState.DRAFT, ProfileState.SHADOW, ProfileState.ACTIVE):
-        raise Invalid("state", f"draft, shadow or active, not {state!r}")
+        raise Invalid("state", f"must be draft, shadow or active, not {state!r}")
     with transaction.atomic():
         _lock(classroom)
         here = DetectorProfile.objects.filter(classroom=classroom, app_name=app_name)
@@ -75,7 +75,7 @@ def set_state(profile_id: Any, state: str, *, who: Any) -> DetectorProfile:
     Raises `NotFound`, or `Conflict` if an active version would move to any state but retired.
     """
     if state not in ProfileState.values:
-        raise Invalid("state", f"one of {', '.join(ProfileState.values)}, not {state!r}")
+        raise Invalid("state", f"must be one of {', '.join(ProfileState.values)}, not {state!r}")
     with transaction.atomic():
         row = DetectorProfile.objects.select_related("classroom").filter(pk=profile_id).first()
         if row is None:
@@ -116,7 +116,7 @@ def checked(row: DetectorProfile) -> None:
         raise Invalid(".".join(place) or "profile", message) from wrong
     except (KeyError, TypeError, AttributeError) as wrong:
         raise Invalid(
-            "quiet_hours", 'a list of {"days": [1..7], "from": "12:00", "until": "13:00"}'
+            "quiet_hours", 'must be a list of {"days": [1..7], "from": "12:00", "until": "13:00"}'
         ) from wrong
 
 

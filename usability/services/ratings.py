@@ -44,9 +44,9 @@ def record_rating(
     long.
     """
     if isinstance(rating, bool) or not isinstance(rating, int) or not 1 <= rating <= 5:
-        raise Invalid("rating", f"a whole number from 1 to 5, not {rating!r}")
+        raise Invalid("rating", f"must be a whole number from 1 to 5, not {rating!r}")
     if len(feedback_text) > FEEDBACK_LIMIT or "\0" in feedback_text:
-        raise Invalid("feedback_text", f"a text of at most {FEEDBACK_LIMIT} characters")
+        raise Invalid("feedback_text", f"must be text of at most {FEEDBACK_LIMIT} characters, without NUL")
     told = SatisfactionRating(
         student_id=student_id,
         app_name=app_name,
@@ -162,11 +162,11 @@ def issue_session_token(
     is not between one second and one day.
     """
     if not isinstance(who, keys.Principal) or who.kind != "key" or not who.has_any(Scope.METRICS_WRITE):
-        raise NotPermitted("A session token is made with an API key of the scope metrics:write.")
+        raise NotPermitted("Creating a session token requires an API key with the scope metrics:write.")
     if who.app_name and who.app_name != app_name:
         raise NotPermitted("The key belongs to another app.")
     if not 1 <= ttl_s <= keys.TOKEN_TTL_LIMIT_S:
-        raise Invalid("ttl_s", f"from 1 to {keys.TOKEN_TTL_LIMIT_S}, not {ttl_s}")
+        raise Invalid("ttl_s", f"must be from 1 to {keys.TOKEN_TTL_LIMIT_S}, not {ttl_s}")
     token, expires_at = keys.issue_session_token(
         who, student_id=student_id, app_name=app_name, ttl_s=ttl_s, now=now
     )

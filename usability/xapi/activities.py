@@ -71,10 +71,10 @@ def _interaction(found: dict[str, Any], loc: Place) -> None:
     for name in _LISTS:
         if name in found:
             if name not in allowed:
-                raise Wrong((*loc, name), "does not belong to this interactionType")
+                raise Wrong((*loc, name), "not allowed for this interactionType")
             _components(found[name], (*loc, name))
     if kind is None and "correctResponsesPattern" in found:
-        raise Wrong((*loc, "interactionType"), "required beside correctResponsesPattern")
+        raise Wrong((*loc, "interactionType"), "required when correctResponsesPattern is given")
 
 
 def _components(value: Any, loc: Place) -> None:
@@ -84,7 +84,7 @@ def _components(value: Any, loc: Place) -> None:
         found = object_at(component, place, ("id", "description"), ("id",))
         name = values.string(found["id"], (*place, "id"))
         if not name or name in seen:
-            raise Wrong((*place, "id"), "must be a string that no other has")
+            raise Wrong((*place, "id"), "must be a non-empty string that is unique in this list")
         seen.add(name)
         if "description" in found:
             values.language_map(found["description"], (*place, "description"))

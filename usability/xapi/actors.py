@@ -46,7 +46,7 @@ def group(value: Any, loc: Place) -> dict[str, Any]:
     for index, member in enumerate(members):
         agent(member, (*loc, "member", index))
     if _identified(found, loc) is None and not members:
-        raise Wrong((*loc, "member"), "an anonymous group needs its members")
+        raise Wrong((*loc, "member"), "an anonymous group needs at least one member")
     return found
 
 

@@ -61,7 +61,7 @@ def whole_number(call: Call, name: str) -> int:
     """Parse a non-negative integer. The default is 0."""
     text = call.parameters.get(name, "0")
     if not (text.isascii() and text.isdigit() and len(text) < 10):
-        raise Wrong(("query", name), "must be a whole number from 0")
+        raise Wrong(("query", name), "must be a whole number from 0 to 999999999")
     return int(text)
 
 
@@ -84,7 +84,9 @@ def place(call: Call, name: str = "cursor") -> tuple[dt.datetime, int] | None:
             identity_text
         )
     except (binascii.Error, ValueError, OverflowError) as error:
-        raise Wrong(("query", name), "not a place of ours") from error
+        raise Wrong(
+            ("query", name), "not a valid cursor; use the URL in `more` from the previous page"
+        ) from error
 
 
 def place_text(stored: dt.datetime, identity_number: int) -> str:

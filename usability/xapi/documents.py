@@ -148,12 +148,13 @@ def merge(owner: Owner, document_id: str, content_type: str, content: bytes, con
         if known is not None:
             if told is None or not _is_json(known.content_type):
                 raise Wrong(
-                    ("header", "content-type"), "only application/json can be joined with application/json"
+                    ("header", "content-type"),
+                    "to merge, both this body and the stored document must be application/json",
                 )
             before = object_in(bytes(known.content), "stored document")
             content = msgspec.json.encode(before | told)
             if len(content) > LIMIT_BYTES:
-                raise too_large("The document with what is there")
+                raise too_large("The merged document")
         _write(owner, document_id, content_type, content)
 
 

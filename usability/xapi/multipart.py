@@ -45,9 +45,11 @@ def taken_apart(body: bytes, boundary: str) -> list[Part]:
     line = b"--" + boundary.encode("latin-1", "replace")
     pieces = (b"\r\n" + body).split(b"\r\n" + line)
     if len(pieces) < 3 or not pieces[-1].startswith(b"--"):
-        raise Wrong(("body",), "the boundary of the Content-Type does not begin, divide and end the body")
+        raise Wrong(
+            ("body",), "must open, separate and close its parts with the boundary given in Content-Type"
+        )
     if len(pieces) - 2 > PARTS_LIMIT:
-        raise Wrong(("body",), f"more than {PARTS_LIMIT} parts")
+        raise Wrong(("body",), f"must have at most {PARTS_LIMIT} parts")
     return [_part(piece, ("body", index)) for index, piece in enumerate(pieces[1:-1])]
 
 

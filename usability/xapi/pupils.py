@@ -65,11 +65,11 @@ def check_call(pupil: Principal, *, resource: str, method: str, content_type: st
     """
     assert pupil.issuer is not None
     if method not in METHODS.get(resource, ()):
-        raise _refused("only sends statements, and reads and writes its pupil's state and agent profile")
+        raise _refused("can only send statements, and read and write its pupil's state and agent profile")
     if pupil.issuer.app_name != pupil.app_name:
-        raise _refused("opens the store only if its key is bound to the app")
+        raise _refused("can use the record store only if the key that issued it is bound to the app")
     if method == "GET" and not pupil.issuer.has_any(Scope.METRICS_READ):
-        raise _refused(f"reads only if its key has the scope {Scope.METRICS_READ}")
+        raise _refused(f"can read only if the key that issued it has the scope {Scope.METRICS_READ}")
     if len(body) > BODY_LIMIT_BYTES:
         raise too_large(limit=f"{BODY_LIMIT_BYTES // 1024} KiB")
     # Other document types are stored without being parsed.
@@ -83,7 +83,7 @@ def check_call(pupil: Principal, *, resource: str, method: str, content_type: st
 def check_parts(contents: Mapping[str, bytes]) -> None:
     """Raise permission-denied if the request has attachments. Call it before the slow signature check."""
     if contents:
-        raise _refused("sends no attachments")
+        raise _refused("cannot send attachments")
 
 
 def check_statements(
@@ -115,20 +115,20 @@ def check_day(*, app_name: str, student_ids: Collection[str]) -> None:
     if is_full:
         raise Problem(
             "rate-limited",
-            f"A pupil sends at most {DAY_LIMIT:,} statements or {DAY_LIMIT_BYTES // 1024**2} MiB in 24 hours.",
+            f"A pupil can send at most {DAY_LIMIT:,} statements or {DAY_LIMIT_BYTES // 1024**2} MiB in 24 hours.",
             retry_after_s=DAY_RETRY_S,
         )
 
 
 def _beyond_the_pupil(statement: dict[str, Any], student_id: str) -> Iterator[tuple[Place, str]]:
     if pseudonym_of(statement["actor"]) != student_id:
-        yield ("actor",), "speaks only for the agent whose account name is its pupil's"
+        yield ("actor",), "can only send statements whose actor's account name is its pupil's id"
     if statement["object"].get("objectType", "Activity") != "Activity":
-        yield ("object",), "speaks only of activities, and voids nothing"
+        yield ("object",), "can only send statements about activities, and cannot void statements"
     for name in sorted(statement.get("context", {}).keys() - CONTEXT):
-        yield ("context", name), "names no other agent, group or statement"
+        yield ("context", name), "cannot name another agent, group or statement in the context"
     if statement.get("attachments"):
-        yield ("attachments",), "sends no attachments"
+        yield ("attachments",), "cannot send attachments"
 
 
 # ---------------------------------------------------------------- documents
@@ -140,9 +140,9 @@ def check_document(pupil: Principal, owner: Owner, document_id: str | None, *, i
     Call this before looking the document up, so that the response does not reveal whether it exists.
     """
     if owner.student_id != pupil.student_id:
-        raise _refused("opens only the agent whose account name is its pupil's", ("query", "agent"))
+        raise _refused("can only access an agent whose account name is its pupil's id", ("query", "agent"))
     if is_changing and document_id in (None, LAUNCH_DATA):
-        raise _refused(f"changes one document at a time, and never {LAUNCH_DATA}")
+        raise _refused(f"can only change one document at a time, and cannot change {LAUNCH_DATA}")
 
 
 @contextmanager
@@ -161,8 +161,8 @@ def within_room(pupil: Principal) -> Iterator[None]:
             now > max(was, limit) for now, was, limit in zip(_room_taken(pupil), before, limits, strict=True)
         ):
             raise _refused(
-                f"keeps at most {DOCUMENTS_LIMIT:,} documents of {BODY_LIMIT_BYTES // 1024} KiB each"
-                f" and {DOCUMENTS_LIMIT_BYTES // 1024**2} MiB together"
+                f"can store at most {DOCUMENTS_LIMIT:,} documents of {BODY_LIMIT_BYTES // 1024} KiB each"
+                f" and {DOCUMENTS_LIMIT_BYTES // 1024**2} MiB in total"
             )
 
 
@@ -185,5 +185,5 @@ def _take_turns(app_name: str, student_ids: Collection[str]) -> None:
 
 
 def _refused(reason: str, loc: Place = ()) -> Problem:
-    errors = [FieldError(loc, "not with a session token")] if loc else []
+    errors = [FieldError(loc, "not allowed with a session token")] if loc else []
     return Problem("permission-denied", f"A session token {reason}.", errors=errors)

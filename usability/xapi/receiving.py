@@ -45,8 +45,8 @@ def receive(body: Body, sender: Sender, request: HttpRequest) -> Taken:
         place = (*body.place(conflict.index), "id")
         raise Problem(
             "conflict",
-            "Another statement with this id is stored; nothing of this request was.",
-            errors=[FieldError(place, "known with another content")],
+            "A different statement with this id already exists. Nothing in this request was stored.",
+            errors=[FieldError(place, "already used by a different statement")],
         ) from conflict
 
 

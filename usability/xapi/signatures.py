@@ -42,7 +42,7 @@ def is_signature(attachment: dict[str, Any]) -> bool:
 def check_type(attachment: dict[str, Any], loc: Place) -> None:
     """Raise `Wrong` unless the attachment has the media type of a signature."""
     if attachment["contentType"].partition(";")[0].strip().lower() != "application/octet-stream":
-        raise Wrong((*loc, "contentType"), "a signature has the type application/octet-stream")
+        raise Wrong((*loc, "contentType"), "a signature must have the type application/octet-stream")
 
 
 def signed_claims(content: bytes, loc: Place, version: Version) -> Claims:
@@ -52,7 +52,7 @@ def signed_claims(content: bytes, loc: Place, version: Version) -> Claims:
     """
     parts = content.split(b".")
     if len(parts) != 3:
-        raise Wrong(loc, "a signature is a JWS in its compact form")
+        raise Wrong(loc, "a signature must be a JWS in compact form")
     header = _json(parts[0], loc, "the header of the JWS")
     algorithm = header.get("alg")
     if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
@@ -87,7 +87,7 @@ def _json(part: bytes, loc: Place, what: str) -> dict[str, Any]:
         check_values(raw)
         found = any_json(raw)
     except (ValueError, RecursionError) as error:
-        raise Wrong(loc, f"{what} is not base64url of JSON") from error
+        raise Wrong(loc, f"{what} must be base64url-encoded JSON") from error
     if not isinstance(found, dict):
         raise Wrong(loc, f"{what} must be an object")
     return found

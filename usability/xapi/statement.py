@@ -42,7 +42,7 @@ def statement(value: Any, loc: Place, version: Version) -> dict[str, Any]:
         _version(found["version"], (*loc, "version"), version)
     _told(found, loc, version, is_inner=False)
     if found["verb"]["id"] == VOIDED and found["object"].get("objectType") != "StatementRef":
-        raise Wrong((*loc, "object", "objectType"), "the verb voided needs a StatementRef")
+        raise Wrong((*loc, "object", "objectType"), "must be StatementRef when the verb is voided")
     return found
 
 
@@ -66,7 +66,7 @@ def _told(found: dict[str, Any], loc: Place, version: Version, *, is_inner: bool
 def _version(value: Any, loc: Place, version: Version) -> None:
     pattern = _VERSION_1 if version is Version.V1 else _VERSION_2
     if not pattern.fullmatch(values.string(value, loc)):
-        raise Wrong(loc, f"must be the version of the specification, such as {version.value}")
+        raise Wrong(loc, f"must be a supported xAPI version, such as {version.value}")
 
 
 def _verb(value: Any, loc: Place) -> None:
@@ -144,7 +144,7 @@ def _context(value: Any, loc: Place, version: Version, *, is_activity: bool) -> 
         if name in found:
             values.string(found[name], (*loc, name))
             if not is_activity:
-                raise Wrong((*loc, name), "only where the object is an activity")
+                raise Wrong((*loc, name), "allowed only if the object is an activity")
     if "language" in found:
         values.language(found["language"], (*loc, "language"))
     if "statement" in found:

@@ -185,12 +185,12 @@ def _insert(
     ordered = sorted(enumerate(arrivals), key=lambda pair: pair[1].id)
     rows = [_row(one, begin + dt.timedelta(microseconds=place), contents) for place, one in ordered]
     if sum(len(row.keys) for row in rows) > NAMES_LIMIT:
-        raise too_large("What the statements name together", f"{NAMES_LIMIT:,} agents, activities and verbs")
+        raise too_large("The number of agents, activities and verbs in these statements", f"{NAMES_LIMIT:,}")
     # Send one JSON document instead of an array per column, since psycopg quotes each array element in
     # Python.
     document = _encode(rows)
     if stored_bytes(document) - len(document) > LIMIT_BYTES:
-        raise too_large("What the statements' numbers take when they are written out")
+        raise too_large("The extra space needed to write out the statements' numbers in full")
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO xapi_statement (app_name, statement_id, stored, student_id, verb, body, digest,"

@@ -145,7 +145,7 @@ def body_of(content_type: str, content: bytes) -> Body:
 def _body(value: Any, contents: dict[str, bytes], size_bytes: int) -> Body:
     if isinstance(value, list):
         if len(value) > store.BATCH_LIMIT:
-            raise Wrong(("body",), f"at most {store.BATCH_LIMIT} statements at a time")
+            raise Wrong(("body",), f"must have at most {store.BATCH_LIMIT} statements")
         return Body(value, contents, is_list=True, size_bytes=size_bytes)
     return Body([value], contents, size_bytes=size_bytes)
 
@@ -171,10 +171,10 @@ def judged(body: Body, version: Version) -> list[Arrival]:
     ids = [one.id for one in arrivals]
     if len(set(ids)) < len(ids):
         twice = next(index for index, one in enumerate(ids) if one in ids[:index])
-        raise Wrong((*body.place(twice), "id"), "two statements of this request have it")
+        raise Wrong((*body.place(twice), "id"), "already used by an earlier statement in this request")
     unclaimed = body.contents.keys() - {sha2 for one in arrivals for sha2 in one.attachments}
     if unclaimed:
-        raise Wrong(("body",), "a part is the attachment of no statement")
+        raise Wrong(("body",), "contains a part that no statement declares as an attachment")
     return arrivals
 
 
@@ -194,7 +194,7 @@ def _check_attachments(
         content = body.contents.get(sha2)
         if content is None:
             if "fileUrl" not in one:
-                raise Wrong(place, "neither a part of this request nor a fileUrl has its content")
+                raise Wrong(place, "needs a fileUrl, or a part in this request whose hash matches its sha2")
             continue
         if signatures.is_signature(one):
             signatures.check_type(one, place)
@@ -205,10 +205,13 @@ def _check_attachments(
             if not signed[sha2]:
                 raise Wrong(place, "this signature was refused with an earlier statement")
             if not signed[sha2] <= claims:
-                raise Wrong(place, "what was signed is not this statement")
+                raise Wrong(place, "the signature's payload does not match this statement")
     for index, one in enumerate(found.get("attachments", ())):
         if signatures.is_signature(one) and one["sha2"].lower() not in body.contents:
-            raise Wrong((*loc, "attachments", index), "a signature must be a part of the request")
+            raise Wrong(
+                (*loc, "attachments", index),
+                "a signature must be sent as a part of the request, not by fileUrl",
+            )
 
 
 def take(arrivals: list[Arrival], body: Body, sender: Sender, committed: Committed | None = None) -> Taken:
@@ -256,7 +259,7 @@ def _stored(requests: Sequence[_Request], sender: Sender) -> list[list[Arrival]]
     """Store the statements of all requests as one batch, and return the new ones of each request."""
     arrivals = [one for request in requests for one in request.arrivals]
     if len({one.id for one in arrivals}) < len(arrivals):
-        raise ValueError("two requests have one id: the later is to be judged by what the earlier stored")
+        raise ValueError("two requests in the group share a statement id, so they must be stored separately")
     student_ids = {request.student_id for request in requests if request.student_id}
     if student_ids:
         pupils.check_day(app_name=sender.app_name, student_ids=student_ids)
@@ -304,5 +307,5 @@ def _meaning_of(
 def one_statement(body: Body) -> Any:
     """Return the single statement in the body of a PUT. Raises `Wrong` for a list."""
     if body.is_list:
-        raise Wrong(("body",), "must be one statement")
+        raise Wrong(("body",), "must be a single statement, not a list")
     return body.statements[0]

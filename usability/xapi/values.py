@@ -65,7 +65,7 @@ def object_at(
         raise Wrong(loc, "must be an object")
     for name, inner in value.items():
         if name not in known:
-            raise Wrong((*loc, name[:SHOWN_LIMIT]), f"unknown property; known here: {', '.join(known)}")
+            raise Wrong((*loc, name[:SHOWN_LIMIT]), f"unknown property; allowed here: {', '.join(known)}")
         if inner is None:
             raise Wrong((*loc, name), "must not be null")
     for name in required:
@@ -148,7 +148,7 @@ def media_type(value: Any, loc: Place) -> str:
 
 def language(value: Any, loc: Place) -> str:
     """Validate a language tag."""
-    return _matching(value, loc, _LANGUAGE, "a language tag of RFC 5646")
+    return _matching(value, loc, _LANGUAGE, "an RFC 5646 language tag")
 
 
 def language_map(value: Any, loc: Place) -> dict[str, str]:
@@ -178,7 +178,7 @@ def moment(value: Any, loc: Place) -> dt.datetime:
     text = string(value, loc)
     found = _TIME.fullmatch(text) if len(text) <= 80 else None
     if found is None:
-        raise Wrong(loc, "must be a time of RFC 3339 such as 2026-01-31T12:00:00Z")
+        raise Wrong(loc, "must be an RFC 3339 timestamp such as 2026-01-31T12:00:00Z")
     zone = found["zone"] or "Z"
     if zone[0] == "-" and not zone.strip("-0:"):
         raise Wrong(loc, "the offset -00:00 is not allowed")
@@ -186,9 +186,9 @@ def moment(value: Any, loc: Place) -> dt.datetime:
         parsed = dt.datetime.fromisoformat(found["day"] + "T" + _six_digits(found["time"]) + zone.upper())
         parsed = parsed.astimezone(dt.UTC)
     except (ValueError, OverflowError) as error:
-        raise Wrong(loc, "there is no such time") from error
+        raise Wrong(loc, "not a valid date and time") from error
     if not 1 < parsed.year < 9999:
-        raise Wrong(loc, "there is no such time")
+        raise Wrong(loc, "not a valid date and time")
     return parsed
 
 
@@ -210,7 +210,7 @@ def duration_s(value: Any, loc: Place) -> float:
     text = string(value, loc)
     found = _DURATION.fullmatch(text) if len(text) <= 200 else None
     if found is None:
-        raise Wrong(loc, "must be a duration of ISO 8601 such as PT4H35M59.14S")
+        raise Wrong(loc, "must be an ISO 8601 duration such as PT4H35M59.14S")
     part = {name: float((text or "0").replace(",", ".")) for name, text in found.groupdict().items()}
     days = part["weeks"] * 7 + part["years"] * _YEAR_DAYS + part["months"] * _MONTH_DAYS + part["days"]
     return days * 86_400 + part["hours"] * 3_600 + part["minutes"] * 60 + part["seconds"]

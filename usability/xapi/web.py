@@ -165,7 +165,11 @@ class Resource(View):
         if self.is_public:
             return call
         if version is None:
-            raise _refused(("header", versions.HEADER), f"needed, one of {', '.join(versions.SPOKEN)}", call)
+            raise _refused(
+                ("header", versions.HEADER),
+                f"required, and must be one of {', '.join(versions.SPOKEN)}",
+                call,
+            )
         versions.remember(principal.subject, version)
         return call
 
@@ -176,7 +180,7 @@ class Resource(View):
         if allowed is None:
             raise Problem(
                 "method-not-allowed",
-                f"{call.method[:20]} is not a method of this resource.",
+                f"{call.method[:20]} is not allowed on this resource.",
                 headers={"Allow": ", ".join(self.allowed)},
             )
         if not self.is_public:
@@ -185,7 +189,7 @@ class Resource(View):
         for name in call.parameters:
             if name not in allowed.known:
                 known = ", ".join(sorted(allowed.known)) or "none"
-                raise Wrong(("query", name[:60]), f"not a parameter here; known: {known}")
+                raise Wrong(("query", name[:60]), f"unknown parameter; allowed here: {known}")
         for name in allowed.required:
             if not call.parameters.get(name):
                 raise Wrong(("query", name), "required")
@@ -223,7 +227,7 @@ def _call_of(request: HttpRequest) -> Call:
         told = request.META.get("QUERY_STRING", "")
         pairs = parse_qsl(told, keep_blank_values=True, max_num_fields=PARAMETERS_LIMIT)
     except ValueError as error:
-        raise Wrong(("query",), f"more than {PARAMETERS_LIMIT} parameters") from error
+        raise Wrong(("query",), f"must have at most {PARAMETERS_LIMIT} parameters") from error
     return Call(
         method=request.method or "",
         path=request.path,
@@ -256,22 +260,28 @@ def _told_in_form(call: Call) -> Call:
         return call
     spoken = versions.asked_for(call.headers.get(versions.HEADER.lower()))
     if spoken is Version.V2 or call.method != "POST" or method not in READING | WRITING:
-        raise _refused(("query", "method"), "not a request of the alternate syntax", call)
+        raise _refused(
+            ("query", "method"),
+            "the alternate request syntax needs xAPI 1.0, a POST, and one of GET, HEAD, PUT, POST, DELETE here",
+            call,
+        )
     if len(call.parameters) > 1:
-        raise _refused(("query",), "only method may stand in the address of the alternate syntax", call)
+        raise _refused(("query",), "the alternate request syntax allows only `method` in the URL", call)
     if call.content_type != "application/x-www-form-urlencoded" and call.body:
         raise _refused(("header", "content-type"), "must be application/x-www-form-urlencoded here", call)
     try:
         pairs = fields_of(call.body.decode())
     except ValueError as error:
-        raise _refused(("body",), "not a form, or a packed one", call) from error
+        raise _refused(("body",), "must be an uncompressed URL-encoded form", call) from error
     form = _once_each(pairs, "body")
     content = form.pop("content", None)
     if content is None and method in ("PUT", "POST"):
         raise _refused(("body", "content"), "required", call)
     told = {name.lower(): form.pop(name) for name in list(form) if name.lower() in _FORM_HEADERS}
     if not all(value.isprintable() for value in told.values()):
-        raise _refused(("body",), "what stands for a header must be one line", call)
+        raise _refused(
+            ("body",), "a form field that stands for a header must be a single printable line", call
+        )
     headers = {name: value for name, value in call.headers.items() if name != "content-type"} | told
     headers.pop("content-encoding", None)  # the `content` field is plain text, never compressed
     if content is not None:

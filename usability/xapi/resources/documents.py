@@ -86,7 +86,7 @@ class Documents(Resource):
         owner, name = self._named(call)
         content_type = call.headers.get("content-type") or _UNSAID_TYPE
         if len(content_type) > CONTENT_TYPE_LIMIT:
-            raise Wrong(("header", "content-type"), f"at most {CONTENT_TYPE_LIMIT} characters")
+            raise Wrong(("header", "content-type"), f"must have at most {CONTENT_TYPE_LIMIT} characters")
         if call.content_type == documents.JSON:
             decode_json(call.body)
         with pupils.within_room(call.caller) if call.caller.is_pupil else nullcontext():
@@ -98,14 +98,15 @@ class Documents(Resource):
             change(*told)
         except ConditionFailed as error:
             raise Problem(
-                "precondition-failed", "The document is not as If-Match or If-None-Match says."
+                "precondition-failed", "The document does not meet the If-Match or If-None-Match condition."
             ) from error
         except Exists as error:
             raise Problem(
-                "conflict", "There is such a document: read it and send If-Match with its ETag to replace it."
+                "conflict",
+                "The document already exists. To replace it, read it and send its ETag in If-Match.",
             ) from error
         except Unconditional as error:
-            raise Wrong(("header", "if-none-match"), "send If-None-Match: * to make a profile") from error
+            raise Wrong(("header", "if-none-match"), "send If-None-Match: * to create a profile") from error
         return done()
 
 

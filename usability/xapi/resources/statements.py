@@ -75,7 +75,7 @@ class Statements(Resource):
         if isinstance(value, dict):
             told = value.setdefault("id", str(statement_id))
             if isinstance(told, str) and told.lower() != str(statement_id):
-                raise Wrong(("body", "id"), "not the statementId of the address")
+                raise Wrong(("body", "id"), "must match the statementId in the URL")
         return done(_headers_of(_received(call, body)))
 
     def do_post(self, call: Call) -> HttpResponse:
@@ -112,7 +112,9 @@ def _one(call: Call, names: frozenset[str] | set[str]) -> HttpResponse:
     """Return one statement. A voided statement is found only by `voidedStatementId`."""
     extra = call.parameters.keys() - names - _BESIDE_ONE
     if len(names) > 1 or extra:
-        raise Wrong(("query", min(extra or names)), "not beside statementId or voidedStatementId")
+        raise Wrong(
+            ("query", min(extra or names)), "cannot be combined with statementId or voidedStatementId"
+        )
     name = next(iter(names))
     statement_id = asking.identity(call, name)
     assert statement_id is not None
@@ -147,7 +149,7 @@ def _filter(call: Call) -> Filter:
     if agent is not None:
         name = identifier_of(agent)
         if not name:
-            raise Wrong(("query", "agent"), "an anonymous group cannot be looked for")
+            raise Wrong(("query", "agent"), "must be an agent or an identified group, not an anonymous group")
         keys.append(key(Role.ANY_AGENT if asking.flag(call, "related_agents") else Role.AGENT, name))
     verb = asking.iri(call, "verb")
     if verb is not None:
