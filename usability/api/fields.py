@@ -111,11 +111,11 @@ def _field(hint: Any, **options: Any) -> serializers.Field:
     if origin is dict:
         return serializers.DictField(**options)
     if dataclasses.is_dataclass(hint):
-        return _remember(hint)(**options)
+        return _nested_serializer(hint)(**options)
     return _PLAIN.get(hint, serializers.JSONField)(**options)
 
 
-def _remember(shape: Any) -> type[serializers.Serializer]:
+def _nested_serializer(shape: Any) -> type[serializers.Serializer]:
     """Return the cached serializer for a nested dataclass, so that the schema defines each only once."""
     made = _serializers.get(shape)
     if made is None:

@@ -676,7 +676,7 @@ class _Planner:
         for (key, username), has in sorted(there.items(), key=lambda one: one[0][0] not in self.live_classes):
             school = has.classroom.school
             if key in self.live_classes:
-                is_over = self._is_told_anew(has) or (not has.user_sourced_id and (key, username) in ended)
+                is_over = self._must_be_listed(has) or (not has.user_sourced_id and (key, username) in ended)
             else:
                 stays = (school.sourced_id, username) in staying or (None, username) in staying
                 is_over = not stays and self._has_all_users_of(school)
@@ -687,7 +687,7 @@ class _Planner:
             elif key in self.live_classes and school.sourced_id in self.scope:
                 staying.add((school.sourced_id, username))
 
-    def _is_told_anew(self, has: ClassroomTeacher) -> bool:
+    def _must_be_listed(self, has: ClassroomTeacher) -> bool:
         """Return whether the teacher keeps this active class only if the file lists the assignment."""
         # This class is being restored. While archived, it kept its teachers even if their enrollments ended.
         if has.classroom.is_archived:

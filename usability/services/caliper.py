@@ -55,7 +55,7 @@ def record_envelope(
     not an envelope.
     """
     envelope = adapter.envelope(value)
-    meant = _sorted_out(envelope.data, app_name, received_at - envelope.sent_at, received_at)
+    meant = _split_events(envelope.data, app_name, received_at - envelope.sent_at, received_at)
     events = msgspec.json.encode(envelope.data)
     read = _Envelope(hashlib.sha256(events).hexdigest(), *meant)
     return _record(read, app_name, owner, committed, size_bytes=len(events))
@@ -98,7 +98,7 @@ def _rejected(envelope: _Envelope, judged: Decoded) -> list[Rejection]:
     return sorted([*envelope.left_out, *wrong], key=lambda one: one.index)
 
 
-def _sorted_out(
+def _split_events(
     data: list[Any], app_name: str, skew: dt.timedelta, received_at: dt.datetime
 ) -> tuple[list[tuple[int, dict[str, Any]]], list[Rating], list[Rejection]]:
     """Split the events into metrics (each with its event's index), ratings and rejections."""
@@ -106,7 +106,7 @@ def _sorted_out(
     for index, event in enumerate(data):
         made = adapter.meaning_of(event, app_name=app_name, skew=skew)
         if isinstance(made, Rating):
-            made = _out_of_time(made.created_at, received_at) or made
+            made = _time_rejection(made.created_at, received_at) or made
         match made:
             case LeftOut():
                 rejected.append(Rejection(index, ("body", "data", index), made.msg, made.reason))
@@ -117,7 +117,7 @@ def _sorted_out(
     return metrics, ratings, rejected
 
 
-def _out_of_time(at: dt.datetime, received_at: dt.datetime) -> LeftOut | None:
+def _time_rejection(at: dt.datetime, received_at: dt.datetime) -> LeftOut | None:
     """Return the rejection for a rating whose time is outside the bounds for metrics, else None."""
     if at < received_at - TIMESTAMP_BEFORE_RECEIPT:
         return LeftOut(

@@ -92,14 +92,14 @@ def record_ratings(
         for one in told:
             one.classroom_id = places.classroom_of(one.student_id, one.app_name)
         # Insert in a fixed order, so that two requests cannot deadlock.
-        SatisfactionRating.objects.bulk_create(sorted(told, key=_sitting), ignore_conflicts=True)
+        SatisfactionRating.objects.bulk_create(sorted(told, key=_session_key), ignore_conflicts=True)
         there = SatisfactionRating.objects.select_for_update().filter(
             student_id__in={one.student_id for one in told}, session_id__in={one.session_id for one in told}
         )
-        rows = {_sitting(row): row for row in there.order_by("student_id", "app_name", "session_id")}
+        rows = {_session_key(row): row for row in there.order_by("student_id", "app_name", "session_id")}
         changed, again = {}, []
         for one in told:
-            row = rows[_sitting(one)]
+            row = rows[_session_key(one)]
             # A later rating arrived first. A rating that is given right now is never skipped.
             if one.created_at < min(row.created_at, now):
                 continue
@@ -113,16 +113,16 @@ def record_ratings(
                 again.append(row)
         told_anew = ["rating", "feedback_text", "classroom", "created_at", "updated_at"]
         SatisfactionRating.objects.bulk_update(again, told_anew)
-        _tell_detection(list(changed.values()), now, committed)
-    return [rows[_sitting(one)] for one in told]
+        _store_as_metrics(list(changed.values()), now, committed)
+    return [rows[_session_key(one)] for one in told]
 
 
-def _sitting(rating: SatisfactionRating) -> tuple[str, str, str]:
+def _session_key(rating: SatisfactionRating) -> tuple[str, str, str]:
     """Return the key of the app session, which has at most one rating."""
     return rating.student_id, rating.app_name, rating.session_id
 
 
-def _tell_detection(
+def _store_as_metrics(
     changed: list[SatisfactionRating], now: dt.datetime, committed: direct.Committed | None
 ) -> None:
     """Store the ratings as metrics, so that detection sees them.

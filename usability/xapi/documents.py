@@ -74,9 +74,9 @@ class Conditions:
 
         Raises `ConditionFailed` if one fails, and `Exists` or `Unconditional` if a required one is missing.
         """
-        if self.if_match and (etag is None or not _names(self.if_match, etag)):
+        if self.if_match and (etag is None or not _matches_etag(self.if_match, etag)):
             raise ConditionFailed
-        if self.if_none_match and etag is not None and _names(self.if_none_match, etag):
+        if self.if_none_match and etag is not None and _matches_etag(self.if_none_match, etag):
             raise ConditionFailed
         if is_replacing and not (self.if_match or self.if_none_match):
             if self.is_required and etag is not None:
@@ -85,7 +85,7 @@ class Conditions:
                 raise Unconditional
 
 
-def _names(header: str, etag: str) -> bool:
+def _matches_etag(header: str, etag: str) -> bool:
     """Return whether `header`, a list of entity tags or `*`, matches `etag` (RFC 9110, section 13.1)."""
     tags = [tag.strip().removeprefix("W/").strip('"').lower() for tag in header[:4_000].split(",")]
     return "*" in tags or etag in tags

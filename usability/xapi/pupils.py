@@ -91,7 +91,7 @@ def check_statements(
 ) -> None:
     """Raise permission-denied unless all `statements`, already validated, concern only this student."""
     for index, statement in enumerate(statements):
-        for loc, reason in _beyond_the_pupil(statement, student_id):
+        for loc, reason in _violations(statement, student_id):
             raise _refused(reason, (*place(index), *loc))
 
 
@@ -101,7 +101,7 @@ def check_day(*, app_name: str, student_ids: Collection[str]) -> None:
     Call this in the transaction that stores the statements. It takes a lock that makes the students' other
     requests wait until then.
     """
-    _take_turns(app_name, student_ids)
+    _lock_students(app_name, student_ids)
     with connection.cursor() as cursor:
         cursor.execute(
             # Hide the app and the time from the planner, or it may use their indexes and scan the whole day
@@ -120,7 +120,7 @@ def check_day(*, app_name: str, student_ids: Collection[str]) -> None:
         )
 
 
-def _beyond_the_pupil(statement: dict[str, Any], student_id: str) -> Iterator[tuple[Place, str]]:
+def _violations(statement: dict[str, Any], student_id: str) -> Iterator[tuple[Place, str]]:
     if pseudonym_of(statement["actor"]) != student_id:
         yield ("actor",), "can only send statements whose actor's account name is its pupil's id"
     if statement["object"].get("objectType", "Activity") != "Activity":
@@ -154,7 +154,7 @@ def within_room(pupil: Principal) -> Iterator[None]:
     """
     limits = (DOCUMENTS_LIMIT, DOCUMENTS_LIMIT_BYTES, BODY_LIMIT_BYTES)
     with transaction.atomic():
-        _take_turns(pupil.app_name, [pupil.student_id])
+        _lock_students(pupil.app_name, [pupil.student_id])
         before = _room_taken(pupil)
         yield
         if any(
@@ -177,7 +177,7 @@ def _room_taken(pupil: Principal) -> tuple[int, int, int]:
         return cursor.fetchone()
 
 
-def _take_turns(app_name: str, student_ids: Collection[str]) -> None:
+def _lock_students(app_name: str, student_ids: Collection[str]) -> None:
     """Block these students' other writes until the transaction ends. Sorting the locks avoids deadlocks."""
     names = [f"xapi student:{app_name} {student_id}" for student_id in sorted(student_ids)]
     with connection.cursor() as cursor:

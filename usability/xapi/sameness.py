@@ -29,10 +29,10 @@ _SET_BY_THE_STORE = frozenset({"id", "stored", "authority", "version", "timestam
 
 def digest(statement: dict[str, Any]) -> bytes:
     """Return the SHA-256 of the statement's canonical form, which equal statements share."""
-    return sha256(_encode(_told(statement))).digest()
+    return sha256(_encode(_canonical_form(statement))).digest()
 
 
-def _told(statement: dict[str, Any]) -> dict[str, Any]:
+def _canonical_form(statement: dict[str, Any]) -> dict[str, Any]:
     form = {name: inner for name, inner in statement.items() if name not in _SET_BY_THE_STORE}
     form["actor"] = _actor(statement["actor"])
     form["verb"] = statement["verb"]["id"]
@@ -52,7 +52,7 @@ def _object(found: dict[str, Any]) -> dict[str, Any]:
         case "Agent" | "Group":
             return _actor(found)
         case "SubStatement":
-            inner = _told(found)
+            inner = _canonical_form(found)
             if "timestamp" in found:
                 inner["timestamp"] = values.moment_text(values.moment(found["timestamp"], ()))
             return inner

@@ -40,13 +40,13 @@ def statement(value: Any, loc: Place, version: Version) -> dict[str, Any]:
         actors.authority(found["authority"], (*loc, "authority"))
     if "version" in found:
         _version(found["version"], (*loc, "version"), version)
-    _told(found, loc, version, is_inner=False)
+    _check_common(found, loc, version, is_inner=False)
     if found["verb"]["id"] == VOIDED and found["object"].get("objectType") != "StatementRef":
         raise Wrong((*loc, "object", "objectType"), "must be StatementRef when the verb is voided")
     return found
 
 
-def _told(found: dict[str, Any], loc: Place, version: Version, *, is_inner: bool) -> None:
+def _check_common(found: dict[str, Any], loc: Place, version: Version, *, is_inner: bool) -> None:
     """Validate the properties that statements and substatements have in common."""
     actors.actor(found["actor"], (*loc, "actor"))
     _verb(found["verb"], (*loc, "verb"))
@@ -86,7 +86,7 @@ def _object(value: Any, loc: Place, version: Version, *, is_inner: bool) -> None
         case "StatementRef":
             statement_ref(value, loc)
         case "SubStatement" if not is_inner:
-            _told(
+            _check_common(
                 object_at(value, loc, _SUBSTATEMENT, ("actor", "verb", "object")), loc, version, is_inner=True
             )
         case _:

@@ -56,7 +56,7 @@ _IDS = 'strict $.**.id ? (@.type() == "string")'
 
 _encode = msgspec.json.Encoder().encode
 # The version given to a statement that has none: the first release of the request's major version.
-_VERSION_UNSAID = {Version.V1: "1.0.0", Version.V2: "2.0.0"}
+_DEFAULT_VERSION = {Version.V1: "1.0.0", Version.V2: "2.0.0"}
 
 
 class Conflict(Exception):
@@ -174,7 +174,7 @@ def _complete(one: Arrival, stored: dt.datetime, authority: dict[str, Any], vers
     whole["stored"] = values.moment_text(stored)
     whole["timestamp"] = values.moment_text(one.given or stored)
     whole["authority"] = authority
-    whole.setdefault("version", _VERSION_UNSAID[version])
+    whole.setdefault("version", _DEFAULT_VERSION[version])
     one.statement = whole
 
 

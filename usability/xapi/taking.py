@@ -228,7 +228,7 @@ def _take(requests: list[_Request], sender: Sender, committed: Committed | None)
     received_at, app_name = dt.datetime.now(tz=dt.UTC), sender.app_name
     has_store = settings.GAIA.xapi_lrs_enabled
     with transaction_of(requests):
-        new = _stored(requests, sender) if has_store else _noted(requests, app_name)
+        new = _stored(requests, sender) if has_store else _deduplicated(requests, app_name)
         sent = [(request.student_id, request.arrivals) for request in requests]
         clocks = clocks_of(sent, app_name=app_name, account=sender.account, received_at=received_at)
         meanings = [
@@ -275,7 +275,7 @@ def _stored(requests: Sequence[_Request], sender: Sender) -> list[list[Arrival]]
     return [[one for one in request.arrivals if one.id in new_ids] for request in requests]
 
 
-def _noted(requests: Sequence[_Request], app_name: str) -> list[list[Arrival]]:
+def _deduplicated(requests: Sequence[_Request], app_name: str) -> list[list[Arrival]]:
     """Return the new statements of each request without storing them, for when the store is disabled.
 
     Duplicates are recognised by id. A statement without an id is always new.

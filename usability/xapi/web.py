@@ -117,9 +117,9 @@ class Resource(View):
             return self._preflight(request)
         call, extra = None, {}
         try:
-            call = _told_in_form(_call_of(request))
-            call = self._known(call, extra)
-            answer = self._answered(call)
+            call = _from_alternate_syntax(_call_of(request))
+            call = self._authenticate(call, extra)
+            answer = self._handle(call)
         except Wrong as wrong:
             answer = response(validation([FieldError(wrong.loc or ("body",), wrong.msg)]), request.path)
         except Exception as error:  # noqa: BLE001  the edge of the request: whatever it is becomes an answer
@@ -145,7 +145,7 @@ class Resource(View):
 
     # ------------------------------------------------------------ steps
 
-    def _known(self, call: Call, extra: dict[str, str]) -> Call:
+    def _authenticate(self, call: Call, extra: dict[str, str]) -> Call:
         """Authenticate the caller, check the rate limit, origin and version, and return the completed call.
 
         Adds the rate-limit and CORS response headers to `extra`. Raises a `Problem` if a check fails.
@@ -173,7 +173,7 @@ class Resource(View):
         versions.remember(principal.subject, version)
         return call
 
-    def _answered(self, call: Call) -> HttpResponse:
+    def _handle(self, call: Call) -> HttpResponse:
         """Check the method, permissions and parameters, then call the matching `do_*` handler."""
         method = "GET" if call.method == "HEAD" else call.method
         allowed = self.allowed.get(method)
@@ -250,7 +250,7 @@ def _once_each(pairs: list[tuple[str, str]], where: str) -> dict[str, str]:
     return found
 
 
-def _told_in_form(call: Call) -> Call:
+def _from_alternate_syntax(call: Call) -> Call:
     """Translate the alternate request syntax into an ordinary call, and return other calls unchanged.
 
     That syntax is `POST ?method=X` with everything else in a form body. It exists in 1.0.3 but not in 2.0.

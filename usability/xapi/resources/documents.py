@@ -23,7 +23,7 @@ from usability.xapi.versions import Version
 from usability.xapi.web import WRITING, Allowed, Call, Resource, done, json_answer
 
 CONTENT_TYPE_LIMIT = 255
-_UNSAID_TYPE = "application/octet-stream"
+_DEFAULT_CONTENT_TYPE = "application/octet-stream"
 
 
 class Documents(Resource):
@@ -73,7 +73,7 @@ class Documents(Resource):
 
     def do_delete(self, call: Call) -> HttpResponse:
         """Delete the named document, or all of the owner's state documents if none is named."""
-        return self._obeyed(documents.delete, *self._named(call), self.conditions(call))
+        return self._apply(documents.delete, *self._named(call), self.conditions(call))
 
     def _named(self, call: Call) -> tuple[Owner, str | None]:
         """Return the requested owner and document id. Raises permission-denied if a token may not use them."""
@@ -84,16 +84,16 @@ class Documents(Resource):
 
     def _written(self, write: Any, call: Call) -> HttpResponse:
         owner, name = self._named(call)
-        content_type = call.headers.get("content-type") or _UNSAID_TYPE
+        content_type = call.headers.get("content-type") or _DEFAULT_CONTENT_TYPE
         if len(content_type) > CONTENT_TYPE_LIMIT:
             raise Wrong(("header", "content-type"), f"must have at most {CONTENT_TYPE_LIMIT} characters")
         if call.content_type == documents.JSON:
             decode_json(call.body)
         with pupils.within_room(call.caller) if call.caller.is_pupil else nullcontext():
-            return self._obeyed(write, owner, name, content_type, call.body, self.conditions(call))
+            return self._apply(write, owner, name, content_type, call.body, self.conditions(call))
 
     @staticmethod
-    def _obeyed(change: Any, *told: Any) -> HttpResponse:
+    def _apply(change: Any, *told: Any) -> HttpResponse:
         try:
             change(*told)
         except ConditionFailed as error:
