@@ -1,6 +1,7 @@
-"""The questions teachers, apps and operators ask; answers are the frozen data of `shapes`.
+"""Read-only queries for teachers, apps and operators. Most return the frozen dataclasses of `shapes`.
 
-`who` is a signed-in `User` or an API `Principal`; somebody else's classroom or pupil is `NotFound`.
+`who` is a signed-in `User` or an API `Principal`. A classroom or student that `who` may not see raises
+`NotFound`.
 """
 
 from usability.selectors.apps import RatingsSummary, app_health, health_of_apps, ratings_summary, refusals

@@ -1,6 +1,7 @@
-"""Questions to the stored metrics about many pupils at once, each one query along (student, timestamp).
+"""Queries over the stored metrics of many students at once, along the (student, timestamp) index.
 
-`within`, where it is given, leaves out what counted in any other class than these.
+Several functions take `within`, a list of classroom ids. It excludes the metrics that were attributed to any
+other class; metrics without a class are always included. None means no restriction.
 """
 
 from __future__ import annotations
@@ -31,15 +32,17 @@ STRIP_BIN_S = 30
 STRIP_MARKS = 60
 PAUSE_AT_LEAST_S = 10
 TYPED_AT_LEAST = 10
-# Of one pupil's latest rows: more than a person makes, and far less than a loop that somebody has typed into the page.
+# How many of one student's latest rows a query reads. It is more than a person produces, and far less than a
+# script looping in the student's page would.
 ROWS_A_PUPIL = 2_000
 
 
 @dataclass(frozen=True, slots=True)
 class Presence:
-    """When a pupil's app last sent anything, and since when the app has not been in front (None: it is).
+    """When a student's app last reported, and whether it is in the foreground.
 
-    `classroom_id`: the class in which that counted.
+    `away_since` is when the app left the foreground, or None if it is there. `classroom_id` is the class to
+    which the latest metric was attributed.
     """
 
     last_seen: dt.datetime
@@ -52,7 +55,8 @@ _OF_PUPIL = """
   WHERE student_id = pupil.student_id AND timestamp >= %(since)s AND timestamp <= %(until)s
 """
 _LATEST = f"ORDER BY timestamp DESC LIMIT {ROWS_A_PUPIL}"
-# That also keeps the type from the planner: where one pupil's pauses are the whole day, it would read the day for each pupil.
+# The inner LIMIT also hides the filter on `metric_type` from the planner. Otherwise, if one student's pauses
+# made up most of the day's rows, it would scan the whole day once for every student.
 _PRESENCE = f"""
 SELECT pupil.student_id, newest.received_at, blurred.at, newest.classroom_id
 FROM unnest(%(students)s::text[]) AS pupil (student_id)
@@ -75,13 +79,16 @@ def _rows(sql: str, parameters: Sequence[Any] | Mapping[str, Any]) -> list[tuple
 
 
 def presence_of(student_ids: Iterable[str], *, since: dt.datetime, until: dt.datetime) -> dict[str, Presence]:
-    """Of each pupil with data in that stretch, by pseudonym. A blur counts until the next focus or key.
+    """Return the presence of each student with metrics in the time range, by pseudonym.
 
-    Asked every few seconds for every class that is looked at, so it reads the newest rows of each pupil alone, however
-    many there are. What comes late and tells of earlier does not make a pupil seen again.
+    A blur lasts until the next metric that shows activity, such as a focus or a key press. A late metric with
+    an older timestamp does not advance `last_seen`.
+
+    This runs every few seconds for every class being watched, so it reads only each student's newest rows.
     """
     asked = {"students": list(student_ids), "since": since, "until": until + dt.timedelta(minutes=5)}
-    # A kept plan is for all days. Where pupils send little it expects one row in each, and sorts all that there are.
+    # A prepared statement's generic plan has to serve all daily partitions. When students send little, it
+    # expects one row per partition and sorts all the rows it finds.
     with planned_anew():
         rows = _rows(_PRESENCE, asked)
     return {student_id: Presence(*found) for student_id, *found in rows}
@@ -90,7 +97,10 @@ def presence_of(student_ids: Iterable[str], *, since: dt.datetime, until: dt.dat
 def present_in(
     classroom_id: uuid.UUID, pupils: Iterable[str], presence: Mapping[str, Presence]
 ) -> dict[str, Presence]:
-    """Of its pupils, but not those whose last report counted in another class: that is not for this one to know."""
+    """Return the presence of `pupils`, except for those whose latest metric belongs to another class.
+
+    A class must not learn what its students do in other classes.
+    """
     return {
         key: one for key in pupils if (one := presence.get(key)) and one.classroom_id in (None, classroom_id)
     }
@@ -99,7 +109,10 @@ def present_in(
 def strips_of(
     student_ids: Iterable[str], *, until: dt.datetime, within: list[uuid.UUID] | None
 ) -> dict[str, Strip]:
-    """The last ten minutes of each pupil: answers, hints, pauses, and the share of corrections by half minute."""
+    """Return each student's activity strip: the ten minutes up to `until`.
+
+    A strip shows answers, hints, pauses, and the share of corrections per half minute.
+    """
     begin = until - dt.timedelta(seconds=STRIP_S)
     wanted = list(student_ids)
     marks: dict[str, list[Mark]] = {student_id: [] for student_id in wanted}
@@ -111,7 +124,7 @@ def strips_of(
         " FROM unnest(%s::text[]) AS pupil, LATERAL ("
         " SELECT * FROM usability_metrics WHERE student_id = pupil AND timestamp > %s AND timestamp <= %s"
         " AND coalesce(classroom_id = ANY(%s), true)"
-        # `|| ''` keeps the type from the planner, as the inner LIMIT does in _PRESENCE.
+        # `|| ''` hides the filter on the type from the planner, as the inner LIMIT does in _PRESENCE.
         " AND metric_type || '' IN ('answer', 'hint', 'error', 'hesitation', 'pause')"
         " ORDER BY timestamp DESC LIMIT %s) AS latest ORDER BY timestamp, id",
         [list(marks), begin, until, within, ROWS_A_PUPIL],
@@ -157,7 +170,7 @@ def _correction_bins(
 
 
 def _in_words(marks: Iterable[Mark]) -> str:
-    """The strip for those who do not see it: counts, in the order of the legend."""
+    """Return the strip's text alternative for screen readers: its counts, in the order of the legend."""
     counts: dict[str, int] = {}
     for mark in marks:
         counts[mark.kind] = counts.get(mark.kind, 0) + 1
@@ -184,10 +197,10 @@ def buckets_of(
     metric_type: str | None = None,
     within: list[uuid.UUID] | None = None,
 ) -> list[Bucket]:
-    """Counts by stretch of `bucket_s` seconds, oldest first, without the stretches in which nothing was.
+    """Return counts in buckets of `bucket_s` seconds, oldest first, omitting empty buckets.
 
-    Stretches are aligned to a fixed origin, so the same moment falls into the same bucket whatever was asked.
-    Those of whole hours are read from the hours (`usability.hours`) as far as these are counted.
+    Buckets are aligned to a fixed origin, so a timestamp falls into the same bucket whatever the range. If
+    `bucket_s` is a whole number of hours, the hourly rollups (`usability.hours`) are used where they exist.
     """
     asked: dict[str, Any] = {"student_id__in": list(student_ids)}
     if app_name is not None:
@@ -261,13 +274,16 @@ def _bucket(at: dt.datetime, sums: Counter[str]) -> Bucket:
 
 
 def _correction_share(keypresses: float, backspaces: float) -> float | None:
-    """Of an app that counts backspaces and no keys it is not known, and would always be all."""
+    """Return backspaces as a share of all keystrokes, or None if no key presses were counted.
+
+    For an app that reports only backspaces, the share would otherwise always be 1.
+    """
     return backspaces / (keypresses + backspaces) if keypresses else None
 
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """Sums over many pupils in one stretch of time."""
+    """Sums over a group of students in one time range."""
 
     pupils: frozenset[str]
     counts: dict[str, float]
@@ -278,27 +294,27 @@ class Totals:
 
     @property
     def active(self) -> int:
-        """Of how many pupils anything came."""
+        """The number of students with any metric."""
         return len(self.pupils)
 
     @property
     def error_rate(self) -> float | None:
-        """Wrong answers over answers; None where there was no answer."""
+        """Wrong answers as a share of all answers, or None without answers."""
         return (self.attempts - self.right) / self.attempts if self.attempts else None
 
     @property
     def correction_share(self) -> float | None:
-        """Backspaces over strokes; None where no key was counted."""
+        """Backspaces as a share of all keystrokes, or None without key presses."""
         return _correction_share(self.counts.get("keypress", 0), self.counts.get("backspace", 0))
 
     @property
     def hint_rate(self) -> float | None:
-        """Hints over answers; None where there was no answer."""
+        """Hints per answer, or None without answers."""
         return self.counts.get("hint", 0) / self.attempts if self.attempts else None
 
     @property
     def average_hesitation_s(self) -> float | None:
-        """Mean length of the reported pauses; None where there was none."""
+        """The mean length of the reported hesitations, or None without any."""
         return self.counts.get("hesitation", 0) / self.hesitations if self.hesitations else None
 
 
@@ -332,7 +348,10 @@ def _parts(
     app_name: str | None,
     within: list[uuid.UUID] | None = None,
 ) -> tuple[str, dict[str, Any]]:
-    """What these learners did in the stretch, from hours and rows: a query and its parameters."""
+    """Return SQL and its parameters for the students' activity in the time range.
+
+    The query is a union of the hourly rollups and the raw rows that those do not cover.
+    """
     by_rows, counted = hours.stretches(since, until)
     asked: dict[str, Any] = {"students": list(student_ids), "app": app_name, "within": within}
     parts = []
@@ -353,9 +372,9 @@ def totals_of(
     app_name: str | None = None,
     within: list[uuid.UUID] | None = None,
 ) -> Totals:
-    """Sums by metric type over the pupils given, and nobody else.
+    """Return the totals by metric type of the given students.
 
-    Answers and hints are counted (their values are a verdict and a level), the others are summed.
+    Answers and hints are counted, because their values are a verdict and a level. Other values are summed.
     """
     parts, asked = _parts(student_ids, since, until, app_name, within)
     rows = _rows(_TOTALS.format(parts=parts), asked)
@@ -377,6 +396,6 @@ def last_received_of(
     app_name: str | None = None,
     within: list[uuid.UUID] | None = None,
 ) -> dt.datetime | None:
-    """When the last report about the pupil (in that app) in that stretch came; None where there was none."""
+    """Return when the student's last metric in the time range was received, or None if there is none."""
     parts, asked = _parts([student_id], since, until + dt.timedelta(minutes=5), app_name, within)
     return _rows(_LAST.format(parts=parts), asked)[0][0]

@@ -1,4 +1,4 @@
-"""About the apps: how their clients behave, and how pupils rate them."""
+"""Queries about apps: how their clients behave, and how students rate them."""
 
 from __future__ import annotations
 
@@ -22,16 +22,18 @@ ITEMS_SHOWN = 20
 APPS_SHOWN = 200
 REFUSALS_SHOWN = 200
 COUNTS_READ = 20_000
-# Of one app and measure: more than there are reasons to refuse. A pupil's page can make up items and versions.
+# The most labels read per app and measure. It exceeds the number of rejection reasons. The limit is needed
+# because a student's page can invent any number of items and SDK versions.
 LABELS_READ = 50
 
 
 def app_health(app_name: str, *, who: Any, since: dt.datetime, until: dt.datetime) -> AppHealth:
-    """What the app itself does wrong, counted by the hour. Raises `NotFound` for another's app.
+    """Return the health report of one app. Raise `NotFound` if `who` may not see the app.
 
-    Operators see every app, an app's own key its own, teachers the apps of their classes: those a class
-    lists, and those that reported about its pupils between `since` and `until`. The hour in
-    which `since` lies is counted whole.
+    Operators see every app, and an app's key sees that app. A teacher sees the apps that their classes list,
+    and those that reported about their students between `since` and `until`.
+
+    Counts are hourly, so the whole hour that contains `since` is included.
     """
     if not _may_see(app_name, who, since, until):
         raise NotFound
@@ -44,7 +46,10 @@ def app_health(app_name: str, *, who: Any, since: dt.datetime, until: dt.datetim
 
 
 def health_of_apps(*, who: Any, since: dt.datetime, until: dt.datetime) -> list[AppHealth]:
-    """Every app that is registered or reported in that time, those with refused metrics first. For operators."""
+    """Return the health of every app that is registered or reported in the time range.
+
+    Apps with the most rejected metrics come first. The list is empty for anyone but an operator.
+    """
     if not access.reach_of(who).everything:
         return []
     names = App.objects.order_by("name").values_list("name", flat=True)[:APPS_SHOWN]
@@ -59,7 +64,7 @@ def health_of_apps(*, who: Any, since: dt.datetime, until: dt.datetime) -> list[
 def refusals(
     app_name: str, *, who: Any, since: dt.datetime, until: dt.datetime
 ) -> list[tuple[dt.datetime, str, int]]:
-    """(hour, reason, how many) of an app's refused metrics, the latest first. For operators."""
+    """Return an app's rejected metrics as (hour, reason, count), latest first. Empty for non-operators."""
     if not access.reach_of(who).everything:
         return []
     rows = AppHealthCount.objects.filter(
@@ -71,7 +76,7 @@ def refusals(
 
 
 def _counted(since: dt.datetime, until: dt.datetime, **which: str) -> Any:
-    """Sums by app, measure and label, the largest first."""
+    """Return the totals by app, measure and label, largest first."""
     rows = AppHealthCount.objects.filter(hour__gte=hour_of(since), hour__lt=until, **which)
     sums = rows.values("app_name", "measure", "label").annotate(total=Sum("count"))
     place = Window(RowNumber(), partition_by=["app_name", "measure"], order_by=["-total", "label"])
@@ -118,7 +123,10 @@ def _may_see(app_name: str, who: Any, since: dt.datetime, until: dt.datetime) ->
 
 @dataclass(frozen=True, slots=True)
 class RatingsSummary:
-    """Mean and spread of ratings; `average` is None where there is none. `counts` by star, 1 to 5."""
+    """The mean and distribution of ratings.
+
+    `average` is None without ratings. `counts` maps each number of stars, 1 to 5, to its count.
+    """
 
     app_name: str | None
     average: float | None
@@ -130,7 +138,7 @@ class RatingsSummary:
 def ratings_summary(
     *, who: Any, app_name: str | None = None, since: dt.datetime | None = None
 ) -> RatingsSummary:
-    """Ratings the caller may see, of one app or all, since then or ever."""
+    """Summarise the ratings that `who` may see, optionally only those of `app_name` or from `since` on."""
     rows = access.visible_ratings(who)
     if app_name is not None:
         rows = rows.filter(app_name=app_name)

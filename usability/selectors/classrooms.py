@@ -1,4 +1,4 @@
-"""A class over a stretch of time: counts, rates, who struggles."""
+"""Queries about a class over a time range: counts, rates, and who is struggling."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from usability.selectors.activity import totals_of
 from usability.selectors.shapes import ClassroomMetrics, Signal, Struggling
 from usability.selectors.signals import in_order, roster_of, signal_of, with_people
 
-# What a teacher might try first, by the family of the gravest signal; one table, so that no two copies differ.
+# What a teacher might try first, by the family of the student's most severe signal.
 SUGGESTED_HELP = {
     "help": "guidance",
     "accuracy": "guidance",
@@ -31,7 +31,10 @@ SUGGESTED_HELP = {
 def classroom_metrics(
     classroom_id: Any, *, who: Any, since: dt.datetime, until: dt.datetime, app_name: str | None = None
 ) -> ClassroomMetrics:
-    """Counts and rates of the pupils now enrolled, without what counted in another class. Raises `NotFound`."""
+    """Return the counts and rates of the students now enrolled. Raise `NotFound` for another's class.
+
+    Metrics and ratings that were attributed to another class are excluded.
+    """
     classroom = access.get_classroom(who, classroom_id)
     pupils = pupils_of(classroom.pk)
     totals = totals_of(pupils, since=since, until=until, app_name=app_name, within=[classroom.pk])
@@ -66,7 +69,7 @@ def classroom_metrics(
 
 
 def pupils_of(classroom_id: uuid.UUID) -> list[str]:
-    """The pseudonyms of those who are in the class now, in order."""
+    """Return the sorted pseudonyms of the students now enrolled in the class."""
     enrolled = Enrollment.objects.current().filter(classroom_id=classroom_id)
     return sorted(enrolled.values_list("student_id", flat=True))
 
@@ -74,7 +77,7 @@ def pupils_of(classroom_id: uuid.UUID) -> list[str]:
 def struggling(
     classroom_id: Any, *, who: Any, app_name: str | None = None, now: dt.datetime | None = None
 ) -> list[Struggling]:
-    """Pupils with an open signal, each once an app: the gravest first, among equals the longest."""
+    """Return the students with an open signal, once per app: most severe first, then longest-lasting."""
     classroom = access.get_classroom(who, classroom_id)
     pupils = roster_of(classroom.pk)
     alerts = access.visible_alerts(who).filter(classroom=classroom, student_id__in=pupils).open()
@@ -105,7 +108,10 @@ def _struggling(signals: list[Signal]) -> Struggling:
 def snapshots(
     classroom_id: Any, *, who: Any, since: dt.datetime, until: dt.datetime, app_name: str | None = None
 ) -> QuerySet[ClassroomMetricsSnapshot]:
-    """Snapshots of the class whose windows begin in the stretch, oldest first. Raises `NotFound`."""
+    """Return the class's snapshots whose windows start in the time range, oldest first.
+
+    Raise `NotFound` if `who` may not see the class.
+    """
     classroom = access.get_classroom(who, classroom_id)
     rows = ClassroomMetricsSnapshot.objects.for_classroom(classroom, since).filter(window_start__lt=until)
     return rows if app_name is None else rows.filter(app_name=app_name)

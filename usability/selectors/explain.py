@@ -1,7 +1,8 @@
-"""Why a pupil was, or was not, on the teacher's screen at a moment: the class once more from its rows, up to then.
+"""Explains why a student was, or was not, on the teacher's screen at a past moment.
 
-The fold is that of production. What really happened, where an alert is stored, goes before what the fold says
-would have. Of then, some things are not stored: they are named in `not_known`, and never guessed.
+The class's stored metrics up to that moment are replayed through the same fold that the workers run. Where an
+alert is stored, the record of what happened overrides the result of the replay. Some inputs of that time are
+not stored. They are listed in `not_known` and never guessed.
 """
 
 from __future__ import annotations
@@ -40,17 +41,18 @@ from usability.models import (
 )
 from usability.policies import RoomPolicy, day_of, from_ms, room_policies, roster_at, to_ms
 
-# As far as a worker without a checkpoint looks back.
+# As far back as a worker replays when it has no checkpoint.
 LOOK_BACK = timedelta(hours=2)
 ROWS_LIMIT = 60_000
 SLICE_ROWS = 5_000
 CLASSES_LIMIT = 4
 QUERY_LIMIT_S = 5
 FOLD_LIMIT_S = 10.0
-# In one process. Each has a connection of the database and shares the interpreter: ten would all come too late.
+# Concurrent replays per process. Each holds a database connection and competes for the GIL, so ten at once
+# would all time out.
 AT_ONCE = 2
-TURN_WAIT_S = 1.0  # most are done by then
-# A moment so little ago counts as now: what teachers have set is what held.
+TURN_WAIT_S = 1.0  # most replays finish within this time
+# A moment this recent counts as now, so the teachers' current pause and snoozes apply to it.
 PRESENT = timedelta(seconds=5)
 SNOOZE_LONGEST = timedelta(days=1)
 
@@ -62,7 +64,11 @@ _TAKEN = {AlertState.RESOLVED, AlertState.DISMISSED}
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """The alert that is stored about it. `held_back`: why it did not interrupt; `closed_as`: what was done by then."""
+    """The stored alert behind an explanation.
+
+    `held_back` is why it did not interrupt. `closed_as` is "resolved" or "dismissed" if it had been closed
+    that way by the moment in question, and otherwise empty.
+    """
 
     alert_id: uuid.UUID
     raised_at: datetime
@@ -73,7 +79,10 @@ class Recorded:
 
 @dataclass(frozen=True, slots=True)
 class Why:
-    """Where one kind of signal, or below its threshold one rule, stood; `status` as in detection.explain."""
+    """The status of one signal family, or of one detector that stayed below its threshold.
+
+    The values of `status` are defined in `detection.explain`.
+    """
 
     status: str
     app_name: str
@@ -90,10 +99,12 @@ class Why:
 
 @dataclass(frozen=True, slots=True)
 class ClassWhy:
-    """The answer for one class.
+    """The explanation for one class.
 
-    `resting`: what held interruptions back then (paused, quiet_hours, snoozed). `not_known`: what of then is not
-    stored (pauses, profile), was too much to read (earlier_rows), or is no longer kept (deleted_rows).
+    `resting` lists what suppressed interruptions at the time: paused, quiet_hours or snoozed.
+
+    `not_known` lists the inputs that the replay lacked: those that are not stored (pauses, profile), were too
+    many to read (earlier_rows), or are past retention (deleted_rows).
     """
 
     classroom_id: uuid.UUID
@@ -106,7 +117,7 @@ class ClassWhy:
 
 @dataclass(frozen=True, slots=True)
 class StudentWhy:
-    """Why a learner was, or was not, on the teacher's screen at `at`, by class."""
+    """Why a student was, or was not, on the teacher's screen at `at`, by class."""
 
     student_id: str
     at: datetime
@@ -122,13 +133,17 @@ def student_why(
     classroom_id: uuid.UUID | None = None,
     now: datetime | None = None,
 ) -> StudentWhy:
-    """The answer in each visible class the pupil was in (`classroom_id`: in that one), of `app_name` alone if given.
+    """Explain the moment `at` (by default now) for each visible class that the student was in.
 
-    Raises `NotFound` for somebody else's pupil, `Invalid` for a moment to come, and a problem `overloaded` where a
-    class cannot be read and folded within some seconds, or `AT_ONCE` others leave it no turn.
+    `classroom_id` and `app_name` restrict the result to one class and one app.
+
+    Raise `NotFound` if `who` may not see the student, and `Invalid` if `at` is in the future. Raise the
+    problem `overloaded` if a class cannot be read and replayed within a few seconds, or if `AT_ONCE` other
+    replays do not finish in time.
     """
     now = now or timezone.now()
-    at = (at or now).astimezone(UTC)  # on a school's clock two hours before may be one or three
+    # In local time, a DST change would turn a two-hour look-back into one or three.
+    at = (at or now).astimezone(UTC)
     if at > now:
         raise Invalid("at", f"not after now ({now.isoformat(timespec='seconds')})")
     student = access.get_student(who, student_id)
@@ -188,11 +203,14 @@ def _in_class(
     )
 
 
-# ---------------------------------------------------------------- what held then
+# ---------------------------------------------------------------- the policy at the time
 
 
 def _policy(room: Classroom, student_id: str, at: datetime, *, is_present: bool) -> RoomPolicy:
-    """The policy to judge by: today's rules, the roster of then, and of what teachers set what is known of then."""
+    """Return the policy for the replay.
+
+    It combines today's rules, the roster at `at`, and as much of the teachers' controls at `at` as is stored.
+    """
     policy = room_policies([room.pk], at, since=at - LOOK_BACK)[room.pk]
     controls = policy.controls
     if not is_present:
@@ -203,7 +221,7 @@ def _policy(room: Classroom, student_id: str, at: datetime, *, is_present: bool)
 
 
 def _snoozed_until_ms(classroom_id: uuid.UUID, student_id: str, at: datetime) -> int:
-    """Until when the snooze that held at that moment lasted, by the steps teachers took; 0 where none held."""
+    """Return the end of the snooze in force at `at`, or 0 if there was none, from the teachers' steps."""
     steps = AlertStep.objects.filter(
         Q(undone_at__isnull=True) | Q(undone_at__gt=at),
         alert__classroom=classroom_id,
@@ -220,7 +238,11 @@ def _snoozed_until_ms(classroom_id: uuid.UUID, student_id: str, at: datetime) ->
 
 
 def _snooze_end(step: AlertStep) -> datetime | None:
-    """A step keeps what was before it, so the end of a snooze stands in the next step, else in the alert."""
+    """Return when the snooze that `step` began was due to end.
+
+    A step records the alert's state before it, so the end is found in the next step or, without one, in the
+    alert.
+    """
     following = AlertStep.objects.filter(alert=step.alert, at__gt=step.at).order_by("at", "id").first()
     if following is None:
         return step.alert.snoozed_until
@@ -229,7 +251,7 @@ def _snooze_end(step: AlertStep) -> datetime | None:
 
 
 def _has_changed(room: Classroom, at: datetime) -> bool:
-    """Whether parameters or budget are others than those the fold of then had."""
+    """Return whether a detector profile for the class has been activated or retired since `at`."""
     return DetectorProfile.objects.filter(
         Q(classroom=room) | Q(classroom__isnull=True),
         state__in=(ProfileState.ACTIVE, ProfileState.RETIRED),
@@ -247,13 +269,16 @@ def _resting(policy: RoomPolicy, student_id: str, at_ms: int) -> Iterator[str]:
         yield "snoozed"
 
 
-# ---------------------------------------------------------------- the class once more
+# ---------------------------------------------------------------- the replay
 
 
 def _observations(
     classroom_id: uuid.UUID, policy: RoomPolicy, at: datetime
 ) -> tuple[list[Observation], bool]:
-    """What was received of the class in the two hours up to that moment, in order; whether there was more."""
+    """Return the class's observations of the `LOOK_BACK` before `at`, in order of receipt.
+
+    The second value says whether the oldest were cut off at `ROWS_LIMIT`.
+    """
     sat_here = Enrollment.objects.filter(classroom=classroom_id).values_list("student_id", flat=True)
     try:
         with transaction.atomic():
@@ -275,7 +300,10 @@ def _observations(
 def _folded(
     room: Classroom, observations: list[Observation], policy: RoomPolicy, at_ms: int
 ) -> ClassroomState:
-    """The class at that moment. Slices change nothing in the result; between them the time it took is looked at."""
+    """Replay the observations and return the class's state at `at_ms`.
+
+    The replay runs in slices only to check the time limit between them. Slicing does not affect the result.
+    """
     began_s = time.monotonic()
     state = fold.start(str(room.pk))
     for begin in range(0, max(1, len(observations)), SLICE_ROWS):
@@ -295,13 +323,13 @@ def _folded(
     return state
 
 
-# ---------------------------------------------------------------- what really happened
+# ---------------------------------------------------------------- stored alerts
 
 
 def _alerts_at(
     classroom_id: uuid.UUID, student_id: str, who: Any, at: datetime
 ) -> dict[tuple[str, str], TeacherDashboardAlert]:
-    """The visible alerts about episodes that went on at that moment, by app and family."""
+    """Return the visible alerts whose episodes were in progress at `at`, by app and family."""
     alerts = access.visible_alerts(who).filter(
         Q(event__ended_at__isnull=True) | Q(event__ended_at__gt=at),
         classroom=classroom_id,
@@ -316,7 +344,10 @@ def _alerts_at(
 def _with_the_truth(
     state: ClassroomState, alerts: dict[tuple[str, str], TeacherDashboardAlert], at: datetime
 ) -> ClassroomState:
-    """Stored alerts say what has interrupted: the fold takes a snooze or a pause as having held all along."""
+    """Correct the state's record of which episodes interrupted, using the stored alerts.
+
+    The replay can get this wrong, because it treats a snooze or a pause as if it had applied throughout.
+    """
     told = dict(state.told)
     for alert in alerts.values():
         if _had_interrupted(alert, at):
@@ -327,7 +358,11 @@ def _with_the_truth(
 
 
 def _had_interrupted(alert: TeacherDashboardAlert, at: datetime) -> bool:
-    """Only one that waited in the list first has a moment of its own for that."""
+    """Return whether the alert had interrupted by `at`.
+
+    Only an alert that first waited in the list has `interrupted_at`. Any other interrupted when it was
+    raised.
+    """
     later = alert.details.get("interrupted_at")
     return alert.is_interrupting and (later is None or datetime.fromisoformat(later) <= at)
 
@@ -354,7 +389,7 @@ def _why(found: Explanation, alerts: dict[tuple[str, str], TeacherDashboardAlert
 
 
 def _why_of_alert(alert: TeacherDashboardAlert, at: datetime) -> Why:
-    """What is stored and the fold does not come to again, such as a signal that was recorded by hand."""
+    """Explain a stored alert that the replay does not reproduce, such as one recorded by hand."""
     recorded = _recorded(alert, at)
     return Why(
         status="interrupted" if recorded.interrupted else "listed",

@@ -1,4 +1,4 @@
-"""The live class and the list of classes: who needs the teacher now, since when and why."""
+"""Queries for the live class page and the list of classes: who needs the teacher, since when and why."""
 
 from __future__ import annotations
 
@@ -35,22 +35,22 @@ if TYPE_CHECKING:
 
     from django.db.models import QuerySet
 
-# A pupil whose app has sent nothing for so long is silent: we do not know, and say so.
+# A student whose app has sent nothing for this long is "silent", which the page shows as "no data".
 SILENT_AFTER = dt.timedelta(minutes=5)
 AWAY_AFTER = dt.timedelta(seconds=30)
 LATE_AFTER = dt.timedelta(seconds=60)
 HALTED_AFTER = dt.timedelta(seconds=20)
 LOOK_BACK = dt.timedelta(minutes=60)
 GRAVE = ("high", "critical")
-# The largest room that is drawn.
+# The size of the largest seat map.
 ROOM_COLUMNS = "ABCDEFGHIJKL"
 ROOM_ROWS = 12
 
 
 def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -> LiveClass:
-    """The whole picture of one class and the cursor that belongs to it, read in one snapshot.
+    """Return the current state of a class and the matching alert cursor, read in one database snapshot.
 
-    Raises `NotFound` for a classroom that is not the caller's.
+    Raise `NotFound` if `who` may not see the classroom.
     """
     now = now or timezone.now()
     is_outermost = not connection.in_atomic_block
@@ -88,18 +88,25 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
 
 
 def is_detection_halted(classroom_id: uuid.UUID) -> bool:
-    """Whether no worker has the class, for longer than a take-over lasts: none runs, or PostgreSQL takes no writes."""
+    """Return whether the class has been without a worker for longer than a takeover lasts.
+
+    That means that no worker is running, or that PostgreSQL is not accepting writes.
+    """
     partition = partition_of(classroom_id=str(classroom_id), student_id="")
     return not ownership.is_tended(partition, judged_within=HALTED_AFTER)
 
 
 def _open_alerts(classroom: Classroom, who: Any) -> list[TeacherDashboardAlert]:
-    """All of them: one that is left out would make its pupil look fine. A pupil has one card, however many."""
+    """Return all open alerts of the class.
+
+    There is no limit, because an omitted alert would make its student look fine. The page stays small, since
+    each student has one card.
+    """
     return list(with_people(access.visible_alerts(who).filter(classroom=classroom).open()))
 
 
 def _is_here(alert: TeacherDashboardAlert, pupils: Container[str]) -> bool:
-    """Whether it is about the class or one of these pupils: who has moved to another class needs nobody here."""
+    """Return whether the alert is about the whole class or one of `pupils`, not a student who has left."""
     return alert.student_id is None or alert.student_id in pupils
 
 
@@ -112,21 +119,24 @@ def _is_elsewhere(presence: Presence | None, classroom: Classroom, now: dt.datet
 
 
 def _is_snoozed(signal: Signal, now: dt.datetime) -> bool:
-    """Whether the card rests; a help request never does."""
+    """Return whether the signal is snoozed at `now`. A help request never is."""
     return signal.kind != "help" and signal.snoozed_until is not None and signal.snoozed_until > now
 
 
 def condition_of(
     signals: Sequence[Signal], presence: Presence | None, now: dt.datetime
 ) -> tuple[str, dt.datetime | None, str]:
-    """The gravest condition of one pupil (one of the states of a `Seat` but empty), since when, and in words."""
+    """Return a student's most urgent condition as (state, since, description).
+
+    The state is any state of a `Seat` except "empty".
+    """
     waking = [one for one in signals if not _is_snoozed(one, now)]
     for state, holds in _CONDITIONS if waking else ():
         found = in_order(one for one in waking if holds(one))
         if found:
             return state, min(one.since for one in found), _STATE_WORDS.get(state, found[0].reason)
     if presence is None or now - presence.last_seen > SILENT_AFTER:
-        # The last sign of life is not part of the condition: it would never stand still.
+        # The time last seen is deliberately not part of the condition, which would otherwise keep changing.
         return "silent", None, _STATE_WORDS["silent"]
     if presence.away_since is not None and now - presence.away_since > AWAY_AFTER:
         return "away", presence.away_since, _STATE_WORDS["away"]
@@ -157,7 +167,7 @@ def _tally(
     )
 
 
-# What signals make of a pupil, the gravest first.
+# The seat states that signals can cause, each with its predicate. The first match wins.
 _CONDITIONS = (
     ("help", lambda one: one.kind == "help" and one.state != AlertState.HELPING),
     ("helping", lambda one: one.state == AlertState.HELPING),
@@ -176,7 +186,7 @@ _STATE_WORDS = {
 def seats_of(
     pupils: Mapping[str, Pupil], signals: Sequence[Signal], presence: Mapping[str, Presence], now: dt.datetime
 ) -> dict[str, Seat]:
-    """The condition of every pupil by pseudonym, also of those without a place (`place` is "" then)."""
+    """Return every student's `Seat` by pseudonym. A student without a seat has an empty `place`."""
     of_pupil = _by_pupil(signals)
     return {
         key: Seat(pupil.seat, pupil, *condition_of(of_pupil.get(key, ()), presence.get(key), now))
@@ -187,15 +197,15 @@ def seats_of(
 def _seats(
     pupils: Mapping[str, Pupil], signals: Sequence[Signal], presence: Mapping[str, Presence], now: dt.datetime
 ) -> tuple[Seat, ...]:
-    """The room by rows from the board; places without a pupil are empty, so that the room keeps its shape."""
+    """Return the seat map row by row from the front, with empty seats included to keep the grid's shape."""
     taken = {seat.place: seat for seat in seats_of(pupils, signals, presence, now).values() if seat.place}
     return tuple(taken.get(place) or Seat(place, None, "empty") for place in places_of(*room_of(taken)))
 
 
 def room_of(taken: Iterable[str]) -> tuple[int, int]:
-    """Columns and rows of the smallest room that holds these seats.
+    """Return the columns and rows of the smallest seat map that holds the `taken` seats.
 
-    A seat beyond the largest room is on no map: one that was typed as ZZ99 would make it endless.
+    Seats outside the largest map are ignored. Otherwise a typo such as ZZ99 would make the map huge.
     """
     inside = [
         (ROOM_COLUMNS.index(place[0]) + 1, int(place[1:]))
@@ -206,7 +216,7 @@ def room_of(taken: Iterable[str]) -> tuple[int, int]:
 
 
 def places_of(columns: int, rows: int) -> list[str]:
-    """Every place of a room, row by row from the board: A1 B1 C1, A2 B2 C2."""
+    """Return the names of all seats, row by row from the front: A1 B1 C1, A2 B2 C2."""
     return [f"{column}{row}" for row in range(1, rows + 1) for column in ROOM_COLUMNS[:columns]]
 
 
@@ -217,7 +227,10 @@ def _working(
     helped_at: Mapping[str, dt.datetime],
     now: dt.datetime,
 ) -> tuple[Working, ...]:
-    """Pupils without a signal, by who has gone longest without help: the quiet ones come first, else as in `pupils`."""
+    """Return the students without a signal, starting with those who have gone longest without help.
+
+    Ties keep the order of `pupils`.
+    """
     of_pupil = _by_pupil(signals)
     found = []
     for key, pupil in pupils.items():
@@ -246,7 +259,10 @@ def _freshness(classroom: Classroom, presence: Iterable[Presence], now: dt.datet
 
 
 def _delay_s(classroom: Classroom, now: dt.datetime) -> float | None:
-    """95th percentile today of receipt to alert row, as the worker measured it; None without an alert."""
+    """Return today's 95th percentile of the delay from receiving a metric to storing its alert.
+
+    The workers measure the delay. The result is None if there has been no alert today.
+    """
     local = now.astimezone(zone_of(classroom.school.time_zone))
     with connection.cursor() as cursor:
         cursor.execute(
@@ -258,7 +274,10 @@ def _delay_s(classroom: Classroom, now: dt.datetime) -> float | None:
 
 
 def _pause(classroom: Classroom, profile: DetectorProfile | None, now: dt.datetime) -> Pause | None:
-    """Quiet hours first, as in detection: help requests pass a pause, and not these."""
+    """Return what suppresses interruptions at `now`, if anything.
+
+    Quiet hours take precedence, as in detection: they also silence help requests, which a pause does not.
+    """
     if until := quiet_until(profile, classroom.school.time_zone, now):
         return Pause(until, "quiet_hours")
     until = classroom.paused_until
@@ -271,9 +290,9 @@ def _pause(classroom: Classroom, profile: DetectorProfile | None, now: dt.dateti
 def classrooms_of(
     who: Any, *, among: Iterable[Classroom] | None = None, now: dt.datetime | None = None
 ) -> list[ClassCard]:
-    """The caller's classes (those of them that are `among` these) by name, each with how many need somebody now.
+    """Return a summary of each of the caller's classes, sorted by name, in a fixed number of queries.
 
-    A fixed number of queries.
+    `among` restricts the result to the given classrooms.
     """
     now = now or timezone.now()
     mine = access.visible_classrooms(who).filter(is_archived=False)
@@ -306,7 +325,10 @@ def classrooms_of(
 
 
 def past_classrooms_of(teacher: Any) -> QuerySet[Classroom]:
-    """Archived classes this person taught, the latest first; `ended_on` is when the last pupil left."""
+    """Return the archived classes that `teacher` taught, latest first.
+
+    Each is annotated with `ended_on`, the day its last student left.
+    """
     mine = access.visible_classrooms(teacher).for_teacher(teacher).filter(is_archived=True)
     return mine.annotate(ended_on=Max("enrollments__ended_on")).order_by(
         F("ended_on").desc(nulls_last=True), "name", "id"

@@ -1,4 +1,4 @@
-"""What is set for a class, who set it, and what a budget would have meant."""
+"""Queries for a class's settings page: the settings, their history, and the preview of an alert budget."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _FAMILIES = frozenset(one.value for one in SignalFamily)
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """One version of what is set: who made it when, and what it changed, as (what, before, after)."""
+    """One version of a class's settings. Each of its `changes` is (what, before, after)."""
 
     version: int
     state: str
@@ -41,9 +41,10 @@ class Version:
 
 @dataclass(frozen=True, slots=True)
 class ClassSettings:
-    """What holds in a class. `active_version` 0: nothing of its own; what holds for every class does.
+    """The settings in force in a class.
 
-    `preset` is "custom" where an admin has set episodes as no preset does. `off` are the detectors turned off.
+    `active_version` is 0 if the class has no profile of its own and uses the one for all classes. `preset` is
+    "custom" if an admin has set episode parameters that match no preset. `off` names the disabled detectors.
     """
 
     classroom: Classroom
@@ -58,7 +59,7 @@ class ClassSettings:
 
 
 def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
-    """What is set for the class. Raises `NotFound`."""
+    """Return the settings of a class. Raise `NotFound` if `who` may not see it."""
     classroom = access.get_classroom(who, classroom_id)
     versions = list(
         DetectorProfile.objects.filter(Q(classroom=classroom) | Q(classroom__isnull=True), app_name="")
@@ -83,18 +84,21 @@ def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
 
 
 def detectors_of(parameters: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
-    """The detectors' part of stored parameters."""
+    """Return the per-detector part of a profile's stored parameters."""
     return {name: one for name, one in parts_of(parameters)["detectors"].items() if isinstance(one, Mapping)}
 
 
 def preset_of(parameters: Mapping[str, Any]) -> str:
-    """The preset whose episodes these parameters have, for it sets nothing else; else custom."""
+    """Return the name of the preset that `parameters` match, or "custom".
+
+    Only the episode parameters are compared, because a preset sets nothing else.
+    """
     episodes = dict(parameters.get("episodes", {}))
     return next((name for name, one in PRESETS.items() if one.get("episodes", {}) == episodes), "custom")
 
 
 def _tuned(parameters: Mapping[str, Any]) -> tuple[Any, ...]:
-    """What an admin alone can set."""
+    """Return the parameters that only an admin can set, for comparing two versions."""
     thresholds = {
         (name, key): value
         for name, one in detectors_of(parameters).items()
@@ -116,7 +120,11 @@ def _version(row: DetectorProfile, versions: Sequence[DetectorProfile]) -> Versi
 
 
 def _held_at(at: dt.datetime, versions: Sequence[DetectorProfile]) -> DetectorProfile:
-    """A row keeps its last state alone: of those there were, the first to be retired since, else the active one."""
+    """Return the profile that was in force at `at`.
+
+    A row stores only its latest state, so this is inferred. Among the versions that existed then, it is the
+    first to have been retired since, or else the active one. The class's own versions take precedence.
+    """
     possible = [
         one
         for one in versions
@@ -154,7 +162,7 @@ def _budget(row: DetectorProfile) -> str:
 
 
 def quiet_in_words(quiet_hours: Iterable[Mapping[str, Any]]) -> str:
-    """Stretches as a profile stores them, with their days unless it is all of them."""
+    """Format a profile's quiet hours as text. The days are named unless a period applies on all of them."""
     said = []
     for one in quiet_hours:
         days = [str(name) for day, name in WEEKDAYS_ABBR.items() if day + 1 in (one.get("days") or ())]
@@ -168,7 +176,7 @@ def quiet_in_words(quiet_hours: Iterable[Mapping[str, Any]]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class BudgetPreview:
-    """How many of the alerts of the last two weeks would have interrupted, and how many waited in the list."""
+    """How many alerts of the last two weeks would have interrupted, and how many would only have been listed."""
 
     interrupting: int
     waiting: int
@@ -176,14 +184,21 @@ class BudgetPreview:
 
     @property
     def per_hour(self) -> float | None:
-        """Interruptions a class-hour; None below a whole one, for three in five minutes are not 36 an hour."""
+        """Interruptions per hour of class time.
+
+        None if there is less than an hour of data: three in five minutes does not mean 36 an hour.
+        """
         return self.interrupting / self.class_hours if self.class_hours >= 1 else None
 
 
 def budget_preview(
     classroom_id: Any, *, who: Any, alerts_per_10_min: float, burst: int, now: dt.datetime
 ) -> BudgetPreview:
-    """The stored alerts of the class once more through the budget of detection. Raises `NotFound`, `Invalid`."""
+    """Replay the class's stored alerts through detection's budget logic, with the given budget.
+
+    A budget that detection would reject is replaced by the default. Raise `NotFound` if `who` may not see the
+    class.
+    """
     classroom = access.get_classroom(who, classroom_id)
     row = active_profiles([classroom]).get(classroom.pk)
     trial = DetectorProfile(
@@ -204,7 +219,7 @@ def budget_preview(
     )
     budget, interrupting, waiting = full(profile.budget), 0, 0
     for at, severity, family, student_id, held_back in alerts:
-        offset = utc_offset_minutes(classroom.school.time_zone, at)  # clocks may have changed since
+        offset = utc_offset_minutes(classroom.school.time_zone, at)  # per alert, because DST may have changed
         budget, verdict = decide(
             budget,
             now_ms=to_ms(at),

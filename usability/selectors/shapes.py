@@ -1,7 +1,7 @@
-"""What the selectors answer: frozen data, shared by the page, the API and the socket.
+"""The frozen dataclasses that selectors return, shared by the portal, the API and the WebSocket.
 
-Times are aware datetimes in UTC, durations are seconds, rates are shares of 1 and None where nothing was
-counted: unknown is not zero.
+Times are aware datetimes in UTC, and durations are in seconds. Rates are fractions of 1, and None if nothing
+was counted: unknown is not zero.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from uuid import UUID
 
 @dataclass(frozen=True, slots=True)
 class Pupil:
-    """One pupil as a teacher of the class may see it."""
+    """A student as the teachers of the class see them."""
 
     student_id: str
     name: str
@@ -24,9 +24,10 @@ class Pupil:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """One thing on the evidence strip: `kind` is right, wrong, hint, pause or corrections.
+    """One mark on an activity strip. `kind` is right, wrong, hint, pause or corrections.
 
-    `at_s` is seconds before the end of the strip; `size` is seconds for a pause, a share for corrections.
+    `at_s` is the number of seconds before the end of the strip. `size` is the length of a pause in seconds,
+    or the share of corrections.
     """
 
     kind: str
@@ -36,7 +37,7 @@ class Mark:
 
 @dataclass(frozen=True, slots=True)
 class Strip:
-    """The last ten minutes of one pupil in one app, oldest mark first."""
+    """An activity strip: the last ten minutes of one student's work, oldest mark first."""
 
     ends_at: datetime
     length_s: int
@@ -48,11 +49,13 @@ class Strip:
 
 @dataclass(frozen=True, slots=True)
 class Signal:
-    """One card of the live class. `kind` is help, class, or student; `state` is the alert's.
+    """An alert as the live class shows it. `kind` is help, class or student; `state` is the alert's state.
 
-    `detected_at` is the event time at which it began, and so is `since` unless the pupil has asked again after an answer.
-    `seq` is the alert's number in the classroom (the cursor after this card), `interrupts` whether the budget let it
-    interrupt. `helpers` are the names of who is on the way.
+    - `detected_at` is the event time at which it began. `since` is the same, unless the student has asked for
+      help again after being answered.
+    - `seq` is the alert's sequence number in the classroom, and so the cursor after this signal.
+    - `interrupts` is whether the alert budget let it interrupt.
+    - `helpers` are the names of the teachers who are on their way.
     """
 
     alert_id: UUID
@@ -84,7 +87,7 @@ class Signal:
 
 @dataclass(frozen=True, slots=True)
 class Tally:
-    """How many pupils are in which condition now; a pupil is counted in the gravest that applies."""
+    """The number of students in each condition. Each student counts once, in the most urgent that applies."""
 
     needs_now: int
     asked_for_help: int
@@ -97,7 +100,7 @@ class Tally:
 
 @dataclass(frozen=True, slots=True)
 class Seat:
-    """One place in the room. `state` is needs, warn, help, helping, away, working, silent or empty."""
+    """One seat on the seat map. `state` is needs, warn, help, helping, away, working, silent or empty."""
 
     place: str
     pupil: Pupil | None
@@ -108,9 +111,9 @@ class Seat:
 
 @dataclass(frozen=True, slots=True)
 class Working:
-    """A pupil without a signal: when data came last, and when somebody last helped (None: never noted).
+    """A student without a signal. `state` is working, away or silent.
 
-    `state` is working, away or silent.
+    `last_seen` is when data last arrived. `last_helped` is None if no help was ever recorded.
     """
 
     pupil: Pupil
@@ -121,7 +124,11 @@ class Working:
 
 @dataclass(frozen=True, slots=True)
 class Freshness:
-    """`state` is live, late or none. `last_metric_at` is receipt time; `delay_s` receipt to alert, p95 today."""
+    """How current a class's data is. `state` is live, late or none.
+
+    `last_metric_at` is a time of receipt. `delay_s` is today's 95th percentile of the delay from receipt to
+    alert.
+    """
 
     state: str
     last_metric_at: datetime | None
@@ -130,7 +137,7 @@ class Freshness:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Until when interruptions rest and why: paused or quiet_hours."""
+    """Until when interruptions are suppressed. `why` is paused or quiet_hours."""
 
     until: datetime
     why: str
@@ -138,10 +145,10 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class LiveClass:
-    """The whole picture of one class at `at`; `cursor` is the last alert seq in it.
+    """The full state of one class at `at`. `cursor` is the last alert sequence number that it includes.
 
-    `elsewhere` are pupils at work whose reports count in another of their classes; `lesson_until` is the end of the
-    lesson in which they count here.
+    `elsewhere` lists the active students whose metrics are attributed to another of their classes.
+    `lesson_until` is the end of the current lesson, during which metrics are attributed to this class.
     """
 
     classroom_id: UUID
@@ -161,7 +168,7 @@ class LiveClass:
 
 @dataclass(frozen=True, slots=True)
 class ClassCard:
-    """One class on "my classes". `has_data` is False where no app has sent anything in the last hour."""
+    """One class on the "My classes" page. `has_data` is False if no app has reported in the last hour."""
 
     id: UUID
     name: str
@@ -177,7 +184,7 @@ class ClassCard:
 
 @dataclass(frozen=True, slots=True)
 class Bucket:
-    """Counts of one pupil (or class) in one stretch of time; rates are None without opportunities."""
+    """The counts of one student or class in one time bucket. A rate is None if its denominator is zero."""
 
     at: datetime
     keypresses: float
@@ -210,11 +217,13 @@ class Episode:
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """One measure before and after help, with 95 % intervals and counts, beside moments without help.
+    """One measure before and after help, with counts and 95 % intervals, compared with unhelped moments.
 
-    `verdict` is better, worse, unclear or insufficient_data; `compared` is more_than_without_help,
-    like_without_help, less_than_without_help or insufficient_data. `measure` is right_answers, working or
-    uncorrected_typing; more is better in each. What came after is not proof of what helped.
+    - `verdict` is better, worse, unclear or insufficient_data.
+    - `compared` is more_than_without_help, like_without_help, less_than_without_help or insufficient_data.
+    - `measure` is right_answers, working or uncorrected_typing. Higher is better for each.
+
+    A change after help does not prove that the help caused it.
     """
 
     verdict: str
@@ -261,7 +270,7 @@ class Rating:
 
 @dataclass(frozen=True, slots=True)
 class StudentNow:
-    """What a teacher's tap can change on the page of one pupil: open signals, and the stretch's episodes and help."""
+    """The part of a student's page that a teacher's action can change: open signals, episodes and help."""
 
     pupil: Pupil
     classroom_ids: tuple[UUID, ...]
@@ -274,7 +283,7 @@ class StudentNow:
 
 @dataclass(frozen=True, slots=True)
 class StudentPage(StudentNow):
-    """Everything the page of one pupil shows, for one stretch of time."""
+    """Everything that a student's page shows for one time range."""
 
     bucket_s: int
     buckets: tuple[Bucket, ...]
@@ -285,7 +294,7 @@ class StudentPage(StudentNow):
 
 @dataclass(frozen=True, slots=True)
 class ClassroomMetrics:
-    """Counts and rates of the enrolled pupils of one class over a window; rates are None without a base."""
+    """The counts and rates of a class's enrolled students in a time range. Rates are None without data."""
 
     classroom_id: UUID
     app_name: str | None
@@ -304,7 +313,7 @@ class ClassroomMetrics:
 
 @dataclass(frozen=True, slots=True)
 class Struggling:
-    """A pupil with an open signal, worst and longest first."""
+    """A student with open signals in one app, with the highest severity and the earliest start among them."""
 
     pupil: Pupil
     app_name: str
@@ -316,7 +325,7 @@ class Struggling:
 
 @dataclass(frozen=True, slots=True)
 class AppHealth:
-    """What the app itself does wrong: rejections by reason, clicks that did nothing, late and old clients."""
+    """An app's own problems: rejected metrics by reason, failed clicks, late metrics and old clients."""
 
     app_name: str
     since: datetime
@@ -332,9 +341,10 @@ class AppHealth:
 
 @dataclass(frozen=True, slots=True)
 class AlertChange:
-    """One alert as it is now; `cursor` is its last number, `first_seq` the one at which it was raised.
+    """The current state of an alert that has changed.
 
-    `teacher_id` is set where the alert is for that one teacher.
+    `cursor` is the sequence number of its last change, and `first_seq` that of its creation. `teacher_id` is
+    set if the alert is addressed to one teacher only.
     """
 
     cursor: int
@@ -343,5 +353,5 @@ class AlertChange:
     teacher_id: int | None = None
 
     def type_for(self, cursor: int) -> str:
-        """How it reaches a reader who knows everything up to `cursor`: as a new alert or as a changed one."""
+        """Return the message type for a reader who is up to date as of `cursor`: a new alert or an update."""
         return "alert" if self.first_seq > cursor else "alert.updated"

@@ -1,4 +1,4 @@
-"""From alert rows to the cards a teacher reads, in the order in which they should be read."""
+"""Turns alert rows into the signals that a teacher sees, orders them, and reads their changes."""
 
 from __future__ import annotations
 
@@ -24,14 +24,15 @@ if TYPE_CHECKING:
 
     from django.db.models import QuerySet
 
-# Where an alert carries no severity of its episode, what a teacher should take it for.
+# The episode severity to assume when an alert's details contain none, by the alert's own severity.
 SEVERITY_OF_ALERT = {"info": "low", "warning": "medium", "critical": "critical"}
 KIND_RANK = {"help": 0, "class": 1, "student": 2}
 HELP_TYPES = frozenset({"help", "asked_for_help", "help_request"})
 UNDO_S = 10
 CHANGES_LIMIT = 200
-# The planner takes a third of all alerts for changed, and would read the table. So it is shown one class at a time,
-# and then an array, which it takes for ten.
+# Given a plain join, the planner estimates that a third of all alerts have changed and scans the table. So
+# the subquery looks at one class at a time (OFFSET 0 stops it from being flattened), and the result passes
+# through an array, which the planner estimates at ten rows.
 _CHANGED = """
 SELECT unnest(ARRAY(
   SELECT changed.id FROM unnest(%s::uuid[], %s::bigint[]) AS known (room, seq), LATERAL (
@@ -42,44 +43,44 @@ SELECT unnest(ARRAY(
 
 
 def with_people(alerts: QuerySet[TeacherDashboardAlert]) -> QuerySet[TeacherDashboardAlert]:
-    """The alerts with what a card needs of other tables, in one query."""
+    """Join the related rows that `signal_of` needs, so that they are read in the same query."""
     return alerts.select_related("student", "helping_by")
 
 
 def pupil_of(student_id: str, display_name: str, seat: str = "") -> Pupil:
-    """The pupil as the class knows it; without a name, the pseudonym."""
+    """Build a `Pupil`. A student without a display name is shown by pseudonym."""
     name = display_name or student_id
     return Pupil(student_id, name, short_name(name), seat)
 
 
 def short_name(name: str) -> str:
-    """First name and initial of the last: "Thandi Z."; a pseudonym stays as it is."""
+    """Return the first name and last initial, such as "Thandi Z.". A single word is returned unchanged."""
     words = name.split()
     return f"{words[0]} {words[-1][0]}." if len(words) > 1 else name
 
 
 def register_key(name: str) -> tuple[str, str]:
-    """Where a name stands in a register: accents and capitals tell equals apart, and no more."""
+    """Return the sort key of a name in a class list. Accents and case only break ties."""
     return without_accents(name).casefold(), name
 
 
 def without_accents(name: str) -> str:
-    """Letters that Unicode takes for a plain one with an accent, as that one."""
+    """Strip the accents from letters that Unicode decomposes into a base letter and combining marks."""
     if name.isascii():
         return name
     return "".join(one for one in unicodedata.normalize("NFKD", name) if not unicodedata.combining(one))
 
 
 def roster_of(classroom_id: uuid.UUID) -> dict[str, Pupil]:
-    """The pupils now enrolled, by pseudonym, in the order of their names.
+    """Return the students now enrolled, keyed by pseudonym and sorted by name.
 
-    Where two would have the same short name, it is the whole name: a card must not leave open who is meant.
+    Students who would share a short name get their full name instead, so that no card is ambiguous.
     """
     return rosters_of([classroom_id])[classroom_id]
 
 
 def rosters_of(classroom_ids: Iterable[uuid.UUID]) -> dict[uuid.UUID, dict[str, Pupil]]:
-    """`roster_of` each of these classes, in one query."""
+    """Return `roster_of` for each of the classes, in one query."""
     enrolled: dict[uuid.UUID, list[Pupil]] = {one: [] for one in classroom_ids}
     rows = Enrollment.objects.current().filter(classroom_id__in=enrolled).order_by()
     for classroom_id, *pupil in rows.values_list(
@@ -101,7 +102,7 @@ def _register(pupils: list[Pupil]) -> dict[str, Pupil]:
 def signal_of(
     alert: TeacherDashboardAlert, pupils: Mapping[str, Pupil], strips: Mapping[str, Strip] | None = None
 ) -> Signal:
-    """The card of one alert."""
+    """Build the `Signal` for one alert."""
     details = alert.details
     step_at = max(filter(None, (alert.helping_at, alert.closed_at, alert.acknowledged_at)), default=None)
     return Signal(
@@ -134,7 +135,7 @@ def signal_of(
 
 
 def _with_usual(strip: Strip | None, details: Mapping[str, Any]) -> Strip | None:
-    """The pupil's usual share of corrections is known to the signal that is about them."""
+    """Add the student's usual range of corrections to `strip`, if a finding in `details` contains it."""
     match details:
         case {"findings": [*findings]} if strip is not None:
             for finding in findings:
@@ -145,51 +146,57 @@ def _with_usual(strip: Strip | None, details: Mapping[str, Any]) -> Strip | None
 
 
 def _pupil(alert: TeacherDashboardAlert, pupils: Mapping[str, Pupil]) -> Pupil | None:
-    """The pupil of the alert, also one who has left the class since."""
+    """Return the alert's student, even if they have since left the class."""
     if alert.student_id is None:
         return None
     return pupils.get(alert.student_id) or pupil_of(alert.student_id, alert.student.display_name)
 
 
 def kind_of(alert: TeacherDashboardAlert) -> str:
-    """help, class or student: which of the three cards it is."""
+    """Return the kind of card that shows the alert: help, class or student."""
     if alert.student_id is None:
         return "class"
     return "help" if alert.alert_type in HELP_TYPES else "student"
 
 
 def severity_of(alert: TeacherDashboardAlert) -> str:
-    """The severity of the episode: low, medium, high or critical."""
+    """Return the severity of the alert's episode: low, medium, high or critical."""
     given = alert.details.get("severity")
     return given if given in EVENT_SEVERITY_RANK else SEVERITY_OF_ALERT[alert.severity]
 
 
 def in_order(signals: Iterable[Signal]) -> list[Signal]:
-    """Asked for help, whole class, then the gravest, then the longest; the id makes it total."""
+    """Sort signals for display: help requests, then whole-class signals, then the rest.
+
+    Within each kind the most severe come first, then the oldest. The alert id breaks ties.
+    """
     return sorted(signals, key=lambda one: (rank_of(one), one.since, str(one.alert_id)))
 
 
 def rank_of(signal: Signal) -> int:
-    """Its kind and severity as one number; smaller comes first."""
+    """Combine the signal's kind and severity into one sort key. Smaller comes first."""
     return (KIND_RANK[signal.kind] + 1) * len(EVENT_SEVERITY_RANK) - EVENT_SEVERITY_RANK[signal.severity]
 
 
 def name_of(user: Any) -> str:
-    """What a person is called; empty for nobody."""
+    """Return the user's full name, falling back to the username. Return "" for None."""
     return (user.get_full_name() or user.get_username()) if user else ""
 
 
-# ---------------------------------------------------------------- questions
+# ---------------------------------------------------------------- queries
 
 
 def live_signal(alert_id: Any, *, who: Any) -> Signal:
-    """One card, for a fragment. Raises `NotFound` for another's alert."""
+    """Return the signal for one alert. Raise `NotFound` if `who` may not see it."""
     alert = access.get_alert(who, alert_id)
     return signal_of(alert, roster_of(alert.classroom_id))
 
 
 def cursor_of(classroom_id: uuid.UUID) -> int:
-    """The classroom's last number: what was rendered after reading it misses nothing before it."""
+    """Return the classroom's latest alert sequence number.
+
+    Anything read after this call includes every change up to that number.
+    """
     found = Classroom.objects.filter(pk=classroom_id).values_list("alert_seq", flat=True).first()
     if found is None:
         raise NotFound
@@ -197,17 +204,21 @@ def cursor_of(classroom_id: uuid.UUID) -> int:
 
 
 def alerts_after(classroom_id: uuid.UUID, seq: int, *, limit: int = CHANGES_LIMIT) -> list[AlertChange]:
-    """What changed in the classroom after the cursor, in the order of change; at most `limit`.
+    """Return at most `limit` of the classroom's alerts that changed after `seq`, in order of change.
 
-    An alert that changed several times is there once, as it is now: its earlier numbers are gone.
-    The caller has checked who asks; alerts addressed to one teacher alone are for that teacher (`teacher_id`).
+    An alert that changed several times appears once, in its current state and under its latest number.
+
+    The caller must check access, and must pass a change that has a `teacher_id` only to that teacher.
     """
     changed = TeacherDashboardAlert.objects.filter(classroom_id=classroom_id).after(seq)
     return _changes_of(with_people(changed)[:limit]).get(classroom_id, [])
 
 
 def alerts_after_each(cursors: Mapping[uuid.UUID, int]) -> dict[uuid.UUID, list[AlertChange]]:
-    """All `alerts_after` the cursor of each classroom that has any, by the same queries however many there are."""
+    """Return `alerts_after` for many classrooms, without a limit and in a fixed number of queries.
+
+    Classrooms without changes are omitted.
+    """
     if not cursors:
         return {}
     changed = RawSQL(_CHANGED, [list(cursors), list(cursors.values())])  # noqa: S611  a constant
@@ -225,6 +236,9 @@ def _changes_of(alerts: QuerySet[TeacherDashboardAlert]) -> dict[uuid.UUID, list
 
 
 def help_request_state(request_id: Any, *, who: Any) -> dict[str, Any]:
-    """What the pupil's page is told: `state`, and `unanswered` where it is. Raises `NotFound` for somebody else's."""
+    """Return a help request's `state` for the student's page, plus `unanswered` if nobody will respond.
+
+    Raise `NotFound` if `who` may not see the request.
+    """
     asked = access.get_help_request(who, request_id)
     return {"state": asked.state, **({"unanswered": True} if asked.is_unanswered else {})}

@@ -1,4 +1,4 @@
-"""One pupil: what was done when, which signals there were, who helped, how it was rated."""
+"""Queries about one student: activity over time, episodes, interventions and ratings."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from usability.selectors.signals import in_order, name_of, pupil_of, signal_of, 
 if TYPE_CHECKING:
     import uuid
 
-# Stretches in which nothing was are left out: this many are there only where every one was busy.
+# The most buckets that a range may span. Empty buckets are omitted, so a result is usually far smaller.
 BUCKETS_LIMIT = 10_000
 BUCKETS_WANTED = 60
-# Lengths a person can read off an axis.
+# Bucket lengths that are easy to read off an axis.
 NICE_S = (15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14_400, 43_200, 86_400)
 ROWS_LIMIT = 500
 
@@ -39,9 +39,10 @@ def student_now(
     classroom_id: uuid.UUID | None = None,
     now: dt.datetime | None = None,
 ) -> StudentNow:
-    """The pupil's open signals, and the episodes and help of that stretch. Raises `NotFound` for another's pupil.
+    """Return the student's open signals, and the episodes and interventions in the time range.
 
-    The seat is that in `classroom_id`, also where the pupil has left that class, else in the class joined first.
+    The seat is the one in `classroom_id`, even if the student has left that class. Otherwise it is the one in
+    the class that the student joined first. Raise `NotFound` if `who` may not see the student.
     """
     student = access.get_student(who, student_id)
     classrooms = access.visible_classrooms(who).values("pk")
@@ -81,9 +82,10 @@ def student_page(
     classroom_id: uuid.UUID | None = None,
     now: dt.datetime | None = None,
 ) -> StudentPage:
-    """Everything the page of one pupil shows for that stretch. Raises `NotFound` for somebody else's pupil.
+    """Return everything that a student's page shows for the time range.
 
-    `app_name` leaves out what belongs to other apps; `metric_type` narrows the counts alone.
+    `app_name` excludes other apps, whereas `metric_type` filters only the buckets. Raise `NotFound` if `who`
+    may not see the student.
     """
     now = now or timezone.now()
     current = student_now(
@@ -137,7 +139,10 @@ def student_buckets(
     app_name: str | None = None,
     metric_type: str | None = None,
 ) -> list[Bucket]:
-    """The pupil's counts by stretch of time, oldest first. Raises `NotFound`, `Invalid` for too many stretches."""
+    """Return the student's counts in time buckets, oldest first.
+
+    Raise `NotFound` if `who` may not see the student, and `Invalid` if there would be too many buckets.
+    """
     student = access.get_student(who, student_id)
     if bucket_s < 1:
         raise Invalid("bucket_s", f"at least 1, not {bucket_s}", place="query")
@@ -162,7 +167,7 @@ def student_buckets(
 
 
 def bucket_for(since: dt.datetime, until: dt.datetime) -> int:
-    """A length in seconds that makes about sixty stretches."""
+    """Return a bucket length in seconds that divides the time range into about sixty buckets."""
     wanted = (until - since).total_seconds() / BUCKETS_WANTED
     return next((length for length in NICE_S if length >= wanted), NICE_S[-1])
 
@@ -170,7 +175,10 @@ def bucket_for(since: dt.datetime, until: dt.datetime) -> int:
 def episodes_of(
     student_id: str, *, who: Any, since: dt.datetime, until: dt.datetime, app_name: str | None = None
 ) -> list[Episode]:
-    """Episodes of the pupil that touch the stretch, oldest first; of more than `ROWS_LIMIT` the newest."""
+    """Return the student's episodes that overlap the time range, oldest first.
+
+    If there are more than `ROWS_LIMIT`, the newest are kept.
+    """
     events = access.visible_events(who).filter(
         student_id=student_id, detected_at__lt=until, detected_at__gte=since - dt.timedelta(days=1)
     )
@@ -199,7 +207,7 @@ def _episode(event: FrustrationEvent) -> Episode:
 def interventions_of(
     student_id: str, *, who: Any, since: dt.datetime, until: dt.datetime, app_name: str | None = None
 ) -> list[Help]:
-    """What teachers did for the pupil in the stretch, newest first."""
+    """Return the interventions for the student in the time range, newest first."""
     rows = (
         access.visible_interventions(who)
         .filter(alert__student_id=student_id, at__gte=since, at__lte=until)
@@ -212,12 +220,12 @@ def interventions_of(
 
 
 def help_of(row: Intervention) -> Help:
-    """The intervention as it is shown."""
+    """Build the `Help` that shows an intervention."""
     return Help(row.pk, row.alert_id, row.kind, row.note, row.at, name_of(row.teacher), effect_of(row))
 
 
 def effect_of(row: Intervention) -> Effect | None:
-    """What came after, None while it has not been measured."""
+    """Return the intervention's measured effect, or None if it has not been measured yet."""
     if row.effect is None:
         return None
     stored = row.effect
@@ -225,7 +233,7 @@ def effect_of(row: Intervention) -> Effect | None:
     unhelped = stored.get("unhelped") or {}
     verdict = str(stored.get("verdict", INSUFFICIENT))
     return Effect(
-        # Effects measured by earlier versions say it in other words.
+        # Effects stored by earlier versions use another name for this verdict.
         verdict=INSUFFICIENT if verdict == "too_little_data" else verdict,
         before=before.get("share"),
         before_n=int(before.get("n") or 0),
@@ -248,7 +256,7 @@ def effect_of(row: Intervention) -> Effect | None:
 def ratings_of(
     student_id: str, *, who: Any, since: dt.datetime, until: dt.datetime, app_name: str | None = None
 ) -> list[Rating]:
-    """The pupil's ratings in the stretch, newest first."""
+    """Return the student's ratings in the time range, newest first."""
     rows = (
         access.visible_ratings(who)
         .for_student(student_id)

@@ -1,4 +1,4 @@
-"""What the days and weeks of a class show, and its signals for a spreadsheet. Nothing here is by teacher."""
+"""Queries for a class's trends by day or week, and for its CSV export. Nothing is grouped by teacher."""
 
 from __future__ import annotations
 
@@ -37,9 +37,10 @@ DAY, WEEK = "day", "week"
 
 @dataclass(frozen=True, slots=True)
 class Week:
-    """One day or week (from Monday) of a class: how many of its pupils had a signal, with the 95 % interval.
+    """One day or one week (from Monday) of a class: the share of students with a signal and its 95 % interval.
 
-    Of a week that is the mean of its days, each weighed by how much was worked: five lessons are no worse than one.
+    A week's value is the mean of its days, weighted by each day's amount of work, so that a week with five
+    lessons does not look worse than a week with one.
     """
 
     starts_on: dt.date
@@ -57,7 +58,7 @@ class Week:
 
 @dataclass(frozen=True, slots=True)
 class HelpKind:
-    """All help of one kind and measure: how often, and before and after over all of it."""
+    """All interventions of one kind and measure: their number and their pooled effect."""
 
     kind: str
     times: int
@@ -66,7 +67,7 @@ class HelpKind:
 
 @dataclass(frozen=True, slots=True)
 class Unhelped:
-    """Moments without help that are like those with it, together: the row to compare with."""
+    """The pooled control group for one measure: moments without help that resemble those with help."""
 
     measure: str
     episodes: int
@@ -76,7 +77,7 @@ class Unhelped:
 
 @dataclass(frozen=True, slots=True)
 class SignalFamily:
-    """How much time pupils spent with one kind of signal, and how often somebody came."""
+    """How much time students spent with one family of signals, and how often a teacher came."""
 
     family: str
     signals: int
@@ -87,7 +88,7 @@ class SignalFamily:
 
 @dataclass(frozen=True, slots=True)
 class Ratings:
-    """Satisfaction in one app: how many gave each of 1 to 5; the mean is None under five ratings."""
+    """The ratings of one app: how many gave each of 1 to 5 stars. Not reported for fewer than five ratings."""
 
     app_name: str
     count: int
@@ -97,9 +98,11 @@ class Ratings:
 
 @dataclass(frozen=True, slots=True)
 class Trends:
-    """What the days or weeks of a class show. Groups under five are left out: they would name a pupil.
+    """The trends of a class by day or week.
 
-    `pupils` are those who were in the class in this time, also where it is over. Signals count from medium severity on.
+    `pupils` counts everyone who was enrolled during the period, even if the class has since ended. Only
+    signals of medium severity or higher count. Groups of fewer than five are omitted, because they could
+    identify a student.
     """
 
     classroom_id: uuid.UUID
@@ -120,7 +123,10 @@ class Trends:
 def trends(
     classroom_id: Any, *, who: Any, since: dt.datetime, until: dt.datetime, step: str = WEEK
 ) -> Trends:
-    """The days or weeks of the class from `since` to `until`, in its school's time zone. Raises `NotFound`."""
+    """Return the class's trends from `since` to `until`, by day or week in the school's time zone.
+
+    Raise `NotFound` if `who` may not see the class.
+    """
     classroom = access.get_classroom(who, classroom_id)
     helped = list(
         access.visible_interventions(who)
@@ -150,9 +156,10 @@ def trends(
     )
 
 
-# Nearly everybody stops to think once in a lesson: with slight signals a calm class would look like any other.
+# Nearly every student stops to think once per lesson. If low-severity signals counted, a calm class would
+# look like any other.
 _IS_NOT_SLIGHT = "event_type <> 'reference' AND severity <> 'low'"
-# No detector has seen what was imported: it would pass for lessons without a signal.
+# Imported metrics never went through the detectors, so they would look like lessons without any signal.
 _IS_WATCHED = "NOT snapshot_data ? 'is_imported'"
 _SPANS = f"""
 WITH spans AS (
@@ -204,7 +211,11 @@ LEFT JOIN ratings USING (span) LEFT JOIN errors USING (span) ORDER BY span
 
 
 def _spans(classroom: Classroom, since: dt.datetime, until: dt.datetime, step: str) -> list[Week]:
-    """PostgreSQL is told when each begins: it has zones of its own, and takes some names for others or for none."""
+    """Return one `Week` for each day or week of the period.
+
+    The boundaries are computed here and passed to the query, because PostgreSQL has its own time zone
+    database, which lacks some zone names and interprets others differently.
+    """
     zone, length = zone_of(classroom.school.time_zone), 7 if step == WEEK else 1
     first, last = since.astimezone(zone).date(), until.astimezone(zone).date()
     first -= dt.timedelta(days=first.weekday() % length)
@@ -228,7 +239,11 @@ def _span(
     ratings: int,
     error_rate: float | None,
 ) -> Week:
-    """`with_signal` None: nobody worked. That has no share: nothing seen is not nobody struggling."""
+    """Build a `Week` from one row of `_SPANS`.
+
+    `with_signal` is None if nobody worked. The share is then unknown, because no data does not mean that
+    nobody struggled.
+    """
     share = (
         Share(with_signal, max(enrolled, ceil(with_signal)))
         if with_signal is not None and enrolled >= GROUP_AT_LEAST
@@ -251,7 +266,7 @@ def _span(
 
 
 def end_of(classroom: Classroom, now: dt.datetime) -> dt.datetime:
-    """Where the periods of a class end: now, or for one that is archived with the day of its last lesson."""
+    """Return where the class's trend periods end: now or, if it is archived, the end of its last lesson's day."""
     lessons = ClassroomMetricsSnapshot.objects.filter(classroom=classroom, active_count__gt=0)
     last = lessons.aggregate(last=Max("window_end"))["last"] if classroom.is_archived else None
     if last is None:
@@ -263,7 +278,7 @@ def end_of(classroom: Classroom, now: dt.datetime) -> dt.datetime:
 def class_hours(
     classroom: Classroom, since: dt.datetime, until: dt.datetime, *, with_imported: bool
 ) -> float:
-    """Hours in which anybody worked, by the snapshots' windows."""
+    """Return the number of hours in which any student worked, summed over the snapshots' windows."""
     snapshots = classroom.snapshots.all() if with_imported else classroom.snapshots.watched()
     worked = snapshots.filter(window_start__gte=since, window_start__lt=until, active_count__gt=0)
     windows = worked.values("window_start", length=F("window_end") - F("window_start")).distinct()
@@ -294,7 +309,10 @@ def _moments_like(
 def _help(
     rows: list[Intervention], moments: list[UnhelpedMoment]
 ) -> tuple[tuple[HelpKind, ...], tuple[Unhelped, ...]]:
-    """Each kind beside moments that are matched to it, and of each measure all these moments together."""
+    """Return the effect of each kind of help against its matched unhelped moments.
+
+    The second value pools all the matched moments for each measure.
+    """
     groups: dict[tuple[str, str], list[Intervention]] = {}
     for row in rows:
         groups.setdefault((row.kind, _measure(row)), []).append(row)
@@ -319,7 +337,7 @@ def _help(
 def _pooled_effect(
     rows: list[Intervention], measure: str, pairs: list[tuple[Intervention, UnhelpedMoment]]
 ) -> Effect:
-    """All these moments together, before and after; those that have a match are compared with their matches."""
+    """Pool the interventions in `rows` into one effect. Only those in `pairs` are compared with no help."""
     each = [_counts(row) for row in rows]
     own, other = together(each), together([counts_of(moment) for _, moment in pairs])
     before_low, before_high = own.before.interval() or (None, None)
@@ -395,15 +413,16 @@ def _ratings(classroom: Classroom, since: dt.datetime, until: dt.datetime) -> It
             yield Ratings(app_name, total, (one, two, three, four, five), mean)
 
 
-# ---------------------------------------------------------------- for a spreadsheet
+# ---------------------------------------------------------------- CSV export
 
 
 def exported_signals(
     classroom_id: Any, *, who: Any, since: dt.datetime, until: dt.datetime
 ) -> Iterator[tuple[TeacherDashboardAlert, str, str]]:
-    """Alerts of the class in that stretch, oldest first, with the name and seat of their pupil. Raises `NotFound`.
+    """Yield (alert, student's name, seat) for the class's alerts in the time range, oldest first.
 
-    At most the latest `EXPORTED_MOST`; the caller records whose data it hands out.
+    At most the latest `EXPORTED_MOST` are included. The caller must record in the access log whose data it
+    exports. Raise `NotFound` if `who` may not see the class.
     """
     classroom = access.get_classroom(who, classroom_id)
     people = {

@@ -1,4 +1,4 @@
-"""Visits of which the teacher has not said yet what they were."""
+"""Visits to a student for which the teacher has not yet recorded whether they helped."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ if TYPE_CHECKING:
 
 
 def visits_to_note(classroom_id: uuid.UUID, *, who: Any, now: dt.datetime) -> list[Signal]:
-    """Signals that ended by themselves after this teacher said *On my way*, while help noted now would count from then.
+    """Return the signals that ended by themselves after this teacher tapped *On my way*.
 
-    Help that works ends its signal before the teacher is back at the tablet. Without these only help that failed is noted.
+    They are returned for `WINDOW` after the tap, the time in which recorded help is still dated from it. Help
+    that works ends its signal before the teacher is back at the tablet, so without this prompt only
+    unsuccessful help would be recorded.
     """
     lately = Q(
         classroom_id=classroom_id,
@@ -30,7 +32,8 @@ def visits_to_note(classroom_id: uuid.UUID, *, who: Any, now: dt.datetime) -> li
         closed_at__gte=now - WINDOW,
         closed_by=None,
     )
-    # Nearly always there is none, and to put the whole question together takes a fifth of the time of a picture.
+    # There is almost never such an alert, and building the full query takes a fifth of the time needed to
+    # render the live class.
     if not TeacherDashboardAlert.objects.filter(lately).exists():
         return []
     pupil = OuterRef("student_id")

@@ -1,4 +1,4 @@
-"""What is new in classrooms since their cursors: the two short reads that all their sockets share."""
+"""The two short polls that all classroom WebSockets share: one for changed alerts, one for changed seats."""
 
 from __future__ import annotations
 
@@ -22,14 +22,17 @@ if TYPE_CHECKING:
     from usability.selectors.shapes import AlertChange, Seat, Signal
 
 
-# One is taken within a minute of its window. Without a bound the last one of a class that has rested for long is looked
-# for among all that other classes had since, at every poll.
+# A snapshot is taken within a minute of its window, so an older one is not news. Without this bound, every
+# poll would search for a long-idle class's last snapshot among all that other classes have had since.
 SNAPSHOT_IS_NEWS = dt.timedelta(minutes=15)
 
 
 @dataclass(frozen=True, slots=True)
 class Known:
-    """What has been read of a classroom: its alerts up to `cursor`, its seats by pseudonym, each app's last snapshot."""
+    """What has already been read about a classroom.
+
+    That is its alerts up to `cursor`, its seats by pseudonym, and the id of each app's latest snapshot.
+    """
 
     classroom_id: uuid.UUID
     cursor: int = 0
@@ -39,7 +42,7 @@ class Known:
 
 @dataclass(frozen=True, slots=True)
 class News:
-    """What has changed; `known` is what the next reading is compared with."""
+    """The changes that one poll found. `known` is the baseline for the next poll."""
 
     known: Known
     changes: tuple[AlertChange, ...] = ()
@@ -48,24 +51,26 @@ class News:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is nothing to tell."""
+        """Whether nothing has changed."""
         return not (self.changes or self.seats or self.snapshots)
 
 
 def news_of_alerts(classes: Sequence[Known]) -> list[News]:
-    """The alerts that have changed in each.
+    """Return the changed alerts of each class. Raise `NotFound` if a class no longer exists.
 
-    One query however many classes there are, and a few more, for all together, where any has some. Raises `NotFound` where one is gone.
+    This takes one query for any number of classes, plus a fixed number more if any of them has changes.
     """
     keys = {known.classroom_id for known in classes}
-    # Read before the rows: a number that is visible has all below it visible, so the cursor never runs ahead.
+    # Read the sequence numbers before the rows. Once a number is visible, so are all changes below it, and
+    # the cursor therefore never gets ahead of the rows.
     newest = dict(Classroom.objects.filter(pk__in=keys).order_by().values_list("pk", "alert_seq"))
     if len(newest) < len(keys):
         raise NotFound
-    # A class that is asked for twice is read from its lower cursor.
+    # If a class is listed twice, read from its lower cursor.
     by_cursor = sorted(classes, key=attrgetter("cursor"), reverse=True)
     behind = {one.classroom_id: one.cursor for one in by_cursor if one.cursor < newest[one.classroom_id]}
-    # All at once: a page could end between an alert's first number and its last, and it would never be told as new.
+    # Do not paginate. If a page ended between an alert's first sequence number and its last, the alert would
+    # never be reported as new.
     changes = alerts_after_each(behind)
     return [
         _changed_alerts(one, newest[one.classroom_id], changes.get(one.classroom_id, ())) for one in classes
@@ -73,7 +78,10 @@ def news_of_alerts(classes: Sequence[Known]) -> list[News]:
 
 
 def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -> list[News]:
-    """The seats that have changed in each, and its new snapshots, by four queries. A first reading reports none."""
+    """Return the changed seats and new snapshots of each class, in four queries.
+
+    The first poll of a class only sets the baseline and reports nothing.
+    """
     now = now or timezone.now()
     keys = {known.classroom_id for known in classes}
     seats = _seats(keys, now)
@@ -81,7 +89,8 @@ def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -
         classroom_id__in=keys, window_end__gt=now - SNAPSHOT_IS_NEWS
     )
     snapshots: dict[uuid.UUID, list[ClassroomMetricsSnapshot]] = {key: [] for key in keys}
-    # By the window first: a kept plan for the highest id goes down all ids where there is no recent one.
+    # Order by the window first. A generic plan for the highest id would walk through all ids when there is no
+    # recent snapshot.
     newest_first = recent.order_by("classroom_id", "app_name", "-window_end", "-id")
     for row in newest_first.distinct("classroom_id", "app_name"):
         snapshots[row.classroom_id].append(row)
@@ -90,7 +99,7 @@ def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -
 
 def _changed_alerts(known: Known, newest: int, found: Sequence[AlertChange]) -> News:
     if newest <= known.cursor:
-        return News(replace(known, cursor=newest))  # a lower one where a failover has lost the last changes
+        return News(replace(known, cursor=newest))  # moves back if a failover lost the last changes
     changes = tuple(one for one in found if one.cursor > known.cursor)
     told = changes[-1].cursor if changes else known.cursor
     return News(replace(known, cursor=max(newest, told)), changes)
@@ -105,7 +114,7 @@ def _changed_seats(known: Known, seats: dict[str, Seat], snapshots: list[Classro
 
 
 def _seats(keys: Collection[uuid.UUID], now: dt.datetime) -> dict[uuid.UUID, dict[str, Seat]]:
-    """The condition of each pupil, seated or not, by classroom and pseudonym."""
+    """Return the condition of each student, seated or not, by classroom and pseudonym."""
     rosters = rosters_of(keys)
     signals: dict[uuid.UUID, list[Signal]] = {key: [] for key in keys}
     for alert in with_people(
