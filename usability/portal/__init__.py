@@ -1,1 +1,1 @@
-"""The teacher portal: pages rendered on the server, and the fragments they ask for."""
+"""The teacher portal: server-rendered pages, and the HTML fragments that keep them up to date."""

@@ -1,4 +1,4 @@
-"""One card a pupil on the live page, however many signals there are: a teacher thinks in pupils."""
+"""Groups signals into the cards of the live page: one card per student, however many signals they have."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ LAST_RANK = 99
 
 @dataclass(frozen=True, slots=True)
 class Card:
-    """`signal` is what the card says first, `also` what else there is about the same pupil.
+    """One card: `signal` is its headline, and `also` holds the same student's other signals.
 
-    `key` stays while a pupil's signals come and go; `version` changes with each of them.
+    `key` stays the same while the student's signals come and go. `version` changes whenever one of them does.
     """
 
     signal: Signal
@@ -27,28 +27,31 @@ class Card:
 
     @property
     def key(self) -> str:
-        """Whose card it is; a signal about the whole class is a card of its own, and so is a visit that is over."""
+        """The card's identity, normally the student's pseudonym.
+
+        A whole-class signal gets a card of its own, and so does a finished visit.
+        """
         whose = self.signal.pupil.student_id if self.signal.pupil else str(self.signal.alert_id)
         return f"{whose} visit" if self.signal.closed_at else whose
 
     @property
     def version(self) -> str:
-        """What a page compares to know whether the card it shows is still this one."""
+        """A value that the page compares to find out whether the card it shows is out of date."""
         return ".".join(str(one.seq) for one in (self.signal, *self.also))
 
     @property
     def set_out(self) -> list[datetime]:
-        """When somebody said *On my way*: that names the steps which *Not now* takes back."""
+        """The times of the *On my way* taps, which identify the steps that *Not now* undoes."""
         return [one.helping_since for one in (self.signal, *self.also) if one.helping_since]
 
     @property
     def rank(self) -> int:
-        """By which a page places a card that comes before its picture; smaller first."""
+        """The sort key, smallest first. The page uses it to place a card pushed ahead of the next fragment."""
         return LAST_RANK if self.signal.closed_at else min(map(rank_of, (self.signal, *self.also)))
 
 
 def cards_of(signals: Iterable[Signal]) -> list[Card]:
-    """The cards in the order in which the signals came. Good news waits while there is anything else to say."""
+    """Group signals into cards, keeping their order. A recovery is shown only if the student has no other signal."""
     cards: dict[str, list[Signal]] = {}
     for one in signals:
         cards.setdefault(Card(one).key, []).append(one)
@@ -56,7 +59,7 @@ def cards_of(signals: Iterable[Signal]) -> list[Card]:
 
 
 def call_of(signal: Signal) -> dict[str, object]:
-    """What a page needs to call the teacher: which card lights up, which chime, and the words for a screen reader."""
+    """Return what the page needs to interrupt the teacher: the card, the chime, and the screen reader's text."""
     return {
         "id": str(signal.alert_id),
         "card": Card(signal).key,
@@ -75,7 +78,10 @@ def _spoken(signal: Signal) -> str:
 
 
 def _card(signals: list[Signal]) -> Card:
-    """A hand that nobody answered comes first, then that somebody is on the way, as on the seat map."""
+    """Build a card, choosing its headline as the seat map does.
+
+    An unanswered help request comes first, then a signal for which a teacher is on the way.
+    """
     first = min(signals, key=lambda one: (not _is_unanswered(one), one.state != AlertState.HELPING))
     return Card(first, tuple(one for one in signals if one is not first))
 

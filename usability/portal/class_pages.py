@@ -1,4 +1,4 @@
-"""The pages about a class besides the live one: trends, settings, its signals as a table."""
+"""The views for a class other than its live page: trends, settings and the CSV export of signals."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SEAT_BEFORE = "was:"
 @require_GET
 @teacher_page
 def trends(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
-    """What the days or weeks of a class show; htmx asks for the part that changes with the period."""
+    """Show a class's trends. An htmx request gets only the part that depends on the period."""
     end = end_of(request.classroom, timezone.now())
     period = trend_charts.period_of(request.GET.get("period", ""))
     found = selectors.trends(
@@ -77,7 +77,7 @@ HEAD = (
 @require_GET
 @teacher_page
 def signals_csv(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
-    """The class's signals of the period as CSV; whose they are is recorded as looked at."""
+    """Export the class's signals of the period as CSV, and record their students in the access log."""
     now = timezone.now()
     end = end_of(request.classroom, now)
     period = trend_charts.period_of(request.GET.get("period", ""))
@@ -116,7 +116,7 @@ def _line(alert: TeacherDashboardAlert, name: str, seat: str) -> tuple[str, ...]
 
 
 def _time(moment: dt.datetime) -> str:
-    """The moment on the school's clock, with its distance from UTC."""
+    """Format `moment` in the school's time zone, with its UTC offset."""
     return timezone.localtime(moment).isoformat(timespec="seconds")
 
 
@@ -126,7 +126,10 @@ def _time(moment: dt.datetime) -> str:
 @require_http_methods(["GET", "POST"])
 @teacher_page
 def settings(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
-    """What the teacher sets: budget, signals, quiet hours in one form; seats and the pause each in their own."""
+    """Show or save the class's settings.
+
+    The page has three forms: the rules (budget, signals and quiet hours), the seats, and the pause.
+    """
     found = selectors.class_settings(classroom_id, who=request.user)
     if request.method == "GET":
         return _page(request, found)
@@ -195,7 +198,8 @@ def _save_seats(request: HttpRequest, found: ClassSettings) -> HttpResponse:
         for one in found.pupils
         if SEAT_FIELD + one.student_id in request.POST
     }
-    # The whole table is posted: what was not touched is as a co-teacher may have set it since.
+    # The whole table is posted. Save only the seats that were edited, because a co-teacher may have changed
+    # the others since the page was loaded.
     given = {key: seat for key, seat in typed.items() if seat != request.POST.get(SEAT_BEFORE + key)}
     try:
         services.set_seats(found.classroom.pk, who=request.user, seats=given)
@@ -212,7 +216,7 @@ def _save_seats(request: HttpRequest, found: ClassSettings) -> HttpResponse:
 
 
 def _seat_words(message: str, found: ClassSettings) -> str:
-    """The refusal with the name of who sits there."""
+    """Replace the pseudonym at the end of a "seat is taken" error with the student's name."""
     for one in found.pupils:
         if message.endswith(f" by {one.student_id}"):
             return message.removesuffix(one.student_id) + one.name
@@ -222,7 +226,7 @@ def _seat_words(message: str, found: ClassSettings) -> str:
 @require_POST
 @teacher_page
 def lesson(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
-    """From the live page: the pupils are here, or no longer."""
+    """Begin or end a lesson, during which the students' metrics count in this class."""
     step = services.end_lesson if "end" in request.POST else services.begin_lesson
     step(classroom_id, who=request.user)
     return redirect("portal:live", classroom_id)
@@ -231,13 +235,13 @@ def lesson(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
 @require_POST
 @teacher_page
 def pause(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
-    """From the live page."""
+    """Pause or resume the class's alerts, and return to the live page."""
     _pause(request, classroom_id)
     return redirect("portal:live", classroom_id)
 
 
 def _pause(request: HttpRequest, classroom_id: UUID) -> None:
-    """Let alerts rest for some minutes; 0 resumes."""
+    """Pause alerts for the posted number of minutes. Resume them if it is 0 or not a number."""
     given = request.POST.get("minutes", "")
     is_number = given.isascii() and given.isdigit() and len(given) < 10
     minutes = min(int(given), PAUSE_MINUTES_MAX) if is_number else 0
@@ -254,7 +258,7 @@ def _saved(found: ClassSettings, part: str) -> str:
 @require_GET
 @teacher_page
 def budget_preview(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
-    """What a budget would have meant in the last two weeks, while it is being typed."""
+    """Show what the budget being typed would have meant for the alerts of the last two weeks."""
     form = BudgetForm(request.GET)
     preview = None
     if form.is_valid():
@@ -271,7 +275,7 @@ def _preview(request: HttpRequest, classroom_id: UUID, per_10_min: float, burst:
 
 
 def _change_words(change: tuple[str, str, str]) -> str:
-    """One change of the settings, as it is told below the form."""
+    """Describe one change of the settings for the history below the form."""
     what, before, after = change
     if what == "budget":
         return _("Budget: %(after)s (was %(before)s)") % {
@@ -301,7 +305,7 @@ def _preset_words(name: str) -> str:
 
 
 def _room(found: ClassSettings) -> tuple[int, list[str]]:
-    """How many places stand side by side, and all of them; one free row behind the last that is taken."""
+    """Return the column count and all seats of the seat editor, with a free row behind the last one in use."""
     columns, rows = room_of(one.seat for one in found.pupils)
     columns, rows = max(6, columns), min(ROOM_ROWS, max(4, rows + 1))
     return columns, places_of(columns, rows)

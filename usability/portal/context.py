@@ -1,4 +1,4 @@
-"""What every portal template may use."""
+"""The context processor of the portal's templates."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ THEME_COOKIE = "theme"
 
 
 def theme(request: HttpRequest) -> dict[str, str]:
-    """The theme a person chose on this device; `auto` follows the device."""
+    """Provide the theme chosen on this device. `auto` follows the device's own setting."""
     chosen = request.COOKIES.get(THEME_COOKIE, "auto")
     return {"theme": chosen if chosen in THEMES else "auto"}

@@ -1,4 +1,4 @@
-"""The one way into a portal page: a signed-in teacher; domain errors become what a person can read."""
+"""The decorator for portal views, which requires a login and turns domain errors into responses."""
 
 from __future__ import annotations
 
@@ -22,12 +22,14 @@ View = Callable[..., HttpResponse]
 
 
 def teacher_page(view: View) -> View:
-    """Require a login, forbid caching, and translate refusals.
+    """Require a login, forbid caching, activate the school's time zone, and translate domain errors.
 
-    A page of one class has it as `request.classroom`, and its school's time; others have that of the teacher's first.
-    What is absent or somebody else's is the 404 page; any other refusal is a toast with the refusal's status,
-    so that the live page can show it where the teacher tapped. A tap on a page that is no longer the teacher's,
-    or after the login is over, makes the browser load the page anew, which says why.
+    A view that takes `classroom_id` gets the class as `request.classroom` and runs in its school's time zone.
+    Other views run in the time zone of the teacher's first class.
+
+    `NotFound` becomes the 404 page. Any other `UsabilityError` keeps its status and carries its message in
+    the `X-Toast` header, so that the live page can show it as a toast. An htmx request that hits `NotFound`
+    or an expired login makes the browser reload the page, which then shows the reason.
     """
 
     @wraps(view)
@@ -51,10 +53,11 @@ def teacher_page(view: View) -> View:
 
     @wraps(view)
     def signed_in(request: HttpRequest, *args: object, **kwargs: object) -> HttpResponse:
-        # htmx would follow the way to the sign-in page and put it where the answer belongs.
+        # htmx would follow the redirect and swap the sign-in page into the current page.
         if request.htmx and not request.user.is_authenticated:
             return HttpResponse(status=401, headers=LOAD_ANEW)
-        # What was posted is not done after the sign-in, and its address shows no page: back to the one it was on.
+        # The POST is not repeated after signing in, and its URL has no page to show. Return to the page that
+        # it came from instead.
         if request.method == "POST" and not request.user.is_authenticated:
             return redirect_to_login(urlsplit(request.headers.get("Referer", "")).path or "/")
         return login_required(guarded)(request, *args, **kwargs)

@@ -1,4 +1,4 @@
-"""The settings page's form: what a teacher may set, checked field by field."""
+"""The forms of the class settings page."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from usability.portal import words
 from usability.selectors.settings import ClassSettings
 from usability.services import Wanted
 
-# A request for help always comes through; the others here make no signal about a pupil.
+# Signal families that a teacher cannot turn off. Help requests always get through, and the others raise no
+# signal about a struggling student.
 NOT_OFFERED = {SignalFamily.HELP, SignalFamily.RECOVERY, SignalFamily.APP_HEALTH, SignalFamily.RATING}
-# The page turns signals off. One that is off unless it is turned on is an admin's to set.
+# The page can only turn detectors off. A detector that is disabled by default is for an admin to enable.
 OFFERED = tuple(one.name for one in DETECTORS if one.family not in NOT_OFFERED and one.Params().enabled)
 DAYS = (
     (1, gettext_lazy("Monday")),
@@ -35,7 +36,7 @@ CLOCK = r"^([01]\d|2[0-3]):[0-5]\d$"
 
 
 class BudgetForm(forms.Form):
-    """How often signals may interrupt."""
+    """The alert budget: how often signals may interrupt."""
 
     alerts = forms.FloatField(
         min_value=0,
@@ -51,7 +52,7 @@ class BudgetForm(forms.Form):
 
 
 class RulesForm(BudgetForm):
-    """Budget, signals and quiet hours; `version` is the one the page was made from."""
+    """The budget, signals and quiet hours. `version` is the settings version that the page was rendered from."""
 
     version = forms.IntegerField(min_value=0, widget=forms.HiddenInput)
     preset = forms.ChoiceField()
@@ -73,7 +74,7 @@ class RulesForm(BudgetForm):
         self.fields["detectors"].choices = [(name, words.detector(name)) for name in OFFERED]
 
     def clean(self) -> dict[str, Any]:
-        """Quiet hours need both times and a day; detection grants no more than an alert in half a minute."""
+        """Check that quiet hours have both times and a day, and that the budget is at most one alert per 30 s."""
         found = super().clean() or self.cleaned_data
         if found.get("alerts", 0) * SHORTEST_INTERVAL_S > found.get("per_minutes", 10) * 60:
             self.add_error("alerts", _("At most 20 in 10 min."))
@@ -86,14 +87,15 @@ class RulesForm(BudgetForm):
         return found
 
     def wanted(self) -> Wanted:
-        """What a valid form asks for."""
+        """Return the settings that a valid form asks for."""
         found = self.cleaned_data
         quiet = {"days": found["days"], "from": found["quiet_from"], "until": found["quiet_until"]}
-        # The page has one stretch of quiet hours; more that an admin has set stay. Without days they hold on all.
+        # The page edits only the first period of quiet hours, so keep any others that an admin has added. A
+        # period stored without days applies on every day.
         others = tuple(
             {**one, "days": one.get("days") or range(1, 8)} for one in self.settings.quiet_hours[1:]
         )
-        # The budget is shown rounded.
+        # The form shows the budget rounded, so keep the exact value unless the teacher has edited it.
         is_as_shown = found["alerts"] == float(initial_of(self.settings)["alerts"])
         return Wanted(
             alerts=self.settings.alerts_per_10_min if is_as_shown else found["alerts"],
@@ -106,7 +108,7 @@ class RulesForm(BudgetForm):
 
 
 def initial_of(settings: ClassSettings) -> dict[str, Any]:
-    """What the form shows at first."""
+    """Return the initial data of a `RulesForm`."""
     first = settings.quiet_hours[0] if settings.quiet_hours else None
     return {
         "alerts": f"{settings.alerts_per_10_min:g}",

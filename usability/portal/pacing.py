@@ -1,10 +1,11 @@
-"""What open pages ask for by themselves is drawn one after the other.
+"""Serialises the rendering of the fragments that open live pages poll for.
 
-Forty pictures at once would have all connections to the database, and would share the interpreter with the one thread that
-takes in metrics and tells of alerts. Who waits here has neither.
+Forty concurrent renderings would take every database connection, and would compete for the GIL with the event
+loop, the one thread that ingests metrics and pushes alerts. A request that waits here holds neither.
 
-That thread goes first. It lets go of the interpreter for each answer that it writes, and has it back from a drawing thread only after
-the switch interval: while one picture followed the other it answered nearly nobody, and requests for help stood for seconds among the rest.
+The event loop also gets priority between renderings. It releases the GIL for every response that it writes,
+and gets it back from a rendering thread only after the switch interval. With back-to-back renderings it would
+answer almost nobody, and help requests would wait for seconds behind other metrics.
 """
 
 from __future__ import annotations
@@ -22,11 +23,12 @@ from prometheus_client import Counter
 from gaia_site.background import hand_back_connection
 from usability.portal.doors import View
 
-# Then the next begins beside it: a class whose rows take long to read does not hold up the others.
+# After this long the next rendering starts anyway, so that one slow class does not hold up the others.
 TURN_S = 0.3
-# A page gives up after eight seconds.
+# The longest wait for a turn. The page's own timeout is eight seconds.
 WAIT_S = 6.0
-# An event loop that turns within so long has no backlog. One that never does is waited for so long, for each picture.
+# The event loop counts as idle if one iteration takes less than IDLE_TURN_S. Each rendering waits up to
+# GIVE_WAY_S for that.
 IDLE_TURN_S = 0.0005
 GIVE_WAY_S = 0.05
 
@@ -42,7 +44,7 @@ async def _until_loop_is_idle() -> None:
 
 
 class _Line:
-    """Threads that wait for the latest turn to end."""
+    """A queue of threads that take turns. A turn lasts until its holder is done, or for `TURN_S` at most."""
 
     def __init__(self) -> None:
         self._next = threading.Lock()
@@ -54,7 +56,7 @@ class _Line:
         return self._next.locked() or (not self._done.is_set() and time.monotonic() < self._ends_s)
 
     def turn(self) -> threading.Event | None:
-        """Wait for it; what to set when done, or None where it did not come in time."""
+        """Wait for a turn. Return the event to set when done, or None after `WAIT_S` without a turn."""
         if not self._next.acquire(timeout=WAIT_S):
             return None
         try:
@@ -67,10 +69,12 @@ class _Line:
 
 
 def paced(view: View) -> View:
-    """The view in its turn; put it before `teacher_page`, which turns strangers away: they take no turn.
+    """Make the view's requests take turns, and respond with 503 if a turn does not come in time.
 
-    503 where the turn does not come. A page that has heard of no alert says `Prefer: wait=0` (RFC 7240): it gets 204
-    instead of a place in the line.
+    Apply this outside `teacher_page`. Anonymous requests skip the queue, and are rejected there.
+
+    A page that is polling routinely, not because of an alert, sends `Prefer: wait=0` (RFC 7240). It gets 204
+    if it would have to queue.
     """
     line = _Line()
 

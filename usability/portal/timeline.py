@@ -1,4 +1,4 @@
-"""The student page's timeline: one picture and the same facts as a table."""
+"""The timeline on a student's page, as a chart and as an equivalent table."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ SPANS = (
 
 
 def span_of(key: str) -> Span:
-    """The span of that key; the shortest where there is none."""
+    """Return the span with that key, or the shortest if the key is unknown."""
     return next((span for span in SPANS if span.key == key), SPANS[0])
 
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """An episode, a stretch or a bar on the chart."""
+    """A positioned element of the chart: an episode, a pause, a bar of answers, an intervention or a rating."""
 
     x: float
     width: float
@@ -47,7 +47,10 @@ class Bar:
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """Everything on the picture, in its units; rows from top: episodes, answers, hints, corrections, help, rating."""
+    """The elements of the timeline, in SVG units.
+
+    From the top, its rows are episodes, answers, hints, corrections, help and ratings.
+    """
 
     title: str
     axis: charts.Axis
@@ -64,11 +67,11 @@ class Chart:
 
 ANSWERS_MIDDLE, ANSWERS_HALF = 86.0, 18.0
 CORRECTIONS_FLOOR, CORRECTIONS_HEIGHT = 208.0, 56.0
-HALF_A_RATING = 24.0  # of its words, which stand in the middle of its moment
+HALF_A_RATING = 24.0  # half the width of a rating's label, which is centred on its time
 
 
 def chart_of(page: StudentPage) -> Chart:
-    """Place the page's facts on a chart 800 by 306 units."""
+    """Lay out the page's data on a chart of 800 by 306 units."""
     axis = charts.axis(page.since, page.until)
     step = timedelta(seconds=page.bucket_s)
     most = max((max(bucket.right, _wrong(bucket)) for bucket in page.buckets), default=0)
@@ -106,12 +109,12 @@ def chart_of(page: StudentPage) -> Chart:
 
 
 def _within(x: float) -> float:
-    """A rating that was just given would be cut off at the edge."""
+    """Clamp a rating's x so that its label is not cut off at the edge."""
     return min(max(x, charts.TIMELINE_LEFT + HALF_A_RATING), charts.TIMELINE_WIDTH - HALF_A_RATING)
 
 
 def _wrong(bucket: Bucket) -> int:
-    """Errors too, as on the evidence strip: some apps tell of nothing else."""
+    """Count wrong answers plus errors, as the activity strip does: some apps report only errors."""
     return bucket.attempts - bucket.right + round(bucket.errors)
 
 
@@ -134,26 +137,26 @@ def _answers(axis: charts.Axis, bucket: Bucket, step: timedelta, count: int, mos
 
 def _pause(axis: charts.Axis, bucket: Bucket, step: timedelta) -> Bar:
     end = axis.x(bucket.at + step)
-    shown_s = min(bucket.hesitation_s, (axis.end - axis.start).total_seconds())  # an app may report any
+    shown_s = min(bucket.hesitation_s, (axis.end - axis.start).total_seconds())  # unbounded input
     start = axis.x(bucket.at + step - timedelta(seconds=shown_s))
     return Bar(start, max(2.0, round(end - start, 1)))
 
 
 def _corrections(axis: charts.Axis, buckets: tuple[Bucket, ...], step: timedelta) -> str:
-    """An SVG path of the share of corrections; it breaks where nothing was typed."""
+    """Return an SVG path for the share of corrections, with gaps where nothing was typed."""
     shares = {one.at: one.correction_share for one in buckets if one.correction_share is not None}
     path: list[str] = []
     for at, share in shares.items():
         y = round(CORRECTIONS_FLOOR - CORRECTIONS_HEIGHT * min(1.0, share), 1)
         path.append(f"{'L' if at - step in shares else 'M'}{axis.x(at + step / 2)} {y}")
         if at - step not in shares and at + step not in shares:
-            path.append("m-3 0h6")  # a line of one point is not drawn
+            path.append("m-3 0h6")  # a single point would be invisible, so draw a short dash
     return "".join(path)
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of the table twin."""
+    """One row of the timeline's table."""
 
     at: datetime
     until: datetime | None
@@ -163,7 +166,7 @@ class Row:
 
 
 def rows_of(page: StudentPage) -> tuple[Row, ...]:
-    """The chart's facts in order of time, newest first."""
+    """Return the chart's data as table rows, newest first."""
     step = timedelta(seconds=page.bucket_s)
     rows = [
         Row(
@@ -194,7 +197,7 @@ def rows_of(page: StudentPage) -> tuple[Row, ...]:
 
 
 def _work(bucket: Bucket) -> str:
-    """A bucket in words; empty where nothing happened."""
+    """Describe a bucket in words. Return "" if there is nothing to say."""
     said = []
     if bucket.attempts:
         said.append(

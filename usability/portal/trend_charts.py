@@ -1,6 +1,7 @@
-"""The charts of the trends page: places in SVG units or in percent of any width, and the finding each is titled with.
+"""The charts of the trends page: their geometry, and the finding that serves as each chart's title.
 
-Geometry and sentences; no colour and no query.
+Positions are in SVG units, or in per cent for charts that stretch to any width. This module chooses no
+colours and runs no queries.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ from usability.selectors.shapes import Effect
 from usability.selectors.trends import DAY, WEEK, Ratings, SignalFamily, Trends, Week
 
 LEFT, RIGHT, TOP, FLOOR = 44.0, 600.0, 24.0, 200.0
-SPANS_AT_LEAST = 4  # two in each half
+SPANS_AT_LEAST = 4  # a trend needs two days or weeks in each half
 
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """How far back the page looks, and by days or weeks."""
+    """How far back the page looks, and whether it groups by day or by week."""
 
     key: str
     words: str
@@ -32,7 +33,7 @@ class Period:
     step: str
 
     def since(self, now: dt.datetime) -> dt.datetime:
-        """The midnight, in the page's time zone, with which its first day or week begins: a part of one would mislead."""
+        """Return the local midnight at which the period's first day or week starts. A partial one would mislead."""
         first = timezone.localdate(now) - self.length
         monday = first - dt.timedelta(days=first.weekday())
         return timezone.make_aware(dt.datetime.combine(monday if self.step == WEEK else first, dt.time()))
@@ -46,7 +47,7 @@ PERIODS = (
 
 
 def period_of(key: str) -> Period:
-    """The period of that key; eight weeks where there is none."""
+    """Return the period with that key, or eight weeks if the key is unknown."""
     return next((one for one in PERIODS if one.key == key), PERIODS[1])
 
 
@@ -63,7 +64,7 @@ class Dot:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """A line of the grid with its label."""
+    """A grid line with its label."""
 
     at: float
     words: str
@@ -71,9 +72,9 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class ShareChart:
-    """The share of pupils with a signal over days or weeks. `lines` break where nobody worked.
+    """The share of students with a signal, by day or week. `lines` have gaps where nobody worked.
 
-    The day or week that is still running has a dot of its own: fewer can have had a signal in it so far.
+    The current day or week is a detached dot, because it is incomplete and its share may still rise.
     """
 
     finding: str
@@ -85,9 +86,9 @@ class ShareChart:
 
 
 def share_chart(found: Trends) -> ShareChart:
-    """The chart of `found.spans`."""
+    """Lay out the chart of `found.spans`."""
     top_share = max((one.high or 0.0 for one in found.spans), default=0.0)
-    # Those whose quarters are round.
+    # Choose a maximum for the y axis whose quarters are round numbers.
     top = next(step for step in (0.2, 0.4, 0.6, 0.8, 1.0) if step >= min(1.0, top_share) - 1e-9)
     count = max(1, len(found.spans) - 1)
     places = [round(LEFT + 26 + (RIGHT - LEFT - 52) * index / count, 1) for index in range(len(found.spans))]
@@ -131,14 +132,15 @@ def _span_words(day: dt.date) -> str:
 
 
 def _share_finding(spans: list[Week], step: str) -> tuple[str, str]:
-    """A title that says no more than the intervals allow, and why."""
+    """Return a title that claims no more than the intervals support, and a sentence that justifies it."""
     if len(spans) < SPANS_AT_LEAST:
         return _("Too little data for a trend"), (
             _("A trend needs at least four whole days with work in the app.")
             if step == "day"
             else _("A trend needs at least four whole weeks with work in the app.")
         )
-    # Not the first against the last: lessons differ among themselves, and only several show by how much.
+    # Compare the two halves, not the first span with the last. Lessons vary, and it takes several to estimate
+    # by how much.
     halves = spans[: len(spans) // 2], spans[-(len(spans) // 2) :]
     first, last = (pooled([Share(one.with_signal, one.pupils) for one in half]) for half in halves)
     change = gap(first, last)
@@ -173,7 +175,7 @@ def _half_words(spans: list[Week], step: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """One kind of help on the chart: before and after, each a point with its interval, in percent."""
+    """One kind of help on the chart. `before` and `after` are each (value, low, high) in per cent."""
 
     label: str
     count: str
@@ -183,7 +185,7 @@ class Pair:
 
 @dataclass(frozen=True, slots=True)
 class HelpChart:
-    """All pairs of one measure, and that of similar moments without help if there is one."""
+    """The chart for one measure: a pair per kind of help, and one for similar unhelped moments if any."""
 
     finding: str
     title: str
@@ -198,7 +200,8 @@ MEASURE_TITLES = {
         "Share of typing without corrections in the 10 minutes before and after"
     ),
 }
-# Findings by measure: all kinds did more than without help, one kind did, after one it went down, it went up, nothing clear.
+# The possible titles for each measure, in this order: every kind of help beat no help; one kind did; the
+# measure fell after one kind; it rose, but not clearly more than without help; no clear change.
 FINDINGS = {
     "right_answers": (
         gettext_lazy("After help more answers were right, more so than without"),
@@ -225,7 +228,7 @@ FINDINGS = {
 
 
 def help_charts(found: Trends) -> tuple[HelpChart, ...]:
-    """One chart a measure that has enough help to show."""
+    """Return a chart for each measure that has enough interventions to show."""
     charts = []
     for measure, title in MEASURE_TITLES.items():
         kinds = [one for one in found.help_kinds if one.effect.measure == measure and _is_whole(one.effect)]
@@ -273,7 +276,7 @@ def _points_of(share: Share) -> tuple[float, float, float]:
 
 
 def _help_finding(measure: str, kinds: list[tuple[str, Effect]]) -> str:
-    """A title that says no more than the intervals and the comparison allow."""
+    """Return a title that claims no more than the intervals and the comparison with no help support."""
     of_all, of_one, went_down, went_up, unclear = FINDINGS[measure]
     better = [(label, effect) for label, effect in kinds if effect.verdict == "better"]
     more = [label for label, effect in better if effect.compared == "more_than_without_help"]
@@ -291,7 +294,7 @@ def _help_finding(measure: str, kinds: list[tuple[str, Effect]]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """One horizontal bar with its label and value; its width in percent of the longest."""
+    """A horizontal bar with its label and value. `width` is a percentage of the longest bar."""
 
     label: str
     value: str
@@ -304,7 +307,7 @@ def _bars(rows: list[tuple[str, float, str]]) -> tuple[Bar, ...]:
 
 
 def family_bars(families: tuple[SignalFamily, ...]) -> tuple[Bar, ...]:
-    """Minutes with a signal, by kind."""
+    """Return a bar per signal family, showing the minutes spent with such a signal."""
     return _bars(
         [
             (words.family(one.family), one.minutes, _("%(n)d min") % {"n": round(one.minutes)})
@@ -314,7 +317,7 @@ def family_bars(families: tuple[SignalFamily, ...]) -> tuple[Bar, ...]:
 
 
 def rating_bars(ratings: Ratings) -> tuple[Bar, ...]:
-    """How many gave each of 5 to 1."""
+    """Return a bar per rating, from 5 down to 1, showing how often it was given."""
     return _bars(
         [
             (_("%(n)d of 5") % {"n": stars}, float(ratings.counts[stars - 1]), str(ratings.counts[stars - 1]))
@@ -324,7 +327,7 @@ def rating_bars(ratings: Ratings) -> tuple[Bar, ...]:
 
 
 def charts_of(found: Trends) -> dict[str, object]:
-    """All of them, by their names in the template."""
+    """Return all charts of the page as template context."""
     return {
         "shares": share_chart(found),
         "help_charts": help_charts(found),

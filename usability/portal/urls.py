@@ -1,4 +1,4 @@
-"""Addresses of the teacher portal."""
+"""The URLs of the teacher portal."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ app_name = "portal"
 
 
 class PupilIdConverter(PathConverter):
-    """What can be the id of a pupil; anything else is no address of ours, and no question to the database."""
+    """Matches only valid student ids, so that anything else is a 404 without a database query."""
 
     regex = ID_PATTERN.removeprefix("^").removesuffix(r"\Z")
 
@@ -41,7 +41,7 @@ urlpatterns = [
         views.student_fragment,
         name="student-fragment",
     ),
-    # What is left of an address that somebody has cut short.
+    # Redirects for URLs that somebody has shortened by hand.
     path("classes/", RedirectView.as_view(pattern_name="portal:classes")),
     path("classes/<uuid:classroom_id>/students/", RedirectView.as_view(pattern_name="portal:live")),
 ]

@@ -1,4 +1,4 @@
-"""The teacher portal: each view asks a selector or calls a service and renders; no rule lives here."""
+"""The portal's main views. Each calls selectors or services and renders the result; none holds a rule."""
 
 from __future__ import annotations
 
@@ -48,13 +48,14 @@ from usability.selectors.visits import visits_to_note
 
 THEME_AGE = timedelta(days=365)
 CLASSES_A_PAGE = 60
-# Far more than a card says of one pupil. A thousand keep a connection and the class's row for half a minute.
+# The most further alerts that one action may name, far more than a card ever shows. A thousand would hold a
+# database connection and the lock on the class's row for half a minute.
 ALSO_MOST = 50
 PAGES_ARE_OF = ("templates/portal/*.html", "static/portal/*.js", "static/look/*.css")
 
 
 class TeacherSignInForm(SignInForm):
-    """The form in our words."""
+    """The sign-in form, with a plainer error message."""
 
     error_messages: ClassVar = {
         **SignInForm.error_messages,
@@ -62,29 +63,30 @@ class TeacherSignInForm(SignInForm):
     }
 
 
-@method_decorator(csrf_exempt, name="dispatch")  # the form has its check in LoginView, which is asked second
+# LoginView checks CSRF itself, after the redirect in `dispatch`.
+@method_decorator(csrf_exempt, name="dispatch")
 class SignIn(PasswordStep):
-    """The sign-in page; a wrong password says so without saying which part was wrong."""
+    """The sign-in page. It does not reveal whether the user name or the password was wrong."""
 
     template_name = "portal/sign_in.html"
     authentication_form = TeacherSignInForm
 
     def dispatch(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
-        """Who has signed in goes on, also from a form that another tab's sign-in made out of date."""
+        """Redirect a signed-in user, even if signing in from another tab has made this form's CSRF token stale."""
         if request.user.is_authenticated:
             return HttpResponseRedirect(self.get_success_url())
         return super().dispatch(request, *args, **kwargs)
 
 
 class SignOut(LogoutView):
-    """Ends the login and goes back to the sign-in page."""
+    """Signs the user out and returns to the sign-in page."""
 
     next_page = "portal:sign-in"
 
 
 @require_POST
 def theme(request: HttpRequest) -> HttpResponse:
-    """Remember light, dark or the device's own on this device."""
+    """Store the chosen theme (light, dark or auto) in a cookie."""
     chosen = request.POST.get("theme", "auto")
     back = request.POST.get("next", "/")
     safe = url_has_allowed_host_and_scheme(back, {request.get_host()}, require_https=request.is_secure())
@@ -103,7 +105,10 @@ def theme(request: HttpRequest) -> HttpResponse:
 @require_GET
 @teacher_page
 def classes(request: HttpRequest) -> HttpResponse:
-    """My classes, those with somebody in need first. An operator's are those of a whole city: a page at a time."""
+    """List the user's classes, those with students in need first.
+
+    The list is paginated, because an operator may see the classes of a whole city.
+    """
     now = timezone.now()
     mine = access.visible_classrooms(request.user).filter(is_archived=False)
     shown = Paginator(mine, CLASSES_A_PAGE).get_page(request.GET.get("page"))
@@ -117,10 +122,10 @@ def classes(request: HttpRequest) -> HttpResponse:
 
 
 def _login_mark(request: HttpRequest) -> str:
-    """A page that keeps itself fresh loads anew when this changes.
+    """Return a fingerprint of the login and the portal's files. A self-refreshing page reloads when it changes.
 
-    Under another login its forms are refused and the name above it may be wrong. After an upgrade its script and styles
-    do not know the new parts.
+    Under another login, the page's forms would be rejected and the name in its header might be wrong. After
+    an upgrade, its scripts and styles would not match the new fragments.
     """
     said = f"{request.session.session_key} {_digest_of_pages(settings.BASE_DIR)}"
     return salted_hmac("login mark", said, algorithm="sha256").hexdigest()[:16]
@@ -135,7 +140,7 @@ def _digest_of_pages(project: Path) -> str:
 @require_GET
 @teacher_page
 def live(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
-    """The live class: a whole page with state and cursor in one picture."""
+    """Show the live class. The page carries the class's state and the matching cursor."""
     return render(request, "portal/live.html", _live_context(request, classroom_id))
 
 
@@ -143,7 +148,7 @@ def live(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
 @paced
 @teacher_page
 def live_fragment(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
-    """The part of the live page that changes; the page's script asks for it after a hint."""
+    """Render the changing part of the live page, which live.js fetches after a socket message or to poll."""
     return render(request, "portal/_live.html", _live_context(request, classroom_id))
 
 
@@ -157,7 +162,7 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
         "snoozed": cards_of(picture.snoozed),
         "now": now,
         "seat_columns": room_of(seat.place for seat in picture.seats)[0],
-        # Tab comes to this one, the arrow keys to the others.
+        # The only seat in the tab order. The arrow keys reach the others.
         "first_taken": next((seat.place for seat in picture.seats if seat.pupil), ""),
         "pupil_count": sum(astuple(picture.tally)),
         "is_halted": not settings.GAIA.frustration_detection_enabled or is_detection_halted(classroom_id),
@@ -169,9 +174,10 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
 
 
 def _calls(picture: LiveClass) -> str:
-    """As JSON, the signals that interrupt and that nobody has answered: the page calls the teacher once for each.
+    """Return the unanswered interrupting signals as JSON. The page announces each of them once.
 
-    One that has interrupted before may be back from a snooze or from help while alerts rest.
+    Pauses and quiet hours are applied again here, because a signal that interrupted earlier may come back
+    during one, after a snooze or after help.
     """
     rest = picture.pause.why if picture.pause else ""
     calls = [
@@ -181,7 +187,7 @@ def _calls(picture: LiveClass) -> str:
         if one.interrupts and one.state == AlertState.NEW
         if not rest or (rest == "paused" and one.kind == "help")
     ]
-    if picture.elsewhere:  # else silence would pass for all being well
+    if picture.elsewhere:  # otherwise the lack of signals would look as if all were well
         words = _("Signals of pupils go to another of their classes.")
         calls.append({"id": "elsewhere", "isHelp": False, "words": words})
     return json.dumps(calls)
@@ -206,11 +212,14 @@ SECOND = gettext_lazy("%(helper)s is on the way to %(name)s already")
 @require_POST
 @teacher_page
 def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> HttpResponse:
-    """What a teacher does about a card: one alert, and in `also` what else the card said of the same pupil.
+    """Apply a teacher's action to a card, and respond with a toast that offers ten seconds to undo it.
 
-    What came in since the card was drawn is not acted on: nobody has seen it. An alert may be of another of the
-    teacher's classes: the pupil's page shows all there is. The answer is a toast with ten seconds to undo.
-    `seen` is the version of the card; an undo names in `of` the moments of the steps that it is for.
+    The action covers `alert_id` and the alerts posted in `also`, which are the same student's other signals
+    on the card. Alerts raised since the card was rendered are left alone, because nobody has seen them. An
+    alert may belong to another of the teacher's classes, since a student's page shows them all.
+
+    `seen` is the version of the card that the teacher saw. An undo identifies its steps by their times, in
+    `of`.
     """
     if verb not in SENTENCES:
         raise Http404(verb)
@@ -221,7 +230,7 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
     signal = selectors.live_signal(alert_id, who=who)
     steps: list[AlertStep] = []
     if verb == "undo":
-        # What is no moment names no step.
+        # An invalid time is replaced by now, which matches no step.
         of = [_moment(one) or timezone.now() for one in given.getlist("of")]
         services.step_with_each(alerts, partial(services.undo, who=who, of=of))
     else:
@@ -249,7 +258,11 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
 @require_POST
 @teacher_page
 def helped(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpResponse:
-    """Help for a pupil who has no card. The toast's undo brings in `back_to` what was noted before `of`."""
+    """Record help for a student who has no card.
+
+    The toast's undo posts here too, with the time of the help to undo in `of` and the previously recorded
+    time in `back_to`.
+    """
     now, back_to = timezone.now(), request.GET.get("back_to")
     at = now if back_to is None else _moment(back_to)
     of = _moment(request.GET.get("of", ""))
@@ -271,7 +284,7 @@ def _name_on_toast(signal: Signal) -> str:
 
 
 def _moment(text: str) -> datetime | None:
-    """An aware moment that one can count back from; None for anything else."""
+    """Parse an aware datetime from 1970 on, so that subtracting from it cannot overflow. Otherwise return None."""
     try:
         found = parse_datetime(text)
     except ValueError:
@@ -283,7 +296,7 @@ def _moment(text: str) -> datetime | None:
 @require_GET
 @teacher_page
 def student(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpResponse:
-    """One pupil: the open signal in words, then the timeline and what was done; up to `until`, else up to now."""
+    """Show a student's open signals, timeline and interventions, up to the `until` parameter or now."""
     context = _student_context(request, classroom_id, student_id, selectors.student_page)
     services.record_look(request.user, student_id=student_id, action="view_timeline")
     page = context["page"]
@@ -300,7 +313,11 @@ def student(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpRe
 @require_GET
 @teacher_page
 def student_fragment(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpResponse:
-    """The part of the pupil's page that a tap changes. Whoever asks for it without the page looks too."""
+    """Render the part of a student's page that an action changes.
+
+    The access is logged unless a recent entry covers it, because the fragment can be requested without the
+    page.
+    """
     context = _student_context(request, classroom_id, student_id, selectors.student_now)
     services.continue_look(request.user, student_id=student_id, action="view_timeline")
     return render(request, "portal/_student.html", context)
@@ -333,7 +350,10 @@ def _student_context(
 
 
 def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now: datetime) -> dict[str, Any]:
-    """The form for a minute, and the answer where one is asked for; asking is a look of its own."""
+    """Return the context of the "Why no alert?" form, with the explanation if one was requested.
+
+    An explanation gets its own entry in the access log.
+    """
     asked = request.GET.get("why")
     at = why.minute_of(asked or "")
     found = {

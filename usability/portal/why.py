@@ -1,4 +1,4 @@
-"""Why somebody was, or was not, on the screen at a minute: the answer as sentences a teacher reads."""
+"""Turns the explanation of a past minute (`selectors.explain`) into sentences for a teacher."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from django.utils.translation import gettext_lazy
 from usability.portal import words
 from usability.selectors.explain import ClassWhy, Why
 
-# What does not interrupt by its nature is told apart from what something held back.
+# Why an alert did not interrupt. "info" never would have; the others were suppressed by something.
 HELD_BACK = {
     "info": gettext_lazy("It is too slight to interrupt; it waits in the list."),
     "budget": gettext_lazy("The class’s alert budget was spent; it waits in the list."),
@@ -54,7 +54,7 @@ CLOSED_AS = {
 
 _CLICKS = gettext_lazy("%(n_count)s lately; counts from %(t_repeated)s")
 
-# Each rule's numbers (n_…) beside its thresholds (t_…).
+# A phrase for each detector that stayed below its threshold, with its numbers (n_…) and thresholds (t_…).
 BELOW = {
     "dead_click": _CLICKS,
     "error_click": _CLICKS,
@@ -87,7 +87,7 @@ BELOW = {
     "wheel_spinning": gettext_lazy("%(n_tries)s tries at the skill; counts from %(t_opportunities)s"),
 }
 
-# What a teacher could see comes first, then what was on its way, then what was not there.
+# The display order of statuses: what the teacher could see, then what was pending, then what was absent.
 _ORDER = (
     "interrupted",
     "listed",
@@ -108,7 +108,7 @@ SYMBOLS = {"bad": "critical", "warn": "medium", "calm": "info"}
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One thing that was there, in words; `tone` is bad, warn or calm, as the page's notes are."""
+    """One explanation in words. `tone` is bad, warn or calm, as for the page's notes."""
 
     title: str
     sentences: tuple[str, ...]
@@ -116,13 +116,13 @@ class Answer:
 
     @property
     def symbol(self) -> str:
-        """The icon beside it: the tone is not told by colour alone."""
+        """The icon for the tone, so that colour is not the only cue."""
         return SYMBOLS[self.tone]
 
 
 @dataclass(frozen=True, slots=True)
 class Below:
-    """A rule that found too little: what it found and from where it counts."""
+    """A detector that stayed below its threshold. `found` gives its numbers and the threshold."""
 
     rule: str
     found: str
@@ -131,7 +131,7 @@ class Below:
 
 @dataclass(frozen=True, slots=True)
 class Answers:
-    """What the page says about a minute."""
+    """Everything that the page says about one minute."""
 
     answers: tuple[Answer, ...]
     below: tuple[Below, ...]
@@ -140,9 +140,10 @@ class Answers:
 
 
 def minute_of(text: str) -> datetime | None:
-    """The end of the minute in a form's field (in the page's time zone), or a moment with its offset; else None.
+    """Parse a datetime and return the end of its minute, or None if `text` is invalid.
 
-    The whole minute is looked at, so that what began within it is in the answer.
+    A value without an offset is in the current time zone. Using the end of the minute includes whatever began
+    within it.
     """
     try:
         found = parse_datetime(text)
@@ -155,13 +156,13 @@ def minute_of(text: str) -> datetime | None:
 
 
 def field_of(moment: datetime) -> str:
-    """The moment's minute as the form's field holds it."""
+    """Format `moment` as the value of the form's `datetime-local` field."""
     return f"{timezone.localtime(moment):%Y-%m-%dT%H:%M}"
 
 
 def answers_of(found: ClassWhy) -> Answers:
-    """The answer of a class in words."""
-    # That nothing is known says something of the pupil only while the reports are there.
+    """Put the explanation for one class into words."""
+    # "Nothing was known" says something about the student only if the metrics have not been deleted.
     left_out = {"unknown"} if "deleted_rows" in found.not_known else set()
     shown = [
         one for one in found.explanations if one.family != _FOR_COMPARISON and one.status not in left_out
@@ -266,7 +267,7 @@ def _found(one: Why) -> str:
 
 
 def _out_of_play(one: Why) -> str:
-    """Why a rule could not speak, whatever its numbers were; "" where it could."""
+    """Return why the detector could not have fired whatever its numbers were, or "" if it could."""
     warm_up = one.thresholds.get("warm_up")
     match one.numbers:
         case {"is_mastered": 1}:
@@ -286,7 +287,7 @@ def _out_of_play(one: Why) -> str:
 
 
 def _plain(one: Why) -> str:
-    """The numbers by their names: for a rule that has no sentence."""
+    """List the numbers and thresholds by name, for a detector that has no phrase in `BELOW`."""
     numbers = ", ".join(f"{name.replace('_', ' ')} {_number(value)}" for name, value in one.numbers.items())
     limits = ", ".join(f"{name.replace('_', ' ')} {_number(value)}" for name, value in one.thresholds.items())
     return _("%(numbers)s; counts by %(limits)s") % {"numbers": numbers, "limits": limits}

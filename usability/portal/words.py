@@ -1,4 +1,4 @@
-"""What things are called on the pages: families of signals, detectors, kinds of help, presets."""
+"""Display names for signal families, detectors, kinds of help, measures and presets."""
 
 from __future__ import annotations
 
@@ -72,20 +72,20 @@ PRESETS = {
 
 
 def family(name: str) -> str:
-    """A family of signals; one that is not known by a word is its own name, with blanks."""
+    """Return the display name of a signal family. An unknown name is shown with spaces for underscores."""
     return str(FAMILIES.get(name, name.replace("_", " ").capitalize()))
 
 
 def detector(name: str) -> str:
-    """A detector, in the same way."""
+    """Return the display name of a detector."""
     return str(DETECTORS.get(name, name.replace("_", " ").capitalize()))
 
 
 def help_kind(name: str) -> str:
-    """A kind of help, in the same way."""
+    """Return the display name of a kind of help."""
     return str(HELP_KINDS.get(name, name.replace("_", " ").replace("-", " ").capitalize()))  # type: ignore[call-overload]
 
 
 def measure(name: str) -> str:
-    """What an effect is measured by, in the same way."""
+    """Return the display name of an effect's measure."""
     return str(MEASURES.get(name, name.replace("_", " ")))

@@ -22,15 +22,16 @@ register = template.Library()
 register.simple_tag(icon)
 
 SEVERITY_WORDS = {"low": "Low", "medium": "Medium", "high": "High", "critical": "Critical"}
-# Two a pupil, and about a kilobyte each.
+# The size of the cache behind `part`. A student needs two entries of about a kilobyte each.
 PARTS_KEPT = 16_384
 
 
 @register.simple_tag(takes_context=True)
 def part(context: template.Context, name: str, **given: Hashable) -> SafeString:
-    """As `include … only`, but drawn once for equal values: from one picture to the next few pupils change.
+    """Render a template like `include … only`, caching the result by the given values.
 
-    The template may depend on nothing but these values, the language and the time zone.
+    Few students change between two renderings of a class. The template must depend on nothing but these
+    values, the language and the time zone.
     """
     if part not in context.render_context:
         context.render_context[part] = translation.get_language(), timezone.get_current_timezone()
@@ -44,7 +45,7 @@ def _drawn(name: str, _locale: Hashable, **given: Hashable) -> SafeString:
 
 @register.simple_tag
 def severity(level: str) -> SafeString:
-    """Shape, word and colour of a severity."""
+    """Render a severity as an icon and a word, in its colour."""
     return format_html(
         '<span class="sev sev-{}">{}{}</span>',
         level,
@@ -55,7 +56,7 @@ def severity(level: str) -> SafeString:
 
 @register.filter
 def minutes(span: timedelta | float | None) -> str:
-    """A duration as a teacher reads it: `40 s`, `9 min`, `2 h 5 min`; an unknown one is a dash."""
+    """Format a duration as `40 s`, `9 min` or `2 h 5 min`, and None as a dash."""
     if span is None:
         return "–"
     seconds = max(0, int(span.total_seconds() if isinstance(span, timedelta) else span))
@@ -68,32 +69,35 @@ def minutes(span: timedelta | float | None) -> str:
 
 @register.filter
 def since(moment: datetime | None, now: datetime | None = None) -> timedelta | None:
-    """How long ago `moment` was."""
+    """Return how long ago `moment` was."""
     return None if moment is None else (now or timezone.now()) - moment
 
 
 @register.simple_tag
 def strip_marks(strip: Strip) -> tuple[charts.Placed, ...]:
-    """The marks of an evidence strip, placed."""
+    """Return the positions of an activity strip's marks."""
     return charts.placed_on_strip(strip)
 
 
 @register.simple_tag
 def strip_band(strip: Strip) -> tuple[float, float] | None:
-    """The pupil's usual range of corrections on an evidence strip."""
+    """Return the top and height of the band that shows the student's usual range of corrections."""
     return charts.band_on_strip(strip)
 
 
 @register.simple_tag
 def seat_corner(place: str) -> tuple[int, int] | None:
-    """Upper left corner of seat `C2` on the locator, a grid of 6 by 5 dots 5 units apart; None where it has no dot."""
+    """Return the upper left corner of a seat such as `C2` on the locator, or None if it is outside it.
+
+    The locator is the miniature seat map on a card: a grid of 6 by 5 dots, 5 units apart.
+    """
     column, row = "ABCDEF".find(place[:1]), place[1:]
     if not place or column < 0 or row not in {"1", "2", "3", "4", "5"}:
         return None
     return 5 * column - 1, 5 * int(row) - 6
 
 
-# What a measure counts, before and after; more is better in each.
+# The before and after figures as a phrase, by measure. Higher is better for each.
 EFFECT_FACTS = {
     "right_answers": gettext_lazy(
         "%(before)d %% right before (%(before_n)d answers), %(after)d %% after (%(after_n)d)"
@@ -120,7 +124,7 @@ EFFECT_VERDICTS = {
 
 @register.filter
 def verdict(effect: Effect) -> str:
-    """The verdict alone, in the words of its measure."""
+    """Return the effect's verdict, worded for its measure."""
     if effect.verdict == "insufficient_data" or effect.before is None or effect.after is None:
         return _("too little data to say")
     found = EFFECT_VERDICTS.get(effect.measure, {}).get(effect.verdict)
@@ -129,7 +133,7 @@ def verdict(effect: Effect) -> str:
 
 @register.filter
 def in_words(effect: Effect) -> str:
-    """What came after help, with its counts; never a claim that the help did it."""
+    """Return the effect's verdict and figures, worded so as not to claim that the help caused them."""
     said = verdict(effect)
     if effect.verdict == "insufficient_data" or effect.before is None or effect.after is None:
         return said
@@ -145,7 +149,7 @@ def in_words(effect: Effect) -> str:
 
 @register.filter
 def beside_unhelped(effect: Effect) -> str:
-    """How that compares with moments of the same kind in which nobody helped; empty where there is no verdict."""
+    """Compare the effect with similar moments in which nobody helped. Return "" if there is no verdict."""
     if effect.verdict == "insufficient_data":
         return ""
     if effect.unhelped_before is None or effect.unhelped_after is None:
@@ -174,13 +178,13 @@ def beside_unhelped(effect: Effect) -> str:
 
 @register.filter
 def share(value: float | None) -> str:
-    """A share in whole per cent; an unknown one is a dash."""
+    """Format a share as a whole percentage, and None as a dash."""
     return "–" if value is None else _("%(n)d %%") % {"n": round(100 * value)}
 
 
 @register.simple_tag
 def interval(low: float | None, high: float | None) -> str:
-    """An interval of shares in whole per cent."""
+    """Format an interval of shares in whole percentages."""
     return (
         "–"
         if low is None or high is None
@@ -194,25 +198,25 @@ def interval(low: float | None, high: float | None) -> str:
 
 @register.filter
 def family_words(name: str) -> str:
-    """A family of signals as a teacher calls it."""
+    """Return the display name of a signal family."""
     return words.family(name)
 
 
 @register.filter
 def measure_words(name: str) -> str:
-    """What an effect is measured by."""
+    """Return the display name of an effect's measure."""
     return words.measure(name)
 
 
 @register.filter
 def kind_words(name: str) -> str:
-    """A kind of help as a teacher calls it."""
+    """Return the display name of a kind of help."""
     return words.help_kind(name)
 
 
 @register.simple_tag
 def rating_boxes(rating: int) -> SafeString:
-    """Five boxes, `rating` of them filled; the number stands beside them."""
+    """Render five boxes, `rating` of them filled. Screen readers skip them and read the number beside them."""
     boxes = format_html_join(
         "",
         '<rect class="{}" x="{}" y="1" width="12" height="12" rx="2"/>',
