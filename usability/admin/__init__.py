@@ -1,4 +1,4 @@
-"""Django admin of the usability half: rosters and settings can be edited, what was measured is a window."""
+"""The Django admin of the usability half. Rosters and settings are editable; measured data is read-only."""
 
 from usability.admin import apps, backtests, bookkeeping, detected, profiles, reported, roster, xapi
 

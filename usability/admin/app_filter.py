@@ -1,4 +1,4 @@
-"""A filter by app that has a word for rows of no app in particular."""
+"""A list filter by app name that labels the empty name."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from django.utils.translation import gettext as _
 
 
 class AppFilter(admin.AllValuesFieldListFilter):
-    """The apps there are; a row without an app's name is about every app."""
+    """Filters by app name. A row with an empty name applies to every app."""
 
     def choices(self, changelist: ChangeList) -> Iterator[dict[str, Any]]:
-        """Each with words to show: a link must have a name."""
+        """Yield the choices, labelling the empty one so that its link has text."""
         for choice in super().choices(changelist):
             yield {**choice, "display": choice["display"] or _("every app")}

@@ -1,4 +1,4 @@
-"""The apps, and what those who make them have to put right: refused metrics by reason, clicks that did nothing."""
+"""Admin pages for apps and their health: rejected metrics by reason, and clicks that failed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from usability.selectors.apps import ITEMS_SHOWN
 SPANS = {"day": timedelta(days=1), "week": timedelta(days=7), "month": timedelta(days=30)}
 DEFAULT_SPAN = "day"
 
-# What a reason means, and what an app does about it.
+# For each rejection reason, what it means and how the app's developer can fix it.
 ADVICE = {
     "bad_id": "An id has a blank, a sign that ids do not have, or is too long. Send ids, never text.",
     "bad_value": "metric_value is no number of its range; an answer is 1 or 0.",
@@ -44,7 +44,7 @@ NO_METRIC = "An xAPI statement or Caliper event of which no metric is made; docs
 
 
 class AppForm(forms.ModelForm):
-    """An app, with its own metric types as lines."""
+    """An app, with its custom metric types entered one per line."""
 
     metric_types = forms.CharField(
         required=False,
@@ -54,16 +54,16 @@ class AppForm(forms.ModelForm):
 
     class Meta:
         model = App
-        # Nothing heeds `allowed_origins`: the keys of an app say from which pages they may be used.
+        # `allowed_origins` is left out because nothing reads it. Each API key lists its own allowed origins.
         fields = ("name", "title", "metric_types")
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        kept = self.instance.metric_types  # any JSON was taken once, and is put right here
+        kept = self.instance.metric_types  # older rows may hold any JSON, which saving this form repairs
         self.initial["metric_types"] = "\n".join(map(str, kept if isinstance(kept, list) else [kept]))
 
     def clean_metric_types(self) -> list[str]:
-        """The lines."""
+        """Split the text into a list of valid metric types."""
         names = self.cleaned_data["metric_types"].split()
         if not all(is_id(name, TYPE_LIMIT) for name in names):
             raise forms.ValidationError(f"Each is 1 to {TYPE_LIMIT} of letters, digits and . _ : / -")
@@ -79,7 +79,7 @@ class AppAdmin(RosterAdmin):
     search_fields = ["name", "title"]
 
     def get_list_display(self, request: HttpRequest) -> list[str]:
-        """The link for those whom it lets in."""
+        """Show the health link only to users who may open it."""
         may_follow = self.admin_site.get_model_admin(AppHealthCount).has_view_permission(request)
         return [name for name in self.list_display if may_follow or name != "health"]
 
@@ -99,7 +99,7 @@ class AppHealthCountAdmin(Growing):
     ordering = ["-hour"]
 
     def get_urls(self) -> list[URLPattern]:
-        """Our pages before Django's."""
+        """Add the health pages, ahead of Django's catch-all patterns."""
         wrap = self.admin_site.admin_view
         return [
             path("apps/", wrap(self.apps_view), name="usability_apps_health"),
@@ -108,14 +108,14 @@ class AppHealthCountAdmin(Growing):
         ]
 
     def apps_view(self, request: HttpRequest) -> HttpResponse:
-        """Every app with its counts, those with refused metrics first."""
+        """List every app with its counts, those with rejected metrics first."""
         span, since, until = self._span(request)
         apps = selectors.health_of_apps(who=principal_in_admin(request.user), since=since, until=until)
         context = {"apps": apps, "spans": SPANS, "span": span, "since": since, "most": ITEMS_SHOWN}
         return self.page(request, "admin/usability/apphealthcount/apps.html", "Health of the apps", **context)
 
     def app_view(self, request: HttpRequest, app_name: str) -> HttpResponse:
-        """One app: what was refused, hour by hour and with advice, and where clicks did nothing."""
+        """Show one app's rejected metrics, by hour and with advice, and its failed clicks."""
         span, since, until = self._span(request)
         who = principal_in_admin(request.user)
         try:

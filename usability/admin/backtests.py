@@ -1,4 +1,7 @@
-"""Back-tests in the admin: a form, a run beside the workers, a page of what came out, a new profile version."""
+"""Admin pages for back-tests: request one, follow its run, and save its parameters as a profile version.
+
+The admin only queues a back-test. It runs in a process beside a detection worker.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ from usability.portal import words
 from usability.services.profiles import save_candidate
 
 MOMENT = "%Y-%m-%dT%H:%M"
-# The fields of a wish by the names of the form.
+# Maps the field names in a `WishError` to those of the form.
 FIELDS = {
     "classroom": "classrooms",
     "set": "changes",
@@ -43,7 +46,7 @@ FIELDS = {
 
 
 def moment_field(label: str) -> forms.DateTimeField:
-    """A moment in UTC as the browser's own control gives it."""
+    """Return a field for a UTC time that uses the browser's `datetime-local` control."""
     return forms.DateTimeField(
         label=label,
         input_formats=[MOMENT, "%Y-%m-%dT%H:%M:%S"],
@@ -52,7 +55,7 @@ def moment_field(label: str) -> forms.DateTimeField:
 
 
 class AskForm(forms.ModelForm):
-    """What to replay, and through which parameters."""
+    """A request for a back-test: which metrics to replay, and with which parameters."""
 
     classrooms = forms.ModelMultipleChoiceField(
         Classroom.objects.none(),
@@ -82,7 +85,7 @@ class AskForm(forms.ModelForm):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.fields["classrooms"].queryset = Classroom.objects.filter(is_archived=False).order_by("name")
-        # An app need not be registered to report, or to have a profile.
+        # Include the apps that only have a profile: an app need not be registered to report or to have one.
         tuned = DetectorProfile.objects.exclude(app_name="").order_by().values_list("app_name", flat=True)
         apps = sorted(App.objects.order_by().values_list("name", flat=True).union(tuned))
         self.fields["app_name"].choices = [("", "every app"), *((name, name) for name in apps)]
@@ -99,7 +102,7 @@ class AskForm(forms.ModelForm):
         self.fields["until"].initial = now
 
     def clean(self) -> dict[str, Any]:
-        """Whatever the fold would refuse is told at its field."""
+        """Build the back-test's request (its `wish`), and attach each error to its form field."""
         found = super().clean() or self.cleaned_data
         if self.errors:
             return found
@@ -119,7 +122,7 @@ class AskForm(forms.ModelForm):
 
 
 def _profiles(named: str | None) -> list[DetectorProfile]:
-    """Those in use, and the one whose page has led here."""
+    """Return the profiles to offer: those not retired, plus the one with the id `named`, whatever its state."""
     rows = DetectorProfile.objects.select_related("classroom")
     found = list(
         rows.exclude(state=ProfileState.RETIRED).order_by("app_name", "classroom__name", "-version")[:200]
@@ -131,7 +134,7 @@ def _profiles(named: str | None) -> list[DetectorProfile]:
 
 @admin.register(BackTest)
 class BackTestAdmin(Window):
-    """Asked for here, run beside a worker, shown here."""
+    """Queues back-tests and shows their progress and results."""
 
     list_display = ["created_at", "created_by", "what", "changes_in_words", "state", "outcome"]
     list_filter = ["state", "created_at"]
@@ -149,7 +152,7 @@ class BackTestAdmin(Window):
         return request.user.has_perm("usability.add_backtest")
 
     def get_urls(self) -> list[Any]:
-        """The run's state as a fragment, and saving what was tried."""
+        """Add the URLs of the progress fragment and of saving the tested parameters."""
         view = self.admin_site.admin_view
         return [
             path("<uuid:key>/state/", view(self.state_view), name="usability_backtest_state"),
@@ -160,18 +163,18 @@ class BackTestAdmin(Window):
     def add_view(
         self, request: HttpRequest, form_url: str = "", extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """The form, with all parameters listed below it."""
+        """Show the form, with all parameters listed below it."""
         context = {"title": "New back-test", "parameters": parameters(), **(extra_context or {})}
         return super().add_view(request, form_url, context)
 
     def save_model(self, request: HttpRequest, obj: BackTest, form: Any, change: bool) -> None:  # noqa: FBT001
-        """Queue it."""
+        """Queue the back-test instead of saving `obj` directly."""
         row = queue.ask(from_json(obj.wish), who=principal_in_admin(request.user))
         obj.pk, obj.created_by = row.pk, row.created_by
         obj._state.adding = False
 
     def _refused(self, request: HttpRequest, refusal: UsabilityError) -> HttpResponse:
-        """Back to the list with the reason."""
+        """Return to the list and show the error."""
         messages.error(request, refusal.detail)
         return HttpResponseRedirect(reverse("admin:usability_backtest_changelist"))
 
@@ -182,7 +185,7 @@ class BackTestAdmin(Window):
         form_url: str = "",
         extra_context: dict[str, Any] | None = None,
     ) -> HttpResponse:
-        """The form, or the page of a run."""
+        """Show the form for a new back-test, or the result page of an existing one."""
         if object_id is not None:
             return self.result_view(request, object_id)
         try:
@@ -193,14 +196,14 @@ class BackTestAdmin(Window):
     def response_add(
         self, request: HttpRequest, obj: BackTest, post_url_continue: str | None = None
     ) -> HttpResponse:
-        """To the page of the run."""
+        """Redirect to the page of the new back-test, if the user may view it."""
         if not self.has_view_permission(request):
             messages.warning(request, "It is queued. Its result needs the permission “Can view back-test”.")
             return HttpResponseRedirect(reverse("admin:index"))
         return HttpResponseRedirect(reverse("admin:usability_backtest_change", args=[obj.pk]))
 
     def result_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
-        """How far it is, or what came out."""
+        """Show the back-test's progress or its result."""
         try:
             key = UUID(object_id)
         except ValueError:
@@ -211,14 +214,14 @@ class BackTestAdmin(Window):
         )
 
     def state_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
-        """The part of the page that changes while it runs."""
+        """Render the part of the result page that is polled during the run."""
         return render(
             request, "admin/usability/backtest/_state.html", _result_context(self._row(request, key))
         )
 
     @method_decorator(require_POST)
     def save_view(self, request: HttpRequest, key: UUID) -> HttpResponse:
-        """What was tried, as a new version."""
+        """Save the tested parameters as a new profile version."""
         row = self._row(request, key)
         back = HttpResponseRedirect(reverse("admin:usability_backtest_change", args=[key]))
         if not request.user.has_perm("usability.add_detectorprofile"):
@@ -268,7 +271,7 @@ FAMILY_ORDER = tuple(words.FAMILIES)
 
 
 def _result_context(row: BackTest) -> dict[str, Any]:
-    """What the pages of a run show."""
+    """Return the template context for the result page and its fragment."""
     wish = row.wish
     names = dict(Classroom.objects.filter(pk__in=wish["classrooms"]).values_list("pk", "name"))
     profile = wish["profile"]
@@ -312,7 +315,7 @@ def _result_context(row: BackTest) -> dict[str, Any]:
 
 
 def _shown(example: dict[str, Any]) -> dict[str, Any]:
-    """An example with its moment, its words, and the page of the pupil at that moment."""
+    """Add to an example its parsed time, its family's display name and a link to the student's page then."""
     at = parse_datetime(example["at"])
     link = ""
     if settings.GAIA.teacher_dashboard_enabled and example["student_id"] and at is not None:

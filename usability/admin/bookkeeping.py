@@ -1,4 +1,4 @@
-"""What keeps detection exactly once, and the record of who looked at whom."""
+"""Admin pages for the access log and the tables that make detection exactly-once."""
 
 from __future__ import annotations
 

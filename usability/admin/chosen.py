@@ -1,4 +1,8 @@
-"""Rows inside a form that name another row: whom they name is read once for all of them."""
+"""Inline forms whose autocomplete fields cost one query in total, instead of one per row.
+
+Django's autocomplete widget looks up its selected object separately for every row. Here the inline loads them
+all with `select_related`, and each form hands its object to the widget.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +18,23 @@ from gaia_site.admin_site import can_hold
 
 
 def save_changed(obj: Model, form: forms.ModelForm, *, change: bool) -> None:
-    """What was changed in the form and no other column. Raises DatabaseError where the row has gone: it is not made again."""
+    """Save a new row, or only the columns of an existing row that the form changed.
+
+    Raise `DatabaseError` if the row has been deleted in the meantime, instead of recreating it.
+    """
     obj.save(update_fields=[*form.changed_data, "updated_at"] if change else None)
 
 
 class ChosenSelect(AutocompleteSelect):
-    """A field to search in. Django's reads who is chosen in each row anew; this one may be told."""
+    """An autocomplete widget that can be given its selected object as `chosen`, to save a query."""
 
     chosen: Model | None = None
 
     def optgroups(self, name: str, value: list[str], attr: dict[str, Any] | None = None) -> list[Any]:
-        """The one that is chosen."""
+        """Return the selected option, without a query if it is `chosen`."""
         key = self.choices.field.prepare_value(self.chosen) if self.chosen else None
         if not self.is_required or value != [str(key)]:
-            # What the form has refused is shown again, and Django would look for it.
+            # An invalid value is rendered again with its error, and Django's lookup would raise on it.
             keys = [one for one in value if can_hold(self.field.target_field, str(one))]
             return super().optgroups(name, keys, attr)
         label = self.choices.field.label_from_instance(self.chosen)
@@ -35,50 +42,51 @@ class ChosenSelect(AutocompleteSelect):
 
 
 class ChosenForm(forms.ModelForm):
-    """One row, which tells its fields whom it names."""
+    """An inline row's form, which gives each `ChosenSelect` the related object that is already loaded."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         if self.instance._state.adding:
             return
         for name, field in self.fields.items():
-            select = getattr(field.widget, "widget", None)  # within Django's links to add and to change
+            select = getattr(field.widget, "widget", None)  # unwrap Django's RelatedFieldWidgetWrapper
             if isinstance(select, ChosenSelect):
                 select.chosen = getattr(self.instance, name)
             else:
-                field.show_hidden_initial = True  # changed is what differs from the page, not from the row
+                # Detect changes against the page as loaded, not the current row.
+                field.show_hidden_initial = True
 
 
 class NamedFormSet(forms.BaseInlineFormSet):
-    """Rows whose fields have names: Django gives a table headings, which no screen reader takes for labels."""
+    """An inline formset that labels its fields, since screen readers do not use column headings as labels."""
 
     def add_fields(self, form: forms.ModelForm, index: int | None) -> None:
-        """With the name of its column in each field."""
+        """Give each field its column's name as `aria-label`."""
         super().add_fields(form, index)
         for bound in form:
             bound.field.widget.attrs["aria-label"] = bound.label
 
     def save_existing(self, form: forms.ModelForm, obj: Model, commit: bool = True) -> Model:  # noqa: FBT001, FBT002
-        """As the row that they are in."""
+        """Save only the changed columns, as for the parent row."""
         save_changed(obj, form, change=True)
         return obj
 
 
 class ChosenInline(admin.TabularInline):
-    """Rows whose `autocomplete_fields` cost one query, however many rows there are."""
+    """An inline whose `autocomplete_fields` cost one query, however many rows there are."""
 
     form = ChosenForm
     formset = NamedFormSet
     extra = 0
 
     def get_queryset(self, request: HttpRequest) -> QuerySet:
-        """With those they name."""
+        """Load the objects of `autocomplete_fields` in the same query."""
         return super().get_queryset(request).select_related(*self.autocomplete_fields)
 
     def formfield_for_foreignkey(
         self, db_field: ForeignKey, request: HttpRequest, **kwargs: Any
     ) -> forms.ModelChoiceField:
-        """The fields that can be told whom they name."""
+        """Use `ChosenSelect` for the autocomplete fields."""
         if db_field.name in self.autocomplete_fields:
             kwargs["widget"] = ChosenSelect(db_field, self.admin_site)
         return super().formfield_for_foreignkey(db_field, request, **kwargs)

@@ -1,4 +1,4 @@
-"""What was detected and what teachers did about it."""
+"""Admin pages for frustration events, alerts, interventions, help requests and class snapshots."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class OpenFilter(admin.SimpleListFilter):
 
 
 class StateFilter(admin.ChoicesFieldListFilter):
-    """Open ones are looked for among the few that are open."""
+    """Filters by state. For an open state it adds the `open()` condition, so that few rows are searched."""
 
     def queryset(self, request: HttpRequest, queryset: QuerySet) -> QuerySet:
         rows = super().queryset(request, queryset)
@@ -55,7 +55,7 @@ class StateFilter(admin.ChoicesFieldListFilter):
 
 
 def each(request: HttpRequest, rows: QuerySet, verb: Callable[..., Any], done: str) -> None:
-    """Call a service for each chosen row and say how many it took; a refused one is told by its reason."""
+    """Call the service `verb` for each row. Report how many succeeded, and the reason for each refusal."""
     taken = 0
     for row in rows:
         try:
@@ -68,7 +68,7 @@ def each(request: HttpRequest, rows: QuerySet, verb: Callable[..., Any], done: s
 
 
 def numbers_in_words(details: dict[str, Any]) -> str:
-    """What each detector found of an episode, with the thresholds it was held against."""
+    """Describe what each detector found in an episode, with the thresholds that applied."""
     said = []
     for finding in details.get("findings", ()):
         thresholds = finding.get("thresholds", {})
@@ -123,7 +123,7 @@ class FrustrationEventAdmin(OfLearner, Growing):
     ]
 
     def get_fieldsets(self, request: HttpRequest, obj: FrustrationEvent | None = None) -> list[Any]:
-        """The way to the pupil's page is for those to whom every pupil's opens."""
+        """Show the link to the student's portal page only to admins, who may open any student's page."""
         if settings.GAIA.teacher_dashboard_enabled and principal_of_user(request.user).is_admin:
             return self.fieldsets
         return [
@@ -132,7 +132,7 @@ class FrustrationEventAdmin(OfLearner, Growing):
         ]
 
     def actions_for(self, request: HttpRequest, event: FrustrationEvent) -> list[str]:
-        """What nobody has done yet."""
+        """Offer only the actions that have not been taken yet."""
         done = {"acknowledge": event.acknowledged_at, "resolve": event.resolved_at}
         return [action for action, at in done.items() if at is None]
 
@@ -185,7 +185,7 @@ class InterventionInline(admin.TabularInline):
     readonly_fields = ["what_came_after"]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet:
-        """With the teachers' names."""
+        """Load the teachers in the same query."""
         return super().get_queryset(request).select_related("teacher")
 
     @admin.display(description="what came after")
@@ -253,12 +253,12 @@ class TeacherDashboardAlertAdmin(OfLearner, Growing):
     actions = ["resolve", "dismiss"]
 
     def actions_for(self, request: HttpRequest, alert: TeacherDashboardAlert) -> list[str]:
-        """None once it is closed."""
+        """Offer no actions once the alert is closed."""
         return self.actions if alert.is_open else []
 
     @admin.display(description="interrupts", ordering="is_interrupting")
     def interrupts(self, alert: TeacherDashboardAlert) -> str:
-        """In words: that an alert only stands in the list is ordinary, and no cross."""
+        """Use words instead of Django's red cross, because it is normal for an alert not to interrupt."""
         return "calls the teacher" if alert.is_interrupting else "in the list only"
 
     @admin.display(description="pupil")
@@ -346,12 +346,12 @@ class InterventionAdmin(OfLearner, Growing):
 
 
 def rounded(mean: float | None) -> str:
-    """As far as it means something."""
+    """Format a mean with two decimals, and None as a dash."""
     return "–" if mean is None else f"{mean:.2f}"
 
 
 def effect_in_words(intervention: Intervention) -> str:
-    """What came after one intervention, with its counts."""
+    """Describe the measured effect of an intervention, with its counts."""
     found = effect_of(intervention)
     return gaia.in_words(found) if found else "not measured yet"
 

@@ -1,4 +1,4 @@
-"""Lists of what grows by the year: no page of one reads all rows, however it is filtered, searched or turned."""
+"""A base admin for tables that grow without bound. No filter, search or page of a list reads all rows."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ PAGES_MOST = 200
 
 
 class EstimatingPaginator(Paginator):
-    """Counts as far as `COUNTED_MOST`, and beyond by the planner's estimate: to count a year takes longer than its page.
+    """A paginator that counts up to `COUNTED_MOST` rows, and uses the planner's estimate beyond that.
 
-    Its pages end before the way to the last one is that long; who wants older rows narrows the list.
+    Counting a year of rows would take longer than reading the page. The number of pages is capped too,
+    because a large offset is just as slow. To see older rows, narrow the list with a filter.
     """
 
     @cached_property
     def count(self) -> int:
-        """How many rows there are, or about."""
+        """The number of rows: exact below `COUNTED_MOST`, and otherwise an estimate."""
         counted = self.object_list.order_by()[:COUNTED_MOST].count()
         if counted < COUNTED_MOST:
             return counted
@@ -34,16 +35,16 @@ class EstimatingPaginator(Paginator):
 
     @cached_property
     def num_pages(self) -> int:
-        """At most `PAGES_MOST`."""
+        """The number of pages, capped at `PAGES_MOST`."""
         return min(super().num_pages, PAGES_MOST)
 
 
 class Growing(Window):
-    """Ordered by time, newest first, and by nothing else."""
+    """A read-only admin for a large table, which can be sorted only by time and shows the newest rows first."""
 
     paginator = EstimatingPaginator
-    show_facets = admin.ShowFacets.NEVER  # each would count all rows
+    show_facets = admin.ShowFacets.NEVER  # each facet would count all rows
 
     def get_sortable_by(self, request: HttpRequest) -> list[str]:
-        """The time alone."""
+        """Allow sorting only by the time column in `ordering`."""
         return [name.removeprefix("-") for name in self.ordering]

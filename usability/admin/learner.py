@@ -1,4 +1,4 @@
-"""Rows about single learners: who opens one, or a list that is about one learner alone, is noted."""
+"""Access logging for admin pages about individual students."""
 
 from __future__ import annotations
 
@@ -11,18 +11,21 @@ from usability import services
 
 
 class OfLearner(admin.ModelAdmin):
-    """`look` is what the record of looks calls it."""
+    """An admin that logs access to a student's row, or to a list that is about one student only.
+
+    `look` is the action under which the access log records it.
+    """
 
     look: ClassVar[str]
 
     def learner_of(self, row: Any) -> str | None:
-        """The pseudonym of whom the row is about; None: the whole class."""
+        """Return the pseudonym of the row's student, or None if the row is about a whole class."""
         return row.student_id
 
     def render_change_form(
         self, request: HttpRequest, context: Any, *args: Any, **kwargs: Any
     ) -> HttpResponse:
-        """The page of one row."""
+        """Log the access and render the row's page."""
         row = kwargs.get("obj")
         if row is not None:
             self._note(request, {self.learner_of(row)})
@@ -31,12 +34,12 @@ class OfLearner(admin.ModelAdmin):
     def changelist_view(
         self, request: HttpRequest, extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """The list; whoever searches for one learner reads that learner's record."""
+        """Render the list, and log the access if it shows one student or was a search for one."""
         answer = super().changelist_view(request, extra_context)
         shown = (getattr(answer, "context_data", None) or {}).get("cl")
         if shown is not None:
             learners = {self.learner_of(row) for row in shown.result_list}
-            # A pseudonym also finds those that it is a part of.
+            # A search for a pseudonym also finds those that contain it, so prefer the exact match.
             self._note(request, learners & {shown.query.strip()} or learners)
         return answer
 

@@ -1,4 +1,7 @@
-"""Detector profiles: versions are written once; what changes is whether they are a draft, in shadow, active."""
+"""Admin pages for detector profiles.
+
+A profile version is immutable. Only its state changes, between draft, shadow, active and retired.
+"""
 
 from __future__ import annotations
 
@@ -39,14 +42,14 @@ SHADOW_DAYS = 14
 
 
 class PrettyJSON(json.JSONEncoder):
-    """Stored JSON as a person edits it."""
+    """A JSON encoder that indents and sorts keys, for editing by hand."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **(kwargs | {"indent": 2, "sort_keys": True}))
 
 
 class ProfileForm(forms.ModelForm):
-    """A new version; it is told where detection would not accept it."""
+    """A new profile version, validated as detection would validate it."""
 
     class Meta:
         model = DetectorProfile
@@ -84,7 +87,8 @@ class ProfileForm(forms.ModelForm):
         self.initial["opened_at"] = timezone.now().isoformat()
         if "classroom" in self.fields:
             offered = Q(is_archived=False)
-            # The class it begins from, archived or not: else a browser would choose every class.
+            # Also offer the preselected class if it is archived. Otherwise the browser would fall back to the
+            # first option, "every class".
             named = str(self.data.get("classroom") or self.initial.get("classroom"))
             if re.fullmatch(UUIDConverter.regex, named):
                 offered |= Q(pk=named)
@@ -99,24 +103,24 @@ class ProfileForm(forms.ModelForm):
             self.fields["state"].initial = ProfileState.DRAFT
 
     def clean_app_name(self) -> str:
-        """One under which metrics can come, or none."""
+        """Require a valid app name, or none."""
         if name := self.cleaned_data["app_name"]:
             valid_id(name)
         return name
 
     def clean_parameters(self) -> dict[str, Any]:
-        """An object, empty where nothing differs."""
+        """Require a JSON object, which is empty if all parameters have their defaults."""
         found = self.cleaned_data["parameters"] or {}
         if not isinstance(found, dict):
             raise ValidationError('An object such as {"error_streak": {"warn": 4}}.')
         if found.keys() & {"budget", "quiet_hours"}:
             raise ValidationError("Budget and quiet hours are set in the fields above.")
-        if unheeded := found.keys() & {"preset", "name", "version"}:  # `profile_of` passes over them
+        if unheeded := found.keys() & {"preset", "name", "version"}:  # `profile_of` ignores these
             raise ValidationError(f"{min(unheeded)}: is not a parameter")
         return found
 
     def clean(self) -> dict[str, Any]:
-        """The whole profile as detection would take it."""
+        """Validate the whole profile, and reject it once if another version became active since the form opened."""
         found = super().clean() or self.cleaned_data
         if self.errors:
             return found
@@ -129,7 +133,7 @@ class ProfileForm(forms.ModelForm):
         opened_at = found["opened_at"]
         if opened_at and (newer := made_active_since(opened_at, row.classroom, row.app_name)):
             self.data = self.data.copy()
-            self.data["opened_at"] = newer.state_at.isoformat()  # of this one they have been told now
+            self.data["opened_at"] = newer.state_at.isoformat()  # so that the next save goes through
             words = "Nothing was saved: {} since this form was opened. Take over what shall stay of it, and save again."
             raise ValidationError(format_html(words, _made_active(newer)))
         return found
@@ -137,7 +141,7 @@ class ProfileForm(forms.ModelForm):
 
 @admin.register(DetectorProfile)
 class DetectorProfileAdmin(Window):
-    """Versions with their states, what each would have raised in shadow, and who did what."""
+    """Lists profile versions with their states, their authors and what they would have raised in shadow."""
 
     list_display = [
         *("place", "version", "state", "state_at", "budget", "created_by", "note"),
@@ -154,7 +158,7 @@ class DetectorProfileAdmin(Window):
         return request.user.has_perm("usability.add_detectorprofile")
 
     def get_fieldsets(self, request: HttpRequest, obj: DetectorProfile | None = None) -> list[Any]:
-        """A form for a new version, a page of words for one that is there."""
+        """Return the form's fields for a new version, or a read-only description of an existing one."""
         if obj is None:
             return [
                 ("Where it holds", {"fields": ["classroom", "app_name", "state", "note", "opened_at"]}),
@@ -178,13 +182,13 @@ class DetectorProfileAdmin(Window):
         ]
 
     def get_readonly_fields(self, request: HttpRequest, obj: DetectorProfile | None = None) -> list[str]:
-        """All of a version that is there."""
+        """Add the computed fields that describe an existing version."""
         if obj is None:
             return []
         return ["place", "budget", "quiet", "differences", "shadow"]
 
     def get_changeform_initial_data(self, request: HttpRequest) -> dict[str, Any]:
-        """A new version begins from another where `from` names it."""
+        """Prefill the form from the version named by the `from` query parameter."""
         initial = super().get_changeform_initial_data(request)
         key = request.GET.get("from", "")
         row = (
@@ -196,18 +200,18 @@ class DetectorProfileAdmin(Window):
             name: getattr(row, name)
             for name in ("app_name", "alerts_per_10_min", "alert_burst", "parameters")
         }
-        # Stored without days, a stretch holds on all.
+        # A period stored without days applies on every day.
         quiet_hours = [{**one, "days": one.get("days") or list(DAYS)} for one in row.quiet_hours]
         return {**initial, "classroom": row.classroom_id, "quiet_hours": quiet_hours}
 
     def add_view(
         self, request: HttpRequest, form_url: str = "", extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        """The form, with all parameters listed below it."""
+        """Show the form, with all parameters listed below it."""
         return super().add_view(request, form_url, {"parameters": _parameters(), **(extra_context or {})})
 
     def save_model(self, request: HttpRequest, obj: DetectorProfile, form: Any, change: bool) -> None:  # noqa: FBT001
-        """The next version of its place, by the service that numbers them."""
+        """Save through the service, which assigns the next version number for the class and app."""
         names = ("alerts_per_10_min", "alert_burst", "quiet_hours", "parameters")
         made = save_version(
             who=principal_in_admin(request.user),
@@ -223,7 +227,7 @@ class DetectorProfileAdmin(Window):
     # ------------------------------------------------------------ states
 
     def actions_for(self, request: HttpRequest, row: DetectorProfile) -> list[str]:
-        """One that is active can only retire."""
+        """Offer the moves to every other state. An active version can only be retired."""
         if row.is_active:
             return ["retire"]
         leads_to = {
@@ -234,7 +238,7 @@ class DetectorProfileAdmin(Window):
         return [action for action, state in leads_to.items() if state != row.state]
 
     def ways_from(self, request: HttpRequest, row: DetectorProfile) -> list[Way]:
-        """To the forms that begin from it."""
+        """Link to the forms for a new version and for a back-test, prefilled from this version."""
         tried = urlencode({"profile": row.pk, "classrooms": row.classroom_id or "", "app_name": row.app_name})
         ways = {
             "detectorprofile": Way(
@@ -271,7 +275,7 @@ class DetectorProfileAdmin(Window):
                 words = "{} after version {} was written. That one is retired now, with what it changed."
                 messages.warning(request, format_html(words, _made_active(newer), moved.version))
 
-    # ------------------------------------------------------------ words
+    # ------------------------------------------------------------ displayed fields
 
     @admin.display(description="where", ordering="classroom__name")
     def place(self, row: DetectorProfile) -> str:
@@ -343,7 +347,7 @@ def _made_active(row: DetectorProfile) -> SafeString:
 
 
 def _parameters() -> list[Parameter]:
-    """Without the budget, which has fields of its own."""
+    """Return the tunable parameters except the budget's, which has its own form fields."""
     return [one for one in parameters() if not one.name.startswith("budget.")]
 
 

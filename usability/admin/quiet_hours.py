@@ -1,4 +1,4 @@
-"""A profile's quiet hours in a form: a line for each stretch, with its two times and its days."""
+"""A form field for a profile's quiet hours, with one line per period: start, end and days."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ Stretches = list[dict[str, Any]]
 
 
 class QuietHoursWidget(forms.Widget):
-    """The stretches that there are, and empty lines for more."""
+    """Shows the existing periods, followed by empty lines for new ones."""
 
     use_fieldset = True
 
     def render(self, name: str, value: Stretches | None, *args: Any, **kwargs: Any) -> SafeString:
-        """By a template of the site, which the renderer of forms does not know."""
+        """Render with the project's template engine, because the form renderer cannot find this template."""
         lines = [*(value or ()), *[EMPTY_LINE] * EMPTY_LINES]
         return render_to_string(
             "admin/usability/_quiet_hours.html", {"name": name, "lines": lines, "days": DAYS}
         )
 
     def value_from_datadict(self, data: Any, files: Any, name: str) -> Stretches:
-        """The lines that have a time."""
+        """Return the lines in which at least one time was entered."""
         times = zip_longest(data.getlist(f"{name}_from"), data.getlist(f"{name}_until"), fillvalue="")
         return [
             {"days": [day for day in DAYS if f"{name}_{line}_{day}" in data], "from": start, "until": end}
@@ -42,12 +42,12 @@ class QuietHoursWidget(forms.Widget):
 
 
 class QuietHoursField(forms.Field):
-    """Its value is what a profile stores."""
+    """A field whose value has the format of `DetectorProfile.quiet_hours`."""
 
     widget = QuietHoursWidget
 
     def validate(self, value: Stretches) -> None:
-        """Each line is whole."""
+        """Require two valid times and at least one day on each line."""
         for line, one in enumerate(value, 1):
             if not (CLOCK.fullmatch(one["from"]) and CLOCK.fullmatch(one["until"])):
                 raise forms.ValidationError(f"Line {line} needs two times, such as 12:00 and 13:00.")

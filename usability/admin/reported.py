@@ -1,4 +1,4 @@
-"""What apps report: metrics and ratings."""
+"""Admin pages for what apps report: metrics and ratings."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DEFAULT_SPAN = "hour"
 
 
 class TimeFilter(admin.SimpleListFilter):
-    """Always one stretch of time: without it a list would read every partition."""
+    """A time filter without an "All" choice, which would make the list read every partition."""
 
     title = "time"
     parameter_name = "time"
@@ -44,7 +44,7 @@ class TimeFilter(admin.SimpleListFilter):
 
 
 class TypeFilter(admin.AllValuesFieldListFilter):
-    """The types that apps may send: to see which were sent would take all metrics."""
+    """Offers the metric types that apps may send. Finding those actually sent would scan all metrics."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -53,7 +53,7 @@ class TypeFilter(admin.AllValuesFieldListFilter):
 
 
 def since(now: datetime, span: str | None) -> datetime:
-    """The beginning of a span that ends now; an unknown span is the default one."""
+    """Return the start of the named span that ends at `now`. An unknown name means the default span."""
     return now - SPANS.get(span or DEFAULT_SPAN, SPANS[DEFAULT_SPAN])
 
 
@@ -93,7 +93,7 @@ class UsabilityMetricAdmin(OfLearner, Growing):
         return f"{(metric.received_at - metric.timestamp).total_seconds():.1f} s"
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
-        """Looks in the one day that the id tells, not in every partition."""
+        """Look only in the daily partition that the id encodes."""
         try:
             return UsabilityMetric.objects.with_id(UUID(object_id))
         except (ValueError, UsabilityMetric.DoesNotExist):

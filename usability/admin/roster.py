@@ -1,4 +1,4 @@
-"""Schools, classes, pupils and who teaches them."""
+"""Admin pages for schools, classes, students and teachers."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ LINES_A_READ = 500
 
 
 class RosteredFilter(admin.SimpleListFilter):
-    """Pupils that apps report about and no roster knows: somebody has to place them."""
+    """Filters by roster status, to find students whom apps report about but who still need a class."""
 
     title = "roster"
     parameter_name = "roster"
@@ -65,7 +65,7 @@ class RosteredFilter(admin.SimpleListFilter):
 
 
 class SchoolForm(forms.ModelForm):
-    """A school, with the zones there are to choose from."""
+    """A school, with its time zone as a choice."""
 
     time_zone = forms.ChoiceField(
         initial="UTC",
@@ -84,27 +84,34 @@ class SchoolForm(forms.ModelForm):
 
 
 def number_of(rows: QuerySet, *, by: str) -> Coalesce:
-    """How many of these rows name the listed one in `by`. Counted apart: joined, a year's alerts are there once a pupil."""
+    """Return an annotation that counts the `rows` whose field `by` refers to the outer row.
+
+    It is a subquery because joins would multiply: a year's alerts would appear once per student.
+    """
     counted = rows.filter(**{by: OuterRef("pk")}).order_by().values(by).annotate(n=Count("pk"))
     return Coalesce(Subquery(counted.values("n")), 0)
 
 
 class RosterAdmin(admin.ModelAdmin):
-    """Writes what was changed in the form and no other column: alerts are numbered and rosters imported meanwhile."""
+    """An admin that saves only the columns changed in the form.
+
+    While a form is open, workers advance a class's alert sequence and roster imports update rows. Saving
+    every column would overwrite those changes.
+    """
 
     def get_form(self, request: HttpRequest, *args: Any, **kwargs: Any) -> type[forms.ModelForm]:
-        """Changed is what differs from the page as it was opened, not from the row as it is now."""
+        """Detect changes against the page as it was loaded, not against the current row."""
         form = super().get_form(request, *args, **kwargs)
         for field in form.base_fields.values():
             field.show_hidden_initial = True
         return form
 
     def changeform_view(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponseBase:
-        """What no form can know, such as a seat that a teacher has given away meanwhile, the constraints refuse."""
+        """Report a conflict that only the database can detect, such as a seat assigned in the meantime."""
         try:
             return super().changeform_view(request, *args, **kwargs)
         except DatabaseError as error:
-            if type(error) not in (IntegrityError, DatabaseError):  # the plain one: `save` found no row
+            if type(error) not in (IntegrityError, DatabaseError):  # a plain one: `save` found no row
                 raise
             messages.error(
                 request, "Nothing was saved: a seat is taken, or somebody is there already or has gone."
@@ -147,12 +154,12 @@ class TeacherInline(ChosenInline):
 
 
 class EnrollmentForm(ChosenForm):
-    """A place in a class, which is over as soon as it has an end."""
+    """An enrollment. It ends as soon as `ended_on` is set, whatever the date."""
 
     def clean_ended_on(self) -> dt.date | None:
-        """Today or before, at the school."""
+        """Reject a date after today in the school's time zone."""
         ended_on, classroom = self.cleaned_data["ended_on"], self.fields["classroom"].parent_instance
-        if ended_on and classroom.school_id:  # without a school the class is refused anyway
+        if ended_on and classroom.school_id:  # without a school, the class's own form is invalid anyway
             today = timezone.localdate(timezone=zone_of(classroom.school.time_zone))
             if ended_on > today:
                 raise forms.ValidationError("It ends as soon as this is set: enter it when the day has come.")
@@ -167,7 +174,7 @@ class EnrollmentInline(ChosenInline):
 
 
 class ClassroomForm(forms.ModelForm):
-    """A class, with its apps as lines."""
+    """A class, with its apps entered one per line."""
 
     app_names = forms.CharField(
         label="Apps",
@@ -185,7 +192,7 @@ class ClassroomForm(forms.ModelForm):
         self.initial["app_names"] = "\n".join(self.instance.app_names)
 
     def clean_app_names(self) -> list[str]:
-        """The lines."""
+        """Split the text into a list of valid app names."""
         names = self.cleaned_data["app_names"].split()
         for name in names:
             valid_id(name)
@@ -199,7 +206,7 @@ class ClassroomAdmin(RosterAdmin):
     list_filter = ["is_archived", "school"]
     list_select_related = ["school"]
     search_fields = ["name", "subject", "sourced_id"]
-    # Teachers set them, and a form that was opened before would take that back.
+    # Teachers set these fields, and saving a form that was opened earlier would undo their change.
     readonly_fields = ["paused_until", "lesson_begun_at", "lesson_ends_at"]
     inlines = [TeacherInline, EnrollmentInline]
 
@@ -215,7 +222,11 @@ class ClassroomAdmin(RosterAdmin):
         )
 
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> tuple[Any, Any, set[str], list[str]]:
-        """Nobody may delete alerts and the like by hand: Django would send an admin looking for a permission."""
+        """Present undeletable related rows, such as alerts, as protected.
+
+        Nobody may delete them by hand, and Django's own message would send the admin looking for a
+        permission.
+        """
         deleted, counts, kept, protected = super().get_deleted_objects(objs, request)
         if kept:
             protected.append(
@@ -237,10 +248,10 @@ class ClassroomAdmin(RosterAdmin):
 
 
 class StudentForm(forms.ModelForm):
-    """A pupil, whose page has an address."""
+    """A student, whose id must be usable in the URL of their page."""
 
     def clean_student_id(self) -> str:
-        """As an import would give it."""
+        """Reject an id that cannot be linked to, as the roster import does."""
         if not can_be_linked(student_id := self.cleaned_data["student_id"]):
             raise forms.ValidationError(LINK_RULE)
         return student_id
@@ -258,12 +269,12 @@ class StudentAdmin(OfLearner, RowPage, RosterAdmin):
     actions = ["export_data", "erase_data"]
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
-        """A pseudonym stays: all that is kept of the pupil is found by it."""
+        """Make the pseudonym read-only once saved, because all of the student's data is keyed by it."""
         return ["student_id", "classes"] if obj else []
 
     @admin.display(description="classes")
     def classes(self, pupil: Student) -> SafeString | str:
-        """Each with the way to its page, where pupils are put in and taken out."""
+        """Link to each of the student's classes, whose pages are where enrollments are edited."""
         now_in = pupil.enrollments.current().values_list("classroom_id", "classroom__name")
         pages = [
             (reverse("admin:usability_classroom_change", args=[key]), name)
@@ -272,16 +283,16 @@ class StudentAdmin(OfLearner, RowPage, RosterAdmin):
         return format_html_join(", ", '<a href="{}">{}</a>', pages) or "none"
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Nobody deletes the row alone: what apps reported would stay. `erase_data` takes all of it."""
+        """Forbid deleting the row alone, which would leave the student's metrics behind. Use `erase_data`."""
         return False
 
     def has_erase_permission(self, request: HttpRequest) -> bool:
-        """Whether this person may take out or erase a pupil's data."""
+        """Return whether the user may export or erase a student's data."""
         return request.user.has_perm("usability.delete_student")
 
     @admin.action(description="Export all data (JSON lines)", permissions=["erase"])
     def export_data(self, request: HttpRequest, queryset: QuerySet[Student]) -> HttpResponseBase | None:
-        """One file for one pupil: it is for that pupil alone."""
+        """Download all data of one student. A file never covers several, because it is handed to that student."""
         pupils = list(queryset[:2])
         if len(pupils) != 1:
             messages.error(request, "Choose one pupil at a time: the file is for that pupil alone.")
@@ -298,7 +309,7 @@ class StudentAdmin(OfLearner, RowPage, RosterAdmin):
 
     @admin.action(description="Erase all data…", permissions=["erase"])
     def erase_data(self, request: HttpRequest, queryset: QuerySet[Student]) -> HttpResponseBase | None:
-        """Asks first. Erases for as long as a page may take; what is left then goes with the next time."""
+        """Ask for confirmation, then erase for up to `ERASE_S`. Repeating the action continues where it stopped."""
         pupils = list(queryset[:PUPILS_AT_ONCE])
         if "confirmed" not in request.POST:
             if (chosen := queryset.count()) > len(pupils):
@@ -322,7 +333,10 @@ class StudentAdmin(OfLearner, RowPage, RosterAdmin):
 
 
 async def _read_aside(lines: Generator[bytes, None, None]) -> AsyncIterator[bytes]:
-    """The lines, some at a time in the answer's own thread. Django would read a plain iterator to its end first."""
+    """Stream `lines` in batches, reading them in the request's own thread.
+
+    Under ASGI, Django would read a synchronous iterator to its end before sending anything.
+    """
     take = sync_to_async(lambda: b"".join(islice(lines, LINES_A_READ)))
     try:
         while some := await take():

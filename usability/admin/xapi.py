@@ -1,7 +1,7 @@
-"""The record store: a window on statements, documents and activities, for operators.
+"""Read-only admin pages for the xAPI record store: statements, documents and activities.
 
-Lists show ids, verbs and times. What a learner typed stands in the body alone, which is read one at a time, and each
-look at one is recorded.
+Lists show only ids, verbs and times. Text that a student typed appears only in a statement's body. Bodies are
+shown one at a time, and each view is recorded in the access log.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ SHOWN_CHARACTERS = 20_000
 
 
 def _shown(value: Any) -> str:
-    """A JSON value in lines, cut where it is endless."""
+    """Pretty-print a JSON value, truncated to `SHOWN_CHARACTERS`."""
     return format_html("<pre>{}</pre>", json.dumps(value, indent=2, ensure_ascii=False)[:SHOWN_CHARACTERS])
 
 
 class VoidingFilter(admin.SimpleListFilter):
-    """Statements that take another back: they point to it, and those that point have an index."""
+    """Filters for statements that void another. The condition on `target_id` lets the query use its index."""
 
     title = "voiding"
     parameter_name = "voiding"
@@ -60,7 +60,7 @@ class XapiStatementAdmin(OfLearner, Growing):
     readonly_fields = ["statement"]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet:
-        """A list needs no bodies, which may be megabytes each."""
+        """Defer the bodies, which a list does not need and which may be megabytes each."""
         return super().get_queryset(request).defer("body", "keys", "digest")
 
     @admin.display(description="statement")
@@ -88,7 +88,7 @@ class XapiDocumentAdmin(OfLearner, Growing):
     ]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet:
-        """What is in a document is the app's own affair: nobody reads it here."""
+        """Defer the content, which is private to the app and never shown here."""
         return super().get_queryset(request).defer("content")
 
 
