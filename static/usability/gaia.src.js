@@ -1,49 +1,56 @@
-// GAIA in an app's page: tells what a pupil does there, never what the pupil types. See docs/sdk.md.
+// GAIA's browser SDK. It reports what a student does in an app's page, never what they type. See docs/sdk.md.
 //
-// This is the source; gaia.js is made of it by `sh .ci/sdk` and is what pages load: a plain script that makes the
-// global GAIA. gaia.mjs exports the same by name. What happens goes this way:
-// listeners count -> rows, once a second -> a batch with an id, every two seconds -> a queue, in memory and in
-// localStorage -> one request at a time. The id makes repeating safe: the server stores a batch once.
+// This is the source. `sh .ci/sdk` minifies it into gaia.js, a classic script that defines the global GAIA. gaia.mjs
+// exports the same functions as an ES module.
+//
+// Event listeners increment counters. Once a second the counters become rows, one per metric, and every two seconds the
+// rows are sealed into a batch with a random id. Batches wait in a queue, kept in memory and in localStorage, and are
+// sent one request at a time. Retries are safe because the server stores each batch id once.
 (() => {
   "use strict";
 
   const VERSION = "1.1.0";
-  const EVERY_S = 2;
-  const BEHIND_S = 30;
+  const EVERY_S = 2; // how often rows are sealed into a batch
+  const BEHIND_S = 30; // the same, while earlier batches are still queued
   const BATCH_ROWS = 50;
   const BATCH_CHARS = 16000;
   const QUEUE_CHARS = 500000;
-  const KEPT_MS = 3600000;
-  const BEACON_CHARS = 60000; // browsers give all beacons of a page 64 KiB
-  const BACKOFF_MS = 60000;
+  const KEPT_MS = 3600000; // a batch older than this is dropped
+  const BEACON_CHARS = 60000; // browsers limit a page's beacons in flight to 64 KiB
+  const BACKOFF_MS = 60000; // the longest wait between retries
   const TIMEOUT_MS = 20000;
-  const HELP_MS = 1800000;
+  const HELP_MS = 1800000; // how long a help request's state is polled
   const RAGE = { clicks: 3, ms: 1000, px: 30 };
-  const DEAD_MS = 2500;
-  const ERROR_MS = 100;
-  const PLAYING_MS = 10000;
-  const SWAP_MS = 500; // a time is off by its request's way: a return waits, to come after the blur of the tab that was left
-  const DISCREET = { credentials: "omit", referrerPolicy: "no-referrer" }; // an address may say more than its page means to
+  const DEAD_MS = 2500; // a click with no effect for this long is a dead click
+  const ERROR_MS = 100; // a script error this soon after a click makes it an error click
+  const PLAYING_MS = 10000; // how often playing media counts as activity
+  // The delay before `focus` is reported. Network latency skews timestamps, and the focus must be dated after the blur
+  // of the tab that the student left.
+  const SWAP_MS = 500;
+  const DISCREET = { credentials: "omit", referrerPolicy: "no-referrer" }; // the page's URL may contain personal data
 
+  // The details that an app may attach to a metric, each with its validator.
   const SHAPES = {
     item: isId, skill: isId, element: isId,
     correct: isFlag, similar: isFlag, is_bottom: isFlag,
     hint_level: isNumber, attempt: isNumber, duration_ms: isNumber, bucket_ms: isNumber,
   };
+  // Elements on which repeated clicks, or clicks without a visible effect, are normal.
   const FIELDS = "input:not([type=button],[type=submit],[type=reset],[type=image]),textarea,select,option,label,"
     + "canvas,video,audio,iframe,object,embed,[contenteditable]:not([contenteditable=false]),[data-gaia-expect-repeat]";
   const BUTTONS = "button,a,summary,[role=button],[role=link],[role=tab]";
+  // Labels of buttons that are meant to be clicked repeatedly.
   const REPEATED = /(^|[^a-z])(next|prev|previous|back|forward|more|less|plus|minus|increment|decrement|increase|decrease|stepper|undo|redo)([^a-z]|$)|^[-+–−±<>«»‹›←→↑↓▲▼◀▶]+\s*\d*$/i;
 
-  let run = null; // what init was given and what lasts until stop
+  let run = null; // the options given to init, and the state that lasts until stop
   let queue = []; // batches, oldest first
-  let rows = []; // [type, value, when, details] since the last batch
+  let rows = []; // [type, value, time, details], not yet sealed into a batch
   let rowChars = 0;
-  let counts = {};
-  let place = {};
+  let counts = {}; // by metric type, not yet turned into rows
+  let place = {}; // the current item and skill
   let status;
 
-  // Monotonic within a page, whatever happens to the clock; comparable between pages while the clock is left alone.
+  // Monotonic within a page, even if the system clock changes. Comparable between pages as long as it does not.
   const now = () => performance.timeOrigin + performance.now();
   const newId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
   const warn = (...words) => console.warn("GAIA:", ...words);
@@ -56,7 +63,7 @@
 
   // ---- rows and batches
 
-  /** Of what an app gives only known names with values of their shape: nothing else leaves the page. */
+  /** Return the details that have a known name and a valid value. Nothing else from the app leaves the page. */
   function details(given) {
     const kept = {};
     for (const [name, value] of Object.entries({ ...place, ...given })) {
@@ -66,7 +73,7 @@
     return kept;
   }
 
-  /** Whether the pupil's browser or the page asks that nothing be watched. */
+  /** Return whether the student's browser or the page has opted out of tracking. */
   function isQuiet() {
     return (run.dnt !== false && (navigator.globalPrivacyControl || navigator.doNotTrack === "1"))
       || document.querySelector("html[data-gaia-off],body[data-gaia-off]") !== null;
@@ -81,11 +88,12 @@
     if (rows.length >= BATCH_ROWS) seal();
   }
 
+  // Add a row, unless tracking is off.
   function watched(type, value, given) {
     if (run && !isQuiet()) add(type, value, given);
   }
 
-  /** Counts since the last time become rows. Movement is the first to go when much waits to be sent. */
+  /** Turn the counters into rows. Mouse movement and scrolling are dropped once the queue is half full. */
   function fold() {
     const isCrowded = queue.reduce((sum, batch) => sum + batch.chars, 0) > QUEUE_CHARS / 2;
     for (const [type, count] of Object.entries(counts)) {
@@ -108,7 +116,7 @@
     const text = JSON.stringify(batch);
     batch.chars = text.length;
     queue[isUrgent ? "unshift" : "push"](batch);
-    try { localStorage.setItem(run.prefix + batch.id, text); } catch { /* full or forbidden: memory alone */ }
+    try { localStorage.setItem(run.prefix + batch.id, text); } catch { /* storage is full or blocked: memory only */ }
     let chars = queue.reduce((sum, one) => sum + one.chars, 0);
     while (chars > QUEUE_CHARS) {
       const oldest = queue.find((one) => !run.asking.has(one.id)) || batch;
@@ -120,7 +128,7 @@
 
   function forget(batch) {
     queue = queue.filter((one) => one !== batch);
-    try { localStorage.removeItem(run.prefix + batch.id); } catch { /* it was never there */ }
+    try { localStorage.removeItem(run.prefix + batch.id); } catch { /* it was never stored */ }
   }
 
   function lose(batch) {
@@ -129,18 +137,18 @@
     settle(batch, null);
   }
 
-  /** Batches of this pupil and app that another page left; whatever is too old goes, whosever it is. */
+  /** Queue the batches that earlier pages left for this student and app. Delete expired ones, whoever owns them. */
   function recall() {
     try {
       for (const key of Object.keys(localStorage).filter((one) => one.startsWith("gaia|"))) {
         const text = localStorage.getItem(key);
         let batch = {};
-        try { batch = { ...JSON.parse(text) }; } catch { /* damaged: without a time it goes */ }
+        try { batch = { ...JSON.parse(text) }; } catch { /* corrupt: it is removed below */ }
         const isWhole = batch.id && (Array.isArray(batch.rows) || batch.rating);
         if (!isWhole || !(Math.abs(now() - batch.at) < KEPT_MS)) localStorage.removeItem(key);
         else if (key.startsWith(run.prefix)) queue.push({ ...batch, chars: text.length });
       }
-    } catch { /* no storage here */ }
+    } catch { /* storage is unavailable */ }
     queue.sort((one, other) => one.at - other.at);
   }
 
@@ -160,19 +168,20 @@
   const address = (path) => `${run.url}/api/v1/usability/${path}`;
   const headersOf = ({ secret }, body) => ({ Authorization: `Bearer ${secret}`, ...(body && { "Content-Type": "application/json" }) });
 
-  /** The app's server may hang, or answer with a page of its own: that counts as no network, and is tried again. */
+  /** Get a token from the app. A timeout, or an error page instead of a token, is retried like a network failure. */
   async function newToken(ask) {
     const said = String(await Promise.race([ask(), sleep(TIMEOUT_MS)])).trim();
     if (/^gaia\S+$/.test(said)) return said;
     throw warn("token() gave no token");
   }
 
+  // Call the API. After a 401, get a new token and try a second time, if the app gave a token function.
   async function call(path, body, isSecond) {
     const mine = run;
     if (typeof mine.token === "function" && (!mine.secret || isSecond || mine.isRefused)) mine.secret = await newToken(mine.token);
     const patience = new AbortController(); // Safari 15 has no AbortSignal.timeout
     setTimeout(() => patience.abort(), TIMEOUT_MS);
-    // No `cache` option, with which Chromium sends a preflight each time. The answers forbid to keep them.
+    // The `cache` option would make Chromium send a preflight every time. The responses forbid caching anyway.
     const answer = await fetch(address(path), {
       ...DISCREET,
       method: body ? "POST" : "GET",
@@ -184,7 +193,7 @@
     return isOver ? call(path, body, true) : answer;
   }
 
-  /** Send what waits, oldest first, one at a time; where that fails wait longer each time, with full jitter. */
+  /** Send the queued batches in order, one at a time. After a failure, back off exponentially with full jitter. */
   async function send() {
     const mine = run;
     if (!mine || mine.isBusy) return;
@@ -203,7 +212,7 @@
         code = answer.status;
         atLeastMs = Number(answer.headers.get("Retry-After")) * 1000 || 0;
         said = await answer.json();
-      } catch { /* no network, or an answer that is none: the code says which */ }
+      } catch { /* a network error (`code` is still 0), or a body that is not JSON */ }
       if (mine !== run) break;
       if (!code || code === 408 || code === 429 || code >= 500) {
         mine.tries += 1;
@@ -223,12 +232,14 @@
     const refused = code >= 300 ? size : (said?.rejected || []).length;
     status.sent += size - refused;
     status.rejected += refused;
-    run.isRefused = refused === size; // the token may be that of a pupil who has signed in in another tab
+    run.isRefused = refused === size; // if so, renew the token: it may belong to a student who signed in from another tab
     if (refused && run.debug) warn(`${refused} refused (${code})`, said);
     settle(batch, said?.help_requests?.[0]);
   }
 
-  /** The page goes, or may: hand everything to the browser. It stays in the queue until an answer confirms it. */
+  /**
+   * Hand the queue to the browser, because the page may be closing. Batches stay queued until a response confirms them.
+   */
   function beacon() {
     if (!run.secret) return;
     const to = `${address("metrics")}?key=${encodeURIComponent(run.secret)}`;
@@ -239,21 +250,22 @@
       if (chars > BEACON_CHARS) break;
       const parting = { ...DISCREET, method: "POST", body, keepalive: true };
       if (batch.rating) fetch(address("ratings"), { ...parting, headers: headersOf(run, body) }).catch(() => {});
-      // Under a strict Referrer-Policy WebKit and Firefox give sendBeacon `Origin: null`, which no key lists.
+      // Under a strict Referrer-Policy, WebKit and Firefox send `Origin: null` with sendBeacon, and no key allows that.
       else if ("keepalive" in Request.prototype) fetch(to, parting).catch(() => {});
       else navigator.sendBeacon?.(to, body); // Firefox before 133
     }
     run.waitUntil = Math.max(run.waitUntil, now() + 5000);
   }
 
-  /** Now rather than later, but never before the time the server asked for. */
+  /** Skip the backoff and send now, though never before the server's Retry-After. */
   function hurry() {
     run.waitUntil = run.notBefore;
     send();
   }
 
-  // ---- help
+  // ---- help requests
 
+  // If the batch is a help request, start polling its state, or report null if the server gave it no id.
   function settle(batch, id) {
     const tell = run.asking.get(batch.id);
     run.asking.delete(batch.id);
@@ -261,18 +273,21 @@
   }
 
   /**
-   * Send a request for help beside what is under way, which may hang. In its own turn it is then a repetition.
-   * Not beside the taking back of an earlier one: what hangs is dated too late, and would take back this one.
+   * Send a help request in parallel with the request in flight, which may hang. The batch stays queued, and the server
+   * ignores the later duplicate.
+   *
+   * Skip this while the withdrawal of an earlier help request is queued. A delayed withdrawal gets too late a
+   * timestamp, and would cancel the new request.
    */
   async function overtake(batch) {
     if (queue.some((one) => one.rows?.some(([type, value]) => type === "help_request" && !value))) return;
     try {
       const answer = await call("metrics", bodyOf(batch));
       settle(batch, (await answer.json()).help_requests[0]);
-    } catch { /* no network, or a refusal: it waits for its turn */ }
+    } catch { /* failed or rejected: it is still sent from the queue */ }
   }
 
-  /** Ask how the request stands, less often the longer it takes, for half an hour at most. */
+  /** Poll a help request's state at growing intervals, for half an hour at most, and pass each change to `tell`. */
   async function follow(id, tell) {
     const mine = run;
     const until = now() + HELP_MS;
@@ -287,7 +302,7 @@
         const found = answer.ok ? await answer.json() : { state };
         if (found.unanswered) return tell(null);
         if (found.state !== state) tell(state = found.state);
-      } catch { /* no network: ask again */ }
+      } catch { /* network error: poll again */ }
     }
     if (state === "sent") tell(null);
   }
@@ -302,9 +317,9 @@
     }
   }
 
-  /** Keys: whether one character, Backspace or Delete. Which character is never looked at. */
+  /** Count key presses. Only the kind of key is checked (a character, Backspace or Delete), never which character. */
   function listenToKeys() {
-    let isUnnamed = false; // keyboards on screens name no key; there the kind of change counts
+    let isUnnamed = false; // on-screen keyboards do not name the key, so the kind of input event is counted instead
     const isSecret = (event) => event.target.type === "password";
     listen(document, "keydown", (event) => {
       const isCharacter = event.key && event.key.length === 1;
@@ -314,9 +329,9 @@
       else if (event.key === "Backspace" || event.key === "Delete") count("backspace", 1);
     });
     listen(document, "input", (event) => {
-      // WebKit ends every composed letter, such as é, by deleting its draft: that is no correction.
+      // WebKit finishes every composed character, such as é, by deleting its draft. That is not a correction.
       if (!isUnnamed || isSecret(event) || !event.inputType || event.inputType === "deleteCompositionText") return;
-      isUnnamed = false; // one key, however many changes it makes
+      isUnnamed = false; // count one key press, however many input events it causes
       count(event.inputType.startsWith("delete") ? "backspace" : "keypress", 1);
     });
   }
@@ -334,7 +349,8 @@
       scrolledAt = event.timeStamp;
       count("scrolling", 1);
     });
-    // Who watches a film or listens is not idle, and goes on as by turning pages. What loops is decoration.
+    // A student who is watching or listening is not idle, so playback counts as navigation. Looping media is
+    // decoration.
     listen(document, "timeupdate", (event) => {
       if (event.target.loop || !document.hasFocus() || now() - playedAt < PLAYING_MS) return;
       playedAt = now();
@@ -342,7 +358,7 @@
     });
   }
 
-  /** Whether the clicked button is one to be clicked again and again. Its label is compared and forgotten. */
+  /** Return whether the clicked button is meant for repeated clicks. Its label is only matched, never kept or sent. */
   function isStepper(target) {
     const button = closest(target, BUTTONS);
     if (!button) return false;
@@ -358,8 +374,8 @@
   function listenToClicks() {
     let recent = [];
     let isRaging = false;
-    let latest = null; // the last click, for errors
-    const waiting = new Set(); // clicks that nothing has answered yet
+    let latest = null; // the last click, to which a script error is attributed
+    const waiting = new Set(); // clicks that have had no visible effect yet
     const answered = () => {
       waiting.forEach((click) => clearTimeout(click.timer));
       waiting.clear();
@@ -375,7 +391,7 @@
       if (!event.detail || closest(target, FIELDS) || isStepper(target) || isSelecting(target)) return;
       recent.push({ at, x: event.clientX, y: event.clientY });
       if (recent.length < RAGE.clicks || isRaging) return;
-      isRaging = true; // once a burst
+      isRaging = true; // report once per burst
       watched("rage_click", 1, where);
     }
 
@@ -407,10 +423,10 @@
       count("click", 1);
       latest = { at: performance.now(), where };
       rage(event, target, where);
-      // What happens inside a shadow tree cannot be observed from here.
+      // Changes inside a shadow tree cannot be observed from here, so a click in one is never judged dead.
       if (event.composedPath()[0] === target) dead(target, where, latest);
     });
-    listen(document, "scroll", () => { recent = []; }); // who leafs through a list by its arrow is not angry
+    listen(document, "scroll", () => { recent = []; }); // paging through a list by its arrow is not rage clicking
     listen(document, "scroll submit play", answered);
     listen(document, "focusin", () => { if (latest && performance.now() - latest.at < ERROR_MS) answered(); });
     listen(document, "selectionchange", () => { if (getSelection().type === "Range") answered(); });
@@ -427,7 +443,7 @@
       const is = document.visibilityState === "visible" && document.hasFocus();
       if (is === isHere) return;
       clearTimeout(coming);
-      fold(); // told after a blur, counts would bring the pupil back
+      fold(); // counts dated after a blur would look as if the student had returned
       if (isHere) watched("blur", 1);
       else if (isHere === false) coming = setTimeout(watched, SWAP_MS, "focus", 1);
       else if (is) watched("focus", 1);
@@ -450,14 +466,15 @@
 
   function tick() {
     fold();
-    // Behind others a batch fills up: a school that gets its network back would else send hundreds for each pupil.
+    // While batches are queued, let the next one fill up. Otherwise, when a school's network comes back, each student
+    // would send hundreds of small batches.
     if ((run.ticks += 1) % (queue.length ? BEHIND_S : EVERY_S) === 0) seal();
     send();
   }
 
-  // ---- what an app calls
+  // ---- the public API
 
-  /** Begin. Throws where an option is missing or wrong. */
+  /** Start tracking, after stopping any earlier run. Throws a TypeError if an option is missing or invalid. */
   function init(options) {
     const { url, app, student, token, key, auto = true } = options || {};
     if (!/^https?:\/\//.test(url)) throw new TypeError("GAIA.init: url must be the address of GAIA, such as https://gaia.example");
@@ -470,10 +487,10 @@
     let session = newId();
     try {
       session = sessionStorage.getItem(prefix) || session;
-      // The sitting of who was here before is over.
+      // End the session of any student who used this tab before.
       for (const name of Object.keys(sessionStorage)) if (name.startsWith(`gaia|${app}|`)) sessionStorage.removeItem(name);
       sessionStorage.setItem(prefix, session);
-    } catch { /* no storage here: one sitting a page */ }
+    } catch { /* storage is unavailable: each page is its own session */ }
     run = {
       ...options, url: url.replace(/\/+$/, ""), prefix, session,
       token: token || key, secret: typeof token === "function" ? "" : token || key,
@@ -494,7 +511,7 @@
     send();
   }
 
-  /** End: listeners go, and what waits is handed to the browser. */
+  /** Stop tracking: remove the listeners, and hand the queued batches to the browser for delivery. */
   function stop() {
     if (!run) return;
     leave();
@@ -507,31 +524,33 @@
     place = {};
   }
 
-  /** Where the pupil is now; what happens counts there. */
+  /** Set the current item and skill, to which later metrics are attributed. */
   function item(id, skill) {
     if (!run) return;
     fold();
     place = { item: id, skill };
   }
 
-  /** An answer of the pupil: {correct, item, skill, attempt, similar, duration_ms}. */
+  /** Report an answer: {correct, item, skill, attempt, similar, duration_ms}. */
   function attempt(given) {
     if (!given || !isFlag(given.correct)) return warn("attempt needs correct: true or false");
     return track("answer", given.correct ? 1 : 0, given);
   }
 
-  /** A hint was shown: {level, item, skill, is_bottom, duration_ms}. */
+  /** Report that a hint was shown: {level, item, skill, is_bottom, duration_ms}. */
   function hint({ level = 1, ...more } = {}) { track("hint", level, { hint_level: level, ...more }); }
 
-  /** Any other metric of the API, or one the app has registered. */
+  /** Report any other metric: a type that the API knows, or one that the app has registered. */
   function track(type, value = 1, given = {}) {
     if (!isId(type) || !Number.isFinite(value)) return warn("track needs a metric type and a number");
     return watched(type, value, given);
   }
 
   /**
-   * The pupil asks for help. `tell` hears "sent", "seen", "coming", "done"; null: nobody will answer. The promise
-   * holds the first of them after "sent". This goes out even where watching is off: the pupil says it.
+   * Send a help request. This works even when tracking is off, because the student chose to ask.
+   *
+   * `tell` is called with each new state: "sent", "seen", "coming", "done", or null if nobody will respond. The
+   * returned promise resolves to the first state after "sent".
    */
   function helpPlease(tell = () => {}, given = {}) {
     if (!run) return Promise.resolve(null);
@@ -543,7 +562,7 @@
       rows = [];
       rowChars = 0;
       run.asking.set(batch.id, (state) => {
-        queueMicrotask(() => tell(state)); // where it fails, the sending goes on
+        queueMicrotask(() => tell(state)); // so that an exception in the callback cannot stop the sending
         if (state !== "sent") resolve(state);
       });
       if (run.isBusy) overtake(batch);
@@ -551,10 +570,10 @@
     });
   }
 
-  /** What the pupil thinks of this sitting: 1 to 5. A second rating replaces the first. */
+  /** Send the student's rating of this session, from 1 to 5. A second rating replaces the first. */
   function rate(stars) {
     if (!run || ![1, 2, 3, 4, 5].includes(stars)) return warn("rate needs a whole number from 1 to 5");
-    // When the page goes, all that waits is under way at once, and an earlier rating might arrive last.
+    // Drop earlier unsent ratings. When the page closes the whole queue is sent at once, and they might arrive last.
     queue.filter((one) => one.rating && one.session === run.session).forEach(forget);
     enqueue({ rating: stars });
     return hurry();
