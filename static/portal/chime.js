@@ -1,4 +1,4 @@
-// The live class's sound: off until it is switched on, and then remembered on this device.
+// The chime of the live class page. It is off by default, and the choice is remembered on this device.
 "use strict";
 
 const TONES_HZ = { help: [660, 880, 1100], signal: [660, 520] };
@@ -8,12 +8,13 @@ const LOUDNESS = 0.25;
 const soundSwitch = document.getElementById("sound");
 const soundWanted = kept("localStorage", "sound");
 let audio = null;
-let screenLock = null; // the promise of one
+let screenLock = null; // a promise of the screen wake lock
 
-// A browser keeps a new page silent until it is touched: the switch tells what is so, not what is wanted.
+// Browsers mute a new page until the user interacts with it, so the switch shows the actual state, not the preference.
 const sounds = () => soundWanted.isOn && audio?.state === "running";
 
-// A tablet that sleeps hears nothing. The browser takes the lock from a page out of sight, and may refuse it.
+// Update the switch, and keep the screen awake while sound is on, because a sleeping tablet cannot chime. The browser
+// releases the wake lock when the page is hidden, and may refuse it.
 function showSound() {
   soundSwitch.setAttribute("aria-checked", String(sounds()));
   screenLock?.then((lock) => lock?.release());
@@ -44,7 +45,7 @@ function chime(kind) {
 soundSwitch.addEventListener("click", async () => {
   soundWanted.isOn = !sounds();
   await wakeSound();
-  chime("signal"); // to set the volume by
+  chime("signal"); // a sample, for adjusting the volume
 });
 document.addEventListener("click", wakeSound);
 document.addEventListener("visibilitychange", showSound);

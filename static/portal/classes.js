@@ -1,5 +1,5 @@
-// My classes. While somebody may look at it the page is read again every ten seconds, and a card that has changed is
-// replaced where it stands: none moves under a finger.
+// The "My classes" page. While it is visible it is fetched again every ten seconds. A changed card is replaced in
+// place, so that nothing moves under a finger.
 "use strict";
 
 const POLL_MS = 10000;
@@ -8,21 +8,22 @@ async function refresh() {
   if (document.hidden) return;
   try {
     const answer = await fetch(location.href, { signal: AbortSignal.timeout(8000), redirect: "manual" });
-    if (answer.type === "opaqueredirect") { location.reload(); return; } // signed out: the page itself says so
+    if (answer.type === "opaqueredirect") { location.reload(); return; } // signed out
     if (!answer.ok) throw new Error(String(answer.status));
     apply(new DOMParser().parseFromString(await answer.text(), "text/html"));
   } catch {
-    for (const badge of document.querySelectorAll(".fresh-live")) badge.remove(); // an old picture is not called live
+    for (const badge of document.querySelectorAll(".fresh-live")) badge.remove(); // stale data must not be labelled live
   }
 }
 
 const parts = (page) => new Map([...page.querySelectorAll("#read-at, #classes > li")].map((part) => [part.id, part]));
 const loginOf = (page) => page.getElementById("main").dataset.login;
-// As in live.js; a file for both might be the one that is missing in an upgrade.
+// Duplicated from live.js, because a shared file could be the one that fails to load during an upgrade.
 const mayLoadAnew = () => performance.getEntriesByType("navigation")[0]?.type !== "reload" || performance.now() > 60000;
 
 function apply(fresh) {
-  if (loginOf(fresh) !== loginOf(document) && mayLoadAnew()) { location.reload(); return; } // another login or version
+  // The login or the version has changed.
+  if (loginOf(fresh) !== loginOf(document) && mayLoadAnew()) { location.reload(); return; }
   const mine = parts(document);
   const theirs = parts(fresh);
   if (mine.size !== theirs.size || [...theirs.keys()].some((id) => !mine.has(id))) { location.reload(); return; }

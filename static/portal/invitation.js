@@ -1,14 +1,15 @@
-// An invitation's code stands in the link's fragment, which is sent to no server. Without script it is pasted.
+// Submits an invitation's code, which is in the link's fragment so that it is not sent with the page request. Without
+// JavaScript, the user pastes the code into the form.
 "use strict";
 
 function takeCode() {
   const code = location.hash.slice(1);
   if (!code || document.getElementById(code)) return; // "Skip to content" has a fragment too
-  history.replaceState(null, "", location.pathname); // or Back would send it again
+  history.replaceState(null, "", location.pathname); // otherwise Back would submit it again
   const form = document.getElementById("invitation");
   form.elements.code.value = code;
   form.submit();
 }
 
-addEventListener("hashchange", takeCode); // a link pasted over this page's address loads nothing
+addEventListener("hashchange", takeCode); // pasting a link over this page's URL does not reload the page
 takeCode();

@@ -1,5 +1,5 @@
-// Switches that are remembered. A school's browser may forbid storage, or have none: then the tab's name keeps them,
-// which outlasts a reload and the way over our other pages.
+// On/off settings that persist in web storage. A school's browser may block storage or lack it. The fallback is then
+// `window.name`, which survives reloads and navigation between our pages.
 "use strict";
 
 function kept(storage, name) {

@@ -1,26 +1,32 @@
-// The live class page. The server renders everything; this script keeps the picture fresh and never moves a
-// card under a finger. A socket message makes the page ask for the current fragment, at most once a second for
-// alerts and every five for seats and new words; a new alert brings its card along, shown until that picture has come.
-// Without a socket, or with one that is late or silent, it asks every five seconds and says so.
+// The live class page. The server renders all HTML. This script keeps it current, and never moves a card under a
+// finger.
+//
+// A "picture" is one rendering of the page's changing fragment. A WebSocket message makes the page fetch a new one: at
+// most once a second for alerts, and every five seconds for seat changes and reworded alerts. The message for a new
+// alert includes its card, which is shown until a picture that contains it arrives. If the socket is down, delayed or
+// silent, the page polls every five seconds and says so.
+//
+// While the teacher is using the list of cards, the list is "frozen": the new picture is held back, and a button (the
+// pill) shows how many updates are waiting.
 "use strict";
 
-const HINT_MS = 1000;
-const GATHER_MS = 20; // alerts that come together are one picture
+const HINT_MS = 1000; // the shortest interval between fetches caused by alerts
+const GATHER_MS = 20; // alerts that arrive together share one fetch
 const POLL_MS = 5000;
-const QUIET_MS = 15000;
-const PATIENT_MS = 30000; // so long a busy server may put off a picture that no alert has asked for
-const OLD_MS = 45000; // longer than that and the wait for the answer: the device has slept
-// A socket that for so long has not told what a picture knows is dead. New words take three seconds, and after five
-// the next picture has the count begin anew.
+const QUIET_MS = 15000; // the polling interval while the socket is healthy and nothing has changed
+const PATIENT_MS = 30000; // how long a busy server may put off a routine fetch
+const OLD_MS = 45000; // more than PATIENT_MS plus the fetch timeout: a picture this old means the device has slept
+// A socket that is still behind the picture's cursor after this long is dead. This must exceed the server's three-second
+// poll, for which reworded alerts wait, and be less than POLL_MS, because each picture restarts the count.
 const MUTE_MS = 4000;
-const SILENT_MS = 7000; // the server speaks every five seconds at least: after that the page asks instead
-const DEAD_MS = 60000; // and only now takes another socket, which costs a busy server more
+const SILENT_MS = 7000; // the server sends a message at least every five seconds; after this long, poll instead
+const DEAD_MS = 60000; // only after this long is a silent socket replaced, which costs a busy server more than a poll
 const LIVE_AGE_S = 5;
-const ASIDE_MS = 15000; // who has not moved for so long has put the tablet down: the list goes on
-const TAPPED_MS = 2000; // a finger that has left may come down again
-const DOUBLE_MS = 500; // two taps so close are one
-const SAID_MS = 10000;
-const RUNG_MS = 60000;
+const ASIDE_MS = 15000; // after this long without input the tablet has been put down, and the list unfreezes
+const TAPPED_MS = 2000; // the list stays frozen this long after a touch, since another may follow
+const DOUBLE_MS = 500; // two taps this close together count as one
+const SAID_MS = 10000; // the shortest interval between announcements, except for help requests
+const RUNG_MS = 60000; // the shortest interval between chimes for one student's help requests
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
 const LIT = { boxShadow: ["0 0 0 0 transparent", "0 0 0 6px var(--focus)", "0 0 0 0 transparent"] };
 const TITLE = document.title;
@@ -34,43 +40,43 @@ const main = document.getElementById("main");
 
 let cursor = root.dataset.cursor;
 let socket = null;
-let socketCursor = 0; // how far the socket has told
-let heardAt = 0; // when the socket was made, or last said anything
+let socketCursor = 0; // the cursor of the socket's last message
+let heardAt = 0; // when the socket was created or last received a message
 let attempts = 0;
 let nextAttempt = null;
-let isSocketLate = false; // the server hears of alerts only by asking
+let isSocketLate = false; // the server itself learns of alerts only by polling
 let pictureAt = Date.now();
-let ahead = aheadOf(root); // the device's clock before the server's, which gave the times on the page
+let ahead = aheadOf(root); // how far the device's clock is ahead of the server's, which the page's times come from
 let isOffline = false;
 let asked = 0;
 let timer = null;
 let loading = false;
 let again = false;
-let isBehind = false; // seats or words have changed, or the server has put a picture off
+let isBehind = false; // seats or wording have changed, or the server has put off a fetch
 let drawnAt = Date.now();
-let drawnWhen = root.dataset.when; // in words, by the school's clock as all times on the page
-let held = null;
-let calls = JSON.parse(root.dataset.calls);
+let drawnWhen = root.dataset.when; // as text in the school's time zone, like all times on the page
+let held = null; // the picture that is waiting for the list to unfreeze
+let calls = JSON.parse(root.dataset.calls); // the unanswered alerts that interrupt, according to the picture
 let announced = new Set(calls.map((call) => call.id));
 let lastAnnounced = 0;
 const rungAt = new Map(); // by card: when its request for help last chimed
-const unlit = new Set(); // cards that have called and wait behind a frozen list
-let touching = null; // the kind of pointer that is over the list, or touched it last
-let movedAt = 0; // when a finger, the pointer or a key was used last
-let tapped = null; // the card whose button was pressed last: it alone changes while the list is frozen
-let helpedAt = -Infinity; // when *I helped* was tapped last among the rest, by the clock of events
-const early = new Map(); // by alert: its last message, until a picture knows of it
+const unlit = new Set(); // announced cards that cannot be highlighted until the list unfreezes
+let touching = null; // the type of the pointer that is over the list, or that touched it last
+let movedAt = 0; // when a finger, the mouse or a key was last used
+let tapped = null; // the card whose button was pressed last: the only one that updates while the list is frozen
+let helpedAt = -Infinity; // the event timeStamp of the last *I helped* tap under "Without a signal"
+const early = new Map(); // by alert id: its latest socket message, until a picture includes that change
 
-// ---- freshness: the age counts up by itself, so a frozen page shows
+// ---- freshness: the age keeps counting up, so that a stalled page is noticed
 
-// By the wall clock, which alone goes on in a sleep. Where it was set back nobody knows how long ago anything was.
+// Uses the wall clock, the only one that runs during sleep. If it was set back, the jump counts as time passed.
 const since = (moment) => Math.abs(Date.now() - moment);
 const seemsLive = () => !isOffline && socket?.readyState === WebSocket.OPEN && !isSocketLate;
 
 function showFreshness() {
   const isOld = since(drawnAt) > OLD_MS;
   const age = Math.round(since(isBehind || isOld ? drawnAt : pictureAt) / 1000);
-  // A socket that nobody has closed may be dead for minutes: what was heard, and asked without an answer, counts.
+  // A socket can look open for minutes after it has died, so also go by its last message and by failed fetches.
   const state = isOffline ? "offline" : seemsLive() && !isOld && since(heardAt) < SILENT_MS ? "live" : "polling";
   if (badge.dataset.state !== state) {
     badge.dataset.state = state;
@@ -115,14 +121,14 @@ async function refresh(isRoutine = false) {
   loading = true;
   asked = Date.now();
   isBehind = false;
-  const card = tapped; // a picture asked for before the tap does not know of it
+  const card = tapped; // only a picture requested after the tap reflects it
   tapped = null;
   try {
     const answer = await fetch(root.dataset.fragment, {
       headers: { "X-Requested-With": "fetch", ...(isRoutine && { Prefer: "wait=0" }) },
       signal: AbortSignal.timeout(8000), redirect: "manual",
     });
-    // Signed out, or no longer this teacher's class: the page itself says which.
+    // The user is signed out or no longer teaches this class. Reloading shows which.
     if (answer.type === "opaqueredirect" || answer.status === 403 || answer.status === 404) { location.reload(); return; }
     if (!answer.ok) throw new Error(String(answer.status));
     if (answer.status === 204) { isBehind = true; tapped ??= card; return; }
@@ -143,23 +149,25 @@ async function refresh(isRoutine = false) {
   }
 }
 
-// A mouse says when it leaves the list, a finger does not.
+// A mouse fires an event when it leaves the list. A finger does not, so a touch expires instead.
 const isTouched = () => touching === "mouse" || (touching !== null && since(movedAt) < TAPPED_MS);
-// A button that was clicked keeps the focus after the pointer has left: only a keyboard's focus counts.
+// Only keyboard focus freezes the list, because a clicked button keeps the focus after the pointer has left.
 const frozen = () => since(movedAt) < ASIDE_MS && (isTouched() || document.activeElement === pill
   || document.querySelector("#signals :focus-visible, #signals details[open]") !== null);
 const topOf = (id) => document.getElementById(id).getBoundingClientRect().top;
 
 const parsed = (html) => new DOMParser().parseFromString(html, "text/html").body.firstElementChild;
 
-// While servers of two versions answer, every other picture is of the other one: a page just loaded anew makes do with it.
+// During a rolling upgrade, pictures alternate between two versions. To avoid a reload loop, a page that has just been
+// reloaded tolerates the mismatch for a minute.
 const mayLoadAnew = () => performance.getEntriesByType("navigation")[0]?.type !== "reload" || performance.now() > 60000;
 
 const isDrawn = (message) => message.cursor <= Number(cursor);
 
 function apply(html, card) {
   const fresh = parsed(html);
-  if (fresh.dataset.login !== root.dataset.login && mayLoadAnew()) { location.reload(); return; } // another login or version
+  // The login or the version has changed.
+  if (fresh.dataset.login !== root.dataset.login && mayLoadAnew()) { location.reload(); return; }
   cursor = fresh.dataset.cursor;
   ahead = aheadOf(fresh);
   drawnWhen = fresh.dataset.when;
@@ -177,7 +185,7 @@ function showEarly(message) {
   if (message.call) setTimeout(announce, GATHER_MS);
 }
 
-// In the place that the server will give it; not where the picture has as grave a card of that pupil.
+// Insert a pushed card where the server will put it, unless the student already has a card that ranks as high.
 function addCard(message, fresh) {
   if (!message.html) return false;
   const card = parsed(message.html);
@@ -203,7 +211,7 @@ function show(fresh, parts, card) {
   if (card !== null && document.activeElement === toasts) cardIn(root, card)?.focus({ preventScroll: true });
   showMinutes();
   stopAtSeat();
-  // Who reads further down stays there, whatever came or went in the list above.
+  // If the teacher has scrolled past the list, keep their position when its height changes.
   if (isPast) scrollBy({ top: topOf("rest") - before, behavior: "instant" });
 }
 
@@ -244,12 +252,13 @@ function replaceCard(key, fresh) {
 function release(fresh) {
   held = null;
   pill.hidden = true;
-  // The notes come and go by themselves, and move the list.
+  // These notes also wait for the list to unfreeze, because they shift it when they appear or disappear.
   for (const id of ["elsewhere", "lesson", "signals"]) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
   light();
 }
 
-// Where what had the focus is gone, its card takes it, or the question after the visit, or else the first that can.
+// Patch an element. If that removes the focused element, move the focus to its card, else to the same student's "Did
+// you help?" card, else to the first card or link.
 function redraw(mine, theirs) {
   const focused = document.activeElement;
   const card = focused?.closest("[data-card]");
@@ -260,13 +269,13 @@ function redraw(mine, theirs) {
   (own ?? mine.querySelector("[data-card], a") ?? main).focus({ preventScroll: true });
 }
 
-// What stays is changed where it stands: a screen reader loses its place in what is replaced, and reads it out again.
+// Update `mine` in place to match `theirs`. A screen reader would lose its place in a replaced node and read it again.
 function patch(mine, theirs) {
   if (mine.isEqualNode(theirs)) return;
   if (!(mine instanceof Element)) { mine.nodeValue = theirs.nodeValue; return; }
   for (const name of new Set([...mine.getAttributeNames(), ...theirs.getAttributeNames()])) {
     const value = theirs.getAttribute(name);
-    if (name === "open" || value === mine.getAttribute(name)) continue; // a menu is the teacher's to shut
+    if (name === "open" || value === mine.getAttribute(name)) continue; // only the teacher closes a menu
     if (value === null) mine.removeAttribute(name); else mine.setAttribute(name, value);
   }
   const left = [...mine.childNodes];
@@ -280,48 +289,52 @@ function patch(mine, theirs) {
   });
   for (const node of left) node.remove();
   wanted.forEach((node, at) => {
-    // To be moved is to lose the focus: the others make way, and come back after it.
+    // Moving a node takes its focus away. So remove the nodes before it instead; they are reinserted after it.
     if (node.contains(document.activeElement)) while (mine.childNodes[at] !== node) mine.childNodes[at].remove();
     else if (mine.childNodes[at] !== node) mine.insertBefore(node, mine.childNodes[at] ?? null);
   });
 }
 
-// No card becomes another pupil's, and no button another verb's.
+// The key by which `patch` matches nodes, so that a card is never reused for another student, nor a button for another
+// action.
 function identity(node) {
   if (!(node instanceof Element)) return node.nodeName;
   const named = node.matches("li, form") ? node.querySelector("[data-card], [data-verb], a") : null;
   return `${node.nodeName} ${named?.dataset.card ?? named?.dataset.verb ?? named?.getAttribute("href") ?? node.classList[0]}`;
 }
 
-// What it is to interrupt: the card lights up, a screen reader says it, it chimes, and the tab counts it until it is answered.
-// Each call once: a request for help at once, others when the last one is ten seconds old.
+// Interrupt the teacher for new calls: highlight the card, announce it to screen readers, chime, and count it in the
+// tab's title until it is answered. Each call is announced once: a help request immediately, and any other at least ten
+// seconds after the previous announcement.
 function announce() {
-  const stillWaits = (call) => (early.get(call.id)?.alert.state ?? "new") === "new"; // the picture may be the older
+  // The socket may be ahead of the picture.
+  const stillWaits = (call) => (early.get(call.id)?.alert.state ?? "new") === "new";
   const all = [...calls.filter(stillWaits), ...earlyCalls()];
   const waiting = cardsOf(all).size;
   const title = waiting > 0 ? `(${waiting}) ${TITLE}` : TITLE;
   if (document.title !== title) document.title = title;
-  if (announcer.hidden) return; // projected: who still waits afterwards is said then
+  if (announcer.hidden) return; // projector mode: calls that still wait are announced when it ends
   const news = all.filter((call) => !announced.has(call.id));
   if (news.length > 0 && !news.some((call) => call.isHelp) && since(lastAnnounced) < SAID_MS) return;
   announced = new Set(all.map((call) => call.id));
   if (news.length === 0) return;
   lastAnnounced = Date.now();
-  // An element of its own: the same words once more would be no change.
+  // Use a new element, so that the live region changes even if the text is the same.
   announcer.replaceChildren(Object.assign(document.createElement("span"), { textContent: news.map((call) => call.words).join(" ") }));
   ring(news.filter((call) => call.card));
   for (const card of cardsOf(news)) unlit.add(card);
   light();
 }
 
-// Of hands that the picture does not know yet. In quiet hours that has none either.
+// The calls of pushed help requests that the picture does not include yet. Like the picture, it has none in quiet
+// hours.
 function earlyCalls() {
   if (document.getElementById("pause").dataset.why === "quiet_hours") return [];
   const isNew = (call) => calls.every((one) => one.id !== call.id);
   return [...early.values()].flatMap((message) => message.call ?? []).filter(isNew);
 }
 
-// A pupil who raises a hand and takes it back, again and again, has no bell to play with.
+// Chime at most once a minute per student, so that repeatedly asking and withdrawing cannot be used as a toy.
 function ring(news) {
   const hands = news.filter((call) => call.isHelp && since(rungAt.get(call.card) ?? 0) >= RUNG_MS);
   for (const hand of hands) rungAt.set(hand.card, Date.now());
@@ -337,16 +350,16 @@ function light() {
   }
 }
 
-// What a note says has none: others see it, so it is for screen readers alone.
+// The call for a note has no card. Sighted users see the note, so that call is only for screen readers.
 const cardsOf = (some) => new Set(some.flatMap((call) => call.card ?? []));
 
 // ---- the socket
 
-// Also in the place of one that seems open: a socket that died in a sleep or with a network is closed by nobody.
+// Also replaces a socket that looks open: one that died during sleep or with the network fires no close event.
 function connect() {
   clearTimeout(nextAttempt);
   socket?.close();
-  early.clear(); // the new socket tells them again, but for those that a failover has lost
+  early.clear(); // the new socket replays these, except for any that a failover has lost
   socketCursor = Number(cursor);
   heardAt = Date.now();
   const scheme = location.protocol === "https:" ? "wss" : "ws";
@@ -354,11 +367,11 @@ function connect() {
   socket.addEventListener("open", () => { isSocketLate = false; refreshSoon(); showFreshness(); });
   socket.addEventListener("message", (event) => {
     const message = JSON.parse(event.data);
-    attempts = 0; // not when it opens: a server without its database accepts, and closes at once
+    attempts = 0; // not on open: a server without its database accepts the socket and closes it at once
     pictureAt = heardAt = Date.now();
     socketCursor = message.cursor;
-    // When a lesson begins all seats of a school change, and where a class is stuck the words of its cards do with each
-    // answer: alerts shall not wait behind their pictures.
+    // These changes wait for the next poll, so that alerts do not queue behind their fetches. They come in floods: all
+    // seats of a school change when a lesson begins, and a stuck class's cards are reworded with every answer.
     if (message.type === "student" || message.reworded) isBehind = true;
     else if (message.type === "delivery") { isSocketLate = message.polling; showFreshness(); }
     else if (message.type.startsWith("alert")) { showEarly(message); refreshSoon(); }
@@ -380,7 +393,8 @@ document.addEventListener("visibilitychange", () => { if (!document.hidden) conn
 
 document.addEventListener("pointerover", (event) => {
   touching = event.target.closest?.("#signals") ? event.pointerType : null;
-  if (event.pointerType === "touch") movedAt = Date.now(); // before its `pointerdown`: the list shall not go on beneath it
+  // This fires before `pointerdown`, and the list must already be frozen.
+  if (event.pointerType === "touch") movedAt = Date.now();
   letGo();
 });
 document.addEventListener("focusout", () => setTimeout(letGo, 0));
@@ -389,31 +403,32 @@ for (const kind of ["pointermove", "pointerdown", "keydown", "focusin"]) {
 }
 pill.addEventListener("click", (event) => {
   if (held) release(held);
-  if (event.detail === 0) document.querySelector("#signals [data-card]")?.focus(); // by keyboard: the pill is gone
+  // Pressed by keyboard, and the pill that had the focus is now hidden.
+  if (event.detail === 0) document.querySelector("#signals [data-card]")?.focus();
 });
 
 function letGo() {
   if (held && !frozen()) release(held);
 }
 
-// Who was helped goes to the end of the list at once: the second half of a double tap would be about the next pupil.
+// Ignore the second tap of a double tap. The helped student moves to the end of the list, so it would hit the next one.
 document.getElementById("rest").addEventListener("click", (event) => {
   if (!event.target.closest("button")) return;
   if (event.timeStamp - helpedAt < DOUBLE_MS) { event.preventDefault(); event.stopPropagation(); }
   else helpedAt = event.timeStamp;
 }, { capture: true });
 
-// ---- actions: htmx posts the form, the answer is a toast; then the picture is fetched at once
+// ---- actions: htmx posts the form and shows the response as a toast; then the picture is fetched at once
 
-// An undo goes with its toast: a keyboard's focus waits there for the card.
+// An undo button disappears with its toast. Park the keyboard focus on the container until the card is back.
 toasts.addEventListener("htmx:beforeRequest", () => { if (toasts.querySelector(":focus-visible")) toasts.focus(); });
 
 document.body.addEventListener("htmx:afterRequest", (event) => {
   if (event.detail.requestConfig.verb === "get") return;
-  const pressed = event.detail.requestConfig.elt; // an undo is gone from the page by now, with its toast
+  const pressed = event.detail.requestConfig.elt; // an undo button has already been removed, with its toast
   tapped = pressed.closest("[data-card]")?.dataset.card ?? pressed.closest("[data-about]")?.dataset.about ?? null;
   const menu = event.target.closest?.("details");
-  if (menu) shut(menu); // its choice is made
+  if (menu) shut(menu); // a choice has been made
   if (timer !== null) { clearTimeout(timer); timer = null; }
   refresh();
 });
@@ -425,7 +440,7 @@ const VERBS = { w: "on-my-way", h: "helped", n: "dismiss", s: "snooze" };
 document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, textarea, select")) return;
   const key = event.key.toLowerCase();
-  if (event.repeat && (key === "u" || VERBS[key])) return; // held down, it would go on to the next pupil
+  if (event.repeat && (key === "u" || VERBS[key])) return; // auto-repeat would go on to act on the next student
   if (key === "u") { [...document.querySelectorAll("#toasts [data-verb=undo]")].at(-1)?.click(); return; }
   const card = event.target.closest("[data-card]");
   if (card) onCard(card, key, event);
@@ -440,7 +455,7 @@ function onCard(card, key, event) {
   } else if (VERBS[key]) {
     const control = card.querySelector(`[data-verb="${VERBS[key]}"]`);
     control?.click();
-    control?.closest("details[open]")?.querySelector("button").focus(); // how it was helped is the next question
+    control?.closest("details[open]")?.querySelector("button").focus(); // move on to the choice of how they helped
     event.preventDefault();
   }
 }
@@ -462,13 +477,13 @@ function onSeat(event) {
   stopAtSeat();
 }
 
-// The map is one stop of Tab: the seat that has the focus.
+// Roving tabindex: the seat map is a single tab stop, at the seat that has the focus.
 function stopAtSeat() {
   if (!document.activeElement?.matches("#map .seats a")) return;
   for (const seat of document.querySelectorAll("#map .seats a")) seat.tabIndex = seat === document.activeElement ? 0 : -1;
 }
 
-// ---- projector mode: names go, for as long as the switch is on in this tab, also when the page is loaded anew
+// ---- projector mode: hides all names while it is on in this tab, also across reloads
 
 const projector = document.getElementById("projector");
 const projected = kept("sessionStorage", "projected");
@@ -480,7 +495,7 @@ function project(on) {
   projector.setAttribute("aria-checked", String(on));
   announcer.replaceChildren();
   document.documentElement.classList.toggle("projected", on);
-  // Not by the class alone: the style sheet may be the file that has not come.
+  // Set `hidden` as well as the class, in case the style sheet has failed to load.
   for (const named of [document.getElementById("with-names"), announcer, toasts]) named.hidden = on;
   document.getElementById("without-names").hidden = !on;
 }
@@ -490,7 +505,7 @@ setInterval(() => {
   const isMute = seemsLive() && socketCursor < Number(cursor) && since(pictureAt) > MUTE_MS;
   if (isMute || (socket !== null && since(heardAt) > DEAD_MS)) connect();
   const isDue = since(asked) >= (badge.dataset.state === "live" && !isBehind ? QUIET_MS : POLL_MS);
-  // A socket may be silent because the server is busy, which more pictures would not mend.
+  // A socket may be silent because the server is busy, and more fetches would make that worse. So let it put them off.
   if (isDue && !loading) refresh(seemsLive() && since(drawnAt) < PATIENT_MS);
 }, 1000);
 showMinutes();

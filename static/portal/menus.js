@@ -1,4 +1,5 @@
-// A menu is a `details`, so that it works without scripts. This adds what one expects of a menu and `details` lacks.
+// Menus are `details` elements, so that they work without JavaScript. This adds the usual menu behaviour that they
+// lack.
 "use strict";
 
 function shut(menu) {
@@ -11,15 +12,15 @@ function shutBeside(target) {
   for (const menu of document.querySelectorAll(".menu[open]")) if (!menu.contains(target)) menu.open = false;
 }
 
-// Not `click`, which iPads send only from what can be pressed. A finger that scrolls ends with no `pointerup`.
+// Not `click`, which iPads fire only on interactive elements. Scrolling with a finger fires no `pointerup`.
 document.addEventListener("pointerup", ({ target }) => shutBeside(target));
 
 document.addEventListener("keydown", ({ key }) => {
   if (key === "Escape") document.querySelectorAll(".menu[open]").forEach(shut);
 });
 
-// Without room below it opens upwards: to scroll would bring a choice under a finger that taps twice.
-// That is noted at the root, for a card is drawn anew with the server's classes, and one menu is open at a time.
+// Open upwards if there is no room below, because scrolling would move an item under the second tap of a double tap.
+// The class is set on the root element, since a refresh resets a card's classes and only one menu is open at a time.
 document.addEventListener("toggle", ({ target: menu }) => {
   if (!menu.matches(".menu[open]")) return;
   shutBeside(menu);

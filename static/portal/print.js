@@ -1,4 +1,4 @@
-// The print button of a page; without script the browser's own menu prints as well.
+// A page's print button. Without JavaScript, the browser's own print command works just as well.
 document.addEventListener("click", (event) => {
   if (event.target.closest("[data-print]")) window.print();
 });

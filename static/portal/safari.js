@@ -1,14 +1,14 @@
-// What Safari does otherwise, made good before any other script of a page runs.
+// Workarounds for Safari. This runs before a page's other scripts.
 "use strict";
 
-// Without TLS it keeps a page in spite of `no-store`, and Back would show pupils to whoever comes after the sign-out.
+// Over plain HTTP, Safari caches a page despite `no-store`, so Back would show students' data after signing out.
 addEventListener("pageshow", (event) => {
   if (!event.persisted) return;
   document.documentElement.hidden = true;
   location.reload();
 });
 
-// Safari 15, where older iPads end, lacks it.
+// A polyfill for Safari 15, the last version that older iPads get.
 AbortSignal.timeout ??= (ms) => {
   const patience = new AbortController();
   setTimeout(() => patience.abort(), ms);

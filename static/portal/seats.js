@@ -1,5 +1,5 @@
-// The seat map of the settings page, by pointer and by keyboard. The table's inputs are the form's truth:
-// without this script they are filled in by hand.
+// The seat map editor of the settings page, for pointer and keyboard. It only edits the inputs of the seat table, which
+// are what the form submits. Without JavaScript, the teacher fills those in by hand.
 "use strict";
 
 const form = document.getElementById("seats-form");
@@ -137,7 +137,7 @@ editor.addEventListener("drop", (event) => {
   event.preventDefault();
   put(button.dataset.place);
 });
-// Let go beside the places: else the next tap on one would move this pupil there.
+// Cancel a drag that ended outside the seats. Otherwise the next tap on a seat would move this student there.
 editor.addEventListener("dragend", () => {
   if (picked) drop();
 });

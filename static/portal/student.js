@@ -1,5 +1,5 @@
-// The page of one pupil. What is drawn anew after a tap takes the pressed button with it: the focus stays at its place,
-// and a menu that was opened while the answer was on its way stays open.
+// A student's page. After an action, htmx replaces the part that holds the pressed button. This keeps the focus in that
+// part, and reopens a menu that was opened while the request was in flight.
 "use strict";
 
 const now = document.getElementById("now");
@@ -16,5 +16,5 @@ now.addEventListener("htmx:afterSwap", () => {
 });
 
 now.addEventListener("htmx:afterRequest", (event) => {
-  event.target.closest("details")?.removeAttribute("open"); // its choice is made
+  event.target.closest("details")?.removeAttribute("open"); // a choice has been made
 });

@@ -1,21 +1,22 @@
-// What was done, and what was refused, at the foot of a page: for ten seconds, longer under a pointer
-// or with the focus in it, and while its undo is on the way.
+// Toasts at the foot of the page, which confirm an action or report its failure. Each stays for ten seconds, not
+// counting the time in which it is hovered or focused, or its undo is in flight.
 "use strict";
 
 const TOAST_MS = 10000;
 const STEP_MS = 250;
-// What a finger has touched stays hovered until the next tap.
+// On a touch screen an element stays hovered until the next tap, so hovering does not count there.
 const HELD = matchMedia("(hover: hover)").matches ? ":hover, :focus-within" : ":focus-within";
 
 const toasts = document.getElementById("toasts");
 
-// The request itself is asked: its card may be gone by the time it ends, and then htmx's events reach nobody.
+// Listen on the XHR itself. The card that sent it may be gone when it ends, and htmx's events then do not bubble up.
 document.body.addEventListener("htmx:beforeSend", ({ detail: { xhr, requestConfig: { verb, path } } }) => {
-  if (verb === "get") return; // only a picture would be missing: the tap before it was taken
-  for (const toast of [...toasts.children]) if (toast.dataset.failed === path) toast.remove(); // it is tried again
+  if (verb === "get") return; // a failed GET only misses a refresh; the action before it succeeded
+  for (const toast of [...toasts.children]) if (toast.dataset.failed === path) toast.remove(); // this is a retry
   xhr.addEventListener("loadend", () => {
     if (xhr.status === 200 || xhr.getResponseHeader("HX-Refresh")) return;
-    // Without the server's own word nobody knows: the step may be taken and only its answer lost.
+    // Without a message from the server the outcome is unknown: the action may have succeeded and its response been
+    // lost.
     say(xhr.getResponseHeader("X-Toast") || toasts.dataset.unanswered).dataset.failed = path;
   });
 });
@@ -33,11 +34,11 @@ new MutationObserver((records) => {
     replaceOlder(toast);
     expire(toast);
   }
-  if (added.length > 0) toasts.dispatchEvent(new Event("told")); // the pupil's page draws itself anew
+  if (added.length > 0) toasts.dispatchEvent(new Event("told")); // makes the student's page refresh itself
 }).observe(toasts, { childList: true });
 
-// An undo takes the last step back: an older step with the same pupil has none to offer any more.
-// Older by the server's clock, for answers overtake each other.
+// Keep only the newest toast about a student, because only the last action can be undone. Compare server times, since
+// responses can arrive out of order.
 function replaceOlder({ dataset: { about } }) {
   const same = [...toasts.children].filter((one) => about && one.dataset.about === about);
   for (const older of same.sort((one, other) => one.dataset.at - other.dataset.at).slice(0, -1)) older.remove();

@@ -1,4 +1,4 @@
-// The admin's counters. What could not be counted anew does not stay as if it were true; the next answer brings it back.
+// When a refresh of the admin's counters fails, replace the stale numbers with a notice until the next one succeeds.
 "use strict";
 
 for (const failure of ["htmx:responseError", "htmx:sendError", "htmx:timeout"]) {

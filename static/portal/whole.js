@@ -1,5 +1,6 @@
-// For a page that keeps itself fresh, before its other files: without one of them it would stand still all day. One is
-// missing where the network broke, or where in an upgrade a server of the other version was asked for it.
+// Reloads a self-refreshing page if one of its scripts or style sheets fails to load, which would leave it stale all
+// day. That happens when the network breaks, or when a server of the other version gets the request during an upgrade.
+// This script must come before the page's other files.
 "use strict";
 
 const OUR_FILES = new URL("..", document.currentScript.src).href;
@@ -8,12 +9,14 @@ const AGAIN_MS = 5000;
 addEventListener("error", ({ target }) => {
   const address = target.matches?.("script, link[rel=stylesheet]") ? target.src ?? target.href : "";
   if (!address.startsWith(OUR_FILES)) return;
-  // Not before a server answers: the browser's page of errors would stay, and so would a proxy's.
+  // Reload only once a server responds. Otherwise the browser's or a proxy's error page would replace this one for
+  // good.
   setInterval(() => fetch(address).then(({ status }) => { if (status < 500) location.reload(); }, () => {}), AGAIN_MS);
 }, { capture: true });
 
-// Projector mode holds from the first paint: the room would read the names while live.js is on its way.
+// Apply projector mode before the first paint. Otherwise the class could read the names while live.js is loading.
 try {
-  const asKept = new URLSearchParams(window.name).get("projected") ?? sessionStorage.getItem("projected"); // by kept.js
+  // As stored by kept.js.
+  const asKept = new URLSearchParams(window.name).get("projected") ?? sessionStorage.getItem("projected");
   document.documentElement.classList.toggle("projected", asKept === "true");
-} catch { /* no storage, and never switched on */ }
+} catch { /* storage is unavailable, and the mode was never switched on */ }
