@@ -78,7 +78,7 @@ def test_why_there_was_no_alert_at_a_minute(page: Page, demo: Demo) -> None:
     page.get_by_label("Day and minute").fill("half past ten")
     page.get_by_role("button", name="Explain").click()
 
-    page.get_by_text("A day and a time").wait_for()
+    page.get_by_text("Enter a day and a time").wait_for()
     assert broken_rules(page) == []
 
 

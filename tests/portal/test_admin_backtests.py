@@ -208,7 +208,7 @@ def test_a_new_version_takes_the_place_of_the_one_in_its_state(operator, state):
         ("parameters", '{"detectors": {}, "name": NaN}', "name: is not a parameter"),
         ("parameters", '{"detectors": {}, "version": 7}', "version: is not a parameter"),
         ("app_name", "Fractions Lab", "Only letters, digits and"),
-        ("parameters", "[1]", "An object such as"),
+        ("parameters", "[1]", "Enter a JSON object, such as"),
         ("parameters", "{", "Enter a valid JSON"),
         ("alert_burst", "-1", "greater than or equal to 0"),
         ("alert_burst", "21", "less than or equal to 20"),
@@ -312,7 +312,7 @@ def test_a_version_is_shown_in_words_and_moved_by_an_action(operator, classroom,
     )
 
     assert "error_streak.warn is 4 (default 3)" in page
-    assert "would have raised 7 (2 interrupting); what holds raised 9 (3 interrupting)" in page
+    assert "would have raised 7 (2 interrupting); the active profile raised 9 (3 interrupting)" in page
     row.refresh_from_db()
     assert (row.state, row.state_by.username) == ("active", "operator")
     history = operator.get(reverse("admin:usability_detectorprofile_history", args=[row.pk]))
@@ -431,7 +431,7 @@ def test_who_makes_a_draft_active_is_told_of_a_change_made_meanwhile(operator, c
         follow=True,
     )
 
-    assert ("That one is retired now" in page.text) is (states[0] == "draft")
+    assert ("That version is retired now" in page.text) is (states[0] == "draft")
 
 
 def test_a_new_version_begins_from_another(operator, classroom, alice):

@@ -109,7 +109,7 @@ def test_what_is_no_minute_is_told_at_the_field(as_alice, classroom, text):
     page = asked(as_alice, classroom, text).content.decode()
 
     assert 'aria-invalid="true"' in page
-    assert "A day and a time" in page
+    assert "Enter a day and a time" in page
 
 
 def test_a_minute_to_come_is_told_at_the_field(as_alice, classroom):
@@ -218,7 +218,7 @@ def explained(status: str, **changed) -> why.Answers:
         ("closing", "", "about to end, at 10:42:25"),
         ("lull", "", "Most of the class had stopped"),
         ("gone", "", "Nothing came after 10:42:00"),
-        ("unknown", "", "not started, on paper, or in another class"),
+        ("unknown", "", "had not started, or worked on paper or in another class"),
     ],
 )
 def test_every_reason_has_words(status, held_back, said):
@@ -231,7 +231,7 @@ def test_of_a_minute_whose_reports_are_deleted_nothing_is_guessed():
     found = why.answers_of(ClassWhy(uuid.uuid4(), MOMENT, 0, (), ("deleted_rows",), (unknown,)))
 
     assert found.answers == ()
-    assert "has been deleted" in found.not_known[0]
+    assert "have been deleted" in found.not_known[0]
 
 
 def test_what_a_teacher_did_about_it_is_told():

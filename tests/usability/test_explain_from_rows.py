@@ -329,7 +329,7 @@ def test_an_app_that_is_asked_for_is_answered_alone(lesson, alice):
 
 
 def test_a_moment_to_come_is_refused(lesson, alice):
-    with pytest.raises(Invalid, match="at: not after now"):
+    with pytest.raises(Invalid, match="at: must not be after now"):
         selectors.student_why("p1", who=alice, at=lesson.at(60), now=lesson.at(50))
 
 

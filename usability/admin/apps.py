@@ -30,17 +30,17 @@ DEFAULT_SPAN = "day"
 
 # For each rejection reason, what it means and how the app's developer can fix it.
 ADVICE = {
-    "bad_id": "An id has a blank, a sign that ids do not have, or is too long. Send ids, never text.",
-    "bad_value": "metric_value is no number of its range; an answer is 1 or 0.",
-    "missing": "A required field is not there: student_id, app_name, metric_type, metric_value.",
-    "not_json": "A line or a text is not JSON in UTF-8.",
+    "bad_id": "An id is too long, or contains a space or another forbidden character. Send ids, never text.",
+    "bad_value": "metric_value is not a number in the range for its type. An answer must be 1 or 0.",
+    "missing": "A required field is missing: student_id, app_name, metric_type or metric_value.",
+    "not_json": "The body, or a line of it, is not valid JSON in UTF-8.",
     "too_new": "The time is more than 5 minutes after receipt. Send age_ms, or sent_at beside the times.",
     "too_old": "The time is more than 7 days before receipt. Use replay_metrics --import for old records.",
-    "unknown_key": "A field or a key of metadata that the API does not know. There is none for text.",
-    "unknown_type": "A metric type that is not common and not registered for this app under Apps.",
-    "wrong_type": "A value has another type than its field, such as a text for a number.",
+    "unknown_key": "The API does not know a field or a metadata key. No field accepts free text.",
+    "unknown_type": "The metric type is neither built in nor registered for this app under Apps.",
+    "wrong_type": "A value has the wrong type, such as a string where a number is expected.",
 }
-NO_METRIC = "An xAPI statement or Caliper event of which no metric is made; docs/xapi.md says which count."
+NO_METRIC = "An xAPI statement or Caliper event produced no metric. docs/xapi.md lists those that do."
 
 
 class AppForm(forms.ModelForm):
@@ -49,7 +49,7 @@ class AppForm(forms.ModelForm):
     metric_types = forms.CharField(
         required=False,
         widget=forms.Textarea(attrs={"rows": 3}),
-        help_text="Its own, one a line, such as drag: they are stored, and signal nothing.",
+        help_text="Custom types, one per line, such as drag. They are stored but raise no signals.",
     )
 
     class Meta:
@@ -66,9 +66,9 @@ class AppForm(forms.ModelForm):
         """Split the text into a list of valid metric types."""
         names = self.cleaned_data["metric_types"].split()
         if not all(is_id(name, TYPE_LIMIT) for name in names):
-            raise forms.ValidationError(f"Each is 1 to {TYPE_LIMIT} of letters, digits and . _ : / -")
+            raise forms.ValidationError(f"Each type must be 1 to {TYPE_LIMIT} letters, digits or . _ : / -")
         if MetricType.RATING in names:
-            raise forms.ValidationError("rating is taken: ratings are sent to usability/ratings.")
+            raise forms.ValidationError("The type rating is reserved: send ratings to usability/ratings.")
         return names
 
 

@@ -69,13 +69,13 @@ class AskForm(forms.ModelForm):
     profile = forms.ChoiceField(
         label="Begin from",
         required=False,
-        help_text="The parameters that are tried before the changes below.",
+        help_text="The parameters to which the changes below are applied.",
     )
     changes = forms.CharField(
         label="Changes",
         required=False,
         widget=forms.Textarea(attrs={"rows": 5, "class": "vLargeTextField mono", "spellcheck": "false"}),
-        help_text="One a line, such as error_streak.warn=4. All names stand below.",
+        help_text="One per line, such as error_streak.warn=4. All parameters are listed below.",
     )
 
     class Meta:
@@ -90,7 +90,7 @@ class AskForm(forms.ModelForm):
         apps = sorted(App.objects.order_by().values_list("name", flat=True).union(tuned))
         self.fields["app_name"].choices = [("", "every app"), *((name, name) for name in apps)]
         self.fields["profile"].choices = [
-            ("", "what holds now in each class"),
+            ("", "each class's current parameters"),
             *((name, f"preset: {words.PRESETS[name][0]}") for name in PRESETS),
             *(
                 (str(row.pk), f"{row} ({row.get_state_display()})")
@@ -225,7 +225,7 @@ class BackTestAdmin(Window):
         row = self._row(request, key)
         back = HttpResponseRedirect(reverse("admin:usability_backtest_change", args=[key]))
         if not request.user.has_perm("usability.add_detectorprofile"):
-            messages.error(request, "You may not make profiles.")
+            messages.error(request, "You do not have permission to create profiles.")
             return back
         try:
             with transaction.atomic():
@@ -282,7 +282,9 @@ def _result_context(row: BackTest) -> dict[str, Any]:
         "since": parse_datetime(wish["since"]),
         "until": parse_datetime(wish["until"]),
         "classrooms": sorted(names.items(), key=lambda pair: pair[1]),
-        "profile": words.PRESETS[profile][0] if profile in words.PRESETS else profile or "what holds now",
+        "profile": words.PRESETS[profile][0]
+        if profile in words.PRESETS
+        else profile or "the current parameters",
         "changes": [(name, json.dumps(value)) for name, value in wish["changes"]],
         "percent": round(100 * row.metrics_done / row.metrics_total) if row.metrics_total else 0,
     }
@@ -306,8 +308,8 @@ def _result_context(row: BackTest) -> dict[str, Any]:
                 (kind, title, [_shown(one) for one in result["examples"][kind]])
                 for kind, title in (
                     ("new", "New: only the candidate raises these"),
-                    ("lost", "Lost: only what holds raises these"),
-                    ("moved", "Moved: raised earlier or later than a hold"),
+                    ("lost", "Lost: only the current parameters raise these"),
+                    ("moved", "Moved: raised earlier or later, by more than the hold time"),
                 )
             ],
         }

@@ -29,5 +29,5 @@ class StudentAccessAdmin(Growing):
     list_filter = [("action", StepFilter), "at"]
     list_select_related = ["user"]
     search_fields = ["student_id", "user__username__icontains"]
-    search_help_text = "The pseudonym of a pupil, whole, or the name of who looked."
+    search_help_text = "A pupil's exact pseudonym, or the name of the user who looked."
     ordering = ["-at"]

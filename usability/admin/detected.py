@@ -144,7 +144,7 @@ class FrustrationEventAdmin(OfLearner, Growing):
     def found(self, event: FrustrationEvent) -> str:
         return numbers_in_words(event.details)
 
-    @admin.display(description="what else stood there")
+    @admin.display(description="explanation")
     def explained(self, event: FrustrationEvent) -> str:
         if event.classroom_id is None:
             return "–"
@@ -302,7 +302,7 @@ class InterventionAdmin(OfLearner, Growing):
     list_filter = [("kind", StepFilter), "at"]
     list_select_related = ["teacher", "alert"]
     search_fields = ["alert__student_id", "teacher__username__icontains"]
-    search_help_text = "The pseudonym of a pupil, whole, or the name of a teacher."
+    search_help_text = "A pupil's exact pseudonym, or the name of a teacher."
     ordering = ["-at"]
 
     readonly_fields = ["student", "before_and_after", "without_help", "stored"]

@@ -69,15 +69,15 @@ class ProfileForm(forms.ModelForm):
         widget=forms.Textarea(attrs={"rows": 14, "class": "vLargeTextField mono", "spellcheck": "false"}),
         help_text=(
             'What differs from the defaults: {"error_streak": {"warn": 4}}, or by part: {"detectors": {…},'
-            ' "episodes": {"hold_s": 40}}. All names stand below.'
+            ' "episodes": {"hold_s": 40}}. All parameters are listed below.'
         ),
     )
     quiet_hours = QuietHoursField(
         required=False,
         label="Nothing interrupts",
         help_text=(
-            "In the school’s own time zone. An earlier “until” is of the next day; the same time twice is a whole day."
-            " A line without times is left out."
+            "In the school’s time zone. If “until” is the earlier time, it is on the next day. Equal times mean"
+            " a whole day. A line without times is ignored."
         ),
     )
     opened_at = forms.DateTimeField(required=False, widget=forms.HiddenInput)
@@ -112,7 +112,7 @@ class ProfileForm(forms.ModelForm):
         """Require a JSON object, which is empty if all parameters have their defaults."""
         found = self.cleaned_data["parameters"] or {}
         if not isinstance(found, dict):
-            raise ValidationError('An object such as {"error_streak": {"warn": 4}}.')
+            raise ValidationError('Enter a JSON object, such as {"error_streak": {"warn": 4}}.')
         if found.keys() & {"budget", "quiet_hours"}:
             raise ValidationError("Budget and quiet hours are set in the fields above.")
         if unheeded := found.keys() & {"preset", "name", "version"}:  # `profile_of` ignores these
@@ -134,7 +134,7 @@ class ProfileForm(forms.ModelForm):
         if opened_at and (newer := made_active_since(opened_at, row.classroom, row.app_name)):
             self.data = self.data.copy()
             self.data["opened_at"] = newer.state_at.isoformat()  # so that the next save goes through
-            words = "Nothing was saved: {} since this form was opened. Take over what shall stay of it, and save again."
+            words = "Nothing was saved: {} since this form was opened. Copy any of its changes that you want to keep, and save again."
             raise ValidationError(format_html(words, _made_active(newer)))
         return found
 
@@ -161,19 +161,19 @@ class DetectorProfileAdmin(Window):
         """Return the form's fields for a new version, or a read-only description of an existing one."""
         if obj is None:
             return [
-                ("Where it holds", {"fields": ["classroom", "app_name", "state", "note", "opened_at"]}),
+                ("Where it applies", {"fields": ["classroom", "app_name", "state", "note", "opened_at"]}),
                 (
                     "Alert budget",
                     {
                         "fields": [("alerts_per_10_min", "alert_burst")],
-                        "description": "Budget and quiet hours are of a class as a whole: without effect for one app.",
+                        "description": "Budget and quiet hours apply to a whole class. They have no effect in a profile for one app.",
                     },
                 ),
                 ("Quiet hours", {"fields": ["quiet_hours"]}),
                 ("Parameters", {"fields": ["parameters"]}),
             ]
         return [
-            ("Where it holds", {"fields": ["place", ("state", "state_at", "state_by"), "note"]}),
+            ("Where it applies", {"fields": ["place", ("state", "state_at", "state_by"), "note"]}),
             ("Who made it", {"fields": [("created_by", "created_at")]}),
             ("Alert budget and quiet hours", {"fields": ["budget", "quiet"]}),
             ("What differs from the defaults", {"fields": ["differences"]}),
@@ -272,7 +272,7 @@ class DetectorProfileAdmin(Window):
                 continue
             messages.success(request, f"{moved}: {moved.get_state_display()}.")
             if moved.is_active and newer not in (None, moved):
-                words = "{} after version {} was written. That one is retired now, with what it changed."
+                words = "{} after version {} was written. That version is retired now, so its changes no longer apply."
                 messages.warning(request, format_html(words, _made_active(newer), moved.version))
 
     # ------------------------------------------------------------ displayed fields
@@ -328,7 +328,7 @@ class DetectorProfileAdmin(Window):
             return "nothing counted yet; a quarter of an hour is counted when it is over"
         lines = format_html_join(
             "",
-            "<li>{}: would have raised {} ({} interrupting); what holds raised {} ({} interrupting)</li>",
+            "<li>{}: would have raised {} ({} interrupting); the active profile raised {} ({} interrupting)</li>",
             (
                 (day["day"], day["raised"], day["interrupting"], day["present"], day["present_interrupting"])
                 for day in days

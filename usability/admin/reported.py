@@ -71,7 +71,7 @@ class UsabilityMetricAdmin(OfLearner, Growing):
     ]
     list_filter = [TimeFilter, ("metric_type", TypeFilter)]
     search_fields = ["student_id"]
-    search_help_text = "The pseudonym of a pupil, whole."
+    search_help_text = "A pupil's exact pseudonym."
     ordering = ["-timestamp"]
     readonly_fields = ["delay", "stored"]
     fieldsets = [

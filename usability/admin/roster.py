@@ -69,7 +69,7 @@ class SchoolForm(forms.ModelForm):
 
     time_zone = forms.ChoiceField(
         initial="UTC",
-        help_text="Its days, quiet hours and the times on its teachers' pages are counted in it.",
+        help_text="Used for the school's days, its quiet hours and the times on its teachers' pages.",
     )
 
     class Meta:
@@ -114,7 +114,8 @@ class RosterAdmin(admin.ModelAdmin):
             if type(error) not in (IntegrityError, DatabaseError):  # a plain one: `save` found no row
                 raise
             messages.error(
-                request, "Nothing was saved: a seat is taken, or somebody is there already or has gone."
+                request,
+                "Nothing was saved: a seat is taken, or a person has been added or removed in the meantime.",
             )
             return HttpResponseRedirect(request.get_full_path())
 
@@ -162,7 +163,9 @@ class EnrollmentForm(ChosenForm):
         if ended_on and classroom.school_id:  # without a school, the class's own form is invalid anyway
             today = timezone.localdate(timezone=zone_of(classroom.school.time_zone))
             if ended_on > today:
-                raise forms.ValidationError("It ends as soon as this is set: enter it when the day has come.")
+                raise forms.ValidationError(
+                    "This ends the enrollment immediately, so it cannot be a future date."
+                )
         return ended_on
 
 
@@ -180,7 +183,7 @@ class ClassroomForm(forms.ModelForm):
         label="Apps",
         required=False,
         widget=forms.Textarea(attrs={"rows": 3}),
-        help_text="One a line, such as fractions-lab: a pupil of several classes counts in the one that uses the app.",
+        help_text="One per line, such as fractions-lab. A pupil in several classes counts in the one that uses the app.",
     )
 
     class Meta:
@@ -230,7 +233,7 @@ class ClassroomAdmin(RosterAdmin):
         deleted, counts, kept, protected = super().get_deleted_objects(objs, request)
         if kept:
             protected.append(
-                f"What is kept of a class ({', '.join(sorted(map(str, kept)))}). Set “Is archived” instead."
+                f"The class's records ({', '.join(sorted(map(str, kept)))}). Set “Is archived” instead."
             )
         return deleted, counts, set(), protected
 
@@ -325,7 +328,7 @@ class StudentAdmin(OfLearner, RowPage, RosterAdmin):
                 if time.monotonic() > ends_s:
                     messages.warning(
                         request,
-                        f"{number} of {len(pupils)} erased; erase the others again: it goes on from here.",
+                        f"{number} of {len(pupils)} erased. Run the action again on the others to continue.",
                     )
                     return None
         messages.success(request, f"{len(pupils)} of {len(pupils)} erased.")

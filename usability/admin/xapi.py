@@ -33,7 +33,7 @@ class VoidingFilter(admin.SimpleListFilter):
     parameter_name = "voiding"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        return [("yes", "takes another back")]
+        return [("yes", "voids another statement")]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet) -> QuerySet:
         return queryset.filter(is_voiding=True, target_id__isnull=False) if self.value() else queryset
@@ -45,7 +45,7 @@ class XapiStatementAdmin(OfLearner, Growing):
     list_display = ["stored", "app_name", "student_id", "verb", "statement_id", "is_voiding"]
     list_filter = [VoidingFilter]
     search_fields = ["student_id", "statement_id"]
-    search_help_text = "The pseudonym of a pupil or the id of a statement, whole."
+    search_help_text = "A pupil's exact pseudonym, or a statement's exact id."
     ordering = ["-stored"]
     fields = [
         "statement_id",
@@ -74,7 +74,7 @@ class XapiDocumentAdmin(OfLearner, Growing):
     list_display = ["updated_at", "app_name", "kind", "document_id", "activity", "student_id", "content_type"]
     list_filter = ["kind"]
     search_fields = ["student_id", "document_id"]
-    search_help_text = "The pseudonym of a pupil or the id of a document, whole."
+    search_help_text = "A pupil's exact pseudonym, or a document's exact id."
     ordering = ["-updated_at"]
     fields = [
         "document_id",

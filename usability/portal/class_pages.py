@@ -153,7 +153,7 @@ def _page(request: HttpRequest, found: ClassSettings, *, status: int = 200, **mo
         "presets": [
             (name, *words.PRESETS[name])
             if name in words.PRESETS
-            else (name, _("As set by an admin"), _("Parameters no choice above has; they stay as they are."))
+            else (name, _("As set by an admin"), _("These match none of the choices above, and are kept."))
             for name, _label in form.fields["preset"].choices
         ],
         "more_quiet_hours": quiet_in_words(found.quiet_hours[1:]),

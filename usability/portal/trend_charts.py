@@ -160,7 +160,7 @@ def _share_finding(spans: list[Week], step: str) -> tuple[str, str]:
         _("Fewer pupils had a signal than at first")
         if change.value < 0
         else _("More pupils had a signal than at first"),
-        _("From %(first)d %% (%(when)s) to %(last)d %% (%(then)s): more than chance between these two.")
+        _("From %(first)d %% (%(when)s) to %(last)d %% (%(then)s): the difference is larger than chance.")
         % facts,
     )
 

@@ -366,7 +366,7 @@ def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now:
     if asked is None:
         return found
     if at is None:
-        return {**found, "error": _("A day and a time, such as 24 Nov 2026 10:42.")}
+        return {**found, "error": _("Enter a day and a time, such as 24 Nov 2026 10:42.")}
     if at.replace(second=0, microsecond=0) > now:
         return {**found, "error": _("That minute is still to come.")}
     try:

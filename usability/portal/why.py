@@ -37,13 +37,11 @@ NOT_KNOWN = {
         "When the class was paused is not stored. A pause shows here only where an alert was held back by it."
     ),
     "profile": gettext_lazy(
-        "The settings of signals or alerts have been changed since. This is judged by those of today."
+        "The settings of signals or alerts have been changed since. This answer uses today’s settings."
     ),
-    "earlier_rows": gettext_lazy(
-        "There was too much to read all of the two hours before; the newest was read."
-    ),
+    "earlier_rows": gettext_lazy("The two hours before held too many reports, so only the newest were used."),
     "deleted_rows": gettext_lazy(
-        "What apps reported then has been deleted, as all that old. Alerts of then are still told here."
+        "The apps’ reports from that time have been deleted because of their age. Stored alerts are still shown."
     ),
 }
 
@@ -184,7 +182,11 @@ def _answer(one: Why) -> Answer:
     if one.status == "unknown":
         return Answer(
             _("Nothing was known"),
-            (_("Nothing of the two hours before counts here: not started, on paper, or in another class."),),
+            (
+                _(
+                    "In the two hours before, no work counted here: the pupil had not started, or worked on paper or in another class."
+                ),
+            ),
         )
     if one.status == "gone":
         last = {"since": _clock(one.since)}
@@ -203,7 +205,7 @@ def _answer(one: Why) -> Answer:
     if one.status == "lull":
         return Answer(
             _("Most of the class had stopped"),
-            (_("So it says nothing of this pupil that the app was out of sight or nothing was done."),),
+            (_("So being idle, or having the app out of sight, did not count as a signal."),),
         )
     title = words.family(one.family)
     seen = (one.reason,) if one.reason else ()
@@ -233,7 +235,7 @@ def _status(one: Why) -> tuple[str, ...]:
             return (_("It was about to end, at %(until)s: the pupil had got going again.") % times,)
         case "cooldown":
             return (
-                _("It came back soon after one of the same kind. Such a one is not shown before %(until)s.")
+                _("It came soon after a signal of the same kind, so it is not shown before %(until)s.")
                 % times,
             )
         case _:
@@ -244,7 +246,7 @@ def _recorded(one: Why) -> tuple[str, ...]:
     if one.status not in ("interrupted", "listed", "closing"):
         return ()
     if one.recorded is None:
-        return (_("No alert about it is stored: this is what the rules come to from the reports."),)
+        return (_("No alert about it is stored: this result comes from applying the rules to the reports."),)
     closed = CLOSED_AS.get(one.recorded.closed_as)
     return (
         _("Stored as an alert at %(at)s.") % {"at": _clock(one.recorded.raised_at)},

@@ -145,7 +145,7 @@ def student_why(
     # In local time, a DST change would turn a two-hour look-back into one or three.
     at = (at or now).astimezone(UTC)
     if at > now:
-        raise Invalid("at", f"not after now ({now.isoformat(timespec='seconds')})")
+        raise Invalid("at", f"must not be after now ({now.isoformat(timespec='seconds')})")
     student = access.get_student(who, student_id)
     places = Enrollment.objects.filter(student=student).select_related("classroom__school")
     sat_in = [one.classroom_id for one in places if (one.ended_on or date.max) >= day_of(one.classroom, at)]
@@ -154,7 +154,7 @@ def student_why(
         rooms = rooms.filter(pk=classroom_id)
     hand_back_connection()
     if not _turns.acquire(timeout=TURN_WAIT_S):
-        raise UsabilityError("overloaded", "Other classes are being judged just now; try again.")
+        raise UsabilityError("overloaded", "Too many explanations are being computed; try again.")
     try:
         found = [
             _in_class(room, student_id, who, at, now, app_name)
@@ -293,7 +293,9 @@ def _observations(
                 limit=ROWS_LIMIT + 1,
             )
     except OperationalError as slow:
-        raise UsabilityError("overloaded", "The class could not be read in time; try again.") from slow
+        raise UsabilityError(
+            "overloaded", "The class's metrics could not be read in time; try again."
+        ) from slow
     return [observation_of(row) for row in found[-ROWS_LIMIT:]], len(found) > ROWS_LIMIT
 
 
@@ -308,7 +310,9 @@ def _folded(
     state = fold.start(str(room.pk))
     for begin in range(0, max(1, len(observations)), SLICE_ROWS):
         if time.monotonic() - began_s > FOLD_LIMIT_S:
-            raise UsabilityError("overloaded", "The class could not be judged in time; try again.")
+            raise UsabilityError(
+                "overloaded", "The class's metrics could not be replayed in time; try again."
+            )
         piece = observations[begin : begin + SLICE_ROWS]
         is_last = begin + SLICE_ROWS >= len(observations)
         state, _ = fold.step(

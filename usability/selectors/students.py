@@ -149,7 +149,7 @@ def student_buckets(
     if (until - since).total_seconds() / bucket_s > BUCKETS_LIMIT:
         raise Invalid(
             "bucket_s",
-            f"so long that at most {BUCKETS_LIMIT} stretches lie between since and until",
+            f"too small: at most {BUCKETS_LIMIT} buckets may lie between since and until",
             place="query",
         )
     reach = access.reach_of(who)

@@ -167,7 +167,7 @@ def beside_unhelped(effect: Effect) -> str:
             "Less than in %(n)d such moments without help (%(before)d %% to %(after)d %%)."
         ),
         "like_without_help": _(
-            "Not clearly other than in %(n)d such moments without help (%(before)d %% to %(after)d %%)."
+            "Not clearly different from %(n)d such moments without help (%(before)d %% to %(after)d %%)."
         ),
     }
     template = said.get(
