@@ -1,6 +1,12 @@
-"""Back-test: stored metrics once more through the very fold of production, with other parameters.
+"""Back-tests: replays of stored metrics through the production detection code, with other parameters.
 
-`wish` says what is asked and refuses what cannot be; `rows` streams the metrics of a class out of PostgreSQL;
-`replay` folds them; `compare` tells two outcomes apart; `run` puts these together over all classes and cores;
-`queue` keeps the back-tests an admin has asked for. Nothing here writes an event or an alert.
+- `wish` defines and validates the request.
+- `rows` streams a classroom's metrics out of PostgreSQL.
+- `replay` runs them through detection.
+- `compare` compares two outcomes.
+- `run` combines these for all classrooms, in several processes (see `child`).
+- `queue` holds the back-tests requested in the admin, and `shadow` counts the alerts of profiles in shadow.
+- `errand` starts the process that does the work of those two.
+
+Nothing here writes an event or an alert.
 """

@@ -1,4 +1,4 @@
-"""How a process of a back-test begins. Knows no models: Django is not set up when it is imported."""
+"""Start-up of a back-test's child process. It must import no models, because Django is not set up yet."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from typing import Any
 import django
 from django.db import connections
 
-# The count of metrics folded by all processes of one run, set by `begin`.
+# The number of metrics replayed by all processes of one run. `begin` sets it.
 counter: Synchronized[int] | None = None
 
 
 def begin(database: str, shared: Any) -> None:
-    """Set Django up in a fresh process, on the database the parent uses."""
-    global counter  # noqa: PLW0603 - a process has one, given at its beginning
+    """Set up Django in a new process, on the same database as the parent."""
+    global counter  # noqa: PLW0603 - one per process, set at start-up
     threading.Thread(target=_end_with_parent, daemon=True).start()
     django.setup()
     connections["default"].settings_dict["NAME"] = database
     counter = shared
-    # The fold makes no cycles; looking for them takes a tenth of its time.
+    # Detection creates no reference cycles, and looking for them takes a tenth of its time.
     gc.disable()
 
 
 def _end_with_parent() -> None:
-    """A pool's process whose parent was stopped would fold for nobody, and then wait for more for ever."""
+    """Exit when the parent does. An orphaned pool process would finish useless work and then wait forever."""
     parent = multiprocessing.parent_process()
     assert parent is not None, "this is a process of a pool"
     parent.join()

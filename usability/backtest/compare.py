@@ -1,6 +1,6 @@
-"""Two outcomes of the same metrics, told apart: what is new, what is lost, what moved, and whether it was right.
+"""Comparison of the alerts that two policies raise from the same metrics, with each other and teachers' labels.
 
-Pure: alerts in, counts and examples out.
+The module is pure: it takes alerts and returns counts and examples.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from usability.backtest.replay import Outcome, Raised
 from usability.proportions import Share
 
 EXAMPLES = 25
-# Two alerts of a pupil and family that overlap or lie within this are the same struggle, seen earlier or later.
+# Two alerts of the same student and family are about the same struggle if they overlap or open within this
+# time of each other.
 SAME_STRUGGLE_MS = 300_000
 BIN_MS = 300_000
 
@@ -23,7 +24,7 @@ Key = tuple[str, str, str, str]
 
 @dataclass(frozen=True, slots=True)
 class Label:
-    """What a teacher made of an alert that was really raised: `is_problem` False is "not a problem"."""
+    """A teacher's verdict on an alert that was really raised. `is_problem` is False for "not a problem"."""
 
     student_id: str
     app_name: str
@@ -34,7 +35,7 @@ class Label:
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """An alert of the present profile and the one of the candidate it corresponds to."""
+    """An alert under the present profile, and the corresponding alert under the candidate."""
 
     before: Raised
     after: Raised
@@ -42,7 +43,7 @@ class Pair:
 
 @dataclass(slots=True)
 class Difference:
-    """How the candidate differs in one class."""
+    """How the candidate's alerts differ from the present ones in one classroom."""
 
     kept: list[Pair] = field(default_factory=list)
     moved: list[Pair] = field(default_factory=list)
@@ -51,13 +52,13 @@ class Difference:
 
 
 def difference(before: Sequence[Raised], after: Sequence[Raised], *, hold_ms: int) -> Difference:
-    """Pair alerts of the same pupil, app and family by time; a pair that lies more than `hold_ms` apart has moved."""
+    """Match alerts of the same student, app and family by time. A pair more than `hold_ms` apart has moved."""
     found = Difference()
     theirs = _by_key(after)
     for key, own in _by_key(before).items():
         others = theirs.pop(key, [])
         pairs = [Pair(one, other) for one in own for other in others if _is_same_struggle(one, other)]
-        # The nearest first, or an alert would take the partner of the next.
+        # Match the closest pairs first, or an alert could take the next alert's partner.
         for pair in sorted(pairs, key=_apart_ms):
             if pair.before in own and pair.after in others:
                 own.remove(pair.before)
@@ -101,18 +102,18 @@ def _end(one: Raised) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """Alerts that teachers have labelled: `right` of `n` were a problem; `dismissed` were none."""
+    """Counts of the alerts that teachers have labelled: `right` out of `n` were a real problem."""
 
     right: int
     n: int
 
     @property
     def dismissed(self) -> int:
-        """How many were "not a problem"."""
+        """How many were labelled "not a problem"."""
         return self.n - self.right
 
     def as_json(self) -> dict[str, Any]:
-        """Share with its 95 % interval (Wilson) and counts."""
+        """Return the precision with its 95 % Wilson interval, and the counts."""
         share = Share(self.right, self.n)
         low, high = share.interval() or (None, None)
         return {
@@ -126,10 +127,10 @@ class Judged:
 
 
 def matched(raised: Iterable[Raised], labels: Sequence[Label]) -> list[bool]:
-    """For each label, whether an outcome would have raised its alert.
+    """Return, for each label, whether `raised` contains the labelled alert.
 
-    A label belongs to an alert of the same pupil, app and family that began within five minutes of it or was
-    open then.
+    A label matches an alert of the same student, app and family that began within five minutes of it or was
+    open at the time.
     """
     by_key = _by_key(raised)
     return [
@@ -143,19 +144,19 @@ def matched(raised: Iterable[Raised], labels: Sequence[Label]) -> list[bool]:
 
 
 def judged(found: Sequence[bool], labels: Sequence[Label]) -> Judged:
-    """The labels that `matched` found; what nobody labelled does not count."""
+    """Count the labels that `matched` found. Unlabelled alerts are not counted."""
     own = [label for label, is_found in zip(labels, found, strict=True) if is_found]
     return Judged(sum(label.is_problem for label in own), len(own))
 
 
 def bins_with_work(at_ms: Iterable[int]) -> set[int]:
-    """The five-minute stretches in which anything was reported; twelve are a class-hour."""
+    """Return the five-minute bins in which any metric was reported. Twelve of them make a class-hour."""
     return {moment // BIN_MS for moment in at_ms}
 
 
 @dataclass(slots=True)
 class Tally:
-    """The sums of one side over all classes."""
+    """The totals of one side (present or candidate) over all classrooms."""
 
     raised: int = 0
     interrupting: int = 0
@@ -164,7 +165,7 @@ class Tally:
     labelled: int = 0
 
     def add(self, outcome: Outcome, found: Judged) -> None:
-        """Add one class."""
+        """Add the results of one classroom."""
         self.raised += len(outcome.raised)
         self.interrupting += sum(one.interrupts for one in outcome.raised)
         self.by_family.update(one.family for one in outcome.raised)
@@ -172,7 +173,7 @@ class Tally:
         self.labelled += found.n
 
     def as_json(self, class_hours: float) -> dict[str, Any]:
-        """Counts and rates; rates are None where nobody worked."""
+        """Return the counts and rates. Rates are None if `class_hours` is 0."""
         return {
             "alerts": self.raised,
             "interrupting": self.interrupting,

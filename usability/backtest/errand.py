@@ -1,4 +1,4 @@
-"""The process that runs back-tests and counts shadows, so that a detection worker never waits for either."""
+"""The subprocess that runs back-tests and shadow counts, so that a detection worker never waits for either."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ REST_S = 60.0
 
 
 class Errand:
-    """At most one `manage.py backtest --work` at a time, started and ended by its worker."""
+    """A worker's supervisor of at most one `manage.py backtest --work` process at a time."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
         self._rests_until_s = float("-inf")
 
     def is_free(self) -> bool:
-        """Whether another may be started: none is running, and none has failed within a minute."""
+        """Return whether a process may be started: none is running, and none has failed in the last minute."""
         if self._process is not None and self._process.poll() is not None:
             if self._process.returncode:
                 log.warning("backtest_errand_failed", extra={"code": self._process.returncode})
@@ -32,12 +32,12 @@ class Errand:
         return self._process is None and time.monotonic() >= self._rests_until_s
 
     def start(self) -> None:
-        """Start one."""
+        """Start the process."""
         command = [sys.executable, str(settings.BASE_DIR / "manage.py"), "backtest", "--work"]
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, cwd=settings.BASE_DIR)
 
     def stop(self) -> None:
-        """End it, first by asking."""
+        """Terminate the process, and kill it if it does not exit within `STOP_S`."""
         if self._process is None:
             return
         self._process.terminate()

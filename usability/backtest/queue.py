@@ -1,4 +1,4 @@
-"""Back-tests that an admin has asked for: one is run at a time, by a process of its own beside a worker."""
+"""The queue of back-tests requested in the admin. They run one at a time, in a subprocess of a worker."""
 
 from __future__ import annotations
 
@@ -22,21 +22,22 @@ from usability.services.pupil_data import erase_late_examples
 log = logging.getLogger("gaia.backtest")
 
 UNFINISHED_MOST = 10
-# A run tells how far it is every second; one that has been silent for so long has lost its process.
+# A run regularly reports its progress. One that has been silent for this long is assumed to have lost its
+# process.
 SILENT = dt.timedelta(seconds=60)
 TELL_EVERY_S = 0.5
 KEPT = dt.timedelta(days=180)
 
 
 def ask(wish: Wish, *, who: Any) -> BackTest:
-    """Queue a back-test. Raises `Conflict` where too many wait already."""
+    """Queue a back-test. Raises `Conflict` if too many are unfinished."""
     if BackTest.objects.filter(state__in=[RunState.QUEUED, RunState.RUNNING]).count() >= UNFINISHED_MOST:
         raise Conflict(f"{UNFINISHED_MOST} back-tests wait already. Ask again when some are done.")
     return BackTest.objects.create(created_by=person(who), wish=wish.as_json())
 
 
 def is_waiting(now: dt.datetime) -> bool:
-    """Whether there is something to run, or a run that lost its process."""
+    """Return whether a back-test is queued and none is running, after failing any run whose process has died."""
     _fail_silent(now)
     unfinished = BackTest.objects.filter(state__in=[RunState.QUEUED, RunState.RUNNING])
     states = set(unfinished.values_list("state", flat=True))
@@ -44,7 +45,7 @@ def is_waiting(now: dt.datetime) -> bool:
 
 
 def run_next(*, processes: int) -> bool:
-    """Run the oldest that waits; whether there was one. Its errors are told in its row."""
+    """Run the oldest queued back-test, and return whether there was one. A failure is recorded in its row."""
     row = _take()
     if row is None:
         return False
@@ -58,7 +59,7 @@ def run_next(*, processes: int) -> bool:
     except (TooLongError, WishError) as refusal:
         _end(row, RunState.FAILED, error=str(refusal) or "It took more than ten minutes. Choose less.")
     except Exception as error:
-        # The edge of the loop: the row says that it failed, the log says why.
+        # One failed back-test must not end the loop. The row records the failure, and the log the cause.
         log.exception("backtest_failed", extra={"backtest": str(row.pk)})
         _end(row, RunState.FAILED, error=f"It ended with {type(error).__name__}; the log has more.")
     else:
@@ -69,7 +70,7 @@ def run_next(*, processes: int) -> bool:
 
 def _take() -> BackTest | None:
     with transaction.atomic():
-        # All are held: whoever comes in the same moment waits, and then finds this one running.
+        # Lock all unfinished rows, so that a concurrent caller waits and then finds this one running.
         held = BackTest.objects.select_for_update().filter(state__in=[RunState.QUEUED, RunState.RUNNING])
         unfinished = list(held.order_by("created_at", "id"))
         if {one.state for one in unfinished} != {RunState.QUEUED}:
@@ -81,7 +82,10 @@ def _take() -> BackTest | None:
 
 
 def _fail_silent(now: dt.datetime) -> int:
-    """Runs whose process has gone are over; asking again is one click."""
+    """Mark runs whose process has died as failed.
+
+    They are not retried, since requesting one again takes one click.
+    """
     silent = BackTest.objects.filter(state=RunState.RUNNING, updated_at__lt=now - SILENT)
     return silent.update(
         state=RunState.FAILED, ended_at=now, error="It was interrupted: its process has gone. Ask again."
@@ -89,12 +93,12 @@ def _fail_silent(now: dt.datetime) -> int:
 
 
 def forget_old(now: dt.datetime) -> int:
-    """Delete back-tests older than half a year; how many."""
+    """Delete the back-tests that are older than half a year, and return their number."""
     return BackTest.objects.filter(created_at__lt=now - KEPT).delete()[0]
 
 
 class _Teller:
-    """Writes how far a run is, at most twice a second."""
+    """A progress callback that updates a run's row at most twice a second."""
 
     def __init__(self, row: BackTest) -> None:
         self._row = row

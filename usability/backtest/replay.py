@@ -1,4 +1,4 @@
-"""One class through one policy: the fold of production, with the alerts it would have raised."""
+"""The replay of one classroom through the production detection code, collecting the alerts it would raise."""
 
 from __future__ import annotations
 
@@ -24,12 +24,16 @@ from usability.detection.observations import Observation
 from usability.policies import RoomPolicy, from_ms, to_ms, utc_offset_minutes
 
 CLASS_STUCK = "class_stuck"
-# Clocks are changed at a full quarter of an hour of UTC.
+# Time zones change their offset only on a quarter hour of UTC.
 QUARTER_MS = 900_000
 
 
 class Raised(msgspec.Struct):
-    """One alert: an episode, or a card about the class (`student_id` "", the topic as `item`). Unix ms."""
+    """One alert of a replay, with times in Unix milliseconds.
+
+    It is about an episode, or it is a class-wide card, in which case `student_id` is "" and `item` is the
+    topic.
+    """
 
     key: str
     student_id: str
@@ -46,14 +50,17 @@ class Raised(msgspec.Struct):
 
 @dataclass(slots=True)
 class Outcome:
-    """What a policy makes of the metrics of one class, alerts in order of opening."""
+    """The result of replaying one classroom under one policy, with the alerts in order of opening."""
 
     raised: list[Raised]
     metrics: int = 0
 
 
 class Replay:
-    """Folds chunks as they come; `outcome` ends it. No snooze, pause or dismissal of then is assumed."""
+    """An incremental replay under one policy: call `take` for each chunk, and then `outcome`.
+
+    Teachers' snoozes, pauses and dismissals are not replayed.
+    """
 
     def __init__(self, classroom_id: str, policy: RoomPolicy, time_zone: str) -> None:
         self._policy = policy
@@ -63,18 +70,18 @@ class Replay:
         self._metrics = 0
 
     def take(self, chunk: list[Observation]) -> None:
-        """Fold the next chunk, which begins where the last one ended."""
+        """Run detection on the next chunk, which must start where the previous one ended."""
         self._metrics += len(chunk)
         self._advance(chunk, max(one.received_ms for one in chunk))
 
     def outcome(self, until: dt.datetime) -> Outcome:
-        """Let the rest of the time pass, and say what was raised."""
+        """Advance the clock to `until`, and return the alerts that were raised."""
         self._advance([], max(to_ms(until), self._state.clock_ms))
         raised = sorted(self._raised.values(), key=lambda one: (one.opened_ms, one.key))
         return Outcome(raised, self._metrics)
 
     def _advance(self, chunk: list[Observation], now_ms: int) -> None:
-        """A step knows one offset, so one ends wherever the school's clock is changed."""
+        """Run detection up to `now_ms`, starting a new step wherever the school's UTC offset changes."""
         since_ms = self._state.clock_ms or min((one.received_ms for one in chunk), default=now_ms)
         for at_ms in range(since_ms - since_ms % QUARTER_MS + QUARTER_MS, now_ms + 1, QUARTER_MS):
             if self._offset(at_ms - 1) != self._offset(at_ms):
@@ -129,7 +136,7 @@ class Replay:
     def _hear_episode(self, told: EpisodeOpened | EpisodeUpdated | EpisodeEscalated) -> None:
         episode = told.episode
         if episode.family == SignalFamily.REFERENCE:
-            return  # a comparison: it makes an event and no alert
+            return  # the reference detector produces events but no alerts
         known = self._raised.get(episode.id)
         if known is not None:
             known.severity = str(episode.severity)
@@ -158,7 +165,7 @@ def replay(
     time_zone: str,
     until: dt.datetime,
 ) -> Iterator[int | list[Outcome]]:
-    """Fold the same chunks through several policies; gives the number of metrics of each, then the outcomes."""
+    """Replay the same chunks under several policies. Yield the size of each chunk, and finally the outcomes."""
     replays = [Replay(classroom_id, policy, time_zone) for policy in policies]
     for chunk in chunks:
         for one in replays:

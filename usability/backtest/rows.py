@@ -1,7 +1,7 @@
-"""The metrics of a class as observations, streamed out of PostgreSQL in the order of their receipt.
+"""Streaming of a classroom's metrics out of PostgreSQL as observations, in order of receipt.
 
-COPY sends rows as fast as they are found and keeps none of them here; the text form needs no parsing beyond a
-split, because every string of a metric is an id without blanks.
+COPY delivers rows as they are found, without buffering the result in this process. Its text format can be
+parsed with a plain split, because every string in a metric is an id without whitespace.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ from usability.models import Enrollment
 
 CHUNK = 20_000
 
-# The condition on learners lets the index find them; whoever sat here once is looked for.
+# The condition on students lets the query use the primary key. It lists everybody who was ever enrolled in
+# the classroom.
 _WHERE = (
     ' FROM usability_metrics WHERE student_id = ANY(%s) AND "timestamp" >= %s AND "timestamp" < %s'
     " AND classroom_id = %s AND (app_name = %s OR %s = '')"
 )
-# Microseconds since 1970 fit a double exactly, so the division rounds down as it does in the worker.
+# A double holds microseconds since 1970 exactly, so the integer division rounds down just as the worker does.
 _SELECT = (
     "COPY (SELECT id, student_id, app_name, metric_type, metric_value,"
     " (date_part('epoch', \"timestamp\") * 1000000)::bigint / 1000, coalesce(session_id, ''), metadata"
@@ -40,7 +41,7 @@ def _parameters(
 
 
 def count_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, app_name: str = "") -> int:
-    """How many metrics there are."""
+    """Return the number of the classroom's metrics in the period."""
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT count(*){_WHERE}", _parameters(classroom_id, since, until, app_name))
         return cursor.fetchone()[0]
@@ -49,19 +50,21 @@ def count_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, ap
 def observations(
     classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, app_name: str = ""
 ) -> Generator[list[Observation], None, None]:
-    """Metrics with event times in [`since`, `until`), in chunks of about twenty thousand.
+    """Yield the metrics with timestamps in [`since`, `until`), in chunks of about `CHUNK`.
 
-    A chunk ends between two receipts, so cutting does not change what the fold sees. Until this has ended or is
-    closed, the thread's connection serves nothing else.
+    A chunk never splits rows with the same receipt time, so chunking does not affect detection. The thread's
+    database connection cannot be used for anything else until the generator is exhausted or closed.
     """
     parameters = _parameters(classroom_id, since, until, app_name)
     chunk: list[Observation] = []
-    # One transaction, or a pooler gives the COPY another connection. psycopg's own: this may be left at any `yield`.
+    # One transaction keeps a pooler from running the COPY on a different connection than the SETs. It is
+    # psycopg's rather than Django's, because the generator may be abandoned at any `yield`.
     with connection.cursor() as cursor, connection.connection.transaction():
-        # Nothing is read while a chunk is folded, at a low priority; the server would take that for a vanished host.
+        # Nothing is read from the socket while a chunk is processed at low priority, and the server would
+        # take that for a dead client.
         cursor.execute("SET LOCAL tcp_user_timeout = 0")
         cursor.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
-        # psycopg's own cursor: with DEBUG, Django's takes no parameters for a COPY.
+        # Use psycopg's own cursor, because under DEBUG Django's wrapper accepts no parameters for COPY.
         with cursor.cursor.copy(_SELECT, parameters) as copy:
             for block in copy:
                 one = _observation(bytes(block))
@@ -84,7 +87,7 @@ def _observation(line: bytes) -> Observation:
         metric_type=metric_type,
         metric_value=float(value),
         at_ms=int(at_ms),
-        received_ms=int(key[:8] + key[9:13], 16),  # a UUIDv7 begins with its receipt
+        received_ms=int(key[:8] + key[9:13], 16),  # a UUIDv7 starts with the receipt time
         session_id=session_id,
         metadata=None if metadata == "\\N" else _decode_json(metadata),
     )

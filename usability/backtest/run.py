@@ -1,7 +1,8 @@
-"""A whole back-test: every class through the present and the candidate policy, over several processes.
+"""A complete back-test: every classroom replayed under the present and the candidate policy, in parallel.
 
-A class is folded in one place, so a process takes a class with both policies, or, where there are fewer classes
-than processes, with one of them. The limit of time is kept between chunks.
+One replay cannot be split between processes. A unit of work is therefore a classroom with both policies
+(*sides*), or with just one if there are fewer classrooms than processes. The time limit is checked between
+chunks.
 """
 
 from __future__ import annotations
@@ -45,16 +46,16 @@ BINS_AN_HOUR = 12
 SMALL = 50_000
 
 Tell = Callable[[int], None]
-"""Called now and then with the number of metrics folded so far, each policy counted."""
+"""A progress callback. It receives the number of metrics replayed so far, counted once per policy."""
 
 
 class TooLongError(Exception):
-    """The run came to its limit of time; nothing is said of what it had found."""
+    """The run exceeded its time limit. Partial results are discarded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Folded:
-    """What one process found for one class: the outcome of each side it was given, and the work seen."""
+    """The result of one unit of work: the outcome of each of its sides, and the time bins that had activity."""
 
     classroom_id: uuid.UUID
     outcomes: dict[str, Outcome]
@@ -65,7 +66,7 @@ class Folded:
 def run(
     wish: Wish, *, processes: int = 1, limit_s: float = LIMIT_S, tell: Tell = lambda _count: None
 ) -> dict[str, Any]:
-    """The result of a back-test, as it is stored and printed. Raises `TooLongError`."""
+    """Run a back-test, and return its result in the form that is stored and printed. Raises `TooLongError`."""
     began_s = time.monotonic()
     deadline_s = began_s + limit_s
     if _is_small(wish):
@@ -76,7 +77,7 @@ def run(
 
 
 def _is_small(wish: Wish) -> bool:
-    """Whether it is done before further processes would have begun."""
+    """Return whether the back-test would finish in less time than it takes to start child processes."""
     count = 0
     for one in wish.classroom_ids:
         count += rows.count_of(one, wish.since, wish.until, wish.app_name)
@@ -96,7 +97,11 @@ def _units(wish: Wish, processes: int) -> list[Unit]:
 
 
 def _in_turn(wish: Wish, units: Sequence[Unit], deadline_s: float, tell: Tell) -> list[Folded]:
-    """Told between two classes only: while one is read, a statement would wait for the connection for ever."""
+    """Run the units one after another in this process.
+
+    Progress is only reported between units. During one, the connection is busy with COPY and a query would
+    block forever.
+    """
     counts: list[int] = []
     folded = []
     for unit in units:
@@ -108,7 +113,8 @@ def _in_turn(wish: Wish, units: Sequence[Unit], deadline_s: float, tell: Tell) -
 def _in_processes(
     wish: Wish, units: Sequence[Unit], processes: int, deadline_s: float, tell: Tell
 ) -> list[Folded]:
-    # A fresh process: one that is forked would share the connections and threads of this one.
+    # Use spawn, because a forked process would share this one's connections and inherit the state of its
+    # threads.
     context = multiprocessing.get_context("spawn")
     shared = context.Value("q", 0)
     database = connection.settings_dict["NAME"]
@@ -142,7 +148,7 @@ def _fold_in_child(wish: Wish, unit: Unit, deadline_s: float) -> Folded:
 
 
 def fold_class(wish: Wish, unit: Unit, deadline_s: float, add: Tell) -> Folded:
-    """One class through the sides of a unit; `add` is told the metrics of each chunk. Raises `TooLongError`."""
+    """Replay one unit, calling `add` with the number of metrics in each chunk. Raises `TooLongError`."""
     classroom_id, sides = unit
     policies = policies_of(wish, classroom_id)
     outcomes: list[Outcome] = []
@@ -155,7 +161,7 @@ def fold_class(wish: Wish, unit: Unit, deadline_s: float, add: Tell) -> Folded:
         time_zone=Classroom.objects.get(pk=classroom_id).school.time_zone,
         until=wish.until,
     )
-    with closing(chunks):  # whoever notes a failure needs the connection
+    with closing(chunks):  # free the connection, which is needed to record a failure
         for step in found:
             if time.monotonic() > deadline_s:
                 raise TooLongError
@@ -170,7 +176,7 @@ def fold_class(wish: Wish, unit: Unit, deadline_s: float, add: Tell) -> Folded:
 
 
 def policies_of(wish: Wish, classroom_id: uuid.UUID) -> dict[str, RoomPolicy]:
-    """What holds in the class, and what is to be tried; both with the class as it was when the stretch began."""
+    """Return the classroom's present and candidate policies, both with the roster at the start of the period."""
     now, classroom = timezone.now(), Classroom.objects.get(pk=classroom_id)
     roster = roster_at(classroom, wish.since)
     return {
@@ -191,10 +197,11 @@ def _noted(chunks: Iterator[Any], bins: set[int]) -> Iterator[Any]:
 
 
 def labels_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> list[Label]:
-    """What teachers made of the alerts of a class in that stretch.
+    """Return the teachers' verdicts on a classroom's alerts in the period.
 
-    "Not a problem" is a false alarm, unless help was given: that one came back and is none any more. Somebody who saw it,
-    went there, helped or resolved it took it for a problem. Alerts that nobody touched say nothing.
+    "Not a problem" marks a false alarm, unless help was given earlier: that alert was real, reopened, and has
+    since stopped being a problem. An alert that somebody acknowledged, went to, helped with or resolved
+    counts as a problem. Untouched alerts get no label.
     """
     helped = Exists(Intervention.objects.filter(alert=OuterRef("pk")))
     alerts = (
@@ -216,7 +223,7 @@ def labels_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -
 
 
 Examples = dict[str, list[list[dict[str, Any]]]]
-"""By kind, a list for each class."""
+"""Examples by kind (new, lost or moved), with one list per classroom."""
 
 
 def _result(wish: Wish, folded: Sequence[Folded], elapsed_s: float) -> dict[str, Any]:
@@ -268,7 +275,7 @@ def _result(wish: Wish, folded: Sequence[Folded], elapsed_s: float) -> dict[str,
 
 
 def _apps_with_own_profiles(classroom_ids: Sequence[uuid.UUID]) -> list[str]:
-    """In any of these classes: there they come before a candidate for the whole class."""
+    """Return the apps with their own profile in any of these classrooms, which overrides a class-wide candidate."""
     own = DetectorProfile.objects.filter(state=ProfileState.ACTIVE, classroom__in=classroom_ids)
     return sorted(set(own.exclude(app_name="").values_list("app_name", flat=True)))
 
@@ -292,7 +299,7 @@ def _add_counts(counts: dict[str, int], found: Difference) -> None:
 
 
 def _add_examples(examples: Examples, found: Difference, classroom_id: uuid.UUID, name: str) -> None:
-    """Some of each kind, the gravest first: they are what a person looks at to believe the counts."""
+    """Add a classroom's examples, which let a person check the counts. New and lost ones go most severe first."""
     for kind, raised in (("new", found.new), ("lost", found.lost)):
         examples[kind].append(
             [_example(one, classroom_id, name) for one in sorted(raised, key=_gravest)[:EXAMPLES]]
@@ -305,7 +312,7 @@ def _add_examples(examples: Examples, found: Difference, classroom_id: uuid.UUID
 
 
 def _by_turns(of_classes: list[list[dict[str, Any]]]) -> list[dict[str, Any]]:
-    """The first of each class, then the second, until there are enough."""
+    """Interleave the classrooms' examples round-robin, up to `EXAMPLES` in total."""
     return [one for one in chain.from_iterable(zip_longest(*of_classes)) if one][:EXAMPLES]
 
 

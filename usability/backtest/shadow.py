@@ -1,8 +1,8 @@
-"""Profiles in shadow: what they would have raised from what really came in, counted and told to nobody.
+"""Counts of the alerts that profiles in shadow would have raised from real metrics. Nobody is alerted.
 
-Every quarter of an hour the rows of the quarters that have passed, and of the two hours before them (after
-which a silent pupil is forgotten, so a longer beginning would change nothing), are folded once through the
-profile that holds and once through the one in shadow.
+Every quarter of an hour, the windows that have ended are replayed once under the active profile and once
+under the one in shadow. Each replay starts two hours early to warm up the detectors. A longer warm-up would
+change nothing, because a silent student is forgotten after two hours.
 """
 
 from __future__ import annotations
@@ -24,22 +24,23 @@ from usability.models import Classroom, DetectorProfile, ShadowCount
 from usability.policies import room_policies, to_ms
 
 WINDOW = dt.timedelta(minutes=15)
-# Rows that were on their way at the end of a window have come by then.
+# How long after the end of a window to wait for rows that are still in flight.
 GRACE = dt.timedelta(seconds=60)
-# What a stopped system has missed is not made up for beyond this.
+# After an outage, missed windows are only counted this far back.
 BACK = dt.timedelta(hours=24)
 WARM_UP = dt.timedelta(milliseconds=FORGET_MS)
 
 
 def is_due(now: dt.datetime) -> bool:
-    """Whether any profile in shadow has a window that is over and not counted, in any class."""
+    """Return whether any profile in shadow has a finished window that is not counted yet, in any classroom."""
     return any(True for _ in _due(now))
 
 
 def count_due(now: dt.datetime, *, limit_s: float = LIMIT_S) -> int:
-    """Count the windows that are over; how many rows were written. Stops after `limit_s` and goes on next time.
+    """Count the finished windows, and return the number of rows written. After `limit_s`, leave the rest for later.
 
-    Those furthest behind first: where a round takes longer than a window, the first classes are due again before the last.
+    The classrooms that are furthest behind go first. Otherwise, if a round took longer than a window, the
+    first classrooms would be due again before the last had their turn.
     """
     deadline_s = time.monotonic() + limit_s
     written = 0
@@ -71,7 +72,7 @@ def _floor(moment: dt.datetime) -> dt.datetime:
 
 
 def _classrooms(profile: DetectorProfile) -> list[Classroom]:
-    """The classes the profile would hold in: its own, or all that have none of their own."""
+    """Return the classrooms where the profile would apply: its own, or else all without a profile of their own."""
     open_rooms = Classroom.objects.filter(is_archived=False).select_related("school").order_by("pk")
     if profile.classroom_id is not None:
         return list(open_rooms.filter(pk=profile.classroom_id))
@@ -88,7 +89,8 @@ def _count(
     until: dt.datetime,
     now: dt.datetime,
 ) -> int:
-    # The window before counts too: idle, away and whatever is held are raised after the last report.
+    # Check the previous window too, because idle, away and signals with a hold time are raised after the last
+    # metric.
     if not rows.count_of(classroom.pk, since - WINDOW, until):
         return _note_silence(profile, classroom.pk, since, until)
     chunks = rows.observations(classroom.pk, since - WARM_UP, until)
@@ -108,7 +110,7 @@ def _count(
 def _note_silence(
     profile: DetectorProfile, classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime
 ) -> int:
-    """One row says that nothing came up to `until`; it grows while nothing comes."""
+    """Record that nothing arrived up to `until`. Consecutive silent windows extend a single row."""
     silence = ShadowCount.objects.filter(
         profile=profile, classroom=classroom_id, window_end=since, raised=0, present_raised=0
     )

@@ -1,4 +1,4 @@
-"""What a back-test is asked to do, checked field by field before anything is read."""
+"""The request for a back-test, called a *wish*, and its validation before any metric is read."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from usability.policies import PRESETS, WINDOW_S, holding, profile_of, room_poli
 LONGEST = dt.timedelta(days=92)
 CLASSES_MOST = 500
 CHANGES_MOST = 100
-# What a change may name besides a detector. The last two hold for a class as a whole, whatever the app.
+# The profile sections other than detectors that a change may name. Those in OF_CLASS apply to a whole
+# classroom, whatever the app.
 PARTS = ("episodes", "budget", "class_stuck")
 OF_CLASS = ("budget", "class_stuck")
 
@@ -29,10 +30,10 @@ Change = tuple[str, Any]
 
 
 class WishError(ValueError):
-    """A wish that cannot be granted: `errors` names each field and what is wrong there."""
+    """An invalid back-test request. `errors` holds (field, message) pairs."""
 
     def __init__(self, errors: Sequence[tuple[str, str]]) -> None:
-        super().__init__(errors)  # as given, or it would not come back from another process
+        super().__init__(errors)  # unchanged, so that the exception can be pickled between processes
         self.errors = tuple(errors)
 
     def __str__(self) -> str:
@@ -41,7 +42,11 @@ class WishError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """Which metrics, and the parameters to try: those of `profile` ("": what holds now) with `changes`."""
+    """A back-test request: which metrics to replay, and the candidate parameters.
+
+    The candidate is `profile` (a preset, a stored profile's id, or "" for the current settings) with
+    `changes` applied.
+    """
 
     classroom_ids: tuple[uuid.UUID, ...]
     since: dt.datetime
@@ -51,7 +56,7 @@ class Wish:
     changes: tuple[Change, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
-        """What is stored of it; `from_json` reads it again."""
+        """Return the stored form, which `from_json` reads."""
         return {
             "classrooms": [str(one) for one in self.classroom_ids],
             "since": self.since.isoformat(),
@@ -63,7 +68,7 @@ class Wish:
 
 
 def from_json(stored: Mapping[str, Any]) -> Wish:
-    """The wish `Wish.as_json` has written."""
+    """Read a wish that `Wish.as_json` wrote."""
     return Wish(
         classroom_ids=tuple(uuid.UUID(one) for one in stored["classrooms"]),
         since=dt.datetime.fromisoformat(stored["since"]),
@@ -83,7 +88,10 @@ def make_wish(
     profile: str = "",
     changes: Iterable[str] = (),
 ) -> Wish:
-    """The wish these words make. `changes` are lines such as `error_streak.warn=4`. Raises `WishError`."""
+    """Validate user input and return a wish.
+
+    `changes` are lines such as `error_streak.warn=4`. Raises `WishError`.
+    """
     errors: list[tuple[str, str]] = []
     rooms = _classrooms(classrooms, errors)
     if since >= until:
@@ -162,7 +170,7 @@ def _changes(lines: Iterable[str], errors: list[tuple[str, str]]) -> tuple[Chang
 
 
 def _value(text: str) -> Any:
-    """A number, true, false or text."""
+    """Parse a value as JSON, such as a number or a boolean, and fall back to the plain text."""
     try:
         return json.loads(text)
     except ValueError:
@@ -170,7 +178,7 @@ def _value(text: str) -> Any:
 
 
 def changed(profile: Profile, changes: Iterable[Change]) -> Profile:
-    """The profile with these changes. Raises `WishError` that names each wrong one."""
+    """Return `profile` with `changes` applied. Raises a `WishError` that names every invalid change."""
     changes = tuple(changes)
     raw, errors = to_dict(profile), []
     for name, value in changes:
@@ -190,7 +198,7 @@ def changed(profile: Profile, changes: Iterable[Change]) -> Profile:
 
 
 def _place(raw: dict[str, Any], name: str) -> tuple[dict[str, Any], str]:
-    """The mapping the last part of a dotted name stands in, or why there is none."""
+    """Return the dictionary that holds the parameter with the dotted `name`, and an error message if none does."""
     first, *inner = name.split(".")
     if not inner:
         return {}, "names a detector without a parameter: write detector.parameter=value"
@@ -207,7 +215,7 @@ def _place(raw: dict[str, Any], name: str) -> tuple[dict[str, Any], str]:
 
 
 def _told(place: tuple[str, ...], message: str, changes: tuple[Change, ...]) -> str:
-    """The error under the name it was written by; values themselves may be wrong only where they were changed."""
+    """Format a validation error under the parameter's dotted name, quoting the value if the user supplied it."""
     name = ".".join(part for part in place if part != "detectors")
     given = dict(changes).get(name)
     return f"{name}: {message}" + (f", not {given!r}" if name in dict(changes) else "")
@@ -216,7 +224,7 @@ def _told(place: tuple[str, ...], message: str, changes: tuple[Change, ...]) -> 
 def _bases(
     preset: str, stored: DetectorProfile | None, rooms: list[uuid.UUID], app_name: str
 ) -> set[Profile]:
-    """The profiles that a wish's changes are made to: the one it names, else those of its classes, with its preset."""
+    """Return the profiles to apply the changes to: `stored`, or else each classroom's with `preset`."""
     if stored is not None:
         return {profile_of(stored)}
     policies = room_policies(rooms, timezone.now()).values()
@@ -225,9 +233,9 @@ def _bases(
 
 
 def version_of(wish: Wish, classroom: Classroom | None) -> DetectorProfile:
-    """The parameters to try as a version for that class (None: for every one) and the wish's app, not saved.
+    """Return the candidate as an unsaved profile for the wish's app and `classroom` (None for every classroom).
 
-    Raises `WishError` where they do not go with what holds there.
+    Raises `WishError` if the changes are not valid on top of the profile that applies there.
     """
     errors: list[tuple[str, str]] = []
     is_stored = wish.profile and wish.profile not in PRESETS
@@ -268,7 +276,7 @@ def _set(row: DetectorProfile, name: str, value: Any) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Parameter:
-    """One parameter that a change may name, with its default and what is allowed, for people to read."""
+    """A parameter that a change may name, with its default and a readable description of the allowed values."""
 
     name: str
     default: Any
@@ -276,7 +284,7 @@ class Parameter:
 
 
 def parameters() -> list[Parameter]:
-    """Every parameter of every detector and part, by name."""
+    """Return every parameter of every detector and profile section, sorted by detector or section."""
     named = {detector.name: params for detector, params in zip(DETECTORS, Profile().detectors, strict=True)}
     named |= {part: getattr(Profile(), part) for part in PARTS}
     return [one for name in sorted(named) for one in _of_struct(name, named[name])]
@@ -294,7 +302,7 @@ def _of_struct(prefix: str, struct: Any) -> list[Parameter]:
 
 
 def _allowed(kind: Any) -> str:
-    """The type and its bounds in words."""
+    """Describe a parameter's type and bounds in words."""
     if isinstance(kind, msgspec.inspect.BoolType):
         return "true or false"
     words = "whole number" if isinstance(kind, msgspec.inspect.IntType) else "number"
