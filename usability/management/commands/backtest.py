@@ -1,4 +1,4 @@
-"""`manage.py backtest`: stored metrics of some classes through other parameters, compared with what holds."""
+"""`manage.py backtest`: replay stored metrics with other parameters, and compare with the current ones."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ class Command(BaseCommand):
         self.stdout.write(json.dumps(result) if options["json"] else in_words(result))
 
     def _work(self, processes: int) -> None:
-        """Beside a detection worker: with the lowest claim to the processor."""
+        """Run the queued back-tests and update the shadow counts, at a low priority to spare the detection worker."""
         os.nice(10)
         while queue.run_next(processes=processes):
             pass
@@ -190,7 +190,7 @@ def _moment(field: str, text: str | None, errors: list[tuple[str, str]]) -> dt.d
 
 
 def in_words(result: dict[str, Any]) -> str:
-    """The result for a person at a terminal."""
+    """Format the result for a terminal."""
     lines = [
         f"{result['metrics']} metrics of {len(result['classes'])} classes in {result['elapsed_s']:g} s",
         f"{result['class_hours']:g} class-hours",

@@ -1,4 +1,4 @@
-"""`manage.py evaluate_detectors PATH --scores OUT.csv`: the production score over attempt sequences, and its AUC."""
+"""`manage.py evaluate_detectors PATH --scores OUT.csv`: evaluate the wheel-spinning score on attempt sequences."""
 
 import csv
 import json
@@ -54,7 +54,8 @@ class Command(BaseCommand):
             raise CommandError(f"--scores: {options['scores']} is the input file; name another file")
         collector = Collector()
         try:
-            # Aside at first: a path that is mistyped, or swapped with the other, must not empty a file.
+            # Write to a temporary file first, so that a mistyped input path, or swapped paths, cannot
+            # truncate an existing file.
             with TemporaryFile("w+", newline="", encoding="utf-8") as aside:
                 rows = csv.writer(aside)
                 rows.writerow(["student", "skill", "k", "score"])
@@ -84,7 +85,7 @@ def _sentence(found: Quality) -> str:
 
 
 def _told(figure: Interval) -> str:
-    """An interval is lacking without resamples, a precision where nobody is flagged."""
+    """Format a statistic. It has no interval without resamples, and precision is undefined if nobody is flagged."""
     if isnan(figure.value):
         return "not defined"
     interval = "" if isnan(figure.low) else f" [{figure.low:.3f}, {figure.high:.3f}]"
@@ -114,5 +115,5 @@ def _with_interval(figure: Interval) -> list[float | None]:
 
 
 def _rounded(value: float) -> float | None:
-    """None where it is not defined: JSON has no nan."""
+    """Round for JSON, which has no NaN: an undefined value becomes None."""
     return None if isnan(value) else round(value, 4)

@@ -1,4 +1,4 @@
-"""`manage.py import_roster FILE.zip`: a OneRoster CSV roster, shown as a diff and applied."""
+"""`manage.py import_roster FILE.zip`: import a OneRoster CSV roster and print the changes."""
 
 import json
 from argparse import ArgumentParser
@@ -99,7 +99,7 @@ def _name(row: Any) -> str:
 
 
 def _ids(row: Any) -> dict[str, str]:
-    """What a row is told by: ids, and the names of schools and classes. Never the name of a person."""
+    """Return the fields that identify a row: ids and the names of schools and classes, but never a person's name."""
     told = ("sourced_id", "student_id", "classroom", "username", "role", "name")
     return {name: str(getattr(row, name)) for name in told if hasattr(row, name)}
 

@@ -1,4 +1,4 @@
-"""`manage.py pupil export|erase STUDENT_ID`: everything that is kept about one pupil, as JSON lines, or gone."""
+"""`manage.py pupil export|erase STUDENT_ID`: export one student's data as JSON lines, or erase it."""
 
 import os
 import sys
@@ -59,7 +59,9 @@ class Command(BaseCommand):
                 for line in lines:
                     self.stdout.write(line.decode(), ending="")
                 self.stdout.flush()
-            except BrokenPipeError:  # as with `| head`; what is left in the buffer would fail again at exit
+            except BrokenPipeError:
+                # This happens with `| head`. Redirect the output, or flushing the buffer would fail again at
+                # exit.
                 os.dup2(os.open(os.devnull, os.O_WRONLY), self.stdout.fileno())
                 sys.exit(1)
             return
@@ -71,7 +73,7 @@ class Command(BaseCommand):
             with output.open("wb") as file:
                 file.writelines(lines)
         except BaseException:
-            output.unlink()  # a part looks like the whole, and would be in the way of the next try
+            output.unlink()  # a partial export would look complete, and would block the next attempt
             raise
 
     def _erase(self, student_id: str, *, is_sure: bool) -> None:

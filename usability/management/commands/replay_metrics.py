@@ -1,4 +1,4 @@
-"""`manage.py replay_metrics FILE --speed X`: recorded metrics or attempt sequences through the public API."""
+"""`manage.py replay_metrics FILE`: play recorded metrics or attempt sequences through the API, or import them."""
 
 import json
 import time
@@ -158,13 +158,16 @@ class Command(BaseCommand):
 
 
 def _until_midnight(timed: list[Timed]) -> list[Timed]:
-    """Sequences have no times of their own. Moved to end with yesterday, they are the same for a second import today."""
+    """Shift attempt sequences, which have no times of their own, to end just before last midnight (UTC).
+
+    A second import on the same day then produces the same timestamps.
+    """
     midnight = timezone.now().replace(hour=0, minute=0, second=0, microsecond=0)
     return [(to_ms(midnight) - 1000 - timed[-1][0] + at_ms, metric) for at_ms, metric in timed]
 
 
 def _pupils(classroom: str) -> list[str]:
-    """The pseudonyms of a class. Raises CommandError where there is no such class or nobody in it."""
+    """Return the pseudonyms of a classroom's students. Raises CommandError if it does not exist or is empty."""
     try:
         found = list(
             Enrollment.objects.filter(classroom_id=classroom, ended_on=None)
@@ -200,7 +203,7 @@ def _poster(url: str, key: str) -> Post:
         try:
             answer = pool.request("POST", address, body=json.dumps(body).encode(), headers=headers)
         except urllib3.exceptions.HTTPError as error:
-            # Not answered is not refused: the same batch id makes it safe to send it again.
+            # No response is not a rejection. Retrying is safe, because the batch id stays the same.
             return Answer(503, {"detail": f"no answer from {address}: {type(error).__name__}"})
         return Answer(answer.status, _body(answer), _retry_after_s(answer))
 

@@ -1,4 +1,4 @@
-"""`manage.py usability_worker`: one detection worker, until it is told to end."""
+"""`manage.py usability_worker`: run one detection worker until it is stopped."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ log = logging.getLogger("gaia.detection")
 REST_S = 0.05
 DUTIES_REST_S = 0.15
 RETRY_S = 1.0
-# One duty may count or delete for minutes, and no alert waits for it.
+# This is generous because a duty may count or delete for minutes, and no alert waits for it.
 DUTIES_HANG_AFTER_S = 900.0
 
 
@@ -68,9 +68,9 @@ class Command(BaseCommand):
 
 
 async def _side_by_side(*loops: Callable[[threading.Event], None]) -> None:
-    """Run each in a thread, until a signal comes or one of them ends.
+    """Run each loop in its own thread, until a signal arrives or one of them ends.
 
-    Their hints leave through this event loop, which keeps its connection to Redis from one to the next.
+    Their hints are sent through this event loop, which keeps its Redis connection open between hints.
     """
     stopping = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -90,16 +90,18 @@ async def _side_by_side(*loops: Callable[[threading.Event], None]) -> None:
 
 
 def _keep_up_days(stopping: threading.Event) -> None:
-    """Ingest goes on without detection, so tomorrow's partition is still somebody's duty.
+    """Run the maintenance that is needed even while detection is disabled.
 
-    So are the cards that were left open: only a closed one is ever deleted, and its pupil's name after it.
+    Ingest continues, so future partitions must still be created. Open alerts must still expire too, because
+    only a closed alert is ever deleted, and its student's name only after that.
     """
     while not stopping.is_set():
         rest_s = UPKEEP_EVERY.total_seconds()
         try:
             now = timezone.now()
             upkeep(now)
-            # Nobody waits for this process. What grows old meanwhile waits for the next time, or there were no end.
+            # Nothing waits for this process, so it can delete until it is done. `now` stays fixed so that the
+            # loop ends: rows that expire meanwhile wait for the next round.
             while not stopping.is_set() and (
                 expire_alerts(now=now) or forget_batch_ids(now) or forget_old_rows(now)
             ):
@@ -117,16 +119,16 @@ def _detect(worker: Worker, pulse: monitor.Pulse, stopping: threading.Event) -> 
     try:
         worker.stop()
     except DatabaseError as error:
-        # The leases pass by themselves, and the rows are as they were.
+        # This is harmless: the leases expire by themselves, and the stored rows are unchanged.
         log.warning("worker_ended_without_saving", extra={"error": type(error).__name__})
 
 
 def _do_duties(worker: Worker, pulse: monitor.Pulse, stopping: threading.Event) -> None:
-    """Beside detection, which waits for none of their queries."""
+    """Run the duties in their own thread, so that detection never waits for their queries."""
     duties = Duties(timezone.now())
 
     def step() -> bool:
-        held = worker.held.copy()  # at one stroke: the other thread goes on changing it
+        held = worker.held.copy()  # an atomic copy, because the detection thread keeps changing it
         return duties.step(
             held=held, classroom_ids=worker.classrooms_at_work(SNAPSHOTS_FOR_S), now=timezone.now()
         )
@@ -140,14 +142,15 @@ def _do_duties(worker: Worker, pulse: monitor.Pulse, stopping: threading.Event) 
 def _repeat(
     step: Callable[[], bool], name: str, pulse: monitor.Pulse, stopping: threading.Event, *, rest_s: float
 ) -> None:
-    """With a rest after a step that had no work. A database that is away is waited for."""
+    """Call `step` until stopped, resting `rest_s` after a step without work and retrying on database errors."""
     while not stopping.is_set():
         pulse.beat()
         try:
             if not step():
                 stopping.wait(rest_s)
         except DatabaseError as error:
-            kind = type(error.__cause__ or error).__name__  # psycopg's tells a missing column from an outage
+            # Psycopg's exception type distinguishes a missing column from an outage.
+            kind = type(error.__cause__ or error).__name__
             log.warning("worker_waits_for_database", extra={"worker": name, "error": kind})
             connections.close_all()
             stopping.wait(RETRY_S)
