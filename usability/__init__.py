@@ -1,1 +1,1 @@
-"""Watches how learners get on in education apps and tells their teachers who needs help."""
+"""Monitoring of how students get on in education apps, with alerts that tell teachers who needs help."""

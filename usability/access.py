@@ -1,11 +1,14 @@
-"""Who may see which row: every view, consumer and service starts from a queryset of this module.
+"""Row-level access control. Every view, consumer and service starts from a queryset of this module.
 
-`who` is a signed-in user or a `Principal` (gaia_site.keys). Three kinds of caller see anything at all:
-an operator (staff who may operate, or a key with the scope admin) everything; a teacher (a login, or a key with the scope
-teacher) the classrooms this person teaches and the pupils enrolled in them, but not what counted in another's class;
-an app (a key with metrics:read that belongs to an app) the pseudonymous records of that app. A key with metrics:read
-that belongs to no app reads those of its owner's pupils. The getters raise `NotFound` for what is absent and for
-what is somebody else's, in the same words.
+`who` is a signed-in user or a `Principal` (gaia_site.keys). Only these callers see anything:
+
+- An operator (staff who may operate, or a key with the admin scope) sees everything.
+- A teacher (a login, or a key with the teacher scope) sees the classrooms they teach and the students
+  enrolled in them, but not records attributed to another teacher's classroom.
+- An app (a key with metrics:read that belongs to an app) sees that app's pseudonymous records.
+- A key with metrics:read that belongs to no app sees the records of its owner's students.
+
+The getters raise the same `NotFound` whether an object does not exist or belongs to somebody else.
 """
 
 from __future__ import annotations
@@ -35,9 +38,10 @@ from usability.models import (
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """How far a caller sees: everything, a teacher's own classrooms, an app's own records, or nothing.
+    """What a caller may see: everything, one teacher's classrooms, one app's records, or nothing.
 
-    `is_teacher`: sees alerts and what was done about them, which name people, and not the pupils' records alone.
+    With `is_teacher`, the caller sees not only the students' records but also alerts and interventions, which
+    name people.
     """
 
     everything: bool = False
@@ -47,7 +51,7 @@ class Reach:
 
 
 def reach_of(who: Any) -> Reach:
-    """The reach of a user or principal; nobody and pupils' session tokens reach nothing."""
+    """Return what a user or principal may see. Anonymous callers and students' session tokens see nothing."""
     principal = who if isinstance(who, Principal) else _principal_of(who)
     if principal is None or principal.kind == "student":
         return Reach()
@@ -67,7 +71,7 @@ def _principal_of(user: Any) -> Principal | None:
 
 
 def person(who: Any) -> Any:
-    """The user behind a caller, for the columns that say who did it; None for nobody."""
+    """Return the user behind a caller, to record who performed an action, or None if there is no user."""
     if isinstance(who, Principal):
         return who.user
     return who if who is not None and who.is_authenticated else None
@@ -77,7 +81,7 @@ def person(who: Any) -> Any:
 
 
 def visible_classrooms(who: Any) -> QuerySet[Classroom]:
-    """Classrooms the caller teaches (an operator: all); an app sees none."""
+    """Return the classrooms that the caller teaches. An operator sees all of them, and an app none."""
     reach = reach_of(who)
     if reach.everything:
         return Classroom.objects.all()
@@ -87,7 +91,7 @@ def visible_classrooms(who: Any) -> QuerySet[Classroom]:
 
 
 def visible_students(who: Any) -> QuerySet[Student]:
-    """Pupils now enrolled in a visible classroom; for an app, pupils it has reported about."""
+    """Return the students currently enrolled in a visible classroom. An app sees those it has reported on."""
     reach = reach_of(who)
     if reach.everything:
         return Student.objects.all()
@@ -100,22 +104,22 @@ def visible_students(who: Any) -> QuerySet[Student]:
 
 
 def visible_metrics(who: Any) -> QuerySet[UsabilityMetric]:
-    """Metrics of visible pupils; for an app, its own."""
+    """Return the metrics of visible students. An app sees its own metrics."""
     return _of_students(UsabilityMetric.objects.all(), who)
 
 
 def visible_events(who: Any) -> QuerySet[FrustrationEvent]:
-    """Frustration events of visible pupils; for an app, its own."""
+    """Return the frustration events of visible students. An app sees its own events."""
     return _of_students(FrustrationEvent.objects.all(), who)
 
 
 def visible_ratings(who: Any) -> QuerySet[SatisfactionRating]:
-    """Ratings of visible pupils; for an app, its own."""
+    """Return the ratings by visible students. An app sees its own ratings."""
     return _of_students(SatisfactionRating.objects.all(), who)
 
 
 def visible_alerts(who: Any) -> QuerySet[TeacherDashboardAlert]:
-    """Alerts of visible classrooms, without those addressed to another teacher alone; none for keys of apps."""
+    """Return the alerts of visible classrooms, except those addressed to another teacher. An app sees none."""
     reach = reach_of(who)
     if reach.everything:
         return TeacherDashboardAlert.objects.all()
@@ -126,12 +130,15 @@ def visible_alerts(who: Any) -> QuerySet[TeacherDashboardAlert]:
 
 
 def visible_interventions(who: Any) -> QuerySet[Intervention]:
-    """What was done about visible alerts."""
+    """Return the interventions on visible alerts."""
     return Intervention.objects.filter(alert__in=visible_alerts(who))
 
 
 def visible_help_requests(who: Any) -> QuerySet[HelpRequest]:
-    """Help requests: a pupil's session token sees its own, a writing app those of its pupils."""
+    """Return the help requests that the caller may see.
+
+    A student's session token sees its own. An app's key sees the app's, even if it only has the write scope.
+    """
     if isinstance(who, Principal) and who.kind == "student":
         return HelpRequest.objects.filter(student_id=who.student_id, app_name=who.app_name)
     if reach_of(who).everything:
@@ -139,12 +146,13 @@ def visible_help_requests(who: Any) -> QuerySet[HelpRequest]:
     if isinstance(who, Principal) and who.app_name and who.has_any(Scope.METRICS_WRITE, Scope.METRICS_READ):
         return HelpRequest.objects.filter(app_name=who.app_name)
     if isinstance(who, Principal) and who.has_any(Scope.METRICS_WRITE):
-        return HelpRequest.objects.all()  # it writes for all, and can make the token of any
+        # This key writes for every app and can issue a session token for any student.
+        return HelpRequest.objects.all()
     return _of_students(HelpRequest.objects.all(), who)
 
 
 def classes_within(who: Any) -> list[uuid.UUID] | None:
-    """For sums of a visible pupil's metrics: the classes whose rows a teacher may see. None: the caller is no teacher."""
+    """Return the ids of the classrooms whose metrics a teacher's totals may include, or None for other callers."""
     if reach_of(who).teacher_id is None:
         return None
     return list(visible_classrooms(who).values_list("pk", flat=True))
@@ -178,27 +186,27 @@ def _of_students(rows: QuerySet, who: Any) -> QuerySet:
 
 
 def get_classroom(who: Any, classroom_id: Any) -> Classroom:
-    """The classroom with its school, if it is the caller's. Raises `NotFound`."""
+    """Return the classroom, with its school loaded. Raises `NotFound` unless the caller may see it."""
     return _one(visible_classrooms(who).select_related("school"), id=_uuid(classroom_id))
 
 
 def get_student(who: Any, student_id: str) -> Student:
-    """The pupil of that pseudonym, if the caller may see this pupil. Raises `NotFound`."""
+    """Return the student with this pseudonym. Raises `NotFound` unless the caller may see the student."""
     return _one(visible_students(who), student_id=student_id)
 
 
 def get_alert(who: Any, alert_id: Any) -> TeacherDashboardAlert:
-    """The alert, if it is of the caller's classroom. Raises `NotFound`."""
+    """Return the alert. Raises `NotFound` unless the caller may see it."""
     return _one(visible_alerts(who), id=_uuid(alert_id))
 
 
 def get_event(who: Any, event_id: Any) -> FrustrationEvent:
-    """The frustration event, if it is about a pupil the caller may see. Raises `NotFound`."""
+    """Return the frustration event. Raises `NotFound` unless the caller may see it."""
     return _one(visible_events(who), id=_uuid(event_id))
 
 
 def get_help_request(who: Any, request_id: Any) -> HelpRequest:
-    """The help request, if it is the caller's. Raises `NotFound`."""
+    """Return the help request. Raises `NotFound` unless the caller may see it."""
     return _one(
         visible_help_requests(who).select_related("alert").defer("alert__details"), id=_uuid(request_id)
     )

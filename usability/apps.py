@@ -1,10 +1,10 @@
-"""The app's place in Django."""
+"""Django app configuration."""
 
 from django.apps import AppConfig
 
 
 class UsabilityConfig(AppConfig):
-    """The usability half."""
+    """The `usability` app: metrics ingest, struggle detection and the teacher dashboard."""
 
     name = "usability"
     verbose_name = "Usability"

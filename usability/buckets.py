@@ -1,6 +1,6 @@
-"""Stretches of time in SQL: TimescaleDB's `time_bucket` on a hypertable, PostgreSQL's `date_bin` without one.
+"""Time bucketing in SQL: TimescaleDB's `time_bucket` on a hypertable, and PostgreSQL's `date_bin` otherwise.
 
-Both align to the same origin, so the same moment falls into the same stretch on either store.
+Both use the same origin, so a timestamp falls into the same bucket with either kind of storage.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from timescale.db.models.expressions import TimeBucket
 
 from usability import partitions
 
-# TimescaleDB's own origin for stretches shorter than a month: a Monday.
+# TimescaleDB's default origin for buckets shorter than a month. It is a Monday.
 ORIGIN = dt.datetime(2000, 1, 3, tzinfo=dt.UTC)
 
 
@@ -28,9 +28,9 @@ class DateBin(Func):
 
 
 def bucket_start(length_s: int, *, field: str = "timestamp", hypertable: bool | None = None) -> Func:
-    """The start of the stretch of `length_s` seconds into which a metric's `field` falls.
+    """Return an expression for the start of the `length_s`-second bucket that contains a metric's `field`.
 
-    `hypertable` None: as the store of this database is.
+    If `hypertable` is None, the kind of storage is looked up in the database.
     """
     if hypertable if hypertable is not None else _is_hypertable():
         return TimeBucket(field, f"{length_s} seconds")
@@ -39,5 +39,5 @@ def bucket_start(length_s: int, *, field: str = "timestamp", hypertable: bool | 
 
 @cache
 def _is_hypertable() -> bool:
-    """A store never changes its kind while a process runs: migrations decide it once."""
+    """Return whether the metrics are in a hypertable. Cached, because a migration decides that once."""
     return not partitions.is_native()

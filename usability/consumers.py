@@ -1,13 +1,15 @@
-"""`/ws/classrooms/{id}/`: a classroom as it changes, for its teachers' pages and keys.
+"""The WebSocket `/ws/classrooms/{id}/`, which sends a classroom's changes to its teachers' pages and API clients.
 
-First comes `hello` with the whole state; then each alert that is new or has changed after the socket's
-cursor, in the order of change, then what is new from moment to moment. A client that reconnects with
-`?after=CURSOR` misses nothing and sees nothing twice. Hints make it quick; the rows make it complete.
-Seats are in no order with alerts. With `?html=1` an alert that nobody has attended to brings its card, unless
-only its words have changed since: then it says `reworded`. A request for help that interrupts brings its `call` too.
+The first message is `hello`, with the full state. It is followed by every alert that is new or has changed
+since the socket's cursor, in order of change, and then by live updates. A client that reconnects with
+`?after=CURSOR` misses nothing and gets no duplicates. Hints (usability.push) keep latency low, and polling
+the database ensures that nothing is lost. Seat updates are not ordered relative to alerts.
 
-A client that is not signed in is closed with 4401, one that asks for another's classroom with 4403, a
-malformed cursor with 4400. While rows cannot be read, or too many look on, sockets close with 1013.
+With `?html=1`, an alert that no teacher has responded to includes its rendered card, or `reworded` if only
+its wording has changed since the card was sent. A help request that interrupts also includes `call`.
+
+The close codes are 4400 for a malformed cursor, 4401 if the client is not authenticated, 4403 for somebody
+else's classroom, and 1013 if the database cannot be read or the classroom has too many sockets.
 """
 
 from __future__ import annotations
@@ -43,26 +45,28 @@ if TYPE_CHECKING:
     from usability.selectors.shapes import AlertChange, LiveClass, Seat, Signal
     from usability.selectors.watch import News
 
-# Browsers cannot set headers on a socket; a key may come as the second of two subprotocols.
+# Browsers cannot set headers on a WebSocket, so an API key may be passed as the second of two subprotocols.
 SUBPROTOCOL = "gaia.bearer"
-# How long ago the right to look may have been checked when something is told, and when nothing is.
+# The maximum age of the last access check when there is news to send, and when there is none.
 CHECK_EVERY_S = 1.0
 CHECK_QUIET_EVERY_S = 10.0
 HELD_LIMIT = 100
-# A page cannot see pings. It is told with each poll, but no more often than this, that the socket lives.
+# A page cannot see WebSocket pings, so it gets a heartbeat message with each poll, but no more often than
+# this.
 BEAT_EVERY_S = 2.0
 
 
 class ClassroomConsumer(Socket):
-    """One socket on one classroom. Until its state is sent, what it is told is held."""
+    """One socket that watches one classroom. Updates are buffered until the initial state has been sent."""
 
     _watch: watching.Watch | None = None
 
     async def connect(self) -> None:
-        """Accepts, then closes with the reason where there is one: a refused handshake has no code."""
+        """Accept the socket, and only then close it if it is refused: a rejected handshake carries no close code."""
         self._held: list[News] | None = []
         self._telling = asyncio.Lock()
-        self._standing: dict[uuid.UUID, tuple[object, ...]] = {}  # of the cards sent, while unattended
+        # What each sent card looked like, for as long as its alert is unattended.
+        self._standing: dict[uuid.UUID, tuple[object, ...]] = {}
         self._is_polling, self._beat_s = False, time.monotonic()
         await self.accept(SUBPROTOCOL if SUBPROTOCOL in self.scope.get("subprotocols", ()) else None)
         try:
@@ -81,14 +85,14 @@ class ClassroomConsumer(Socket):
             await self.close(TRY_AGAIN_LATER)
 
     async def disconnect(self, code: int) -> None:
-        """Looks away."""
+        """Unsubscribe from the classroom."""
         if self._watch is not None:
             await watching.look_away(self._watch, self)
 
-    # ------------------------------------------------------------ the beginning
+    # ------------------------------------------------------------ initial state
 
     async def _begin(self, after: int | None) -> None:
-        """Look on first, then read: whatever is not in what is read will be told."""
+        """Subscribe first and read the state second, so that any change the read misses arrives as an update."""
         await self._check()
         self._watch = await watching.look_on(self._classroom_id, self)
         await self._watch.ear.wait_for_broker()
@@ -107,7 +111,7 @@ class ClassroomConsumer(Socket):
         return selectors.live_class(self._classroom_id, who=self._principal)
 
     async def _catch_up(self, until: int) -> None:
-        """Send what the client has missed; one alert once, however often it changed meanwhile."""
+        """Send the alerts that the client has missed, each once, however often it changed in the meantime."""
         known = self._cursor
         while self._cursor < until:
             changes = await in_database(selectors.alerts_after, self._classroom_id, self._cursor)
@@ -117,10 +121,10 @@ class ClassroomConsumer(Socket):
                 return
             await self.wait_for_room()
 
-    # ------------------------------------------------------------ what comes
+    # ------------------------------------------------------------ updates
 
     async def deliver(self, news: News) -> None:
-        """Pass on what is new to this socket, in order; closes where the caller may no longer look."""
+        """Send or buffer an update, in order. Close the socket if the caller has lost access."""
         async with self._telling:
             if not await self._may_stay(CHECK_QUIET_EVERY_S if news.is_empty else CHECK_EVERY_S):
                 await self.close(NOT_ALLOWED)
@@ -132,7 +136,7 @@ class ClassroomConsumer(Socket):
                 await self.close(TRY_AGAIN_LATER)
 
     async def give_up(self) -> None:
-        """The rows cannot be read: let the client poll and come again."""
+        """Close the socket because updates cannot be read or sent. The client polls instead, and reconnects."""
         await self.close(TRY_AGAIN_LATER)
 
     async def _tell(self, news: News) -> None:
@@ -151,7 +155,10 @@ class ClassroomConsumer(Socket):
             await self.say({"type": "delivery", "cursor": self._cursor, "polling": is_polling})
 
     async def _send_changes(self, changes: Sequence[AlertChange], known: int) -> None:
-        """Send each once; `known` is the cursor of which the client knows everything."""
+        """Send the changes after the socket's cursor.
+
+        `known` is the cursor up to which the client has everything.
+        """
         new = [change for change in changes if change.cursor > self._cursor]
         mine = [one for one in new if one.teacher_id is None or self._is_for_me(one.teacher_id)]
         cards = await self._cards_of([one.signal for one in mine]) if self._is_page else {}
@@ -166,9 +173,10 @@ class ClassroomConsumer(Socket):
             self._cursor = new[-1].cursor
 
     async def _cards_of(self, signals: Sequence[Signal]) -> dict[uuid.UUID, dict[str, Any]]:
-        """What a page is told besides, by alert.
+        """Return the extra message fields for a portal page, by alert id.
 
-        It has no use for a card that stays in its place, and a request for help would wait while those are drawn.
+        A card is only rendered if it is new or its place in the list has changed. The page has no use for the
+        others, and rendering them would delay help requests.
         """
         stood = {one.alert_id: self._standing.pop(one.alert_id, None) for one in signals}
         unattended = [one for one in signals if _is_unattended(one)]
@@ -189,17 +197,20 @@ class ClassroomConsumer(Socket):
     def _is_for_me(self, teacher_id: int) -> bool:
         return self._principal.is_admin or getattr(self._principal.user, "pk", None) == teacher_id
 
-    # ------------------------------------------------------------ who
+    # ------------------------------------------------------------ authentication
 
     def secret(self) -> str | None:
-        """The key, also of the subprotocols."""
+        """Return the API key, which may also be given as a subprotocol."""
         offered = self.scope.get("subprotocols") or []
         if len(offered) == 2 and offered[0] == SUBPROTOCOL:
             return offered[1]
         return super().secret()
 
     async def _may_stay(self, every_s: float) -> bool:
-        """Whether the key or login still holds and the classroom is still this person's."""
+        """Return whether the key or login is still valid and may still see the classroom.
+
+        Rechecks every `every_s`.
+        """
         if time.monotonic() - self._checked_s < every_s:
             return True
         self._checked_s = time.monotonic()
@@ -207,11 +218,11 @@ class ClassroomConsumer(Socket):
             self._principal = await self.who()
             await self._check()
         except Problem as problem:
-            return problem.status == 503  # nobody can say now
+            return problem.status == 503  # access cannot be checked now, so keep the socket
         return True
 
     async def _check(self) -> None:
-        """Raises `NotFound` where the caller may not look at the classroom."""
+        """Load the classroom. Raises `NotFound` if the caller may not see it."""
         if not self._principal.has_any(Scope.TEACHER, Scope.ADMIN):
             raise NotFound
         self._classroom = await in_database(access.get_classroom, self._principal, self._classroom_id)
@@ -221,7 +232,7 @@ class ClassroomConsumer(Socket):
 
 
 def state_json(picture: LiveClass) -> dict[str, Any]:
-    """The live class as the socket and the API show it."""
+    """Serialise the live state of a classroom, for the socket and the API."""
     return {
         "classroom_id": str(picture.classroom_id),
         "name": picture.name,
@@ -238,7 +249,7 @@ def state_json(picture: LiveClass) -> dict[str, Any]:
 
 
 def alert_json(signal: Signal) -> dict[str, Any]:
-    """One alert in a message."""
+    """Serialise one alert for a message."""
     return {
         "id": str(signal.alert_id),
         "seq": signal.seq,
@@ -266,7 +277,7 @@ def alert_json(signal: Signal) -> dict[str, Any]:
 
 
 def seat_json(seat: Seat) -> dict[str, Any]:
-    """One pupil's condition in a message."""
+    """Serialise one student's state for a message."""
     return {
         "student_id": seat.pupil.student_id if seat.pupil else None,
         "name": seat.pupil.short_name if seat.pupil else "",
@@ -278,7 +289,7 @@ def seat_json(seat: Seat) -> dict[str, Any]:
 
 
 def snapshot_json(row: Any) -> dict[str, Any]:
-    """One snapshot in a message."""
+    """Serialise one snapshot for a message."""
     return {
         "id": str(row.pk),
         "app_name": row.app_name,
@@ -301,12 +312,12 @@ def _is_unattended(signal: Signal) -> bool:
 
 
 def _call_ahead(signal: Signal) -> dict[str, Any]:
-    """A raised hand chimes with its card: a busy server may take many seconds for the picture."""
+    """Return the chime data for a help request, sent with its card because a page refresh can take many seconds."""
     return {"call": call_of(signal)} if signal.kind == "help" and signal.interrupts else {}
 
 
 def card_html(classroom: Classroom, signal: Signal) -> str:
-    """The card as the page shows it, in the school's time; the page puts its CSRF token into the forms."""
+    """Render an alert's card in the school's time zone. The page fills in its own CSRF token."""
     context = {
         "card": Card(signal),
         "signal": signal,
@@ -315,7 +326,7 @@ def card_html(classroom: Classroom, signal: Signal) -> str:
         "intervention_kinds": HELP_KINDS.items(),
         "csrf_token": "none",
     }
-    # Plain text: the encoder refuses Django's marked kind of string.
+    # Adding "" turns Django's SafeString into a plain str, which the JSON encoder requires.
     with timezone.override(zone_of(classroom.school.time_zone)):
         return render_to_string("portal/_signal.html", context) + ""
 

@@ -1,6 +1,7 @@
-"""The rows that decisions are about: read together, changed in memory, stored together.
+"""A unit of work for the rows that decisions affect: read together, changed in memory and stored together.
 
-So a step of the worker asks the database as often for a hundred signals as for one, and twice more where pupils ask for help.
+A worker's step therefore makes as many queries for a hundred signals as for one, plus two if there are help
+requests.
 """
 
 import uuid
@@ -14,7 +15,7 @@ from usability.models import FrustrationEvent, TeacherDashboardAlert
 
 ROWS_A_STATEMENT = 500
 
-# What detection changes in a row that is there.
+# The fields that detection may update in an existing row.
 _OF_EVENTS = ("severity", "details", "revision", "ended_at", "resolved_at", "updated_at")
 _OF_ALERTS = (
     *("severity", "details", "seq", "is_interrupting", "updated_at"),
@@ -24,7 +25,7 @@ _LINK_OWN = """
 UPDATE usability_helprequest r SET alert_id = n.alert FROM unnest(%s::uuid[], %s::uuid[]) AS n(alert, request)
 WHERE r.id = n.request AND r.alert_id IS NULL
 """
-# By `services.hands`, from another class.
+# Relinks the requests that `services.hands` has moved here from another classroom.
 _LINK_BROUGHT = """
 UPDATE usability_helprequest r SET alert_id = n.alert
 FROM unnest(%s::uuid[], %s::uuid[], %s::text[], %s::text[]) AS n(alert, room, student, app)
@@ -34,10 +35,10 @@ WHERE r.student_id = n.student AND r.app_name = n.app AND r.classroom_id = n.roo
 
 
 class DecidedRows:
-    """`events` and `alerts` by id, locked until the transaction ends.
+    """The `events` and `alerts` that a batch of decisions affects, by id, locked until the transaction ends.
 
-    Those named, and the open events whose place a new episode takes. No others: a teacher of the pupil's other class
-    may have them in hand.
+    These are the rows that the decisions name, plus the open events that a new episode displaces. No other
+    rows are locked, because a teacher of the student's other classroom may be changing them.
     """
 
     def __init__(
@@ -48,23 +49,25 @@ class DecidedRows:
             for row in TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk__in=alerts)
         }
         self._stood = {key: _standing(row) for key, row in self.alerts.items()}
-        # In one statement, and so in one order: the worker of a pupil's other class may want the same.
+        # Lock in one ordered statement to avoid deadlocks: the worker of a student's other classroom may want
+        # the same rows.
         locked = FrustrationEvent.objects.select_for_update(no_key=True).order_by("pk")
         self.events = {row.pk: row for row in locked.filter(pk__in=[*events, *_named_or_replaced(episodes)])}
         self._open = {_kind_of(row): row for row in self.events.values() if row.is_open}
         self._changed_events: set[uuid.UUID] = set()
         self._changed_alerts: set[uuid.UUID] = set()
-        # The first alert that named a request, and the first of a class, pupil and app.
+        # Pending links from help requests to alerts, by request id and by (classroom, student, app). The
+        # first alert to claim a key wins.
         self._own: dict[tuple[uuid.UUID], uuid.UUID] = {}
         self._brought: dict[tuple[uuid.UUID, str, str], uuid.UUID] = {}
 
     def displaced_by(self, event: FrustrationEvent) -> FrustrationEvent | None:
-        """The open event of the kind of this new one."""
+        """Return the open event, if any, with the same student, app and family as the new `event`."""
         other = self._open.get(_kind_of(event))
         return other if other is not None and other.is_open else None
 
     def open_event(self, event: FrustrationEvent) -> None:
-        """Add it, and end another of its kind, such as one that was recorded by hand: one is open at a time."""
+        """Add an open event, and end any other of its kind (one recorded by hand, say), as only one may be open."""
         if other := self.displaced_by(event):
             other.ended_at = max(other.detected_at, event.detected_at)
             self.put_event(other)
@@ -72,28 +75,31 @@ class DecidedRows:
         self.put_event(event)
 
     def put_event(self, event: FrustrationEvent) -> None:
-        """It has changed."""
+        """Mark an event as new or changed."""
         self.events[event.pk] = event
         self._changed_events.add(event.pk)
 
     def put_alert(self, alert: TeacherDashboardAlert) -> None:
-        """It is new or has changed."""
+        """Mark an alert as new or changed."""
         self.alerts[alert.pk] = alert
         self._changed_alerts.add(alert.pk)
 
     def put_requests(self, alert: TeacherDashboardAlert, requests: Iterable[str]) -> None:
-        """The alert answers these requests for help, and those of its pupil that were brought from another class."""
+        """Link `alert` to `requests`, and to its student's help requests moved from another classroom."""
         for request in requests:
             self._own.setdefault((uuid.UUID(request),), alert.pk)
         self._brought.setdefault((alert.classroom_id, alert.student_id, alert.app_name), alert.pk)
 
     def pressing(self) -> dict[uuid.UUID, int]:
-        """By classroom, the last number of an alert that is new, or of which more has changed than words and evidence."""
+        """Return each classroom's highest `seq` among alerts that are new or changed beyond their wording."""
         changed = sorted((self.alerts[key] for key in self._changed_alerts), key=attrgetter("seq"))
         return {row.classroom_id: row.seq for row in changed if _standing(row) != self._stood.get(row.pk)}
 
     def store_requests(self) -> None:
-        """Give those that were put their alerts, which may not be stored yet: foreign keys are checked by the commit."""
+        """Write the pending links of help requests.
+
+        Their alerts need not be stored yet: foreign keys are deferred.
+        """
         with connection.cursor() as cursor:
             for statement, alerts in ((_LINK_OWN, self._own), (_LINK_BROUGHT, self._brought)):
                 if alerts:
@@ -101,9 +107,10 @@ class DecidedRows:
                     alerts.clear()
 
     def store(self) -> None:
-        """Write what was put. Events that have ended go first, and so make room for the next of their kind.
+        """Write all changed rows. Ended events go first, to make way for the next open event of their kind.
 
-        Kinds have one order: who opens an event waits for another worker that has just opened one of its kind.
+        Events are also sorted by kind to avoid deadlocks, because opening one waits for any other worker that
+        has just opened one of the same kind.
         """
         self.store_requests()
         events = sorted(

@@ -1,9 +1,14 @@
-"""Writes what detection decided: events, alerts, their numbers; those of many classrooms in one transaction.
+"""Persistence of detection's decisions as events and numbered alerts, for many classrooms in one transaction.
 
-Writing is idempotent, because a worker that takes over repeats the decisions around the moment its
-predecessor stopped. An episode has one event and one alert, both named after it; its `revision` says which
-decisions are written. A teacher's click is respected: what was dismissed stays dismissed while its episode
-lasts, and what was resolved comes back when the episode still goes on five minutes later, or the pupil asks again.
+Writing is idempotent, because a worker that takes over repeats the decisions made around the time its
+predecessor stopped. An episode has one event and one alert, whose ids are derived from the episode's. The
+event's `revision` records which decisions have been written.
+
+Teachers' actions are respected. A dismissed alert stays dismissed for the rest of its episode. A resolved
+alert is reopened if the episode is still going on five minutes later, or if the student asks for help again.
+
+After a takeover, the past may be replayed under a changed policy and yield different episodes. `amends` then
+reconciles the stored rows with the new state, through `Lost` and `Held` decisions.
 """
 
 from __future__ import annotations
@@ -54,11 +59,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("gaia.detection")
 
 TAKEN_BACK = say("taken_back", "Taken back: what the pupil did meanwhile arrived late")
-LOST = "lost"  # as `closed_by`
+LOST = "lost"  # the `closed_by` value written for a `Lost` decision
 NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
-# Of a UUID that is made from a name. Only detection's alerts have one; those of apps and people have version 7.
+# The version of name-based UUIDs. Only alerts raised by detection have one. Those created by apps or people
+# have version 7.
 NAMED_VERSION = 5
-# What the details of an alert know and its episode does not.
+# Keys of an alert's details that do not come from its episode, and must survive an update.
 _KEPT_DETAILS = ("delay_s", "asked_again_at", "interrupted_at")
 
 DECISIONS = Counter("gaia_detection_decisions_total", "Decisions of detection that were written", ["kind"])
@@ -72,14 +78,17 @@ DELAY = Histogram(
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """What is stored as going on, and the state of its class does not hold. A card about the class has no event."""
+    """A decision to close what is stored as ongoing but is missing from the classroom's state.
+
+    `event_id` is None for a class-wide card, which has no event.
+    """
 
     alert_id: uuid.UUID
     event_id: uuid.UUID | None
 
 
 class Held(EpisodeUpdated, frozen=True):
-    """An episode that is open in the state of its class at `clock_ms`, and whose rows are not as that has it."""
+    """A decision to rewrite an episode that is open in the state at `clock_ms`, but whose stored rows disagree."""
 
     clock_ms: int
 
@@ -87,16 +96,18 @@ class Held(EpisodeUpdated, frozen=True):
 Told = EpisodeOpened | EpisodeUpdated | EpisodeEscalated
 ToldOfClass = ClassStuckOpened | ClassStuckUpdated
 Numbered = tuple[uuid.UUID, int, Decision | Lost]
-"""A decision, after its classroom and its number there."""
+"""A decision, with its classroom and its sequence number in that classroom."""
 
 
 def write(decided: Mapping[uuid.UUID, Sequence[Decision | Lost]], *, now: dt.datetime) -> set[uuid.UUID]:
-    """Write the decisions of each classroom, in order; the classrooms for which that is done.
+    """Write each classroom's decisions in order, and return the classrooms that were written.
 
-    One whose row somebody else has locked, as an import of the roster does, is not waited for; neither is one that is
-    gone. Must be called within a transaction; hints of what is pressing leave after the commit. Of a pupil who is
-    in the class no more, or erased, only what ends an episode is written; what PostgreSQL refuses is left out.
-    A row that is deleted in this very moment fails the commit instead.
+    Must be called inside a transaction. Hints about urgent changes are sent after the commit.
+
+    A classroom is skipped, without waiting, if it no longer exists or another transaction (such as a roster
+    import) has locked its row. For a student who has left the class or was erased, only the end of an episode
+    is written. A decision that PostgreSQL rejects is dropped, except that a concurrent delete of a referenced
+    row fails the commit instead.
     """
     assert connection.in_atomic_block, "decisions are written within the transaction that checks the owner"
     first_seqs = take_seqs_of_free({classroom_id: len(some) for classroom_id, some in decided.items()})
@@ -111,10 +122,10 @@ def write(decided: Mapping[uuid.UUID, Sequence[Decision | Lost]], *, now: dt.dat
 
 
 def amends(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, list[Decision | Lost]]:
-    """What is to be written so that the cards of each classroom are those of its state, which has just caught up.
+    """Return the decisions that reconcile each classroom's stored alerts with its state, which has just caught up.
 
-    The two differ where the past was folded again under another policy. Requests for help are left as they are, and
-    so is what was raised after the state's clock, by a worker whose own was ahead.
+    The two differ if the past was replayed under a different policy. Help requests are left alone, and so are
+    alerts created after the state's clock, by a worker whose clock was ahead.
     """
     alerts = TeacherDashboardAlert.objects.exclude(
         alert_type__in=(SignalFamily.HELP, "recovered")
@@ -126,16 +137,21 @@ def amends(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, list[D
     for classroom_id, alert_id, event_id, revision, created_at in rows:
         own = held[classroom_id].pop(alert_id, None)
         if isinstance(own, Held) and (revision or 0) > own.episode.revision:
-            held[classroom_id][alert_id] = own  # its next changes would pass for written
+            # Otherwise its next revisions would be taken as already written.
+            held[classroom_id][alert_id] = own
         is_passed = created_at <= from_ms(states[classroom_id].clock_ms)
         if own is None and is_passed and alert_id.version == NAMED_VERSION:
             lost[classroom_id].append(Lost(alert_id, event_id))
-    # What is missing goes first: an event takes over a dismissal only from one that is still open.
+    # Missing episodes go first, because a new event only inherits a dismissal from an event that is still
+    # open.
     return {classroom_id: [*held[classroom_id].values(), *lost[classroom_id]] for classroom_id in states}
 
 
 def _held_by(state: ClassroomState) -> dict[uuid.UUID, Decision]:
-    """Its cards by id, each as a decision that calls nobody: that moment is over."""
+    """Return the state's open episodes and class-wide cards by alert id, as decisions that do not interrupt.
+
+    The time to interrupt the teacher about them has passed.
+    """
     held: list[Decision] = [
         Held(
             episode, ALERT_SEVERITY[episode.severity], interrupts=False, held_back="", clock_ms=state.clock_ms
@@ -148,16 +164,17 @@ def _held_by(state: ClassroomState) -> dict[uuid.UUID, Decision]:
 
 
 def _write_storable(numbered: list[Numbered], now: dt.datetime) -> list[Numbered]:
-    """Those that changed something. What is refused is halved until one is left.
+    """Write the decisions and return those that changed something, bisecting to isolate any that PostgreSQL rejects.
 
-    That one is tried again: somebody may have opened an event of its kind in the same moment.
+    A single rejected decision is retried once before it is dropped, because it may have raced with another
+    writer that opened an event of the same kind.
     """
     for _ in range(2 if len(numbered) == 1 else 1):
         try:
             with transaction.atomic():
                 return _write_together(numbered, now)
         except (IntegrityError, DataError) as error:
-            why = type(error.__cause__).__name__  # its text quotes the row
+            why = type(error.__cause__).__name__  # only the type, because the message quotes the row
     if half := len(numbered) // 2:
         return _write_storable(numbered[:half], now) + _write_storable(numbered[half:], now)
     REFUSED.inc()
@@ -180,14 +197,15 @@ def _write_together(numbered: list[Numbered], now: dt.datetime) -> list[Numbered
         and _write_one(rows, classroom_id, _naming_only(places, classroom_id, decision), seq, now)
     ]
     rows.store()
-    # New words wait for the sockets' next poll: where a class is stuck, each answer brings some.
+    # A change of wording alone gets no hint and waits for the sockets' next poll. While a class is stuck,
+    # every answer causes one.
     for classroom_id, seq in rows.pressing().items():
         hint_after_commit(classroom_id, seq)
     return written
 
 
 def alert_id_of(episode_id: str) -> uuid.UUID:
-    """The id of an episode's alert."""
+    """Return the id of an episode's alert."""
     return uuid.uuid5(NAMESPACE, episode_id)
 
 
@@ -202,14 +220,14 @@ def _alert_id(decision: Decision | Lost) -> uuid.UUID:
 
 
 def _student_of(decision: Decision | Lost) -> str | None:
-    """Whom the decision is about; None: the class."""
+    """Return the student that the decision is about, or None if it is not about one student."""
     if isinstance(decision, Told | EpisodeClosed):
         return decision.episode.student_id
     return decision.student_id if isinstance(decision, Recovered | AppHealth) else None
 
 
 def _places_of(decisions: Sequence[Decision | Lost]) -> set[tuple[uuid.UUID, str]]:
-    """(classroom, pupil) of those whom they are about, as it is now."""
+    """Return the current (classroom, student) enrollments of the students that the decisions are about."""
     wanted = {student_id for decision in decisions if (student_id := _student_of(decision)) is not None}
     wanted.update(*(one.card.students for one in decisions if isinstance(one, ToldOfClass)))
     return set(Enrollment.objects.current().filter(student_id__in=wanted).values_list("classroom", "student"))
@@ -218,7 +236,11 @@ def _places_of(decisions: Sequence[Decision | Lost]) -> set[tuple[uuid.UUID, str
 def _is_of_class(
     decision: Decision | Lost, classroom_id: uuid.UUID, places: set[tuple[uuid.UUID, str]]
 ) -> bool:
-    """A worker remembers a pupil for two hours, and would call one idle who has moved or was erased."""
+    """Return whether the decision may be written: its student, if any, is still enrolled, or it ends an episode.
+
+    A worker remembers a student for two hours, and would otherwise report one who has moved or was erased as
+    idle.
+    """
     student_id = _student_of(decision)
     return student_id is None or isinstance(decision, EpisodeClosed) or (classroom_id, student_id) in places
 
@@ -226,7 +248,7 @@ def _is_of_class(
 def _naming_only(
     places: set[tuple[uuid.UUID, str]], classroom_id: uuid.UUID, decision: Decision | Lost
 ) -> Decision | Lost:
-    """A card about the class must not bring back the name of a pupil who has just been erased."""
+    """Keep only enrolled students on a class-wide card, so that it cannot bring back one who was just erased."""
     if not isinstance(decision, ToldOfClass):
         return decision
     students = tuple(one for one in decision.card.students if (classroom_id, one) in places)
@@ -252,7 +274,7 @@ def _write_one(
         case Lost():
             return _end_lost(rows, decision, seq, now)
         case AppHealth():
-            # About the app and not about a pupil: the counts of ingest tell it, by item and hour.
+            # This concerns the app, not a student, and ingest already counts it by item and hour.
             return False
 
 
@@ -265,10 +287,12 @@ def _write_episode(
     episode = told.episode
     event = rows.events.get(uuid.UUID(episode.id))
     if event is not None and event.details.get("closed_by") == LOST:
-        # The new policy has only held it for longer, and counts its revisions anew.
+        # The episode was not really lost: the new policy only held it back for longer. Its revisions count
+        # from the start again.
         event.ended_at, event.revision = None, 0
     closed = _take_up(rows, event, told) if event is not None and isinstance(told, Held) else None
-    # An event of the pupil's other class may have ended this one; who asks again is heard all the same.
+    # An event in the student's other classroom may have ended this one. A repeated help request must get
+    # through even so.
     is_over = event is not None and event.ended_at is not None and episode.family != SignalFamily.HELP
     if is_over or (event is not None and event.revision >= episode.revision):
         return False
@@ -288,9 +312,9 @@ def _write_episode(
 
 
 def _take_up(rows: DecidedRows, event: FrustrationEvent, held: Held) -> TeacherDashboardAlert | None:
-    """Let an event go on of which another policy has counted more revisions, or has seen the end.
+    """Resume an event that ended, or reached a higher revision, under a different policy.
 
-    Answers the alert of the one that had followed it, if a person has closed that.
+    If this displaces a later event whose alert was dismissed or resolved, return that alert.
     """
     if event.ended_at is None and event.revision > held.episode.revision:
         event.revision = 0
@@ -307,7 +331,7 @@ def _take_up(rows: DecidedRows, event: FrustrationEvent, held: Held) -> TeacherD
 
 
 def _goes_on_elsewhere(event: FrustrationEvent) -> bool:
-    """Whether the pupil's other class has the open event of its kind."""
+    """Return whether another of the student's classrooms has an open event of the same app and family."""
     of_its_kind = FrustrationEvent.objects.open().filter(
         student_id=event.student_id, app_name=event.app_name, event_type=event.event_type
     )
@@ -317,21 +341,28 @@ def _goes_on_elsewhere(event: FrustrationEvent) -> bool:
 def _closed_before(
     event: FrustrationEvent, displaced: FrustrationEvent | None, *states: AlertState
 ) -> TeacherDashboardAlert | None:
-    """The alert, if in one of these states, of the same struggle, to which another policy has given another onset and id."""
+    """Return the alert of the `displaced` event, if it is about the same struggle and in one of `states`.
+
+    One struggle can have two events, because a different policy gives it a different onset and so a different
+    id.
+    """
     if (
         displaced is None
         or displaced.classroom_id != event.classroom_id
         or event.event_type == SignalFamily.HELP
     ):
         return None
-    # One that was last heard of before this one began is another struggle.
+    # An alert that was last updated before this event began is about a different struggle.
     return TeacherDashboardAlert.objects.filter(
         pk=alert_id_of(str(displaced.pk)), state__in=states, updated_at__gte=event.detected_at
     ).first()
 
 
 def _close_like(alert: TeacherDashboardAlert, other: TeacherDashboardAlert) -> None:
-    """What a person did with the other card of its struggle holds for this one; help lifts no dismissal."""
+    """Close `alert` in the same way as `other`, an alert about the same struggle.
+
+    A dismissed alert stays dismissed.
+    """
     if alert.state != AlertState.DISMISSED:
         alert.state, alert.closed_by_id = other.state, other.closed_by_id
         alert.closed_at = max(alert.created_at, other.closed_at)
@@ -389,15 +420,17 @@ def _write_alert(
     else:
         has_ended_alone = alert.state == alert.how_it_ended and alert.closed_by_id is None
         is_found = has_ended_alone and episode.family != SignalFamily.HELP
-        # Who has noted their help while it was lost is on the way no more.
+        # Restore the alert's previous state, unless a teacher recorded help while it was closed. That teacher
+        # is no longer on the way, so the alert reopens as new.
         if is_found and not alert.interventions.filter(at__gte=alert.closed_at).exists():
             alert.state, alert.closed_at = _state_while_open(alert), None
         elif is_found or _comes_back(alert, told, now):
-            # What was asked before has been answered; only the new request is open.
+            # The earlier requests have been answered. Only the new one is open.
             rows.store_requests()
             HelpRequest.objects.filter(alert=alert, done_at=None).update(done_at=now)
             _bring_back(alert)
-            if episode.family == SignalFamily.HELP:  # waits anew, behind those who have had no turn
+            if episode.family == SignalFamily.HELP:
+                # It waits again from now, behind students who have not had a turn.
                 alert.details["asked_again_at"] = _moment(episode.changed_ms)
         details |= {key: alert.details[key] for key in _KEPT_DETAILS if key in alert.details}
         alert.details, alert.severity, alert.seq = details, str(told.alert), seq
@@ -415,7 +448,7 @@ def _state_while_open(alert: TeacherDashboardAlert) -> AlertState:
 
 
 def _comes_back(alert: TeacherDashboardAlert, told: Told, now: dt.datetime) -> bool:
-    """Whether a closed alert is a teacher's matter again. By when it happened: a worker may be catching up."""
+    """Return whether a closed alert should reopen. This goes by event time, as the worker may be catching up."""
     if alert.is_open:
         return False
     if told.episode.family == SignalFamily.HELP:
@@ -425,7 +458,10 @@ def _comes_back(alert: TeacherDashboardAlert, told: Told, now: dt.datetime) -> b
 
 
 def _is_answered(request: str, alert: TeacherDashboardAlert, now: dt.datetime) -> bool:
-    """Whether a person closed the alert after the request was received. Where clocks disagree, the pupil is heard."""
+    """Return whether a person closed the alert after the request was received.
+
+    If the clocks disagree (`closed_at` is in the future), the request counts as unanswered.
+    """
     return alert.closed_by_id is not None and from_ms(_received_ms(request)) < alert.closed_at <= now
 
 
@@ -439,7 +475,10 @@ def _bring_back(alert: TeacherDashboardAlert) -> None:
 
 
 def _interrupt(alert: TeacherDashboardAlert, now: dt.datetime) -> None:
-    """Let an alert that has waited in the list call; not a dismissed one, of which the fold hears a second late."""
+    """Make an alert that was only listed interrupt the teacher, unless it is dismissed.
+
+    The check is needed here because the fold learns of a dismissal up to a second late.
+    """
     if not alert.is_interrupting and alert.state != AlertState.DISMISSED:
         alert.is_interrupting = True
         alert.details = alert.details | {"interrupted_at": _moment(to_ms(now))}
@@ -450,7 +489,8 @@ def _close_episode(rows: DecidedRows, episode: Episode, seq: int, now: dt.dateti
     if event is None:
         return False
     ending = _ending(episode)
-    # One of the pupil's other class may have ended the event; the alert is this one's own.
+    # An event in the student's other classroom may already have ended this event. Its alert must still be
+    # closed here.
     is_new = event.ended_at is None
     if is_new:
         _end_event(event, episode, ending)
@@ -459,7 +499,10 @@ def _close_episode(rows: DecidedRows, episode: Episode, seq: int, now: dt.dateti
 
 
 def _ending(episode: Episode) -> dict[str, Any]:
-    """What its end adds to the details. An absence that was over before it was told was the network's."""
+    """Return the details to add when an episode ends.
+
+    An absence that turns out to have ended before it was reported was only a network delay, and is retracted.
+    """
     is_over_before = (episode.closed_ms or episode.changed_ms) < episode.opened_ms
     if episode.family in ABSENCE and episode.closed_by == "evidence" and is_over_before:
         return {"closed_by": "late", **_words(TAKEN_BACK), "evidence": "", "severity": "low"}
@@ -470,12 +513,12 @@ def _end_event(event: FrustrationEvent, episode: Episode, ending: dict[str, Any]
     ended_at = max(event.detected_at, from_ms(episode.closed_ms or episode.changed_ms))
     event.ended_at, event.revision = ended_at, episode.revision
     event.details, event.severity = event.details | ending, ending.get("severity", event.severity)
-    # Evidence resolves an episode as much as a person does; `resolved_by` stays empty then.
+    # An episode that ends on evidence counts as resolved too, with `resolved_by` left empty.
     event.resolved_at = event.resolved_at or ended_at
 
 
 def _end_lost(rows: DecidedRows, lost: Lost, seq: int, now: dt.datetime) -> bool:
-    """Its event ends where it was last heard of."""
+    """Close a lost alert, and end its event as of the event's last update."""
     ending = {"closed_by": LOST}
     event = rows.events.get(lost.event_id)
     if event is not None and event.ended_at is None:
@@ -488,7 +531,11 @@ def _end_lost(rows: DecidedRows, lost: Lost, seq: int, now: dt.datetime) -> bool
 def _close_alert(
     rows: DecidedRows, alert_id: uuid.UUID, seq: int, now: dt.datetime, ending: dict[str, Any]
 ) -> bool:
-    """One that a person has closed stays as they left it, and learns of the end: an undo must not open it."""
+    """Record the end of an alert's signal, and close the alert if it is open. Return whether it changed.
+
+    An alert that a person has closed keeps its state, but still records the end so that an undo does not
+    reopen it.
+    """
     alert = rows.alerts.get(alert_id)
     if alert is None or alert.how_it_ended is not None:
         return False
@@ -499,7 +546,7 @@ def _close_alert(
     return True
 
 
-# ---------------------------------------------------------------- good news, and the class
+# ---------------------------------------------------------------- recoveries and class-wide cards
 
 
 def _write_recovery(
@@ -577,7 +624,7 @@ def _update_card(rows: DecidedRows, told: ClassStuckUpdated, seq: int, now: dt.d
 
 
 def _former_students(stored: Mapping[str, Any], card: Any) -> dict[str, str]:
-    """Who has left the card, and when: the effect of help is measured on those too."""
+    """Return who has left a class-wide card, and when. The effect of help is measured on those students too."""
     left = stored.get("former_students", {}) | dict.fromkeys(stored["students"], _moment(card.changed_ms))
     return {student_id: at for student_id, at in left.items() if student_id not in card.students}
 
@@ -598,12 +645,12 @@ def _card_details(card: Any, held_back: str) -> dict[str, Any]:
 
 
 def details_of(told: Told) -> dict[str, Any]:
-    """The details of an alert and its event: the reason in words, what it rests on, and the strip."""
+    """Return the details of an alert and its event: the reason, the evidence and the activity strip."""
     return {**episode_details(told.episode), "held_back": told.held_back}
 
 
 def episode_details(episode: Episode) -> dict[str, Any]:
-    """What is stored of an episode: words, numbers with their thresholds, ids of observations; no typed text."""
+    """Return an episode's stored details: reasons, numbers, thresholds and observation ids, but no typed text."""
     raised = [finding for finding in episode.findings if finding.is_raised]
     shown = raised or list(episode.findings)
     return {
@@ -635,7 +682,7 @@ def episode_details(episode: Episode) -> dict[str, Any]:
 
 
 def _moment(unix_ms: int) -> str:
-    """As the API writes times: details are shown as they are stored."""
+    """Format a time as the API does, because details are returned exactly as stored."""
     return from_ms(unix_ms).isoformat().replace("+00:00", "Z")
 
 
@@ -644,7 +691,7 @@ def _observations(episode: Episode) -> list[str]:
 
 
 def _requests(episode: Episode) -> set[str]:
-    """Its requests for help, without a low rating that has joined them."""
+    """Return the ids of the episode's help requests, excluding any low rating that belongs to the same episode."""
     asked = (finding for finding in episode.findings if finding.detector == AskedForHelp.name)
     return {key for finding in asked for key in finding.evidence.observations}
 
@@ -654,14 +701,14 @@ def _words(reason: Reason) -> dict[str, Any]:
 
 
 def _delay_s(told: Told, now: dt.datetime) -> float:
-    """Seconds from the moment the alert was due to its row.
+    """Return the seconds from when the alert was due until it is written, at `now`.
 
-    It is due when its newest evidence was received and, where it had to hold on for a while, at the end of that while.
+    It is due once its newest evidence has been received and its hold time, if any, has passed.
     """
     due_ms = max([told.episode.opened_ms, *map(_received_ms, _observations(told.episode))])
     return max(0.0, round(now.timestamp() - due_ms / 1000, 3))
 
 
 def _received_ms(observation_id: str) -> int:
-    """The id tells it, a UUIDv7."""
+    """Return an observation's receipt time, which is embedded in its UUIDv7."""
     return uuid.UUID(observation_id).int >> 80

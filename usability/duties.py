@@ -1,6 +1,8 @@
-"""What the detection workers do besides: snapshots, effects, expiry, hands of moved pupils, upkeep of the metrics' days, back-tests.
+"""The periodic background jobs of the detection workers.
 
-Each duty belongs to the holder of partitions, so it is done by one worker; each is safe to repeat.
+These *duties* take snapshots, measure effects, expire alerts, forward the help requests of students who
+changed class, maintain the metrics table, delete old data and start back-tests. Each duty belongs to the
+owner of a partition, so only one worker runs it, and each is idempotent.
 """
 
 from __future__ import annotations
@@ -53,34 +55,38 @@ FAILING = Gauge(
     "gaia_detection_duty_failing", "Whether a duty of this worker failed in its last round", ["duty"]
 )
 
-# The holder of this partition does what is to be done once in the system.
+# The owner of this partition runs the duties that are needed only once in the whole system.
 FIRST = 0
 SNAPSHOTS_EVERY = dt.timedelta(seconds=20)
-# A class that has been quiet for so long has had the snapshot of its last window.
+# A classroom that has been idle for this long already has the final snapshot of its last window.
 SNAPSHOTS_FOR_S = (3 * snapshots.WINDOW + snapshots.AGAIN_AFTER).total_seconds()
-# One step takes some 0.1 s; when a lesson of a city ends, 1,500 classes are due at once.
+# This keeps a step to about 0.1 s. When a city's lessons end, 1,500 classrooms are due at once.
 CLASSES_A_STEP = 5
 EFFECTS_EVERY = dt.timedelta(seconds=30)
-# A city has 100,000 signals an hour. One search finds many, for it takes seconds there; other duties come between steps.
+# A city produces 100,000 signals an hour, and at that size the search for unmeasured episodes takes seconds.
+# So one search fetches many episodes, which are then measured in small steps with other duties in between.
 EPISODES_A_ROUND = 10_000
 EPISODES_A_STEP = 100
 EXPIRY_EVERY = dt.timedelta(seconds=30)
 HANDS_EVERY = dt.timedelta(seconds=5)
 UPKEEP_EVERY = dt.timedelta(hours=1)
 HOURS_EVERY = dt.timedelta(seconds=2)
-# Each search for rows that the stream has missed reads all that was stored since, and detection waits for it.
+# Every sweep for rows that the stream missed scans all pages written since the last BRIN summary, and
+# detection may have to wait for it.
 PAGES_EVERY = dt.timedelta(seconds=15)
 BACK_TESTS_EVERY = dt.timedelta(seconds=1)
 SHADOWS_EVERY = dt.timedelta(minutes=1)
 BATCH_IDS_KEPT = dt.timedelta(hours=48)
-# Each page that a pupil has open sends one every two seconds, and a whole hour of them would be a long transaction.
+# Every page that a student has open sends a batch every two seconds, so deleting a whole hour's ids at once
+# would be a long transaction.
 BATCH_IDS_EVERY = dt.timedelta(seconds=5)
 BATCH_IDS_A_CALL = 20_000
-# Of each kind, and so soon again where there may be more: an hour of a city's lessons of a year ago is 100,000 signals.
+# How many old rows of each kind one call deletes, and how soon it runs again if more may remain. Each hour of
+# a city's lessons leaves 100,000 signals to delete a year later.
 OLD_ROWS_A_CALL = 500
 OLD_ROWS_EVERY = dt.timedelta(seconds=2)
-# Metrics go with their days (partitions.RETENTION_DAYS); what was concluded from them, or said, stays a school year,
-# and so does who a pupil was who has left every class.
+# Metrics are dropped with their partitions (partitions.RETENTION_DAYS). What was derived from them or entered
+# by people is kept for a school year, and so is the identity of a student who has left every class.
 CONCLUSIONS_KEPT = dt.timedelta(days=365)
 APP_HEALTH_KEPT = dt.timedelta(days=90)
 LOOKS_KEPT = dt.timedelta(days=2 * 365)
@@ -88,23 +94,31 @@ LOGINS_KEPT = dt.timedelta(days=90)
 
 
 class Duties:
-    """Runs what is due. One duty a call, so that none is kept waiting for all of another."""
+    """The scheduler of a worker's duties.
+
+    Each call runs one step of one duty, so that a long duty starves no other.
+    """
 
     def __init__(self, started_at: dt.datetime) -> None:
         long_ago = started_at - dt.timedelta(days=1)
         self._done_at: defaultdict[str, dt.datetime] = defaultdict(lambda: long_ago)
         self._errand = Errand()
-        # Of the duties whose round is many steps: what is left of it, and those of which a step has failed.
+        # A round of some duties takes many steps. These hold each duty's remaining work, and the duties that
+        # have had a failed step in this round.
         self._left: dict[str, list[uuid.UUID]] = {}
         self._failed: set[str] = set()
         self._has_old_rows = False
-        # Since when it has held these partitions without a gap, and the classes whose earlier windows are taken.
+        # The partitions held, since when they have been served without a gap, and the classrooms whose
+        # snapshots from before that time have been backfilled.
         self._held: set[int] = set()
         self._stepped_at = self._tending_since = started_at
         self._caught_up: set[uuid.UUID] = set()
 
     def step(self, *, held: Collection[int], classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> bool:
-        """Do the duty that is most overdue, if any; whether it changed something. Raises django.db.Error alone."""
+        """Run the most overdue duty, if any, and return whether it changed anything.
+
+        Raises only django.db.Error.
+        """
         self._note_gap(held, now)
         duties: dict[str, tuple[dt.timedelta, Callable[[], int]]] = {}
         if classroom_ids:
@@ -123,9 +137,10 @@ class Duties:
             duties["pages"] = (PAGES_EVERY, partitions.summarise_new_pages)
             duties["back-tests"] = (BACK_TESTS_EVERY, lambda: self._send(is_due=queue.is_waiting, now=now))
             duties["shadows"] = (SHADOWS_EVERY, lambda: self._send(is_due=shadow.is_due, now=now))
-        for name in self._done_at.keys() - duties.keys():  # another worker's by now
+        for name in self._done_at.keys() - duties.keys():  # these duties have moved to another worker
             FAILING.labels(name).set(0)
-        # What was done in the future was done before the clock was set back: it does not wait for that moment.
+        # A last run in the future means that the clock was set back. `abs` keeps the duty from waiting until
+        # that time comes again.
         overdue = {name: abs(now - self._done_at[name]) - every for name, (every, _) in duties.items()}
         due = max(overdue, key=overdue.__getitem__, default=None)
         if due is None or overdue[due] < dt.timedelta():
@@ -134,7 +149,7 @@ class Duties:
         return self._do(due, duties[due][1]) > 0
 
     def stop(self) -> None:
-        """End what was started beside; a back-test in the middle is told as interrupted."""
+        """Stop the back-test process. A back-test that it was running will be reported as interrupted."""
         self._errand.stop()
 
     def _do(self, name: str, duty: Callable[[], int]) -> int:
@@ -145,7 +160,7 @@ class Duties:
             log.warning("duty_failed", extra={"duty": name, "error": type(error.__cause__ or error).__name__})
             raise
         except Exception as error:
-            # Ending would stop detection, and the next worker would meet the same rows in its first second.
+            # Exiting would stop detection, and the next worker would fail on the same rows within a second.
             self._failed.add(name)
             log.exception("duty_failed", extra={"duty": name, "error": type(error).__name__})
             return 0
@@ -155,20 +170,23 @@ class Duties:
                 self._failed.discard(name)
 
     def _note_gap(self, held: Collection[int], now: dt.datetime) -> None:
-        """Windows may have ended unseen before it got a partition, and while it stood still."""
+        """Restart the snapshot backfill after gaining a partition or stalling, since windows may have been missed."""
         if not self._held.issuperset(held) or abs(now - self._stepped_at) > snapshots.WINDOW:
             self._tending_since, self._caught_up = now, set()
         self._held, self._stepped_at = set(held), now
 
     def _take_snapshots(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
-        """Of some classes; the others follow before the next round begins."""
+        """Take the snapshots of the next few classrooms. A new round starts only when all have had their turn."""
         due = self._left.get("snapshots") or list(classroom_ids)
         some, self._left["snapshots"] = due[:CLASSES_A_STEP], due[CLASSES_A_STEP:]
         missed = self._catch_up(set(some) - self._caught_up, now)
         return missed + snapshots.take_due(some, now=now, behind=set(some) - self._caught_up)
 
     def _catch_up(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
-        """Take the windows from before the last gap where detection is past them: a snapshot counts its signals."""
+        """Backfill the snapshots from before the last gap, for classrooms where detection has passed those windows.
+
+        Detection must go first, because a snapshot counts the signals in its window.
+        """
         if not classroom_ids:
             return 0
         _, end = snapshots.window_before(self._tending_since)
@@ -179,7 +197,10 @@ class Duties:
         return taken
 
     def _measure_effects(self, now: dt.datetime) -> int:
-        """Of some episodes; the others follow before the next round begins, also where these fail."""
+        """Measure the next batch of episodes.
+
+        The round moves on to the following batch even if this one fails.
+        """
         due = self._left.get("effects") or effects.unhelped_due(now=now, limit=EPISODES_A_ROUND)
         self._left["effects"] = due[EPISODES_A_STEP:]
         return effects.measure_due(now=now, among=due[:EPISODES_A_STEP])
@@ -189,19 +210,26 @@ class Duties:
         return int(self._has_old_rows)
 
     def _send(self, *, is_due: Callable[[dt.datetime], bool], now: dt.datetime) -> int:
-        """Have it done in a process of its own, unless one is at it already."""
+        """Start the back-test process if it has work to do and is not already running."""
         if self._errand.is_free() and is_due(now):
             self._errand.start()
         return 0
 
 
 def count_hours(now: dt.datetime) -> int:
-    """Count by a clock that is believed. With one that was set back the mark goes at once: rows arrive behind it."""
+    """Advance the hourly rollup, unless the clock has jumped and is not trusted yet.
+
+    After a backward jump it runs anyway, to rewind the watermark at once. New rows would otherwise arrive
+    below the watermark and never be counted.
+    """
     return hours.count_step(now=now) if is_believed(now) or hours.is_mark_just_after(now) else 0
 
 
 def upkeep(now: dt.datetime) -> int:
-    """Make the days to come, drop those that are kept no longer, and who has long gone; how many things changed."""
+    """Create upcoming partitions, and delete expired metrics, departed students and old back-tests.
+
+    Returns the number of changes. Nothing is deleted while the clock is not trusted.
+    """
     today = now.astimezone(dt.UTC).date()
     changed = len(partitions.ensure_partitions(today))
     if not is_believed(now):
@@ -209,13 +237,14 @@ def upkeep(now: dt.datetime) -> int:
     try:
         changed += len(partitions.drop_expired(today))
     except DatabaseError as error:
-        # A long query may hold a day; the next hour tries again. Making days must not fail.
+        # A long query may hold a lock on the partition, so try again next hour. This must not fail the duty,
+        # which also creates partitions.
         log.warning("expired_days_not_dropped", extra={"error": type(error).__name__})
     return changed + hours.drop_expired() + erase_gone(since=now - CONCLUSIONS_KEPT) + queue.forget_old(now)
 
 
 def forget_old_rows(now: dt.datetime) -> bool:
-    """Delete some of each kind that is kept no longer; whether there may be more."""
+    """Delete a batch of each kind of row that is past its retention. Return whether more may remain."""
     if not is_believed(now):
         return False
     concluded, looked_at = now - CONCLUSIONS_KEPT, now - LOOKS_KEPT
@@ -227,9 +256,11 @@ def forget_old_rows(now: dt.datetime) -> bool:
         ClassroomMetricsSnapshot.objects.filter(window_end__lt=concluded),
         ShadowCount.objects.filter(window_end__lt=concluded),
         AppHealthCount.objects.filter(hour__lt=now - APP_HEALTH_KEPT),
-        RoomCheckpoint.objects.filter(saved_at__lt=now - REBUILD),  # of no more use, and they name pupils
+        # Checkpoints this old are useless, and they contain student ids.
+        RoomCheckpoint.objects.filter(saved_at__lt=now - REBUILD),
         Session.objects.filter(expire_date__lt=now),
-        AccessLog.objects.filter(attempt_time__lt=now - LOGINS_KEPT),  # they name a person and their address
+        # Login records contain a username and an IP address.
+        AccessLog.objects.filter(attempt_time__lt=now - LOGINS_KEPT),
         AccessAttempt.objects.filter(attempt_time__lt=now - LOGINS_KEPT),
         LogEntry.objects.filter(action_time__lt=looked_at),
         StudentAccess.objects.filter(at__lt=looked_at),
@@ -248,7 +279,7 @@ def _delete_some(rows: QuerySet[Any]) -> int:
 
 
 def forget_batch_ids(now: dt.datetime) -> int:
-    """Delete the oldest of those that are no longer kept; how many."""
+    """Delete the oldest of the expired batch ids, and return their number."""
     with connection.cursor() as cursor:
         cursor.execute(
             "DELETE FROM usability_ingestbatch WHERE id IN (SELECT id FROM usability_ingestbatch"

@@ -1,7 +1,7 @@
-"""What is measured before and after help: one measure a family of signals, each as so many good of so many.
+"""The measures that are taken before and after help. Each family of signals has one, a proportion of successes.
 
-More is better in each of them, so that "more after" reads the same everywhere. One query measures many
-stretches by half minutes; each is a lookup along (student, timestamp).
+Higher is better in every measure, so an increase always means an improvement. One query measures many periods
+in half-minute bins, each by an index lookup on (student, timestamp).
 """
 
 from __future__ import annotations
@@ -24,26 +24,28 @@ from usability.querysets import NEXT_TO_NOTHING
 BIN_S = 30
 WINDOW = dt.timedelta(minutes=10)
 STROKES_AT_LEAST = 10
-# Of a larger class a sample tells when there was a lesson: else the cost grows with the square of its size.
+# In a larger class, a sample of this size decides when a lesson was running. Otherwise the cost would grow
+# with the square of the class size.
 CLASSMATES_MOST = 40
 
 RIGHT_ANSWERS = "right_answers"
 WORKING = "working"
 UNCORRECTED = "uncorrected_typing"
-# By family of the signal; all others are about answers.
+# The measure by family of signal. Families that are not listed use RIGHT_ANSWERS.
 MEASURE_OF = {"pause": WORKING, "away": WORKING, "pace": WORKING, "typing": UNCORRECTED}
 
 
 def measure_of(family: str) -> str:
-    """The measure by which an effect on a signal of that family is told."""
+    """Return the measure for the effect of help on signals of this family."""
     return MEASURE_OF.get(family, RIGHT_ANSWERS)
 
 
 @dataclass(frozen=True, slots=True)
 class Stretch:
-    """What these pupils did from `WINDOW` before `start` to `WINDOW` after `length_s` more; `app_name` "": in any app.
+    """A period to measure for some students, from `WINDOW` before `start` to `WINDOW` after `start + length_s`.
 
-    `classroom_id`: the class whose work tells when there was a lesson; what counted in another is left out.
+    An empty `app_name` means any app. The activity of `classroom_id` determines when a lesson was running,
+    and metrics attributed to another classroom are excluded.
     """
 
     students: tuple[str, ...]
@@ -64,14 +66,17 @@ class BeforeAfter:
 
 @dataclass(frozen=True, slots=True)
 class Course:
-    """A stretch by half minutes, numbered from its start: the counts where the app sent some, and those of a lesson."""
+    """The measurements of a `Stretch` in half-minute bins, numbered from its start.
+
+    `counts` has the bins for which the app sent data, and `lesson` the bins in which a lesson was running.
+    """
 
     measure: str
     counts: dict[int, Share] = field(default_factory=dict)
     lesson: set[int] = field(default_factory=set)
 
     def around(self, after_s: int = 0) -> BeforeAfter:
-        """Before and after the moment so many whole half minutes into the stretch."""
+        """Return the measure before and after the time `after_s` (a multiple of `BIN_S`) into the stretch."""
         middle, length = after_s // BIN_S, WINDOW.seconds // BIN_S
         return BeforeAfter(self._of(range(middle - length, middle)), self._of(range(middle, middle + length)))
 
@@ -79,7 +84,8 @@ class Course:
         sent = {place: self.counts[place] for place in bins if place in self.counts}
         if self.measure != WORKING or not sent:
             return Share(sum(one.right for one in sent.values()), sum(one.n for one in sent.values()))
-        # What lies before a lesson or after the bell is no silence of the pupil. Without a lesson all time counts.
+        # Time before a lesson or after the bell does not count as inactivity. If no lesson was detected, all
+        # bins count.
         worked = {place for place, one in sent.items() if one.right}
         counted = worked | self.lesson.intersection(bins) if self.lesson else bins
         return Share(len(worked), len(counted))
@@ -97,27 +103,28 @@ _ROWS = f"""
     AND m."timestamp" >= s.begins AND m."timestamp" < s.ends AND (m.app_name = s.app OR s.app = '')
   WHERE {_OF_ALL} AND {_IS_HERE}
 """
-# `|| ''` keeps the type from the planner, which would look for it by other ways than the pupil's rows.
+# `|| ''` hides the metric type from the planner, which would otherwise search by type rather than through the
+# student's rows.
 _IS_WORK = (
     "m.metric_type || '' = ANY(%(activity)s) AND (m.metric_value > 0 OR m.metric_type || '' = 'answer')"
 )
 _COUNTS = {
-    # Right of all answers.
+    # The share of answers that are right.
     RIGHT_ANSWERS: f"""
 SELECT s.k, {_BIN}, count(*) FILTER (WHERE {IS_RIGHT}), count(*)
 {_ROWS} AND m.metric_type = 'answer' GROUP BY 1, 2
 """,
-    # Half minutes in which the pupil did something.
+    # The share of bins in which the student did something.
     WORKING: f"SELECT s.k, {_BIN}, bool_or({_IS_WORK})::int, 1 {_ROWS} GROUP BY 1, 2",
-    # Strokes that are no corrections: the mean share of the half minutes in which something was typed.
+    # The share of keystrokes that are not corrections, averaged over the bins with enough typing.
     UNCORRECTED: f"""
 SELECT s.k, {_BIN}, coalesce(sum(m.metric_value) FILTER (WHERE m.metric_type = 'keypress'), 0) / sum(m.metric_value), 1
 {_ROWS} AND m.metric_type IN ('keypress', 'backspace') AND m.metric_value > {NEXT_TO_NOTHING}
 GROUP BY 1, 2 HAVING sum(m.metric_value) >= {STROKES_AT_LEAST}
 """,
 }
-# The half minutes in which enough classmates did something, and the pupil's last report was not of another class.
-# Only so many are looked at, and one row of each.
+# The bins in which a lesson was running: enough classmates were active, and the student's latest metric was
+# not from another classroom. The query stops at the required number of classmates, and reads one row of each.
 _LESSON = f"""
 SELECT s.k, (extract(epoch FROM bin - s.start) / {BIN_S})::int
 FROM {_GIVEN}
@@ -143,7 +150,7 @@ WHERE others.needed > 0 AND others.needed = (SELECT count(*) FROM (
 
 
 def measured(stretches: Sequence[Stretch]) -> list[Course]:
-    """Each stretch by its measure, in their order."""
+    """Measure each stretch, and return the results in the same order."""
     courses = [Course(one.measure) for one in stretches]
     for measure, query in _COUNTS.items():
         for key, place, good, n in _rows(query, stretches, measure):
@@ -154,7 +161,7 @@ def measured(stretches: Sequence[Stretch]) -> list[Course]:
 
 
 def _rows(query: str, stretches: Sequence[Stretch], measure: str) -> list[tuple[Any, ...]]:
-    """Its answer for the stretches of that measure, each known by its place among all."""
+    """Run `query` for the stretches that use `measure`. Each result row starts with an index into `stretches`."""
     lines = [
         (key, student, one)
         for key, one in enumerate(stretches)
@@ -177,7 +184,8 @@ def _rows(query: str, stretches: Sequence[Stretch], measure: str) -> list[tuple[
         "last": max(ends),
         "activity": sorted(str(name) for name in ACTIVITY),
     }
-    # On TimescaleDB a kept plan may read the whole day, and a bitmap all of a half minute where one row would do.
+    # On TimescaleDB, a cached plan may scan the whole day, and a bitmap scan reads a whole bin where one row
+    # would do.
     with planned_anew(), along_btrees(), connection.cursor() as cursor:
         cursor.execute(query, asked)
         return cursor.fetchall()

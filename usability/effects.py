@@ -1,9 +1,10 @@
-"""What came after a teacher's help, with honest intervals, beside what came after where nobody helped.
+"""Measurement of what changed after a teacher's help, with confidence intervals, compared with no help.
 
-What came after is not proof of what helped: teachers help when things are worst, and the worst mostly gets
-better by itself (regression to the mean). So a verdict speaks only where the difference is beyond chance, and
-each effect is held against moments of the same kind in which nobody came: the same family of signal, a similar
-severity, an episode that had lasted as long. Nothing here is summed up by teacher.
+An improvement does not prove that the help worked: teachers help when things are at their worst, and the
+worst mostly improves by itself (regression to the mean). A verdict is therefore only given if the difference
+is statistically significant, and each effect is compared with *unhelped moments*. These controls have the
+same family of signal and a similar severity, and their episode had lasted as long. Nothing here is aggregated
+by teacher.
 """
 
 from __future__ import annotations
@@ -24,21 +25,23 @@ from usability.models import FrustrationEvent, Intervention, TeacherDashboardAle
 from usability.proportions import Share, gap, gap_of_gaps, pooled
 from usability.querysets import EVENT_SEVERITY_RANK
 
-# Rows that were on their way at the end of the window have come by then.
+# How long after the end of a window to wait for rows that are still in flight.
 GRACE = dt.timedelta(seconds=30)
 COUNTED_AT_LEAST = 5
 EPISODES_AT_LEAST = 5
-# How long an episode had lasted when it is looked at (landmark analysis: Anderson, Cain and Gelber 1983): help is
-# compared with episodes that went on until the nearest, from that moment on. They lie close together: the later one looks,
-# the more of a struggle lies before and the less after, which would pass for an effect (`python -m bench.placebo`).
+# The ages of an episode at which it is measured (landmark analysis: Anderson, Cain and Gelber 1983). Help is
+# compared with the episodes that lasted until the nearest landmark, measured at that landmark. Landmarks are
+# closely spaced because a later one has more of a struggle before it and less after it, which would look like
+# an effect (see `python -m bench.placebo`).
 LANDMARKS_S = (0, 30, 60, 90, 120, 150, 180, 240, 300, 420, 600)
-# An episode ends where its last signal did, and its card stands a moment longer.
+# An episode ends at its last signal, but its card stays visible a little longer.
 STILL_SHOWN = dt.timedelta(seconds=30)
-# One moment is unlike the others only so many of their standard deviations from their mean.
+# A change counts as unusual only if it is this many standard deviations from the mean of the controls.
 UNUSUAL = 2
 COMPARED_BACK = dt.timedelta(days=90)
 COMPARED_MOST = 500
-# Metrics must still be there to measure; what a stopped system has missed for longer is left out.
+# How far back episodes are measured, since their metrics must still exist. Any that a longer outage missed
+# are skipped.
 MEASURED_BACK = dt.timedelta(days=3)
 
 BETTER, WORSE, UNCLEAR, INSUFFICIENT = "better", "worse", "unclear", "insufficient_data"
@@ -50,21 +53,22 @@ NOTE = (
 
 
 class Likeness(NamedTuple):
-    """What makes a moment without help like one with it."""
+    """The criteria by which an unhelped moment is comparable to an intervention."""
 
     family: str
     after_s: int
     severities: tuple[str, ...]
 
     def moments(self) -> Q:
-        """Those of `UnhelpedMoment`."""
+        """Return the filter that selects the matching `UnhelpedMoment` rows."""
         return Q(family=self.family, after_s=self.after_s, severity__in=self.severities)
 
 
 def began_at(intervention: Intervention) -> dt.datetime:
-    """Help is noted when it is over: it began with *On my way*, where that was said shortly before.
+    """Return when the help began: at a recent *On my way* if there was one, or else when the help was recorded.
 
-    By the steps, for an alert that has come back has forgotten its first visit.
+    Teachers record help when it is over. The alert's steps are used because reopening an alert clears the
+    fields about its first visit.
     """
     noted = began = intervention.at
     for step in sorted(intervention.alert.steps.all(), key=attrgetter("at")):
@@ -77,7 +81,10 @@ def began_at(intervention: Intervention) -> dt.datetime:
 
 
 def likeness_of(intervention: Intervention) -> Likeness | None:
-    """None where there was no episode, or it was over by then: those that go on are no measure for that."""
+    """Return the criteria for an intervention's controls, or None if it has no episode or that had already ended.
+
+    Ongoing episodes are not a valid comparison for one that was over.
+    """
     alert, event, began = intervention.alert, intervention.alert.event, began_at(intervention)
     if event is None or (event.ended_at is not None and began > event.ended_at + STILL_SHOWN):
         return None
@@ -86,9 +93,9 @@ def likeness_of(intervention: Intervention) -> Likeness | None:
 
 
 def verdict_of(before: Share, after: Share) -> str:
-    """better, worse, unclear or insufficient_data.
+    """Return the verdict on a change: better, worse, unclear or insufficient_data.
 
-    Better or worse only where the 95 % interval of the difference leaves zero out.
+    It is better or worse only if the 95 % interval of the difference excludes zero.
     """
     change = gap(before, after)
     if change is None or min(before.n, after.n) < COUNTED_AT_LEAST:
@@ -97,7 +104,7 @@ def verdict_of(before: Share, after: Share) -> str:
 
 
 def comparison_of(own: BeforeAfter, unhelped: BeforeAfter, episodes: int) -> str:
-    """Whether the change with help was more than, like or less than without; or insufficient_data."""
+    """Return whether the change with help was more than, like or less than without, or else insufficient_data."""
     change, other = gap(own.before, own.after), gap(unhelped.before, unhelped.after)
     counted = min(own.before.n, own.after.n, unhelped.before.n, unhelped.after.n)
     if change is None or other is None or counted < COUNTED_AT_LEAST or episodes < EPISODES_AT_LEAST:
@@ -107,15 +114,15 @@ def comparison_of(own: BeforeAfter, unhelped: BeforeAfter, episodes: int) -> str
 
 
 def measure_due(*, now: dt.datetime, limit: int = 100, among: Sequence[uuid.UUID] | None = None) -> int:
-    """Measure what is due: moments without help first, for effects are held against them. How many of both."""
+    """Measure what is due and return the number of rows written. Controls go first, as effects depend on them."""
     return measure_unhelped(now=now, limit=limit, among=among) + measure_helped(now=now, limit=limit)
 
 
-# ---------------------------------------------------------------- where somebody helped
+# ---------------------------------------------------------------- interventions
 
 
 def measure_helped(*, now: dt.datetime, limit: int = 100) -> int:
-    """Fill in the effect of interventions whose time after has passed; how many. At most `limit` a call."""
+    """Store the effect of up to `limit` interventions whose follow-up window has passed, and return their number."""
     due = list(
         Intervention.objects.filter(effect__isnull=True, at__lte=now - WINDOW - GRACE)
         .select_related("alert__event", "alert__classroom")
@@ -137,7 +144,10 @@ def _stretch_of(intervention: Intervention) -> Stretch:
 
 
 def _on_card_since(card: TeacherDashboardAlert, began: dt.datetime) -> tuple[str, ...]:
-    """Those who are still on a card about the class are the ones whom the help did not reach: the others count too."""
+    """Return the students who are on a class-wide card or have left it since `began`.
+
+    Counting only those who remain would measure just the students whom the help did not reach.
+    """
     former = card.details.get("former_students", {})
     left_since = (one for one, at in former.items() if dt.datetime.fromisoformat(at) >= began)
     return *card.details.get("students", ()), *left_since
@@ -164,7 +174,8 @@ def _compared(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, A
     if likeness is None:
         return None, INSUFFICIENT
     moments = UnhelpedMoment.objects.filter(likeness.moments(), at__gte=intervention.at - COMPARED_BACK)
-    # The class itself if it has enough, else its school: pooled either way, so nobody can be told from it.
+    # Use the classroom's own controls if it has enough, or else the school's. Either way they are pooled, so
+    # no student can be identified.
     for among, where in (
         ("class", Q(classroom=alert.classroom)),
         ("school", Q(classroom__school=alert.classroom.school_id)),
@@ -186,38 +197,39 @@ def _compared(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, A
 
 
 def _is_unusual(own: BeforeAfter, others: Sequence[BeforeAfter]) -> bool:
-    """Moments differ from one another by more than their counts do by chance: whether this one stands out even so."""
+    """Return whether `own` is an outlier among the controls, which vary by more than sampling error."""
     mine, *theirs = (change.value for one in (own, *others) if (change := gap(one.before, one.after)))
     return len(theirs) >= EPISODES_AT_LEAST and abs(mine - fmean(theirs)) > UNUSUAL * stdev(theirs)
 
 
 def landmark_of(lasted_s: float) -> int:
-    """The nearest landmark."""
+    """Return the landmark nearest to `lasted_s`."""
     return min(LANDMARKS_S, key=lambda one: abs(one - lasted_s))
 
 
 def similar_severities(severity: str) -> tuple[str, ...]:
-    """The severity and its neighbours."""
+    """Return `severity` and the severities one rank above and below it."""
     rank = EVENT_SEVERITY_RANK.get(severity, 0)
     return tuple(name for name, other in EVENT_SEVERITY_RANK.items() if abs(other - rank) <= 1)
 
 
 def counts_of(moment: UnhelpedMoment) -> BeforeAfter:
-    """What was counted around a moment without help."""
+    """Return the counts before and after an unhelped moment."""
     return BeforeAfter(Share(moment.before_good, moment.before_n), Share(moment.after_good, moment.after_n))
 
 
 def together(moments: Sequence[BeforeAfter]) -> BeforeAfter:
-    """Many moments as one."""
+    """Pool the counts of several moments."""
     return BeforeAfter(pooled([one.before for one in moments]), pooled([one.after for one in moments]))
 
 
 def matched(
     helped: Sequence[Intervention], moments: Sequence[UnhelpedMoment]
 ) -> list[tuple[Intervention, UnhelpedMoment]]:
-    """Each help with the moment like it that is nearest in time, where there is one; no episode serves twice.
+    """Pair each intervention with the comparable unhelped moment nearest in time, if there is one.
 
-    So both sides have the same mixture of signals (matching without replacement: Stuart 2010, section 3.1).
+    No episode is used twice. Both sides thus have the same mix of signals (matching without replacement:
+    Stuart 2010, section 3.1).
     """
     by_landmark: dict[tuple[str, int], list[UnhelpedMoment]] = {}
     for moment in moments:
@@ -238,21 +250,24 @@ def matched(
     return pairs
 
 
-# ---------------------------------------------------------------- where nobody did
+# ---------------------------------------------------------------- unhelped moments
 
 
 def unhelped_due(*, now: dt.datetime, limit: int) -> list[uuid.UUID]:
-    """The episodes to measure, oldest first. The search passes all that were measured within `MEASURED_BACK`."""
+    """Return the ids of unhelped episodes still to be measured, oldest first.
+
+    This is slow, because it scans past every episode already measured within `MEASURED_BACK`.
+    """
     return list(_unhelped_events(now).order_by("resolved_at", "id").values_list("pk", flat=True)[:limit])
 
 
 def measure_unhelped(*, now: dt.datetime, limit: int = 100, among: Sequence[uuid.UUID] | None = None) -> int:
-    """Measure episodes that are over and that nobody came to; how many moments were written.
+    """Measure episodes that ended without help, and return the number of moments written.
 
-    `among`: some of `unhelped_due`, which spares the search.
+    Pass some of the ids from `unhelped_due` as `among` to avoid repeating that search.
     """
     due = unhelped_due(now=now, limit=limit) if among is None else among
-    with planned_anew():  # a kept plan makes the search all the same
+    with planned_anew():  # a cached plan would still run the full search
         events = list(_unhelped_events(now).filter(pk__in=due))
     stretches = [
         Stretch(
@@ -295,13 +310,13 @@ def _moment(event: Any, after_s: int, counted: BeforeAfter) -> UnhelpedMoment:
 
 
 def _unhelped_events(now: dt.datetime) -> Any:
-    """Ended episodes not measured yet, where neither the pupil nor the class was helped around them."""
+    """Return the ended, unmeasured episodes around which neither the student nor the class was helped."""
     around = {"at__gte": OuterRef("detected_at") - WINDOW, "at__lte": OuterRef("ended_at") + WINDOW}
     of_pupil = Intervention.objects.filter(alert__student=OuterRef("student_id"), **around)
     of_class = Intervention.objects.filter(
         alert__classroom=OuterRef("classroom_id"), alert__student__isnull=True, **around
     )
-    # An alert that has come back knows of its first visit by its steps alone.
+    # For a reopened alert, only its steps record the first visit.
     stepped = Q(steps__verb__in=(AlertVerb.ON_MY_WAY, AlertVerb.RESOLVE), steps__undone_at=None)
     visited = TeacherDashboardAlert.objects.filter(
         Q(helping_at__isnull=False) | stepped, event=OuterRef("pk")
@@ -312,7 +327,7 @@ def _unhelped_events(now: dt.datetime) -> Any:
         ~Exists(of_pupil),
         ~Exists(of_class),
         ~Exists(visited),
-        ~Q(details__contains={"closed_by": "late"}),  # taken back: the pupil was at work
+        ~Q(details__contains={"closed_by": "late"}),  # retracted: the student was working
         resolved_at__gte=now - MEASURED_BACK,
         resolved_at__lte=now - WINDOW - GRACE,
         ended_at__isnull=False,

@@ -1,7 +1,7 @@
-"""What can be wrong with a call to usability, each as the problem its caller sees.
+"""The errors of the usability app, each a `Problem` that can be shown to the caller.
 
-Raised by services, selectors and access; views let them pass. Pages render the two that Django knows
-(404 and 403) as pages, the API renders all of them as problems.
+Services, selectors and `access` raise them, and views let them propagate. HTML pages render the two that
+Django knows (404 and 403) as error pages. The API renders all of them as problem responses.
 """
 
 from django.core.exceptions import PermissionDenied
@@ -11,27 +11,27 @@ from gaia_site.problems import FieldError, Problem
 
 
 class UsabilityError(Problem):
-    """Any refusal of the usability half; nothing was changed. Has `slug`, `status` and `detail`."""
+    """Base class for rejected calls, which have changed nothing. Has `slug`, `status` and `detail`."""
 
 
 class NotFound(UsabilityError, Http404):
-    """There is no such thing, or it is somebody else's: the two are not told apart."""
+    """The object does not exist or belongs to somebody else. The two cases are deliberately indistinguishable."""
 
     def __init__(self, detail: str = "There is no such object, or it is not yours.") -> None:
         super().__init__("not-found", detail)
 
 
 class NotPermitted(UsabilityError, PermissionDenied):
-    """The caller is known, but its key or role may not do this to anything."""
+    """The caller is authenticated, but its key or role does not permit this action on any object."""
 
     def __init__(self, detail: str) -> None:
         super().__init__("permission-denied", detail)
 
 
 class Invalid(UsabilityError):
-    """A value is outside what is allowed; says which field, what is expected and what was found.
+    """A value is not allowed. The message names the field, what was expected and what was found.
 
-    `place` is where a call of the API has the field: a question has its values in the query.
+    `place` is the part of the API request that holds the field: "body", or "query" for a read.
     """
 
     def __init__(self, field: str, msg: str, *, place: str = "body") -> None:
@@ -39,7 +39,7 @@ class Invalid(UsabilityError):
 
 
 class Conflict(UsabilityError):
-    """The thing is in a state from which this step is not allowed; a retry will not help."""
+    """The object's current state does not allow this action. Retrying will not help."""
 
     def __init__(self, detail: str) -> None:
         super().__init__("conflict", detail)

@@ -1,10 +1,10 @@
-"""How well the wheel-spinning score orders pupils, measured on attempt sequences.
+"""Offline evaluation of how well the wheel-spinning score ranks students, on recorded attempt sequences.
 
-The score is the one the detector `wheel_spin_risk` decides by in production, read after each answer. It depends
-on what stands before in the pupil's own sequence, and, for what is hard about a skill, on the pupils earlier in
-the file. A pair of student and skill is *decided* when the skill was mastered (three right in a row) within ten
-opportunities or had at least ten; it is *wheel-spinning* when it was not mastered within the first ten (Beck and
-Gong 2013).
+The score is the one that the `wheel_spin_risk` detector uses in production, computed after each answer. It
+depends on the student's own earlier attempts and, for the difficulty of a skill, on the students earlier in
+the file. A student-skill pair is *decided* if the skill was mastered (three right in a row) within ten
+opportunities, or had at least ten. It is *wheel-spinning* if it was not mastered within the first ten (Beck
+and Gong 2013).
 """
 
 import random
@@ -25,14 +25,14 @@ from usability.recordings import Sequence
 
 JUDGED_AFTER = (4, 5, 6)
 OPERATING_SCORE = DETECTOR.Params().score
-"""At and above it the detector speaks, unless a profile says otherwise."""
+"""The default score at and above which the detector fires."""
 
 Pair = tuple[str, int, str]
 
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """The score after the `k`-th attempt of a student at a skill. `place` is that of the sequence in its file."""
+    """The score after a student's `k`-th attempt at a skill. `place` is the index of the sequence in its file."""
 
     student: str
     skill: str
@@ -43,13 +43,16 @@ class Score:
 
     @property
     def pair(self) -> Pair:
-        """Whose tries at what; an index that comes again, as in files that were joined, begins anew."""
+        """The key of the student-skill pair.
+
+        A repeated student index, as in concatenated files, is a new student.
+        """
         return self.student, self.place, self.skill
 
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """One decided pair, not yet mastered at k: its score then, and what became of it."""
+    """A decided pair that was not yet mastered after k attempts: its score at that point and its final outcome."""
 
     student: str
     score: float
@@ -58,7 +61,7 @@ class Judged:
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """A figure with its 95 % interval, resampled by student; nan where it is not defined."""
+    """A statistic with its 95 % bootstrap interval, resampled by student. Undefined values are NaN."""
 
     value: float
     low: float
@@ -67,7 +70,7 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class Quality:
-    """After k attempts: area under the ROC curve; precision, recall and flagged share at the operating point."""
+    """The score's quality after `k` attempts: ROC AUC, and precision, recall and flagged share at the threshold."""
 
     k: int
     pairs: int
@@ -80,11 +83,12 @@ class Quality:
 
 
 def scores(sequences: Iterable[Sequence]) -> Iterator[Score]:
-    """One score after each attempt, in the order of the file."""
+    """Yield the score after each attempt, in file order."""
     norms = NO_NORMS
     for place, sequence in enumerate(sequences):
         practice = NO_PRACTICE
-        tries: Counter[str] = Counter()  # the detector remembers only so many skills
+        # Counted here, because the detector only remembers a limited number of skills.
+        tries: Counter[str] = Counter()
         for attempt in sequence.attempts:
             practice = practice.after(attempt.skill, correct=attempt.correct, norms=norms)
             tries[attempt.skill] += 1
@@ -94,7 +98,7 @@ def scores(sequences: Iterable[Sequence]) -> Iterator[Score]:
 
 
 class Collector:
-    """Gathers scores as they pass and knows in the end which pairs are decided."""
+    """An accumulator of scores that determines which pairs are decided."""
 
     def __init__(self) -> None:
         self._scores: dict[Pair, list[float]] = defaultdict(list)
@@ -102,7 +106,7 @@ class Collector:
         self._mastered_at: dict[Pair, int] = {}
 
     def add(self, score: Score) -> None:
-        """Take one score in; those beyond the tenth opportunity decide nothing."""
+        """Record a score. Attempts after the tenth are ignored, as they cannot change the outcome."""
         pair = score.pair
         if score.k > SPINNING_AFTER:
             return
@@ -112,7 +116,7 @@ class Collector:
             self._mastered_at.setdefault(pair, score.k)
 
     def judged(self, k: int) -> list[Judged]:
-        """The decided pairs that had at least `k` attempts and were not mastered by then."""
+        """Return the decided pairs that had at least `k` attempts and were not mastered by then."""
         found = []
         for pair, kept in self._scores.items():
             mastered_at = self._mastered_at.get(pair)
@@ -125,7 +129,10 @@ class Collector:
 def quality(
     judged: list[Judged], *, k: int, resamples: int, seed: int, threshold: float = OPERATING_SCORE
 ) -> Quality:
-    """What was judged after k attempts, at its operating point; nan where an outcome is missing."""
+    """Compute the quality after `k` attempts at `threshold`.
+
+    A statistic is NaN if an outcome it needs never occurs.
+    """
     ordered = _by_score(judged)
     students = sorted({each.student for each in judged})
     rng = random.Random(seed)
@@ -152,7 +159,7 @@ def quality(
 
 
 def _by_score(judged: list[Judged]) -> list[list[Judged]]:
-    """Groups of equal scores, lowest first."""
+    """Group the pairs by score, lowest first."""
     groups: dict[float, list[Judged]] = defaultdict(list)
     for each in judged:
         groups[each.score].append(each)
@@ -162,7 +169,11 @@ def _by_score(judged: list[Judged]) -> list[list[Judged]]:
 def _figures(
     ordered: list[list[Judged]], weights: dict[str, int], threshold: float
 ) -> tuple[float, float, float, float]:
-    """AUC (chance that a spinning pair scores higher, ties half), precision, recall, flagged share; by weight."""
+    """Return the AUC, precision, recall and flagged share, weighting each student by `weights`.
+
+    The AUC is the probability that a wheel-spinning pair scores higher than another pair, with ties counting
+    half.
+    """
     below = wins = spinning_total = hits = flagged = 0.0
     for group in ordered:
         spinning = others = 0
@@ -188,7 +199,7 @@ def _figures(
 
 
 def _interval(value: float, drawn: list[float]) -> Interval:
-    known = sorted(each for each in drawn if each == each)  # noqa: PLR0124  nan is not itself
+    known = sorted(each for each in drawn if each == each)  # noqa: PLR0124  filters out NaN
     return Interval(value, _quantile(known, 0.025), _quantile(known, 0.975))
 
 

@@ -1,7 +1,8 @@
-"""How much of one pupil detection reads: more than a person can do, and far less than an app in a loop can send.
+"""A per-student rate limit on the metrics that detection reads.
 
-Counted by metric type, so that a flood of key presses hides neither that pupil's answers nor a request for help.
-What is passed over stays stored.
+The limit is more than a person can produce, and far less than an app stuck in a loop can send. It applies per
+metric type, so that a flood of key presses hides neither the student's answers nor a help request. Skipped
+metrics are still stored.
 """
 
 import logging
@@ -15,9 +16,9 @@ from usability.ingest.stream import StreamRow
 
 log = logging.getLogger("gaia.detection")
 
-# Half of the silence after which a pupil counts as idle.
+# Half the time without activity after which a student counts as idle.
 WINDOW_S = 60.0
-# A page that told each movement of the mouse by itself would send 3,600.
+# For comparison, a page that reported every single mouse movement would send 3,600.
 ROWS_A_WINDOW = 10_000
 
 FLOODS = Counter(
@@ -26,24 +27,26 @@ FLOODS = Counter(
 
 
 class Floods:
-    """Counts rows in fixed windows."""
+    """A fixed-window rate limiter, keyed by student and metric type."""
 
     def __init__(self) -> None:
-        # They go by metric type, then by pupil: a pair of strings for each key would take several times the memory.
+        # Counts are nested by metric type and then by student. Tuple keys would take several times the
+        # memory.
         self._counts: defaultdict[str, dict[str, int]] = defaultdict(dict)
         self._ends_s = float("-inf")
-        self.passed_over: set[Series] = set()  # until the window ends
+        self.passed_over: set[Series] = set()  # the series that are skipped until the window ends
 
     def pass_time(self, at_s: float) -> None:
-        """Begin the next window if it is time, by a monotonic clock."""
+        """Start a new window if the current one has ended. `at_s` is monotonic time."""
         if at_s >= self._ends_s:
             self._ends_s = at_s + WINDOW_S
             self.passed_over.clear()
             self._counts.clear()
 
     def admits(self, row: StreamRow) -> bool:
-        """Count a row; whether it is to be read."""
-        # Each row brings a string of its own, and one is enough for all of a pupil's types.
+        """Count a row, and return whether it is within the limit."""
+        # Each row has its own copy of the student id. Interning shares one string across all of the student's
+        # metric types.
         counts, student_id = self._counts[row.metric_type], sys.intern(row.student_id)
         count = counts[student_id] = counts.get(student_id, 0) + 1
         if count == ROWS_A_WINDOW:

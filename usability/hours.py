@@ -1,14 +1,16 @@
-"""Metrics counted by hour: what questions about weeks and months read instead of every row.
+"""The hourly rollup of metrics, which queries over weeks and months read instead of the raw rows.
 
-One line a learner, hour, app, metric type and class, under one name on either store. TimescaleDB keeps it as a continuous
-aggregate. Elsewhere it is a table that a worker adds to: each step counts the rows of the next stretch of *receipt*,
-whatever their own time, and moves the mark in the same transaction, so that a row is counted once or, after a crash,
-not yet. The mark stays `SETTLED_AFTER` behind the clock, when all commits of before are visible and clocks of web
-processes may differ.
+It has one row per student, hour, app, metric type and classroom, under the same name with either kind of
+storage. TimescaleDB maintains it as a continuous aggregate. Otherwise it is a table that a worker adds to:
+each step counts the metrics *received* in the next interval, whatever their timestamps, and advances a
+watermark (`MetricHoursMark`) in the same transaction. A crash can therefore delay counting, but never counts
+a metric twice. The watermark stays `SETTLED_AFTER` behind the clock, to allow for commits in flight and clock
+skew between web processes.
 
-A reader takes whole hours that lie before the mark from here and the rest from the rows. So its answer is that of the
-rows, but for those that came later than their hour's end by more than `SETTLED_AFTER`: they count up to `STEP` after
-that. An hour goes with the rows it was counted from.
+A reader takes the whole hours before the watermark from the rollup, and the rest from the raw rows. The
+result equals that of the raw rows, except that a metric received after its hour has ended is missing until
+the watermark passes it, which takes up to `SETTLED_AFTER` plus `STEP`. An hour is deleted when its raw rows
+are.
 """
 
 from __future__ import annotations
@@ -34,21 +36,23 @@ log = logging.getLogger("gaia.detection")
 
 TABLE = "usability_metrics_hourly"
 NO_CLASS = uuid.UUID(int=0)
-"""Stands for none: a key has no nulls."""
+"""The classroom id of metrics without a classroom, since a primary key cannot contain NULL."""
 HOUR = dt.timedelta(hours=1)
 HOUR_S = 3600
 SETTLED_AFTER = dt.timedelta(minutes=2)
 STEP = dt.timedelta(minutes=1)
 
-# A step is to count at most about so many rows (some 0.1 s), by taking a shorter or longer stretch of receipt.
+# The target for the most rows per step (about 0.1 s of work). The interval of a step is adapted to meet it.
 ROWS_A_STEP = 20_000
 SHORTEST_S = 1.0
 LONGEST_S = 1800.0
-# Other duties wait for a step. The shortest has longer: it would be tried for ever, and nothing after it counted.
+# Other duties wait for a step, so it has a short timeout. A step of the shortest interval gets longer, or it
+# would be retried forever and nothing after it would be counted.
 STEP_TIMEOUT = "2s"
 SHORTEST_TIMEOUT = "60s"
 
-# What a row adds. They never raise, whatever a row's metadata is: one odd row must not hold up the others.
+# SQL conditions on a metric. They cannot raise, whatever its metadata holds, because one odd row must not
+# block the others.
 IS_RIGHT = (
     "(metric_type = 'answer' AND coalesce(metadata ->> 'correct', (metric_value >= 0.5)::text) = 'true')"
 )
@@ -76,11 +80,12 @@ CREATE_TABLE = (
     last_received timestamptz NOT NULL,
     PRIMARY KEY ({_KEY})
 ) WITH (fillfactor = 80)""",
-    # For dropping what is too old.
+    # For deleting expired hours.
     f"CREATE INDEX metric_hour_by_time ON {TABLE} USING brin (hour)",
 )
-# The aggregate itself shows what is not yet materialized from the rows. Without a start the policy takes up late rows
-# and imports of any age, and only stretches that changed are counted anew.
+# Real-time aggregation makes the view compute from the raw rows whatever is not materialized yet. With no
+# start offset, the policy picks up late rows and imports of any age, and it only recomputes the periods that
+# changed.
 CREATE_AGGREGATE = (
     (
         f"CREATE MATERIALIZED VIEW {TABLE} WITH (timescaledb.continuous, timescaledb.materialized_only = false) AS"  # noqa: S608 - constants alone
@@ -91,8 +96,9 @@ CREATE_AGGREGATE = (
         f"SELECT add_continuous_aggregate_policy('{TABLE}', start_offset => NULL,"
         " end_offset => INTERVAL '1 hour', schedule_interval => INTERVAL '1 minute')"
     ),
-    # Only what is newer than all that is counted is read from the rows: with the newest first, older hours would read
-    # as empty until their turn. Not as an argument above, which older versions refuse.
+    # Refresh the oldest hours first. Only hours newer than everything materialized are read from the raw
+    # rows, so with the newest first, older hours would read as empty until their turn. Older TimescaleDB
+    # versions reject this option as an argument above.
     (
         "SELECT alter_job(job_id, config => config || jsonb_build_object('refresh_newest_first', false))"  # noqa: S608 - a constant
         " FROM timescaledb_information.jobs, timescaledb_information.continuous_aggregates"
@@ -116,7 +122,8 @@ WITH counted AS (
 )
 SELECT coalesce(sum(n), 0)::bigint FROM counted
 """  # noqa: S608 - constants alone
-# The bounds on `timestamp` follow from the door's rule and keep the search to the days that can matter.
+# The bounds on `timestamp` follow from what ingest accepts, and limit the scan to the partitions that can
+# match.
 _ADD_RECEIVED = _ADD.format(
     which='received_at >= %s AND received_at < %s AND "timestamp" >= %s AND "timestamp" <= %s'
 )
@@ -130,12 +137,15 @@ _ADD_LINES = _ADD.format(
 
 
 def create_statements(*, timescale: bool, licence: str | None) -> tuple[str, ...]:
-    """The statements that make the hours; continuous aggregates are under TimescaleDB's community licence."""
+    """Return the statements that create the rollup.
+
+    A continuous aggregate needs TimescaleDB's community licence.
+    """
     return CREATE_AGGREGATE if timescale and licence == "timescale" else CREATE_TABLE
 
 
 def is_aggregate(db: BaseDatabaseWrapper = connection) -> bool:
-    """Whether TimescaleDB keeps the hours (else a worker does)."""
+    """Return whether TimescaleDB maintains the rollup, rather than a worker."""
     with db.cursor() as cursor:
         cursor.execute("SELECT relkind = 'v' FROM pg_class WHERE oid = to_regclass(%s)", [TABLE])
         row = cursor.fetchone()
@@ -144,7 +154,7 @@ def is_aggregate(db: BaseDatabaseWrapper = connection) -> bool:
 
 @cache
 def _is_kept_by_timescale() -> bool:
-    """A store never changes its kind while a process runs: migrations decide it once."""
+    """Return `is_aggregate()`, cached because a migration decides it once."""
     return is_aggregate()
 
 
@@ -152,12 +162,12 @@ def _is_kept_by_timescale() -> bool:
 
 
 def hour_of(moment: dt.datetime) -> dt.datetime:
-    """The beginning of its hour, in UTC."""
+    """Return the start of the UTC hour that contains `moment`."""
     return moment.astimezone(dt.UTC).replace(minute=0, second=0, microsecond=0)
 
 
 def whole_hours(since: dt.datetime, until: dt.datetime) -> tuple[dt.datetime, dt.datetime] | None:
-    """The beginning and end of the whole hours within [`since`, `until`) that are counted; None without any."""
+    """Return the range of whole, rolled-up hours within [`since`, `until`), or None if there are none."""
     begin = hour_of(since + HOUR - dt.timedelta(microseconds=1))
     end = hour_of(until)
     if end <= begin:
@@ -173,7 +183,7 @@ def whole_hours(since: dt.datetime, until: dt.datetime) -> tuple[dt.datetime, dt
 def stretches(
     since: dt.datetime, until: dt.datetime
 ) -> tuple[list[tuple[dt.datetime, dt.datetime]], tuple[dt.datetime, dt.datetime] | None]:
-    """[`since`, `until`) as stretches to be read from the rows, and the one to be read from the hours."""
+    """Split [`since`, `until`) into the ranges to read from the raw rows, and the range to read from the rollup."""
     counted = whole_hours(since, until)
     if counted is None:
         return [(since, until)], None
@@ -185,10 +195,10 @@ def stretches(
 
 
 def count_step(*, now: dt.datetime) -> int:
-    """Count the next stretch of receipt, if one is due; how many rows. Another process at it: nothing.
+    """Roll up the next interval in one transaction, if one is due, and return the number of metrics counted.
 
-    One transaction. A stretch that takes too long is left for the next step, which tries a shorter one.
-    Where there is none, the error is raised.
+    Does nothing while another process is counting. If the step fails, as on a timeout, the next one tries a
+    shorter interval. If the interval cannot be shortened, the error is raised.
     """
     if _is_kept_by_timescale():
         return 0
@@ -208,15 +218,19 @@ def count_step(*, now: dt.datetime) -> int:
 
 
 def is_mark_just_after(now: dt.datetime) -> bool:
-    """Whether the mark is ahead, but by less than rows are kept: from further back all would be counted anew."""
+    """Return whether the watermark is ahead of `now` by less than the retention period.
+
+    Rewinding it any further would mean counting everything again.
+    """
     kept = dt.timedelta(days=partitions.RETENTION_DAYS)
     return MetricHoursMark.objects.filter(counted_until__range=(now, now + kept)).exists()
 
 
 def forget(student_id: str) -> int:
-    """Deletes a pupil's hours on plain PostgreSQL, where the pupil's rows are gone; how many.
+    """Delete a student's rows from the rollup table (plain PostgreSQL only), and return their number.
 
-    A step under way may have read the rows before they went: it is waited for.
+    Call this after deleting the student's metrics. It waits for a running step, which may have read them
+    before they were deleted.
     """
     with transaction.atomic(), connection.cursor() as cursor:
         _hold(wait=True)
@@ -225,7 +239,7 @@ def forget(student_id: str) -> int:
 
 
 def _hold(*, wait: bool) -> bool:
-    """Keep everybody else from counting until the end of the transaction; whether we do."""
+    """Take the rollup's advisory lock until the end of the transaction, and return whether it was acquired."""
     function = "pg_advisory_xact_lock" if wait else "pg_try_advisory_xact_lock"
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT {function}(hashtext(%s))", [TABLE])
@@ -263,7 +277,10 @@ def _count_step(settled: dt.datetime) -> int:
 
 
 def _go_back(mark: MetricHoursMark, to: dt.datetime) -> None:
-    """The clock was set back, and rows would be received behind the mark: uncount what was received from `to` on."""
+    """Rewind the watermark to `to`, and remove the metrics received since then from the rollup.
+
+    This is needed after the clock was set back, because new metrics would be received below the watermark.
+    """
     with connection.cursor() as cursor:
         cursor.execute(_DELETE_LINES, [to])
         if lines := cursor.fetchall():
@@ -274,7 +291,7 @@ def _go_back(mark: MetricHoursMark, to: dt.datetime) -> None:
 
 
 def next_length_s(length_s: float, rows: int, *, was_whole: bool) -> float:
-    """How much receipt to take next, after `rows` in a step of that length."""
+    """Return the interval of the next step, given that a step of `length_s` counted `rows` metrics."""
     if rows > ROWS_A_STEP:
         return max(SHORTEST_S, length_s / 2)
     if was_whole and rows < ROWS_A_STEP / 4:
@@ -283,7 +300,10 @@ def next_length_s(length_s: float, rows: int, *, was_whole: bool) -> float:
 
 
 def _first_receipt(settled: dt.datetime) -> dt.datetime:
-    """Before every row that is stored: where counting begins. A row is at most minutes younger than its receipt."""
+    """Return a time before every stored receipt, to start counting from.
+
+    A timestamp is at most minutes after its receipt, so an hour before the oldest timestamp is early enough.
+    """
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT EXISTS (SELECT FROM {partitions.TABLE})")  # noqa: S608 - constants alone
         if not cursor.fetchone()[0]:
@@ -297,10 +317,11 @@ def _first_receipt(settled: dt.datetime) -> dt.datetime:
 
 
 def count_imported(ids: Sequence[uuid.UUID], *, first: dt.datetime, last: dt.datetime) -> None:
-    """Count rows that this transaction stored behind the mark. Their times lie in [`first`, `last`].
+    """Roll up the imported metrics `ids` whose receipt time is below the watermark.
 
-    Nobody counts meanwhile. Those that lie before the mark are counted by the next steps. TimescaleDB finds all
-    of them by itself.
+    The current transaction must have stored them, with timestamps in [`first`, `last`]. Other counting is
+    locked out until it ends. Metrics above the watermark are left to the regular steps, and TimescaleDB picks
+    up all of them by itself.
     """
     if _is_kept_by_timescale():
         return
@@ -312,10 +333,13 @@ def count_imported(ids: Sequence[uuid.UUID], *, first: dt.datetime, last: dt.dat
 
 
 def drop_expired() -> int:
-    """Delete the hours of before the oldest day whose rows are kept; how many. An aggregate's policy does it itself."""
+    """Delete the hours before the oldest day of retained metrics, and return how many rows were deleted.
+
+    A continuous aggregate has a retention policy for this.
+    """
     if _is_kept_by_timescale():
         return 0
-    # A hypertable has days only where it has rows.
+    # A hypertable without rows has no chunks, and so no days.
     days = partitions.existing_days() or [partitions.oldest_kept(dt.datetime.now(tz=dt.UTC).date())]
     oldest = dt.datetime.combine(days[0], dt.time(), tzinfo=dt.UTC)
     return MetricHour.objects.filter(hour__lt=oldest).delete()[0]

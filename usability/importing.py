@@ -1,8 +1,9 @@
-"""Storing recorded metrics at their original times, whatever their age, for timelines, trends and back-tests.
+"""Import of recorded metrics at their original times, however old, for timelines, trends and back-tests.
 
-They are judged by the rules of the door, but nothing is handed over to detection and nobody is alerted: each
-row's receipt is its own time (to the second), which lies behind every worker's cursor. What is stored already is
-left out, so an import that broke off is finished by the same import again.
+Metrics are validated by the same rules as in ingest, but they are not published to detection and nobody is
+alerted. Each row's receipt time is its own timestamp, rounded up to the second, so workers have already
+passed all but the most recent. Metrics that are already stored are skipped, so an interrupted import can
+simply be run again.
 """
 
 import json
@@ -26,7 +27,8 @@ from usability.replay import Timed, rfc3339
 ROWS_A_COMMIT = 20_000
 REFUSALS_KEPT = 5
 
-# A recording is read to the nearest millisecond; a row that came by the API may have microseconds.
+# Stored timestamps are rounded for the comparison: a recording is read to the nearest millisecond, but a row
+# that came through the API may have microseconds.
 _STORED = """
 SELECT student_id, app_name, metric_type, metric_value, at_us
 FROM usability_metrics, LATERAL (SELECT (extract(epoch FROM timestamp) * 1000)::bigint * 1000 AS at_us) AS rounded
@@ -34,14 +36,14 @@ WHERE student_id = ANY(%s) AND timestamp >= %s AND timestamp < %s AND at_us = AN
 """
 
 _Batch = tuple[int, Decoded]
-"""The unix millisecond of a receipt, and metrics of the second before it."""
+"""A receipt time in Unix milliseconds, and metrics from the second before it."""
 
 
 @dataclass(slots=True)
 class Imported:
-    """What was stored, what was there already, and the first refusals of the rest.
+    """The running totals of an import: metrics stored, already `known` and rejected, and the first few rejections.
 
-    `windows` are those of snapshots in which any of it lies that was not refused.
+    `windows` holds the snapshot windows of all metrics that were not rejected.
     """
 
     stored: int = 0
@@ -52,9 +54,10 @@ class Imported:
 
 
 def import_metrics(timed: Iterable[Timed]) -> Iterator[Imported]:
-    """Store metrics, in order of time; gives the tally after each commit.
+    """Store metrics, which must be in time order, and yield the running totals after each commit.
 
-    A metric is there already where a row has its pupil, app, type, value and time; each row stands for one.
+    A metric is skipped if a stored row has the same student, app, type, value and time. Each row matches only
+    one metric.
     """
     imported, roster, own_types = Imported(), Roster(), types_by_app()
     encoder = Encoder(roster.classroom_of)
@@ -79,11 +82,16 @@ def import_metrics(timed: Iterable[Timed]) -> Iterator[Imported]:
 
 
 def _commits(timed: Iterable[Timed], rules: Rules) -> Iterator[list[_Batch]]:
-    """No second is split between two: the rows of the first would pass for their twins in the other."""
+    """Decode the metrics, and yield the batches of one commit at a time.
+
+    A second is never split between commits, or identical metrics in the later commit would be skipped as
+    already stored.
+    """
     batches: list[_Batch] = []
     count = 0
     for received_ms, group in groupby(timed, key=lambda pair: pair[0] // 1000 * 1000 + 1000):
-        # Python's json writes all that it reads, half an emoji too: the door refuses that metric alone.
+        # Python's json can write whatever it has read, even a lone surrogate, so the decoder gets to reject
+        # just that metric.
         lines = [json.dumps(metric | {"timestamp": rfc3339(at_ms)}).encode() for at_ms, metric in group]
         for start in range(0, len(lines), BATCH_LIMIT):
             body = b"\n".join(lines[start : start + BATCH_LIMIT])
@@ -98,7 +106,10 @@ def _commits(timed: Iterable[Timed], rules: Rules) -> Iterator[list[_Batch]]:
 
 
 def _stored_of(batches: list[_Batch], since: datetime, until: datetime) -> Counter[tuple]:
-    """Rows of these moments alone: a thin file spans months in one commit, and all between may be millions."""
+    """Count the stored rows of these batches' students at exactly their timestamps.
+
+    In a sparse file one commit spans months, and the whole range could hold millions of rows.
+    """
     student_ids = {metric.student_id for _, decoded in batches for metric in decoded.metrics}
     moments = {at_us for _, decoded in batches for at_us in decoded.at_us}
     with connection.cursor() as cursor:
@@ -109,7 +120,7 @@ def _stored_of(batches: list[_Batch], since: datetime, until: datetime) -> Count
 
 
 def _without(decoded: Decoded, stored: Counter[tuple]) -> Decoded:
-    """The metrics that no row stands for; takes the rows that do out of `stored`."""
+    """Return the metrics that match no stored row, and remove the matched rows from `stored`."""
     is_new = []
     for metric, at_us in zip(decoded.metrics, decoded.at_us, strict=True):
         row = (metric.student_id, metric.app_name, metric.metric_type, metric.metric_value, at_us)
@@ -137,7 +148,7 @@ def _windows_of(decoded: Decoded, at: datetime, roster: Roster) -> set[snapshots
 
 
 def _store(encoded: list[Encoded], since: datetime, until: datetime) -> None:
-    """Store the rows, whose times lie between, and have them counted by the hour with those stored before."""
+    """Store the rows, whose timestamps lie between `since` and `until`, and add them to the hourly rollup."""
     with transaction.atomic():
         copy_rows(encoded)
         hours.count_imported([one for batch in encoded for one in batch.uuids], first=since, last=until)

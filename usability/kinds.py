@@ -1,10 +1,10 @@
-"""The closed vocabularies of the usability tables; the database checks each of them."""
+"""The enumerations of the usability models. Check constraints enforce all of them except `InterventionKind`."""
 
 from django.db.models import TextChoices
 
 
 class TeacherRole(TextChoices):
-    """What a teacher is in a class."""
+    """A teacher's role in a classroom."""
 
     LEAD = "lead"
     CO_TEACHER = "co_teacher"
@@ -29,7 +29,7 @@ class AlertSeverity(TextChoices):
 
 
 class AlertState(TextChoices):
-    """How far an alert has come."""
+    """The lifecycle state of an alert."""
 
     NEW = "new"
     ACKNOWLEDGED = "acknowledged"
@@ -54,7 +54,7 @@ OPEN_ALERT_STATES = (AlertState.NEW, AlertState.ACKNOWLEDGED, AlertState.HELPING
 
 
 class HealthMeasure(TextChoices):
-    """What is counted about an app, an hour at a time."""
+    """What an app's hourly health counters count."""
 
     ACCEPTED = "accepted"
     LATE = "late"
@@ -66,7 +66,7 @@ class HealthMeasure(TextChoices):
 
 
 class InterventionKind(TextChoices):
-    """What the portal offers; a client of the API may name another."""
+    """The kinds of intervention that the portal offers. API clients may use others."""
 
     TALKED = "talked"
     EXPLAINED = "explained"
@@ -78,7 +78,7 @@ class InterventionKind(TextChoices):
 
 
 class ProfileState(TextChoices):
-    """What a version of a detector profile is for."""
+    """The lifecycle state of a version of a detector profile."""
 
     DRAFT = "draft", "draft"
     SHADOW = "shadow", "in shadow"
@@ -87,7 +87,7 @@ class ProfileState(TextChoices):
 
 
 class RunState(TextChoices):
-    """How far a back-test is."""
+    """The lifecycle state of a back-test."""
 
     QUEUED = "queued"
     RUNNING = "running"

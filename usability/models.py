@@ -1,8 +1,8 @@
-"""The tables of the usability half: the roster, what apps report, what was detected, what teachers did.
+"""The usability models: the roster, what apps report, what was detected and what teachers did.
 
-A learner is known to apps by a pseudonym, `student_id`; the name is in `Student.display_name` and nowhere
-else. Every model says what a delete does, every state is checked by the database, and every question the
-portal, the admin or the API asks has an index.
+Apps know a student only by a pseudonym, `student_id`. The name is stored in `Student.display_name` and
+nowhere else. Every relation states its delete behaviour, every state column has a check constraint, and every
+query of the portal, the admin or the API has an index.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from usability.kinds import (
 )
 from usability.xapi import models as xapi_models  # noqa: F401  Django finds its tables through this module
 
-# What a pseudonym, a session or an item may look like: an id and never a text, for it has no blank.
+# The format of pseudonyms, session ids and item ids. Spaces are excluded so that an id cannot hold free text.
 ID_PATTERN = r"^[A-Za-z0-9._:/-]+\Z"
-# PostgreSQL's own spelling of it, for CHECK constraints.
+# The same pattern in PostgreSQL's syntax, for CHECK constraints.
 ID_PATTERN_SQL = r"^[A-Za-z0-9._:/-]+$"
 SEAT_PATTERN = r"^[A-Z]{1,2}[1-9][0-9]?\Z"
 SEAT_PATTERN_SQL = r"^([A-Z]{1,2}[1-9][0-9]?)?$"
@@ -46,7 +46,8 @@ valid_seat = RegexValidator(SEAT_PATTERN, "A seat is a column letter and a row n
 
 USER = settings.AUTH_USER_MODEL
 
-# A request for help that has raised no alert by then, as one that came late, runs out as its alert would have.
+# A help request that raised no alert (because it arrived late, say) expires after this long, as its alert
+# would have.
 HELP_RUNS_OUT = timedelta(minutes=15)
 
 
@@ -55,7 +56,7 @@ def _one_of(field: str, choices: type[models.TextChoices], name: str) -> models.
 
 
 class Stamped(models.Model):
-    """A UUIDv7 key, which sorts by time, and the two stamps."""
+    """An abstract model with a time-ordered UUIDv7 primary key and creation and update timestamps."""
 
     id = models.UUIDField(primary_key=True, default=uuid7, editable=False)
     created_at = models.DateTimeField(default=timezone.now, db_default=Now(), editable=False)
@@ -69,7 +70,7 @@ class Stamped(models.Model):
 
 
 class School(Stamped):
-    """Where classrooms are, and the zone its days are counted in."""
+    """A school, whose time zone defines the days and quiet hours of its classrooms."""
 
     name = models.CharField(max_length=200)
     time_zone = models.CharField(
@@ -87,7 +88,7 @@ class School(Stamped):
 
 
 class Classroom(Stamped):
-    """A class; its alerts are numbered by `alert_seq`."""
+    """A class of students. `alert_seq` is the counter that numbers the changes to its alerts."""
 
     school = models.ForeignKey(School, on_delete=models.PROTECT, related_name="classrooms")
     name = models.CharField(max_length=200)
@@ -125,20 +126,20 @@ class Classroom(Stamped):
         return self.name
 
     def lesson_until(self, now: datetime) -> datetime | None:
-        """When the lesson that a teacher has begun ends by itself; None where none runs."""
+        """Return when the lesson that a teacher started will end, or None if none is running at `now`."""
         begun_at, ends_at = self.lesson_begun_at, self.lesson_ends_at
         return ends_at if begun_at and ends_at and begun_at <= now < ends_at else None
 
 
 class Student(Stamped):
-    """A learner. Apps, metrics and logs know the pseudonym alone."""
+    """A student. Apps, metrics and logs use only the pseudonym, `student_id`."""
 
     student_id = models.CharField(max_length=50, unique=True, validators=[valid_id])
     display_name = models.CharField(max_length=200, blank=True, default="")
     school = models.ForeignKey(
         School, null=True, blank=True, on_delete=models.SET_NULL, related_name="students"
     )
-    sourced_id = models.CharField(  # noqa: DJ001  as in the other rows of a roster
+    sourced_id = models.CharField(  # noqa: DJ001  nullable like the other roster ids
         max_length=255, null=True, blank=True, help_text="OneRoster user"
     )
     first_seen_app = models.CharField(
@@ -155,7 +156,9 @@ class Student(Stamped):
         indexes = [models.Index(fields=["school", "student_id"], name="student_of_school")]
         constraints = [
             models.CheckConstraint(condition=Q(student_id__regex=ID_PATTERN_SQL), name="student_id_is_an_id"),
-            # With a condition no row can refer to it, so an import that sets it keeps nobody waiting who refers to the pupil.
+            # A partial unique index cannot be the target of a foreign key, so PostgreSQL takes a weaker row
+            # lock to update the column. An import that sets it therefore does not block writers of rows that
+            # reference the student.
             models.UniqueConstraint(
                 fields=["sourced_id"], condition=Q(sourced_id__isnull=False), name="student_of_roster_once"
             ),
@@ -166,7 +169,7 @@ class Student(Stamped):
 
 
 class Enrollment(Stamped):
-    """A learner in a class, and the seat there; over once `ended_on` is set."""
+    """A student's membership of a classroom, with their seat. It has ended once `ended_on` is set."""
 
     student = models.ForeignKey(
         Student, to_field="student_id", on_delete=models.CASCADE, related_name="enrollments"
@@ -202,7 +205,7 @@ class Enrollment(Stamped):
 
 
 class ClassroomTeacher(Stamped):
-    """Who teaches a class, and so sees it."""
+    """A teacher's assignment to a classroom, which grants access to it."""
 
     Role = TeacherRole
 
@@ -226,7 +229,7 @@ class ClassroomTeacher(Stamped):
 
 
 class App(Stamped):
-    """An education app, and what it may send beyond the types every app may send."""
+    """An education app, with the metric types it may send in addition to the standard ones."""
 
     name = models.CharField(max_length=50, unique=True, validators=[valid_id])
     title = models.CharField(max_length=200, blank=True, default="")
@@ -244,10 +247,11 @@ class App(Stamped):
 
 
 class UsabilityMetric(models.Model):
-    """One report of an app about one learner.
+    """One metric that an app reported about one student.
 
-    In the database the key is `(timestamp, id)`, for the table is divided by time; Django knows `id` alone,
-    because the admin cannot serve a composite key. Look one up with `objects.with_id`.
+    The table is partitioned by time, so its primary key in the database is `(student_id, timestamp, id)`.
+    Django is told that the key is `id` alone, because the admin does not support composite keys. Use
+    `objects.with_id` to look up a metric by id.
     """
 
     id = models.UUIDField(primary_key=True, default=uuid7, editable=False)
@@ -266,7 +270,7 @@ class UsabilityMetric(models.Model):
     student_id = models.CharField(max_length=50)
     app_name = models.CharField(max_length=50)
     metric_type = models.CharField(max_length=100)
-    # Null rather than "": most metrics of some apps have none, and a null takes no room.
+    # Null rather than "": some apps send most metrics without a session id, and a null takes no space.
     session_id = models.CharField(max_length=100, null=True)  # noqa: DJ001
     metadata = models.JSONField(null=True)
 
@@ -281,9 +285,10 @@ class UsabilityMetric(models.Model):
 
 
 class MetricHour(models.Model):
-    """What one learner did in one app, class and hour (UTC), by metric type; `usability.hours` counts and reads it.
+    """The hourly rollup of one student's metrics of one type, app and classroom. Hours are in UTC.
 
-    A table, or a view where TimescaleDB keeps it as a continuous aggregate.
+    `usability.hours` maintains it. It is a table, or a view if TimescaleDB keeps it as a continuous
+    aggregate.
     """
 
     pk = models.CompositePrimaryKey("student_id", "hour", "app_name", "metric_type", "classroom_id")
@@ -291,7 +296,7 @@ class MetricHour(models.Model):
     hour = models.DateTimeField()
     app_name = models.CharField(max_length=50)
     metric_type = models.CharField(max_length=100)
-    classroom_id = models.UUIDField()  # `hours.NO_CLASS` where the metrics have none
+    classroom_id = models.UUIDField()  # `hours.NO_CLASS` for metrics without a classroom
     n = models.IntegerField()
     total = models.FloatField()
     right_answers = models.IntegerField()
@@ -306,7 +311,11 @@ class MetricHour(models.Model):
 
 
 class MetricHoursMark(models.Model):
-    """The receipt before which all metrics are counted by hour, and how much of it the next step takes."""
+    """The watermark of the hourly rollup, a single row.
+
+    Every metric received before `counted_until` has been rolled up. The next step advances it by at most
+    `step_s` seconds.
+    """
 
     id = models.SmallIntegerField(primary_key=True, default=1)
     counted_until = models.DateTimeField()
@@ -321,9 +330,9 @@ class MetricHoursMark(models.Model):
 
 
 class IngestBatch(models.Model):
-    """A batch id that has been stored; inserted in the transaction that stores the batch."""
+    """The id of a stored batch, which makes retries idempotent. Inserted in the same transaction as the batch."""
 
-    # Whose batch ids these are: the app of a key, the app and learner of a session token.
+    # The namespace of the batch id: the app for an API key, or the app and student for a session token.
     scope = models.CharField(max_length=120)
     batch_id = models.CharField(max_length=100)
     fingerprint = models.BinaryField(
@@ -345,7 +354,7 @@ class IngestBatch(models.Model):
 
 
 class AppHealthCount(models.Model):
-    """How often something happened in an app within an hour: the health of the app, of no one learner."""
+    """An hourly counter of an app's health, such as rejected metrics. It is not tied to any student."""
 
     Measure = HealthMeasure
 
@@ -369,7 +378,7 @@ class AppHealthCount(models.Model):
 
 
 class SatisfactionRating(Stamped):
-    """What a learner thought of one sitting in an app."""
+    """A student's rating of one session in an app."""
 
     student = models.ForeignKey(
         Student, to_field="student_id", on_delete=models.CASCADE, related_name="ratings", db_index=False
@@ -407,7 +416,7 @@ class SatisfactionRating(Stamped):
 
 
 class FrustrationEvent(Stamped):
-    """The stored record of an episode: observed behaviour with its evidence, no claim about a feeling."""
+    """The stored record of an episode. It holds observed behaviour and evidence, not a claim about feelings."""
 
     Severity = EventSeverity
 
@@ -479,15 +488,15 @@ class FrustrationEvent(Stamped):
 
     @property
     def is_open(self) -> bool:
-        """Whether the episode goes on and nobody has resolved it."""
+        """Whether the episode is still going on and nobody has resolved it."""
         return self.ended_at is None and self.resolved_at is None
 
 
 class TeacherDashboardAlert(Stamped):
     """What a teacher sees about an episode.
 
-    `seq` is the classroom's number of the alert's latest change, taken from `Classroom.alert_seq`; a page
-    that knows a cursor asks for what is after it.
+    `seq` is the sequence number of the alert's latest change, allocated from `Classroom.alert_seq`. A client
+    keeps the last `seq` it saw as its cursor and asks for the alerts after it.
     """
 
     Severity = AlertSeverity
@@ -571,19 +580,19 @@ class TeacherDashboardAlert(Stamped):
 
     @property
     def is_open(self) -> bool:
-        """Whether a teacher can still act on it."""
+        """Whether a teacher can still act on the alert."""
         return self.state in self.OPEN_STATES
 
     @property
     def how_it_ended(self) -> AlertState | None:
-        """The state in which detection leaves it, whatever a person did before; None while its signal goes on."""
+        """The final state according to detection, whatever a teacher did before. None while the signal lasts."""
         if "closed_by" not in self.details:
             return None
         return AlertState.RESOLVED if self.details["closed_by"] == "evidence" else AlertState.EXPIRED
 
 
 class AlertStep(models.Model):
-    """One step somebody took with an alert, and what the alert was before it: for undo, audit and back-test."""
+    """One action that a person took on an alert, with the previous field values, for undo, audit and back-tests."""
 
     Verb = AlertVerb
 
@@ -608,7 +617,10 @@ class AlertStep(models.Model):
 
 
 class HelpRequest(models.Model):
-    """A learner asked for help. Its id is the id of the `help_request` metric, which the app was told."""
+    """A student's request for help.
+
+    It shares its id with the `help_request` metric, and the app knows that id.
+    """
 
     id = models.UUIDField(primary_key=True, default=uuid7, editable=False)
     student = models.ForeignKey(
@@ -639,7 +651,7 @@ class HelpRequest(models.Model):
 
     @property
     def state(self) -> str:
-        """What the learner's page shows: sent, seen, coming or done."""
+        """The status shown on the student's page: sent, seen, coming or done."""
         if self.done_at is not None:
             return "done"
         if self.alert is None or self.alert.state == TeacherDashboardAlert.State.NEW:
@@ -652,19 +664,20 @@ class HelpRequest(models.Model):
 
     @property
     def is_unanswered(self) -> bool:
-        """Whether nobody came and nobody will: it reaches no teacher, or its alert ended by itself."""
+        """Whether nobody came and nobody will: the request reaches no teacher, or its alert closed unattended."""
         if self.done_at is not None:
             return False
         if self.alert is None:
             is_over = timezone.now() - self.requested_at > HELP_RUNS_OUT
             return is_over or self.classroom_id is None or not settings.GAIA.frustration_detection_enabled
         has_ended_alone = not self.alert.is_open and self.alert.closed_by_id is None
-        helped_since = self.alert.interventions.filter(at__gte=self.requested_at)  # it may have come back
+        # Only help given since this request counts, because the alert may have been reopened.
+        helped_since = self.alert.interventions.filter(at__gte=self.requested_at)
         return has_ended_alone and self.alert.helping_at is None and not helped_since.exists()
 
 
 class Intervention(Stamped):
-    """What a teacher did about an alert, and what came after it."""
+    """The help that a teacher gave in response to an alert, and its measured effect."""
 
     Kind = InterventionKind
 
@@ -694,10 +707,11 @@ class Intervention(Stamped):
 
 
 class UnhelpedMoment(models.Model):
-    """How it went on with a pupil whose episode had lasted `after_s` seconds and whom nobody came to help.
+    """A control observation: how a student fared without help, `after_s` seconds into an episode.
 
-    The yardstick of effects: the same measure over the same lengths of time as around a teacher's help. `good` of
-    `n` before and after; `good` may be a fraction where the measure is a mean share.
+    These rows are the baseline for the effects of interventions, and use the same measure over windows of the
+    same length. Each window has `good` successes out of `n`. `good` may be fractional if the measure is a
+    mean of proportions.
     """
 
     event = models.ForeignKey(FrustrationEvent, on_delete=models.CASCADE, related_name="unhelped_moments")
@@ -725,7 +739,10 @@ class UnhelpedMoment(models.Model):
 
 
 class ClassroomMetricsSnapshot(Stamped):
-    """One classroom and app in one window of time. A rate or mean of nothing is empty, not 0."""
+    """A summary of one classroom's use of one app in one time window.
+
+    A rate or mean without data is null, not 0.
+    """
 
     classroom = models.ForeignKey(
         Classroom, on_delete=models.CASCADE, related_name="snapshots", db_index=False
@@ -772,9 +789,11 @@ class ClassroomMetricsSnapshot(Stamped):
 
 
 class DetectorProfile(Stamped):
-    """Versioned parameters of detection. The most specific active one holds: classroom, app, neither.
+    """One version of the detection parameters.
 
-    A draft does nothing. One in shadow is replayed over what comes in and alerts nobody (`ShadowCount`).
+    The most specific active profile applies: the classroom's, then the app's, then the global one. A draft
+    has no effect. A profile in shadow is replayed over incoming metrics without alerting anybody (see
+    `ShadowCount`).
     """
 
     State = ProfileState
@@ -834,16 +853,16 @@ class DetectorProfile(Stamped):
 
     @property
     def is_active(self) -> bool:
-        """Whether detection goes by it."""
+        """Whether detection uses this version."""
         return self.state == ProfileState.ACTIVE
 
     def validate_constraints(self, exclude: Collection[str] | None = None) -> None:
-        """Another version in this state is no error in a form: saving retires that one."""
+        """Skip the constraints on `state`, because saving retires any other version in the same state."""
         super().validate_constraints({*(exclude or ()), "state"})
 
 
 class ShadowCount(models.Model):
-    """How many alerts a profile in shadow would have raised in one class and stretch of time, and how many were."""
+    """How many alerts a shadow profile and the active profile raised when one classroom and window were replayed."""
 
     profile = models.ForeignKey(DetectorProfile, on_delete=models.CASCADE, related_name="shadow_counts")
     classroom = models.ForeignKey(
@@ -868,7 +887,7 @@ class ShadowCount(models.Model):
 
 
 class BackTest(Stamped):
-    """A replay of stored metrics through other parameters: what was asked, how far it is, what came out."""
+    """A replay of stored metrics with other parameters: its request (`wish`), progress and result."""
 
     State = RunState
 
@@ -904,10 +923,11 @@ class BackTest(Stamped):
 
 
 class StreamPartition(models.Model):
-    """Who detects in a partition of the stream, and how far it has come.
+    """The lease on one partition of the metric stream, and how far detection has got in it.
 
-    Ownership is taken by one UPDATE that finds `until` passed and raises `epoch`; every write of detection
-    checks the epoch in its own transaction, so an owner that was away too long writes nothing.
+    A worker takes ownership with one UPDATE, which requires that `until` has passed and increments `epoch`.
+    The epoch is a fencing token: every detection transaction checks it, so a worker that has lost its lease
+    writes nothing.
     """
 
     partition = models.PositiveSmallIntegerField(primary_key=True)
@@ -924,9 +944,9 @@ class StreamPartition(models.Model):
 
 
 class RoomCheckpoint(models.Model):
-    """The state of detection for one classroom at one moment: a take-over goes on from it with the rows since.
+    """The saved detection state of one classroom, from which the next owner of its partition resumes.
 
-    Nothing is lost without it: the state is then rebuilt from the rows alone.
+    It is only an optimisation. Without a checkpoint, the state is rebuilt from the stored metrics.
     """
 
     classroom = models.OneToOneField(
@@ -941,7 +961,7 @@ class RoomCheckpoint(models.Model):
 
 
 class DetectionWorker(models.Model):
-    """A worker that detects, while it lives: the others give it its share of the partitions."""
+    """The liveness record of a detection worker. Workers count these rows to divide the partitions among them."""
 
     name = models.CharField(max_length=100, primary_key=True)
     started_at = models.DateTimeField(default=timezone.now)
@@ -959,7 +979,7 @@ class DetectionWorker(models.Model):
 
 
 class StudentAccess(models.Model):
-    """Somebody looked at one learner, or acted on one. Written once, never changed."""
+    """An access log entry: somebody viewed or acted on one student's data. Append-only."""
 
     id = models.UUIDField(primary_key=True, default=uuid7, editable=False)
     at = models.DateTimeField(default=timezone.now, db_default=Now())
@@ -967,7 +987,7 @@ class StudentAccess(models.Model):
     key_name = models.CharField(
         max_length=100, blank=True, default="", help_text="the API key, where one was used"
     )
-    # Not a foreign key: the record of a look outlives the learner's data.
+    # Not a foreign key, because the log entry outlives the student's data.
     student_id = models.CharField(max_length=50)
     action = models.CharField(max_length=50, help_text="view_timeline, view_metrics, export, erase …")
 

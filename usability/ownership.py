@@ -1,9 +1,10 @@
-"""Which worker detects in which partition: rows in PostgreSQL, fenced by an epoch.
+"""Assignment of stream partitions to detection workers: leases in PostgreSQL, fenced by an epoch.
 
-A partition is taken by one UPDATE that finds the last owner's time over; it raises the epoch. Each
-transaction of detection locks its partitions' rows and finds owner and epoch unchanged, or writes nothing:
-an owner that was stopped for a while and wakes up again can do no harm. Workers tell each other that they
-live by a row of their own, so that each takes its share and gives up what is above it.
+A worker takes a partition with one UPDATE, which requires that the previous lease has expired and increments
+the epoch. Every detection transaction locks the rows of its partitions and writes nothing unless owner and
+epoch are unchanged, so a worker that was paused and wakes up later can do no harm. Each worker also renews a
+liveness row. From the number of those rows, a worker computes its fair share of the partitions and releases
+any excess.
 """
 
 from __future__ import annotations
@@ -21,24 +22,27 @@ from usability.stream_partition import PARTITIONS
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
-# The clock of one part may be so much ahead of another's: beyond that, one has been set back.
+# The tolerated clock skew between components. A time further ahead than this means that a clock has been set
+# back.
 CLOCK_AHEAD = dt.timedelta(minutes=5)
-# Renewed every second; a worker that hangs, or whose host has vanished, is replaced four seconds after its last renewal.
+# Leases are renewed every second. A worker that hangs or loses its host is replaced four seconds after its
+# last renewal.
 RENEW_EVERY_S = 1.0
-# Who holds nothing waits for somebody's time to pass, and may not be late.
+# A worker without partitions asks more often, so that it takes over promptly when a lease expires.
 ASK_EVERY_S = 0.25
 LEASE = dt.timedelta(seconds=3.5)
-# Within a transaction. Longer than the lease, for this is also done to a slow worker that nobody could replace.
+# How long a worker may sit idle in a transaction before PostgreSQL ends it. This is longer than the lease,
+# because it also hits a worker that is merely slow and has no replacement.
 HANGS_AFTER = "10s"
 
 
 class Fenced(Exception):
-    """Somebody else owns the partition now. Nothing was written."""
+    """Another worker now owns the partition. Nothing was written."""
 
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """A partition held, by which epoch, and up to when its rows had been judged at the time it was taken."""
+    """An owned partition, with its epoch and its watermark (`judged_until`) when the lease was taken or renewed."""
 
     partition: int
     epoch: int
@@ -46,10 +50,10 @@ class Holding:
 
 
 def renew(name: str, held: Collection[int], *, now: dt.datetime) -> dict[int, Holding]:
-    """What the worker holds from now on, by partition: what it keeps of `held`, and free ones up to its share.
+    """Renew the worker's leases on `held`, take free partitions up to its share, and return all that it now owns.
 
-    What is above its share is let go, the highest first. The clock is the database's wherever two workers'
-    clocks could disagree: a lease is over when PostgreSQL says so.
+    Partitions beyond its share are released, highest number first. Leases expire by PostgreSQL's clock,
+    because the workers' clocks may disagree.
     """
     with _transaction():
         _make_rows()
@@ -63,7 +67,7 @@ def renew(name: str, held: Collection[int], *, now: dt.datetime) -> dict[int, Ho
 
 
 def release(name: str) -> None:
-    """Let everything go, for an orderly end: the others need not wait for the lease to pass."""
+    """Release all of a worker's partitions, so that the others need not wait for its leases to expire."""
     with transaction.atomic():
         DetectionWorker.objects.filter(name=name).delete()
         StreamPartition.objects.filter(owner=name).update(owner="", until=None)
@@ -71,7 +75,7 @@ def release(name: str) -> None:
 
 @contextmanager
 def fenced(name: str, holdings: Collection[Holding]) -> Iterator[None]:
-    """A transaction of detection, during which these partitions stay this worker's. Raises `Fenced`."""
+    """Open a transaction during which the worker keeps these partitions. Raises `Fenced` if it has lost one."""
     with _transaction(), connection.cursor() as cursor:
         cursor.execute(
             "SELECT partition, epoch FROM usability_streampartition WHERE partition = ANY(%s) AND owner = %s"
@@ -86,7 +90,10 @@ def fenced(name: str, holdings: Collection[Holding]) -> Iterator[None]:
 
 
 def note_judged(until: Mapping[int, dt.datetime]) -> None:
-    """Note, within `fenced`, how far each of these partitions is judged. It goes back only from a time to come."""
+    """Advance the watermarks of these partitions. Call this inside `fenced`.
+
+    A watermark only moves back if it is in the future, which happens when the clock has been set back.
+    """
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE usability_streampartition SET cursor_received_at = CASE"
@@ -98,7 +105,7 @@ def note_judged(until: Mapping[int, dt.datetime]) -> None:
 
 
 def is_tended(partition: int, *, judged_within: dt.timedelta) -> bool:
-    """Whether a worker holds the partition, or has judged it so lately."""
+    """Return whether a worker owns the partition, or its watermark is no older than `judged_within`."""
     with connection.cursor() as cursor:
         cursor.execute(
             f"SELECT FROM usability_streampartition WHERE partition = %s AND ({_is_leased()}"
@@ -109,15 +116,19 @@ def is_tended(partition: int, *, judged_within: dt.timedelta) -> bool:
 
 
 def _is_leased() -> str:
-    """SQL for whether a row's lease runs. One that ends later than any can is from before the clock was set back."""
-    # Twice its length, so that a small correction of the clock costs nobody a partition.
+    """Return an SQL condition that is true while a row's lease is valid.
+
+    A lease that ends implausibly far in the future dates from before the clock was set back, and counts as
+    expired.
+    """
+    # Allow twice the lease length, so that a small clock correction does not cost a worker its partitions.
     longest_s = 2 * LEASE.total_seconds()
     return f"coalesce(until - clock_timestamp() BETWEEN '0 s' AND '{longest_s} s', false)"
 
 
 @contextmanager
 def _transaction() -> Iterator[None]:
-    """One that PostgreSQL ends if its worker hangs: nobody can take a partition whose row is locked."""
+    """Open a transaction that PostgreSQL aborts if the worker hangs, since its row locks would block a takeover."""
     is_its_own = not connection.in_atomic_block
     with transaction.atomic(), connection.cursor() as cursor:
         if is_its_own:
@@ -135,9 +146,10 @@ def _make_rows() -> None:
 
 
 def _release_disconnected() -> None:
-    """Let go what other workers hold whose connection has ended, as it does with their process: nobody waits for the lease.
+    """Release the partitions of workers whose database connection has closed, as it does when a process dies.
 
-    One that is taken for dead by mistake is fenced like any other, and takes its share again.
+    This avoids waiting for their leases to expire. A worker that is wrongly taken for dead is fenced like any
+    other, and then takes its share again.
     """
     with connection.cursor() as cursor:
         cursor.execute(
@@ -149,7 +161,11 @@ def _release_disconnected() -> None:
 
 
 def _live_on(name: str, now: dt.datetime) -> None:
-    """A pooler tells its clients another process id than the server's, which it may end at any time: then none is noted."""
+    """Renew the worker's liveness row, recording the process id of its PostgreSQL backend.
+
+    Behind a connection pooler, which may close a backend at any time, no id is recorded. A pooler is
+    recognised by reporting a different process id to its client than the server has.
+    """
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO usability_detectionworker (name, started_at, until, backlog_s, backend_pid)"
@@ -160,9 +176,10 @@ def _live_on(name: str, now: dt.datetime) -> None:
 
 
 def _share() -> int:
-    """How many partitions fall to each worker that lives, rounded up."""
+    """Return the number of partitions per live worker, rounded up."""
     with connection.cursor() as cursor:
-        # A row from before the clock was set back would come alive when its time came. A locked one is being renewed.
+        # Delete expired rows, because one from before the clock was set back would become valid again when
+        # its time came. A locked row is being renewed, and is skipped.
         cursor.execute(
             "DELETE FROM usability_detectionworker WHERE name IN (SELECT name FROM usability_detectionworker"  # noqa: S608 - constants
             f" WHERE NOT {_is_leased()} FOR UPDATE SKIP LOCKED)"
@@ -185,7 +202,7 @@ def _let_go(name: str, *, but: list[int]) -> None:
 
 
 def _take(name: str, count: int) -> list[Holding]:
-    """Free partitions, and those this name held in an earlier life, up to `count`."""
+    """Take up to `count` partitions that have no valid lease, including any that this name held before a restart."""
     if count <= 0:
         return []
     return _update(

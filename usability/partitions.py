@@ -1,9 +1,10 @@
-"""The store of metrics: one table divided by time, in TimescaleDB where it is there, else natively by day.
+"""Storage of metrics in one time-partitioned table: a TimescaleDB hypertable, or else native daily partitions.
 
-TimescaleDB makes its chunks by itself. The native store has no default partition (a stray row in
-one would block the creation of its own day), so the days must exist before their rows come:
-`ensure_partitions` is called by the migration, by every worker and `up` at start, and hourly after that. Where no
-worker has run for longer than the days ahead, whoever finds a day missing makes it.
+TimescaleDB creates its chunks automatically. The native table has no default partition, because a stray row
+in it would block the creation of that row's day. Each day's partition must therefore exist before its rows
+arrive. `ensure_partitions` is called by the migration, at the start of every worker and of `up`, and hourly
+after that. If no worker has run for more than `DAYS_AHEAD` days, the writer that finds a day missing creates
+it.
 """
 
 from __future__ import annotations
@@ -17,22 +18,24 @@ from psycopg.errors import CheckViolation
 
 TABLE = "usability_metrics"
 
-# A row may be up to 7 days older than its receipt and 5 minutes younger; one more day behind covers the
-# hours between midnight and the receipt, the days ahead cover a week without any worker.
+# A row's timestamp can be up to 7 days before its receipt or 5 minutes after. The extra day behind covers the
+# hours between midnight and the receipt. The days ahead cover a week without any worker.
 DAYS_BEHIND = 8
 DAYS_AHEAD = 7
 RETENTION_DAYS = 90
 COMPRESS_AFTER_DAYS = 8
-# To make or drop a day takes the whole table for a moment. Where somebody reads it for long, a backup perhaps, all who
-# come after us wait as long as we do, and so does detection: together less than a worker's lease.
+# Creating or dropping a partition briefly locks the whole table. While that lock waits for a long reader,
+# such as a backup, every later query waits too, including detection's. Together, these timeouts stay below a
+# worker's lease.
 DDL_LOCK_TIMEOUT = "2s"
 DROP_LOCK_TIMEOUT = "500ms"
 SUMMARY_LOCK_TIMEOUT = "200ms"
 
 
 def is_timescale_ready(db: BaseDatabaseWrapper = connection) -> bool:
-    """Whether CREATE EXTENSION timescaledb would work: its files are there *and* it is preloaded."""
-    # Only a superuser may read shared_preload_libraries. Everybody sees the settings that a loaded library brings.
+    """Return whether CREATE EXTENSION timescaledb would work: the extension is installed *and* preloaded."""
+    # Only a superuser may read shared_preload_libraries, but anybody can see the settings that a loaded
+    # library defines.
     with db.cursor() as cursor:
         cursor.execute(
             "SELECT EXISTS (SELECT FROM pg_settings WHERE name = 'timescaledb.disable_load')"
@@ -42,7 +45,7 @@ def is_timescale_ready(db: BaseDatabaseWrapper = connection) -> bool:
 
 
 def is_native(db: BaseDatabaseWrapper = connection) -> bool:
-    """Whether the metrics are in native partitions (else in a hypertable)."""
+    """Return whether the metrics are in native partitions rather than a hypertable."""
     with db.cursor() as cursor:
         cursor.execute("SELECT relkind = 'p' FROM pg_class WHERE oid = to_regclass(%s)", [TABLE])
         row = cursor.fetchone()
@@ -50,19 +53,19 @@ def is_native(db: BaseDatabaseWrapper = connection) -> bool:
 
 
 def partition_name(day: dt.date) -> str:
-    """The table of one UTC day."""
+    """Return the name of the partition for one UTC day."""
     return f"{TABLE}_{day:%Y%m%d}"
 
 
 def has_two_btrees(db: BaseDatabaseWrapper = connection) -> bool:
-    """Whether the store was made when its key was (timestamp, id), beside an index by learner."""
+    """Return whether the table still has the layout with a (timestamp, id) key and a separate index by student."""
     with db.cursor() as cursor:
         cursor.execute("SELECT to_regclass('metric_of_student') IS NOT NULL")
         return bool(cursor.fetchone()[0])
 
 
 def existing_days(db: BaseDatabaseWrapper = connection) -> list[dt.date]:
-    """The days that have a partition or a chunk, oldest first."""
+    """Return the days that have a partition or a chunk, oldest first."""
     with db.cursor() as cursor:
         if not is_native(db):
             cursor.execute(
@@ -81,7 +84,10 @@ def existing_days(db: BaseDatabaseWrapper = connection) -> list[dt.date]:
 
 
 def ensure_partitions(today: dt.date, *, db: BaseDatabaseWrapper = connection) -> list[dt.date]:
-    """Create the days around `today` (a UTC day) that are missing; which. Nothing to do in a hypertable."""
+    """Create the missing partitions around `today` (a UTC date) and return their days.
+
+    A no-op for a hypertable.
+    """
     if not is_native(db):
         return []
     wanted = [today + dt.timedelta(days=n) for n in range(-DAYS_BEHIND, DAYS_AHEAD + 1)]
@@ -89,12 +95,12 @@ def ensure_partitions(today: dt.date, *, db: BaseDatabaseWrapper = connection) -
 
 
 def is_day_missing(refusal: CheckViolation) -> bool:
-    """Whether a row was refused because its day does not exist: that breaks no constraint with a name."""
+    """Return whether a row was rejected for lack of a partition. Only that violation has no constraint name."""
     return refusal.diag.constraint_name is None
 
 
 def create_days(days: list[dt.date], *, db: BaseDatabaseWrapper = connection) -> list[dt.date]:
-    """Create partitions for exactly these days where they are missing, such as for an import of old data."""
+    """Create any missing partitions for exactly these days, as an import of old data needs, and return their days."""
     if not is_native(db):
         return []
     missing = sorted(set(days) - set(existing_days(db)))
@@ -104,7 +110,7 @@ def create_days(days: list[dt.date], *, db: BaseDatabaseWrapper = connection) ->
 
 
 def _create_day(day: dt.date, db: BaseDatabaseWrapper) -> None:
-    """Create one day in a transaction of its own; two processes may try at once, and one of them wins."""
+    """Create one day's partition in its own transaction. Safe when two processes try at once."""
     after = day + dt.timedelta(days=1)
     with transaction.atomic(using=db.alias), db.cursor() as cursor:
         cursor.execute("SELECT set_config('lock_timeout', %s, true)", [DDL_LOCK_TIMEOUT])
@@ -116,14 +122,15 @@ def _create_day(day: dt.date, db: BaseDatabaseWrapper) -> None:
 
 
 def oldest_kept(today: dt.date, keep_days: int = RETENTION_DAYS) -> dt.date:
-    """The oldest day whose metrics are still there."""
+    """Return the oldest day whose metrics are retained."""
     return today - dt.timedelta(days=keep_days)
 
 
 def drop_expired(today: dt.date, *, keep_days: int = RETENTION_DAYS) -> list[dt.date]:
-    """Drop the days that ended more than `keep_days` ago; which. A hypertable may have no policy for it.
+    """Drop the days that ended more than `keep_days` ago, and return them.
 
-    Where a long query holds the table, the rest is left for the next call.
+    This also handles a hypertable, which may have no retention policy. If a long query holds a lock on the
+    table, the remaining days are left for the next call.
     """
     kept = oldest_kept(today, keep_days)
     expired = [day for day in existing_days() if day < kept]
@@ -136,7 +143,7 @@ def _drop_day(day: dt.date, kept: dt.date) -> bool:
             cursor.execute("SELECT set_config('lock_timeout', %s, true)", [DROP_LOCK_TIMEOUT])
             if is_native():
                 cursor.execute(f"DROP TABLE IF EXISTS {partition_name(day)}")
-            else:  # a chunk may be longer than its first day, and goes only as a whole
+            else:  # a chunk may span more than its first day, and can only be dropped whole
                 end = dt.datetime.combine(kept, dt.time(), tzinfo=dt.UTC)
                 cursor.execute(f"SELECT drop_chunks('{TABLE}', older_than => %s::timestamptz)", [end])
     except DatabaseError:
@@ -145,10 +152,10 @@ def _drop_day(day: dt.date, kept: dt.date) -> bool:
 
 
 def summarise_new_pages() -> int:
-    """Let the BRIN indexes know the pages of rows stored since their table's last vacuum; how many page ranges.
+    """Add the pages written since the last vacuum to the BRIN indexes, and return the number of page ranges.
 
-    A range that no vacuum has summarised is read by every question, so a busy day would be read whole until its
-    vacuum comes. An index whose table is being vacuumed is left out: that vacuum does it.
+    Every query has to read every range that is not summarised, so a busy day would be scanned in full until
+    its next vacuum. An index whose table is being vacuumed is skipped, because that vacuum summarises it.
     """
     with connection.cursor() as cursor:
         cursor.execute(
@@ -191,10 +198,11 @@ COLUMNS = """
 CREATE_NATIVE = f'CREATE TABLE {TABLE} ({COLUMNS}) PARTITION BY RANGE ("timestamp")'
 CREATE_PLAIN = f"CREATE TABLE {TABLE} ({COLUMNS})"
 
-# The key serves every question about a learner, and it is the only btree: upkeep of a second one cost 0.4 of what
-# the server spends on a row. Questions about a classroom go by its learners; those about a stretch of receipt, such
-# as a detector's that reads on after a loss, or of time go by BRIN, which is almost free to keep: rows lie nearly in
-# that order, and a worker keeps the newest pages known to it (`summarise_new_pages`).
+# The primary key serves every query by student, and it is the only B-tree: maintaining a second one took 40 %
+# of the server's time per row. Queries by classroom go through its students. Queries by timestamp or by
+# receipt time, such as detection's after a gap in the stream, use BRIN indexes. Those cost almost nothing to
+# maintain, and they work because rows are stored nearly in time order and a worker keeps the newest pages
+# summarised (`summarise_new_pages`).
 CREATE_RECEIPT_INDEX = (
     f"CREATE INDEX metric_by_receipt ON {TABLE} USING brin (received_at) WITH (pages_per_range = 32)"
 )
@@ -202,7 +210,8 @@ CREATE_TIME_INDEX = (
     f'CREATE INDEX metric_by_time ON {TABLE} USING brin ("timestamp") WITH (pages_per_range = 32)'
 )
 
-# A store made before the key began with the learner. The name of the key is PostgreSQL's own.
+# These upgrade a table whose primary key does not start with the student. The constraint has PostgreSQL's
+# default name.
 REPLACE_KEY = (
     (f'ALTER TABLE {TABLE} DROP CONSTRAINT {TABLE}_pkey, ADD PRIMARY KEY (student_id, "timestamp", id)'),
     "DROP INDEX metric_of_student",
@@ -216,7 +225,7 @@ TIMESCALE_STATEMENTS = (
         " create_default_indexes => false)"
     ),
 )
-# These are under TimescaleDB's community licence; a build without it lacks them.
+# These features need TimescaleDB's community licence, and other builds lack them.
 TIMESCALE_POLICIES = (
     (
         f"ALTER TABLE {TABLE} SET (timescaledb.compress, timescaledb.compress_segmentby = 'student_id',"
@@ -228,14 +237,15 @@ TIMESCALE_POLICIES = (
 
 
 def store_statements(*, timescale: bool) -> list[str]:
-    """The statements that make the store, in order."""
+    """Return the statements that create the metrics table and its indexes, in order."""
     statements = [CREATE_PLAIN, *TIMESCALE_STATEMENTS] if timescale else [CREATE_NATIVE]
     return [*statements, CREATE_RECEIPT_INDEX, CREATE_TIME_INDEX]
 
 
 def policy_statements(licence: str | None) -> tuple[str, ...]:
-    """The statements that compress and drop old days by themselves; none without the community licence.
+    """Return the statements that set up automatic compression and retention, or none without the community licence.
 
-    `licence` is the setting `timescaledb.license`, which is known once the extension has been created.
+    `licence` is the value of the setting `timescaledb.license`, which is available once the extension has
+    been created.
     """
     return TIMESCALE_POLICIES if licence == "timescale" else ()

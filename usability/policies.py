@@ -1,6 +1,6 @@
-"""From stored settings to the policy detection is given: profiles, budgets, quiet hours, snoozes.
+"""Translation of stored settings (profiles, budgets, quiet hours, snoozes) into the policy for detection.
 
-Detection gets its policy as data and asks nobody; this module is where the data comes from.
+Detection is pure: it receives its policy as data and runs no queries. This module loads that data.
 """
 
 from __future__ import annotations
@@ -33,29 +33,31 @@ if TYPE_CHECKING:
 
     ByApp = Mapping[str, DetectorProfile]
     Places = Mapping[uuid.UUID | None, ByApp]
-    """Rows by class and then by app; None is every class, and "" every app."""
+    """Stored profiles by classroom and then by app. None stands for every classroom, and "" for every app."""
     Profiles = tuple[Profile, Mapping[str, Profile]]
-    """That of a class, and those of the apps which have another there."""
+    """A classroom's general profile, and the profiles of the apps that have a different one there."""
 
 log = logging.getLogger("gaia.detection")
 
-WINDOW_S = 600  # budgets are told as alerts in ten minutes
+WINDOW_S = 600  # budgets are stored as alerts per ten minutes
 LONGEST_INTERVAL_S = 86_400
 SHORTEST_INTERVAL_S = 30
-# How far back a worker reads a room without a checkpoint.
+# How far back a worker reads metrics to rebuild the state of a classroom that has no checkpoint.
 REBUILD = dt.timedelta(hours=2)
-# An alert that was resolved is a teacher's matter again where its signal goes on for so long.
+# A resolved alert is reopened if its signal continues for this long.
 REOPEN_AFTER = dt.timedelta(minutes=5)
 
-# The parts of a profile that stand beside the detectors' parameters.
+# The top-level keys of stored parameters. Parameters with none of these keys are all detector parameters.
 _PARTS = frozenset({"detectors", "episodes", "class_stuck", "late_s"})
 
-# All of a stored profile that detection goes by, and its key for the log.
+# The fields of a stored profile that detection depends on, plus its id for logging.
 _TOLD = ("id", "app_name", "version", "parameters", "alerts_per_10_min", "alert_burst", "quiet_hours")
-# Of so many classes with settings of their own the profiles are kept: more than one worker can have at work.
+# How many classrooms with their own settings have their profiles cached. This is more than one worker can
+# have active.
 CLASSES_KEPT = 2_048
 
-# One row a class, for it is asked every second. It begins at the steps, which are few beside the alerts.
+# The query of `_answered`. It runs every second, so it returns one row per classroom, and it starts from the
+# alert steps, which are far fewer than the alerts.
 _ANSWERED = """
 SELECT classroom_id, json_object_agg(name, ARRAY[since_ms, until_ms]) FROM (
   SELECT a.classroom_id, coalesce(a.event_id, a.id) AS name,
@@ -72,7 +74,8 @@ SELECT classroom_id, json_object_agg(name, ARRAY[since_ms, until_ms]) FROM (
 ) cards GROUP BY 1
 """
 
-# What a teacher chooses from: how early, against how sure. `balanced` is the default of every parameter.
+# The presets that teachers choose from, which trade early alerts against certain ones. `balanced` leaves
+# every parameter at its default.
 PRESETS: dict[str, dict[str, Any]] = {
     "balanced": {},
     "later": {"episodes": {"hold_s": 60, "clear_s": 20, "cooldown_s": 600}},
@@ -82,7 +85,7 @@ PRESETS: dict[str, dict[str, Any]] = {
 
 @dataclass(frozen=True, slots=True)
 class RoomPolicy:
-    """Everything `detection.classroom.step` is told about one classroom."""
+    """The settings that `detection.classroom.step` needs for one classroom."""
 
     roster: frozenset[str] = frozenset()
     profile: Profile = DEFAULT
@@ -91,13 +94,16 @@ class RoomPolicy:
 
     @property
     def late(self) -> dt.timedelta:
-        """How old a metric may be on its receipt and still count for one of the profiles."""
+        """The greatest age on receipt at which a metric still counts for any of the profiles."""
         seconds = max(profile.late_s for profile in (self.profile, *self.app_profiles.values()))
         return min(OLDEST_THAT_COUNTS, dt.timedelta(seconds=seconds))
 
 
 def profile_of(row: DetectorProfile) -> Profile:
-    """The detection profile of a stored row. Raises InvalidProfile, which the forms refuse before storing."""
+    """Convert a stored row to a detection profile.
+
+    Raises InvalidProfile; forms reject such rows before saving.
+    """
     if row.alerts_per_10_min > 0:
         interval_s = round(
             min(LONGEST_INTERVAL_S, max(SHORTEST_INTERVAL_S, WINDOW_S / row.alerts_per_10_min))
@@ -117,13 +123,13 @@ def profile_of(row: DetectorProfile) -> Profile:
 
 
 def parts_of(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """A deep copy of stored parameters with the detectors under their key."""
+    """Return a deep copy of stored parameters, normalised so that the detectors are under "detectors"."""
     parts = deepcopy(stored) if _PARTS & stored.keys() else {"detectors": deepcopy(stored)}
     return {"detectors": {}} | {name: value for name, value in parts.items() if name != "preset"}
 
 
 def with_preset(stored: Mapping[str, Any], preset: str | None) -> dict[str, Any]:
-    """`parts_of` these, with the episodes of that preset if it is one. Whatever else an admin has tuned stays."""
+    """Return `parts_of(stored)` with the episode rules of `preset`, if it names one. Other tuning is kept."""
     parts = parts_of(stored)
     if preset in PRESETS:
         parts.pop("episodes", None)
@@ -132,7 +138,7 @@ def with_preset(stored: Mapping[str, Any], preset: str | None) -> dict[str, Any]
 
 
 def _quiet(entry: Mapping[str, Any]) -> dict[str, Any]:
-    """Stored quiet hours count Monday as 1 (ISO 8601), detection's as 0."""
+    """Convert stored quiet hours, where Monday is 1 (ISO 8601), to detection's form, where Monday is 0."""
     days = entry.get("days") or range(1, 8)
     return {"start": entry["from"], "end": entry["until"], "days": [day - 1 for day in days]}
 
@@ -145,11 +151,13 @@ def room_policies(
     since: dt.datetime | None = None,
     recent: Mapping[uuid.UUID, Controls] | None = None,
 ) -> dict[uuid.UUID, RoomPolicy]:
-    """The policy of each classroom, in seven queries at most whatever their number; `trying`: as if that one were active.
+    """Return the policy of each classroom, using at most seven queries however many there are.
 
-    With the lessons that have ended and the dismissals `since`; by default as far back as a worker may have to catch up.
-    The lessons of other classes take longer to find than all the rest. A class keeps those of its `recent` controls, unless
-    a lesson of its own was begun or ended meanwhile.
+    `trying` is a profile to treat as if it were active. `since` is how far back to load past lessons and
+    dismissals, by default as far as a worker may have to catch up.
+
+    Finding the students' lessons in other classrooms takes longer than all the rest. A classroom therefore
+    reuses those in its `recent` controls, unless one of its own lessons has started or ended since.
     """
     since = since or now - REBUILD
     classrooms = Classroom.objects.filter(pk__in=classroom_ids).order_by()
@@ -186,7 +194,7 @@ def _places_in(classroom_ids: Collection[uuid.UUID]) -> QuerySet[Enrollment]:
 def _elsewhere(
     rosters: Mapping[uuid.UUID, frozenset[str]], since: dt.datetime, now: dt.datetime
 ) -> dict[uuid.UUID, dict[str, list[Stretch]]]:
-    """By class and pupil, the lessons of other classes."""
+    """Return, by classroom and student, the periods of the student's lessons in other classrooms."""
     if not rosters:
         return {}
     lessons: dict[str, list[tuple[uuid.UUID, Stretch]]] = {}
@@ -204,7 +212,10 @@ def _elsewhere(
 def _enrolled_and_snoozed(
     places: QuerySet[Enrollment], now: dt.datetime
 ) -> tuple[dict[uuid.UUID, frozenset[str]], dict[uuid.UUID, dict[str, int]]]:
-    """By class, its pupils, and until when those are snoozed that are. One row a class, for it is asked every second."""
+    """Return, by classroom, the enrolled students and the time (Unix ms) at which each current snooze ends.
+
+    The query runs every second, so it returns one row per classroom.
+    """
     is_snoozed = Q(snoozed_until__gt=now)
     rows = (
         places.order_by()
@@ -222,16 +233,18 @@ def _enrolled_and_snoozed(
 def _answered(
     classroom_ids: Collection[uuid.UUID], since: dt.datetime, now: dt.datetime
 ) -> dict[uuid.UUID, dict[str, Stretch]]:
-    """By class, when each episode or class card calls nobody.
+    """Return, by classroom, the period in which each episode or class-wide card must not interrupt the teacher.
 
-    For good once dismissed. A pupil's card that a teacher has closed, until it may be back; a card about the class
-    for as long after any tap, and while it is snoozed.
+    A dismissal lasts forever. A student's alert that a teacher has closed is muted until it may reopen
+    (`REOPEN_AFTER`). A class-wide card is muted for the same time after any action on it, and while it is
+    snoozed.
     """
     asked = {
         "classrooms": list(classroom_ids),
         "verbs": AlertVerb.values,
         "since": since,
-        "lately": now - 2 * REOPEN_AFTER,  # what is over now still holds for a fold that is minutes behind
+        # A period that has just ended still matters to a worker that lags by minutes.
+        "lately": now - 2 * REOPEN_AFTER,
         "rest": REOPEN_AFTER,
         "never": NEVER,
     }
@@ -244,7 +257,10 @@ def _answered(
 
 
 def _away_from(classroom_id: uuid.UUID, lessons: Iterable[tuple[uuid.UUID, Stretch]]) -> list[Stretch]:
-    """Of a pupil's lessons, in order of beginning, those of other classes; the class's own cuts earlier ones short."""
+    """Return the periods that a student spent in other classrooms' lessons. `lessons` is ordered by start.
+
+    A lesson of `classroom_id` cuts short any other lesson that started before it.
+    """
     found: list[Stretch] = []
     for there, lesson in lessons:
         if there == classroom_id:
@@ -256,25 +272,25 @@ def _away_from(classroom_id: uuid.UUID, lessons: Iterable[tuple[uuid.UUID, Stret
 
 
 def day_of(classroom: Classroom, at: dt.datetime) -> dt.date:
-    """The day that it is then at the school of the class."""
+    """Return the date of `at` in the time zone of the classroom's school."""
     return at.astimezone(zone_of(classroom.school.time_zone)).date()
 
 
 def roster_at(classroom: Classroom, at: dt.datetime) -> frozenset[str]:
-    """The pupils who had not left the class by that day of its school."""
+    """Return the students who had not left the classroom by the local date of `at`."""
     places = Enrollment.objects.filter(classroom=classroom).exclude(ended_on__lte=day_of(classroom, at))
     return frozenset(places.values_list("student_id", flat=True))
 
 
 def _active_for(classroom_ids: Collection[uuid.UUID]) -> QuerySet[DetectorProfile]:
-    """The active profiles of these classes, and those of no class."""
+    """Return the active profiles of these classrooms, and those that apply to every classroom."""
     return DetectorProfile.objects.filter(
         Q(classroom__in=classroom_ids) | Q(classroom=None), state=ProfileState.ACTIVE
     )
 
 
 def _by_place(rows: Iterable[DetectorProfile]) -> Places:
-    """The last of a place is the one that counts."""
+    """Index profiles by classroom and app. If two have the same classroom and app, the later one wins."""
     found: dict[uuid.UUID | None, dict[str, DetectorProfile]] = {}
     for row in rows:
         found.setdefault(row.classroom_id, {})[row.app_name] = row
@@ -284,7 +300,7 @@ def _by_place(rows: Iterable[DetectorProfile]) -> Places:
 def _profiles_in(
     classroom_ids: Collection[uuid.UUID], trying: DetectorProfile | None
 ) -> dict[uuid.UUID | None, Profiles]:
-    """Those of the classes that have any of their own; under None, those of the others."""
+    """Return the profiles of each classroom that has its own, and under None those of all other classrooms."""
     places = _by_place([*_active_for(classroom_ids), *([trying] if trying else [])])
     own = {one: _text_of(rows) for one, rows in places.items() if one}
     common, copied = _text_of(places.get(None, {})), _copied_by(own, places)
@@ -305,8 +321,11 @@ def _rows_in(text: str) -> ByApp:
 
 @lru_cache(maxsize=CLASSES_KEPT)
 def _profiles_of(own_text: str, common_text: str, copied_text: str) -> Profiles:
-    """Kept by all that they are made of, so never out of date. They are asked for every second, and to check those of a
-    class takes as long as to fold a second of its lesson.
+    """Build a classroom's profiles from JSON of its own rows, the common rows and the parameters it copied.
+
+    The cache key holds every input, so an entry is never stale. The cache matters because profiles are
+    requested every second, and validating a classroom's takes as long as running detection on one second of
+    its lesson.
     """
     own, common, copied = _rows_in(own_text), _rows_in(common_text), json.loads(copied_text)
     found = {app: _usable(_holding_among(own, common, app, copied)) for app in sorted({"", *own, *common})}
@@ -314,9 +333,9 @@ def _profiles_of(own_text: str, common_text: str, copied_text: str) -> Profiles:
 
 
 def _copied_by(classroom_ids: Collection[uuid.UUID], profiles: Places) -> dict[uuid.UUID, dict[str, Any]]:
-    """The parameters for everybody from which each class's own began, where those are retired since.
+    """Return, by classroom, the global parameters that its first profile was copied from, if now retired.
 
-    Asked only where one of `profiles` is an app's.
+    They only matter for merging with an app's profile, so the query is skipped if `profiles` has none.
     """
     if not any(row.app_name for row in profiles.get(None, {}).values()):
         return {}
@@ -335,9 +354,11 @@ def _copied_by(classroom_ids: Collection[uuid.UUID], profiles: Places) -> dict[u
 def _holding_among(
     here: ByApp, everywhere: ByApp, app_name: str, copied: Mapping[str, Any]
 ) -> DetectorProfile | None:
-    """The most specific: classroom and app, then classroom, then app, then everybody's.
+    """Return the most specific profile: classroom and app, then classroom, then app, then global.
 
-    A class has its own as soon as its teacher sets a budget. What it has left as for everybody stays as tuned for the app.
+    A classroom profile and an app profile are merged. A classroom gets its own profile as soon as its teacher
+    sets a budget, and that must not undo the app's tuning of parameters that the classroom has left at their
+    global values.
     """
     of_both, of_class, of_app, of_all = (
         rows.get(app) for rows in (here, everywhere) for app in (app_name, "")
@@ -355,10 +376,12 @@ def _holding_among(
 def _over(
     own: Mapping[str, Any], tuned: Mapping[str, Any], common: Mapping[str, Any], copied: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """`tuned`, but for the entries in which `own` is not as `common`; each whole, for its numbers depend on each other.
+    """Merge parameters: start from the app's (`tuned`) and apply the entries that the classroom (`own`) changed.
 
-    One that `own` lacks may have come into `common` later, and one that it has `copied` may have changed there: neither
-    ends a tuning.
+    An entry counts as changed if it differs from the global one (`common`). Entries are replaced whole,
+    because the numbers within one depend on each other. Two kinds of difference do not override the app's
+    tuning, since the classroom may not have caused them: an entry that `own` lacks, which may have been added
+    to `common` later, and an entry that still equals the global one it was `copied` from.
     """
     untuned = {name for name in common if tuned.get(name) == common[name]}
     changed = {name for name in {*own, *untuned} if own.get(name) != common.get(name)}
@@ -368,9 +391,10 @@ def _over(
 
 
 def _usable(row: DetectorProfile | None) -> Profile:
-    """The profile of a row; the defaults without one, and where these detectors do not accept it, which is logged.
+    """Return the profile of `row`, or the defaults if it is None or invalid. An invalid row is logged.
 
-    Forms refuse such a row; one may come from a restore or from detectors that had other parameters.
+    Forms reject invalid rows, but one can come from a restored backup or from detectors that had other
+    parameters.
     """
     try:
         return profile_of(row) if row else DEFAULT
@@ -380,7 +404,7 @@ def _usable(row: DetectorProfile | None) -> Profile:
 
 
 def holding(classroom: Classroom | None, app_name: str) -> DetectorProfile:
-    """The row that holds there; an unsaved one with the defaults where there is none."""
+    """Return the profile that applies to this classroom and app, or an unsaved one with the defaults."""
     profiles = _by_place(_active_for([classroom.pk] if classroom else []))
     copied = _copied_by([classroom.pk], profiles).get(classroom.pk, {}) if classroom else {}
     own = profiles.get(classroom.pk, {}) if classroom else {}
@@ -388,14 +412,17 @@ def holding(classroom: Classroom | None, app_name: str) -> DetectorProfile:
 
 
 def active_profiles(classrooms: Collection[Classroom]) -> dict[uuid.UUID, DetectorProfile]:
-    """The row that holds for each classroom as a whole: its own, else everybody's. Missing: the defaults hold."""
+    """Return each classroom's own general profile, or else the global one.
+
+    Classrooms with neither are omitted.
+    """
     keys = [classroom.pk for classroom in classrooms]
     by_place = {row.classroom_id: row for row in _active_for(keys).filter(app_name="")}
     return {key: found for key in keys if (found := by_place.get(key) or by_place.get(None)) is not None}
 
 
 def zone_of(name: str) -> dt.tzinfo:
-    """The time zone of that IANA name; UTC where the name is not known."""
+    """Return the time zone with this IANA name, or UTC if the name is unknown."""
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError):
@@ -403,13 +430,13 @@ def zone_of(name: str) -> dt.tzinfo:
 
 
 def utc_offset_minutes(time_zone: str, now: dt.datetime) -> int:
-    """Minutes the school's clock is ahead of UTC at `now`."""
+    """Return how many minutes `time_zone` is ahead of UTC at `now`."""
     offset = now.astimezone(zone_of(time_zone)).utcoffset() or dt.timedelta()
     return int(offset.total_seconds() // 60)
 
 
 def quiet_until(profile: DetectorProfile | None, time_zone: str, now: dt.datetime) -> dt.datetime | None:
-    """When the quiet hours of the profile that hold now end; None outside of them."""
+    """Return when the profile's current quiet hours end, or None if `now` is outside quiet hours."""
     if profile is None:
         return None
     local, offset = now.astimezone(zone_of(time_zone)), utc_offset_minutes(time_zone, now)
@@ -422,16 +449,16 @@ def quiet_until(profile: DetectorProfile | None, time_zone: str, now: dt.datetim
 
 
 def _next_at(clock: str, local: dt.datetime) -> dt.datetime:
-    """When it is next that time of day after `local`."""
+    """Return the first time after `local` at which the time of day is `clock`."""
     found = dt.datetime.combine(local.date(), dt.time.fromisoformat(clock), local.tzinfo)
     return found if found > local else found + dt.timedelta(days=1)
 
 
 def to_ms(moment: dt.datetime) -> int:
-    """Unix milliseconds of an aware moment."""
+    """Convert an aware datetime to Unix milliseconds."""
     return int(moment.timestamp() * 1000)
 
 
 def from_ms(ms: int) -> dt.datetime:
-    """The moment of unix milliseconds, in UTC."""
+    """Convert Unix milliseconds to a datetime in UTC."""
     return dt.datetime.fromtimestamp(ms / 1000, tz=dt.UTC)

@@ -1,4 +1,4 @@
-"""Shares with honest intervals: what every count of few things is told with."""
+"""Proportions and their differences, with confidence intervals that are valid for small samples."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ Z_95 = 1.959963984540054
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """`right` of `n`, with the 95 % interval of the share; None where there was nothing to count.
+    """A proportion: `right` successes out of `n`. Its value and interval are None if `n` is 0.
 
-    `right` may be a fraction: a mean of `n` shares has at most the spread of `n` yes-or-no counts, so its
-    interval is on the careful side.
+    `right` may be fractional. A mean of `n` proportions has at most the variance of `n` yes-or-no trials, so
+    its interval is conservative.
     """
 
     right: float
@@ -23,28 +23,28 @@ class Share:
 
     @property
     def value(self) -> float | None:
-        """The share itself."""
+        """The proportion, or None if `n` is 0."""
         return self.right / self.n if self.n else None
 
     def interval(self) -> tuple[float, float] | None:
-        """Wilson's score interval (Wilson 1927), which stays within 0..1 and holds for small counts."""
+        """Return the 95 % score interval (Wilson 1927), which stays within 0..1 and suits small counts."""
         if not self.n:
             return None
         share, z2 = self.right / self.n, Z_95**2
         middle = (share + z2 / (2 * self.n)) / (1 + z2 / self.n)
         spread = max(0.0, share * (1 - share)) / self.n + z2 / (4 * self.n**2)
         half = Z_95 * sqrt(spread) / (1 + z2 / self.n)
-        # Rounding must not put the share itself outside.
+        # Rounding errors must not put the proportion outside its own interval.
         return min(share, max(0.0, middle - half)), max(share, min(1.0, middle + half))
 
     def as_json(self) -> dict[str, Any]:
-        """What is stored: share, n, low, high."""
+        """Return the stored form: share, n, low and high."""
         low, high = self.interval() or (None, None)
         return {"share": self.value, "n": self.n, "low": low, "high": high}
 
     @classmethod
     def from_json(cls, stored: dict[str, Any] | None) -> Share:
-        """The share `as_json` has written; of nothing where nothing is stored."""
+        """Read what `as_json` wrote. A missing value gives 0 out of 0."""
         found = stored or {}
         n = int(found.get("n") or 0)
         return cls((found.get("share") or 0.0) * n, n)
@@ -59,12 +59,15 @@ class Gap:
     high: float
 
     def as_json(self) -> dict[str, float]:
-        """What is stored."""
+        """Return the stored form."""
         return {"value": self.value, "low": self.low, "high": self.high}
 
 
 def gap(before: Share, after: Share) -> Gap | None:
-    """`after` minus `before` (Newcombe 1998, method 10, from the two Wilson intervals); None if one is of nothing."""
+    """Return `after` minus `before`, or None if either is empty.
+
+    The interval is built from the two Wilson intervals (Newcombe 1998, method 10).
+    """
     one, other = after.interval(), before.interval()
     if one is None or other is None or after.value is None or before.value is None:
         return None
@@ -75,7 +78,7 @@ def gap(before: Share, after: Share) -> Gap | None:
 
 
 def gap_of_gaps(one: Gap, other: Gap) -> Gap:
-    """`one` minus `other`, two independent differences (the same square-and-add rule; Zou and Donner 2008)."""
+    """Return `one` minus `other`, two independent differences, by the square-and-add rule (Zou and Donner 2008)."""
     value = one.value - other.value
     low = value - sqrt((one.value - one.low) ** 2 + (other.high - other.value) ** 2)
     high = value + sqrt((one.high - one.value) ** 2 + (other.value - other.low) ** 2)
@@ -83,11 +86,11 @@ def gap_of_gaps(one: Gap, other: Gap) -> Gap:
 
 
 def pooled(parts: Sequence[Share]) -> Share:
-    """Many counts together, as the share of so many independent ones as they are worth.
+    """Pool several proportions into one whose `n` is the effective sample size.
 
-    The answers of one moment are alike, so their number overstates what is known: it is divided by the design
-    effect, the variance between the parts over that of independent answers (Kish 1965; ratio estimator). Never
-    more than there were, never fewer than the parts.
+    Answers within one part are correlated, so their number overstates the information in them. It is divided
+    by the design effect: the variance between the parts over that of independent answers (Kish 1965; ratio
+    estimator). The result is at most the total count, and at least the number of parts.
     """
     counted = [part for part in parts if part.n]
     total = sum(part.n for part in counted)
@@ -98,7 +101,9 @@ def pooled(parts: Sequence[Share]) -> Share:
     if size == 1:
         return Share(share * total, total)
     between = size / (size - 1) * sum((part.right - share * part.n) ** 2 for part in counted) / total**2
-    # Parts that agree but not wholly show no likeness; where all were good or none, it cannot be seen.
+    # The fallback for zero variance between parts. Equal proportions strictly between 0 and 1 show no
+    # correlation, so every answer counts. At 0 or 1 the correlation cannot be estimated, so each part counts
+    # once.
     unlike = total if 0 < share < 1 else size
     worth = share * (1 - share) / between if between > 0 else unlike
     n = int(min(total, max(size, worth)))

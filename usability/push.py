@@ -1,9 +1,9 @@
-"""Hints to open sockets that a classroom has news. The only module of usability that touches the channel layer.
+"""Hints: notifications to the web processes that a classroom has changed.
 
-A hint is at most once and may be lost: it says where to look and nothing else, and every socket also asks
-the rows on its own. It leaves after the commit that wrote the rows, and its failure is counted and forgotten.
-After one that failed none is tried for a while: a worker writes for many classes, and a broker that hangs would hold
-it up for each of them.
+This is the only usability module that uses the channel layer. A hint is delivered at most once. It only says
+where to look, and sockets also poll the database, so a lost hint loses no data. It is sent after the commit
+that wrote the rows, and a failure is counted but not retried. After a failure, no hints are sent for
+`REST_S`: a worker writes for many classrooms, and a hanging broker would delay it once for each.
 """
 
 from __future__ import annotations
@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("gaia.push")
 
 GROUP = "classroom.hints"
-"""Of all classrooms. Hints are few: changes of alerts and settings cause them, metrics do not."""
+"""The one group for all classrooms.
+
+Hints are rare: changes to alerts and settings cause them, but metrics do not.
+"""
 PROBE_EVERY_S = 2.0
 SEND_TIMEOUT_S = 1.0
 REST_S = 10.0
@@ -40,13 +43,16 @@ _rests_until_s = float("-inf")
 
 
 def hint_after_commit(classroom_id: uuid.UUID | str, seq: int, *, kind: str = "alert") -> None:
-    """Tell the classroom's sockets, once the present transaction has committed, that rows up to `seq` exist."""
+    """Notify the classroom's sockets that rows up to `seq` exist, once the current transaction has committed."""
     transaction.on_commit(partial(send_hint, classroom_id, seq, kind=kind), robust=True)
 
 
 def send_hint(classroom_id: uuid.UUID | str, seq: int, *, kind: str = "alert") -> None:
-    """Send one hint now: `{type, classroom, seq, kind}`. Never raises: sockets find the rows without it."""
-    global _rests_until_s  # noqa: PLW0603  one memory a process
+    """Send the hint `{type, classroom, seq, kind}` now.
+
+    Never raises, because sockets find the rows without it.
+    """
+    global _rests_until_s  # noqa: PLW0603  the backoff is per process
     if time.monotonic() < _rests_until_s:
         HINTS.labels("left_out").inc()
         return
@@ -66,10 +72,11 @@ async def _send(hint: dict[str, object]) -> None:
 
 
 class Ear:
-    """Calls `heard` with the classroom of each hint, for as long as its event loop runs. A broker that is away is waited for.
+    """A subscriber that calls `heard` with the classroom id of each hint, for as long as its event loop runs.
 
-    One serves a process. The channel layer does one thing at a time, each over several turns of the loop: if classrooms
-    had their own, a busy process would fall behind with subscribing alone.
+    If the broker is down, it waits for it. One instance serves the whole process. The channel layer runs one
+    operation at a time, each taking several turns of the event loop, so with one subscriber per classroom a
+    busy process would fall behind on subscribing alone.
     """
 
     def __init__(self, heard: Callable[[uuid.UUID], None]) -> None:
@@ -81,11 +88,11 @@ class Ear:
 
     @property
     def is_deaf(self) -> bool:
-        """Whether it has missed two probes, besides the one that may be on its way."""
+        """Whether two probes have gone missing, not counting one that may still be in flight."""
         return self._probes_unheard > 2
 
     async def wait_for_broker(self) -> None:
-        """Until hints are heard, or for a moment where the broker has been away from the beginning."""
+        """Wait until the subscription is in place, or time out soon if the broker has been down from the start."""
         with suppress(TimeoutError):
             async with asyncio.timeout(SEND_TIMEOUT_S):
                 await self._joined.wait()
@@ -95,25 +102,26 @@ class Ear:
         self._channel = await new_channel_in(layer, GROUP)
         self._joined.set()
         while not _is_cancelled():
-            with suppress(TypeError, ValueError):  # not of our sending
+            with suppress(TypeError, ValueError):  # ignore foreign messages
                 hint = await layer.receive(self._channel)
                 self._probes_unheard = 0
                 if "classroom" in hint:
                     self._heard(uuid.UUID(str(hint["classroom"])))
 
     async def _probe(self) -> None:
-        """Send hints for no classroom: who listens is not told when the broker goes."""
+        """Send empty hints to detect outages, since a subscriber is not told when the broker fails."""
         while not _is_cancelled():
             await asyncio.sleep(PROBE_EVERY_S)
             self._probes_unheard += 1
             if self._joined.is_set():
                 with suppress(OSError, RedisError):
-                    # The layer without Redis forgets a member after a day; with it this is no call.
+                    # The in-memory layer expires group members after a day. With Redis, adding a member again
+                    # costs no round trip.
                     await get_channel_layer().group_add(GROUP, self._channel)
                     await _send({})
 
 
 def _is_cancelled() -> bool:
-    """redis-py uses `wait_for`, which before Python 3.12 may lose a cancellation."""
+    """Return whether this task is being cancelled. redis-py uses `wait_for`, which can lose that before Python 3.12."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0

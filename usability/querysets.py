@@ -1,7 +1,7 @@
-"""The named questions of the usability tables.
+"""Custom querysets of the usability models.
 
-They read, delete, and give a pseudonym its row; what changes a row is in ``services``. None of them asks who may see
-the rows: that is ``access``.
+They read and delete rows, and create the row for a new pseudonym. Updates belong in `services`. None of them
+checks permissions, which is the job of `access`.
 """
 
 from __future__ import annotations
@@ -25,39 +25,45 @@ if TYPE_CHECKING:
 EVENT_SEVERITY_RANK = {"low": 1, "medium": 2, "high": 3, "critical": 4}
 ALERT_SEVERITY_RANK = {"info": 1, "warning": 2, "critical": 3}
 
-# A metric's timestamp lies within this distance of its receipt (usability.ingest.decode holds the door);
-# its id carries the receipt. Together they name the partitions that can hold a row known by its id alone.
+# Ingest (usability.ingest.decode) only accepts a metric whose timestamp is within these bounds of its receipt
+# time. A metric's id contains its receipt time, so the id alone tells which partitions can hold the row.
 TIMESTAMP_BEFORE_RECEIPT = dt.timedelta(days=7)
 TIMESTAMP_AFTER_RECEIPT = dt.timedelta(minutes=5)
-# Detection leaves out what was older on receipt than its profile's `late_s`: older days need no search.
+# Detection ignores a metric that was older on receipt than its profile's `late_s`. This caps that age, so
+# that older daily partitions need not be searched.
 OLDEST_THAT_COUNTS = dt.timedelta(days=1)
-# A row that did not come through the door may have got its id a little apart from its receipt; one that
-# waited at the door was judged as of its arrival.
+# How far the time in a metric's id may be from its `received_at`. They can differ for a row that was not
+# stored by ingest. The margin also covers a batch that was queued in ingest, whose timestamps were validated
+# against its arrival time.
 CLOCKS_APART = dt.timedelta(seconds=30)
-# The door takes any number from 0, and PostgreSQL raises where a share is too small for a double: less is left out of one.
+# Smaller values are left out of ratios. Ingest accepts any non-negative number, and PostgreSQL raises an
+# error if a quotient underflows a double.
 NEXT_TO_NOTHING = 1e-100
-# Of a lesson that its teacher does not end: a double period.
+# How long a lesson lasts if its teacher does not end it: a double period.
 LESSON_LENGTH = dt.timedelta(minutes=90)
 
 
 @models.Field.register_lookup
 class AnyOf(models.Lookup):
-    """`in` for very many plain values, as one parameter: beyond 65,535 `in` has them written into the statement."""
+    """An `__any` lookup: like `__in`, but it sends the values as one array parameter.
+
+    Use it for long lists of plain values. With more than 65,535, `__in` has to inline them in the statement.
+    """
 
     lookup_name = "any"
 
     def get_prep_lookup(self) -> list[Any]:
-        """What psycopg sends as an array."""
+        """Return the values as a list, which psycopg sends as an array."""
         return list(self.rhs)
 
     def as_sql(self, compiler: Any, connection: Any) -> tuple[str, list[Any]]:
-        """The condition and its parameters."""
+        """Return the SQL condition and its parameters."""
         column, parameters = self.process_lhs(compiler, connection)
         return f"{column} = ANY(%s)", [*parameters, self.rhs]
 
 
 def severity_rank(ranks: dict[str, int]) -> Case:
-    """An expression that is higher for a worse severity."""
+    """Return an expression that maps `severity` to its rank. A worse severity has a higher rank."""
     return Case(
         *(When(severity=name, then=Value(rank)) for name, rank in ranks.items()),
         default=Value(0),
@@ -66,26 +72,30 @@ def severity_rank(ranks: dict[str, int]) -> Case:
 
 
 def moment_of(metric_id: uuid.UUID) -> dt.datetime:
-    """The moment in a UUIDv7, to the millisecond (RFC 9562, section 5.7)."""
+    """Return the timestamp embedded in a UUIDv7, to the millisecond (RFC 9562, section 5.7)."""
     return dt.datetime.fromtimestamp((metric_id.int >> 80) / 1000, tz=dt.UTC)
 
 
 class StudentQuerySet(models.QuerySet):
-    """Questions about learners."""
+    """Queries on students."""
 
     def unassigned(self) -> Self:
-        """Students that no current enrollment places in a classroom."""
+        """Return the students without a current enrollment."""
         places = self.model.enrollments.field.model.objects.current()
         return self.filter(~Exists(places.filter(student=OuterRef("student_id"))))
 
     def unknown(self) -> Self:
-        """Students whom no roster has named and who were never in a class: not those who have left."""
+        """Return the students who are on no roster and were never enrolled.
+
+        Those who have left are not included.
+        """
         return self.filter(sourced_id=None, enrollments=None)
 
     def ensure(self, apps: Mapping[str, str]) -> None:
-        """Give each of these pseudonyms, seen in that app, a row. One of a roster keeps what it has.
+        """Create the students that do not exist yet. `apps` maps each pseudonym to the app that reported it.
 
-        Only the missing are inserted: the others would be waited for while an import changes them.
+        Existing students are unchanged. They are filtered out before the INSERT, which would otherwise block
+        on rows that a roster import is updating.
         """
         there = self.filter(student_id__in=apps).values_list("student_id", flat=True)
         missing = sorted(apps.keys() - set(there))
@@ -94,16 +104,19 @@ class StudentQuerySet(models.QuerySet):
 
 
 class EnrollmentQuerySet(models.QuerySet):
-    """Questions about who sits where."""
+    """Queries on enrollments."""
 
     def current(self) -> Self:
-        """Enrollments that have not ended, in classes that are not archived."""
+        """Return the enrollments that have not ended, in classrooms that are not archived."""
         return self.filter(ended_on__isnull=True, classroom__is_archived=False)
 
     def lessons(
         self, since: dt.datetime, until: dt.datetime
     ) -> Iterable[tuple[uuid.UUID, dt.datetime, dt.datetime, list[str]]]:
-        """Those that ran in that stretch, each as class, beginning, end and learners. Of two, the later has a learner."""
+        """Return the lessons that overlap the period, as (classroom id, start, end, student ids).
+
+        They are ordered by start. If two lessons of a student overlap, the student counts in the later one.
+        """
         ran = self.current().filter(
             classroom__lesson_ends_at__gt=since, classroom__lesson_begun_at__lte=until
         )
@@ -115,20 +128,20 @@ class EnrollmentQuerySet(models.QuerySet):
 
 
 class ClassroomQuerySet(models.QuerySet):
-    """Questions about classes."""
+    """Queries on classrooms."""
 
     def for_teacher(self, teacher: Any) -> Self:
-        """Classes this teacher has."""
+        """Return the classrooms that `teacher` teaches."""
         return self.filter(teachers__user=teacher)
 
 
 class UsabilityMetricQuerySet(models.QuerySet):
-    """Questions about what apps reported."""
+    """Queries on reported metrics."""
 
     def for_student(
         self, student_id: str, app_name: str | None = None, since: dt.datetime | None = None
     ) -> Self:
-        """The student's metrics (in that app, since then), oldest first."""
+        """Return a student's metrics, oldest first, optionally limited to one app and a start time."""
         rows = self.filter(student_id=student_id)
         if app_name is not None:
             rows = rows.filter(app_name=app_name)
@@ -137,14 +150,15 @@ class UsabilityMetricQuerySet(models.QuerySet):
         return rows.order_by("timestamp", "id")
 
     def of_type(self, metric_type: str, since: dt.datetime) -> Self:
-        """Metrics of one type since then, oldest first."""
+        """Return the metrics of one type from `since` on, oldest first."""
         return self.filter(metric_type=metric_type, timestamp__gte=since).order_by("timestamp", "id")
 
     def with_id(self, metric_id: uuid.UUID) -> UsabilityMetric:
-        """The metric of that id. Raises `DoesNotExist`.
+        """Return the metric with this id, or raise `DoesNotExist`.
 
-        No index begins with the id, so `get(pk=…)` would read every partition; the time of receipt in the id
-        narrows it to the days that can hold the row, and to the pages received about then.
+        No index starts with the id, so `get(pk=…)` would scan every partition. The receipt time embedded in
+        the id narrows the search to the days that can hold the row, and to the table pages written around
+        that time.
         """
         received = moment_of(metric_id)
         return self.get(
@@ -160,84 +174,84 @@ OPEN_EVENT = Q(ended_at=None, resolved_at=None)
 
 
 class FrustrationEventQuerySet(models.QuerySet):
-    """Questions about episodes."""
+    """Queries on frustration events."""
 
     def worst_first(self) -> Self:
-        """The most severe first, among equals the oldest."""
+        """Order by severity, worst first, and then oldest first."""
         return self.order_by(severity_rank(EVENT_SEVERITY_RANK).desc(), "detected_at", "id")
 
     def without_reference(self) -> Self:
-        """Not those of the `reference` detector: they are for comparison, and nobody's struggle."""
+        """Exclude the events of the `reference` detector, which exist for comparison and are not real struggles."""
         return self.exclude(event_type=SignalFamily.REFERENCE)
 
     def open(self) -> Self:
-        """Events whose episode goes on and that nobody has resolved."""
+        """Return the events whose episode is still going on and that nobody has resolved."""
         return self.filter(OPEN_EVENT)
 
     def unresolved(self) -> Self:
-        """Events without `resolved_at`, worst and oldest first."""
+        """Return the events without `resolved_at`, worst and oldest first."""
         return self.filter(resolved_at__isnull=True).worst_first()
 
     def for_student(self, student_id: str) -> Self:
-        """The learner's events, newest first."""
+        """Return a student's events, newest first."""
         return self.filter(student_id=student_id).order_by("-detected_at", "-id")
 
     def with_severity(self, severity: str) -> Self:
-        """Events of one severity, newest first."""
+        """Return the events of one severity, newest first."""
         return self.filter(severity=severity).order_by("-detected_at", "-id")
 
     def delete_older_than(self, age: dt.timedelta, *, now: dt.datetime | None = None) -> int:
-        """Delete events that were resolved, or ended without that, longer than `age` ago; how many. Open ones stay."""
+        """Delete the events that were over more than `age` ago (see `over_before`), and return their number."""
         rows = self.over_before((now or timezone.now()) - age)
         return rows.delete()[1].get(self.model._meta.label, 0)  # noqa: SLF001
 
     def over_before(self, moment: dt.datetime) -> Self:
-        """Events that were resolved, or ended without that, before then."""
-        # The beginning finds them by the index of unresolved ones.
+        """Return the events that were resolved before `moment`, or that ended before it and were never resolved."""
+        # The condition on `detected_at` is redundant, but lets the query use the index of unresolved events.
         ended = Q(resolved_at__isnull=True, ended_at__lt=moment, detected_at__lt=moment)
         return self.filter(Q(resolved_at__lt=moment) | ended)
 
 
 class SatisfactionRatingQuerySet(models.QuerySet):
-    """Questions about ratings."""
+    """Queries on ratings."""
 
     def for_student(self, student_id: str) -> Self:
-        """The learner's ratings, newest first."""
+        """Return a student's ratings, newest first."""
         return self.filter(student_id=student_id).order_by("-created_at", "-id")
 
     def average_for_app(self, app_name: str) -> float | None:
-        """The mean rating of an app, None where there is none: 0 is not a rating."""
+        """Return an app's mean rating, or None if it has no ratings."""
         return self.filter(app_name=app_name).aggregate(mean=Avg("rating"))["mean"]
 
     def recent(self, limit: int) -> Self:
-        """The newest `limit` ratings, newest first. Raises ValueError for a limit below 1."""
+        """Return the newest `limit` ratings, newest first. Raises ValueError if `limit` is below 1."""
         if limit < 1:
             raise ValueError(f"limit must be at least 1, not {limit}")
         return self.order_by("-created_at", "-id")[:limit]
 
     def recent_average_for_student(self, student_id: str, since: dt.datetime) -> float | None:
-        """The student's mean rating since then, None where there is none."""
+        """Return a student's mean rating from `since` on, or None if there are no ratings."""
         return self.filter(student_id=student_id, created_at__gte=since).aggregate(mean=Avg("rating"))["mean"]
 
     def with_feedback(self, app_name: str | None = None) -> Self:
-        """Ratings that carry a text, newest first."""
+        """Return the ratings that have feedback text, newest first."""
         rows = self.exclude(feedback_text="")
         if app_name is not None:
             rows = rows.filter(app_name=app_name)
         return rows.order_by("-created_at", "-id")
 
 
-# One that has come back is new, and remembers who saw it first.
+# A reopened alert is new again, but keeps the `acknowledged_at` of its first acknowledgement.
 UNACKNOWLEDGED = Q(acknowledged_at=None) | Q(state=AlertState.NEW)
 
 
 class TeacherDashboardAlertQuerySet(models.QuerySet):
-    """Questions about alerts."""
+    """Queries on alerts."""
 
     def for_teacher(self, teacher: Any) -> Self:
-        """Alerts of the classrooms this teacher has, newest first. `teacher` is a user or a user's key.
+        """Return the alerts of a teacher's classrooms, newest first. `teacher` is a user or a user's primary key.
 
-        An alert addressed to one teacher is seen by that teacher alone.
+        Alerts addressed to another teacher are excluded.
         """
         return (
             self.filter(classroom__teachers__user=teacher)
@@ -246,27 +260,30 @@ class TeacherDashboardAlertQuerySet(models.QuerySet):
         )
 
     def worst_first(self) -> Self:
-        """The most severe first, among equals the oldest."""
+        """Order by severity, worst first, and then oldest first."""
         return self.order_by(severity_rank(ALERT_SEVERITY_RANK).desc(), "detected_at", "id")
 
     def open(self) -> Self:
-        """Alerts on which a teacher can still act: the few that their own index holds."""
+        """Return the alerts on which a teacher can still act.
+
+        The filter matches the partial index `alert_open`.
+        """
         return self.filter(closed_at__isnull=True)
 
     def closed(self) -> Self:
-        """Alerts that are resolved, dismissed or expired."""
+        """Return the alerts that are resolved, dismissed or expired."""
         return self.filter(closed_at__isnull=False)
 
     def after(self, seq: int) -> Self:
-        """What changed after the cursor, in the order of change."""
+        """Return the alerts that changed after the cursor `seq`, in order of change."""
         return self.filter(seq__gt=seq).order_by("seq")
 
     def unacknowledged(self) -> Self:
-        """Alerts nobody has taken notice of, worst and oldest first."""
+        """Return the open alerts that nobody has acknowledged, worst and oldest first."""
         return self.filter(UNACKNOWLEDGED).open().worst_first()
 
     def struggling_students(self, app_name: str) -> Self:
-        """The pseudonyms of students with an open alert in that app, each once, in order."""
+        """Return the sorted, distinct pseudonyms of the students with an open alert in this app."""
         return (
             self.open()
             .filter(app_name=app_name, student__isnull=False)
@@ -276,25 +293,25 @@ class TeacherDashboardAlertQuerySet(models.QuerySet):
         )
 
     def delete_older_than(self, age: dt.timedelta, *, now: dt.datetime | None = None) -> int:
-        """Delete alerts that were closed longer than `age` ago; how many. Open ones stay."""
+        """Delete the alerts that were closed more than `age` ago, and return their number."""
         rows = self.over_before((now or timezone.now()) - age)
         return rows.delete()[1].get(self.model._meta.label, 0)  # noqa: SLF001
 
     def over_before(self, moment: dt.datetime) -> Self:
-        """Alerts that were closed before then."""
+        """Return the alerts that were closed before `moment`."""
         return self.closed().filter(closed_at__lt=moment)
 
 
 class ClassroomMetricsSnapshotQuerySet(models.QuerySet):
-    """Questions about snapshots."""
+    """Queries on snapshots."""
 
     def for_classroom(self, classroom: Any, since: dt.datetime | None = None) -> Self:
-        """Snapshots of a classroom (that began since then), oldest first."""
+        """Return a classroom's snapshots, oldest first, optionally only of windows that start at or after `since`."""
         rows = self.filter(classroom=classroom)
         if since is not None:
             rows = rows.filter(window_start__gte=since)
         return rows.order_by("window_start", "app_name")
 
     def watched(self) -> Self:
-        """Those that no import has taken."""
+        """Return the snapshots that a worker took, excluding those made by an import."""
         return self.exclude(snapshot_data__has_key="is_imported")

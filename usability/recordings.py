@@ -1,8 +1,8 @@
-"""Recorded attempts and metrics read from files, one at a time: NDJSON of the API's metrics, and attempt sequences.
+"""Streaming readers for the two recording formats: NDJSON of API metrics, and attempt sequences.
 
-An attempt sequence file has four lines a student: the student's index (and what else the set says of them),
-problem ids, skill ids, correctness (1 or 0), each comma-separated in order of time; the second line is empty
-where a set has no problem ids. There are no time stamps. Files may be gzipped.
+An attempt sequence file has four comma-separated lines per student: the student's index (followed by any
+other attributes), problem ids, skill ids and correctness (1 or 0), in time order. The second line is empty if
+the data set has no problem ids. There are no timestamps. Files may be gzipped.
 """
 
 import gzip
@@ -19,12 +19,12 @@ LINES_A_STUDENT = 4
 
 
 class RecordingError(ValueError):
-    """A recording that is not what it should be; the message names the line and what was expected."""
+    """A malformed recording. The message says where, and what was expected."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One answer of a sequence. `item` is empty where the set names no problems."""
+    """One answer in a sequence. `item` is empty if the data set has no problem ids."""
 
     item: str
     skill: str
@@ -40,9 +40,9 @@ class Sequence:
 
 
 def read_sequences(path: Path) -> Iterator[Sequence]:
-    """The students of an attempt sequence file; four blank lines are nobody.
+    """Yield each student's sequence from an attempt sequence file, skipping groups of four blank lines.
 
-    Raises RecordingError at the first group that is malformed.
+    Raises RecordingError at the first malformed group.
     """
     with _opened(path) as lines:
         number = 0
@@ -53,7 +53,7 @@ def read_sequences(path: Path) -> Iterator[Sequence]:
 
 
 def read_metrics(path: Path) -> Iterator[dict[str, Any]]:
-    """The metrics of an NDJSON file, in its order, blank lines left out."""
+    """Yield the metrics of an NDJSON file in file order, skipping blank lines."""
     with _opened(path) as lines:
         for number, line in enumerate(lines, start=1):
             if line.strip():
@@ -61,13 +61,13 @@ def read_metrics(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def is_sequence_file(path: Path) -> bool:
-    """Whether a file holds attempt sequences: its first line that is not blank begins no JSON object or list."""
+    """Return whether a file holds attempt sequences: its first non-blank line starts no JSON object or array."""
     with _opened(path) as lines:
         return not next(filter(None, map(str.strip, lines)), "").startswith(("{", "["))
 
 
 def _open(path: Path) -> TextIO:
-    """Without the byte order mark that Windows puts before a text."""
+    """Open a plain or gzipped text file, skipping the byte order mark that Windows programs add."""
     return (gzip.open if path.suffix == ".gz" else open)(path, "rt", encoding="utf-8-sig")
 
 

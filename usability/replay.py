@@ -1,6 +1,7 @@
-"""Playing recorded metrics through the public API: their intervals kept, divided by a speed, ending up now.
+"""Playback of recorded metrics through the public API, shifted to start now and sped up by a factor.
 
-The parts are separate from the command so that tests can play without a server and without waiting.
+This is separate from the `replay_metrics` command so that tests can play a recording without a server and
+without waiting.
 """
 
 import uuid
@@ -14,25 +15,25 @@ from typing import Any
 from usability.recordings import RecordingError, Sequence, is_sequence_file, read_metrics, read_sequences
 
 BATCH_METRICS = 500
-FLUSH_MS = 1000  # what happened within a second goes out together
+FLUSH_MS = 1000  # metrics within one second are sent together
 ATTEMPTS_MOST = 8
 RETRY_MOST_S = 10.0
 RETRY_STATUSES = frozenset({429, 503})
 
-_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001  so that its text ends without an offset
+_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001  naive, so that isoformat adds no offset
 
 Metric = dict[str, Any]
 Timed = tuple[int, Metric]
-"""Unix milliseconds at which it was recorded, and the metric."""
+"""The recorded time in Unix milliseconds, and the metric."""
 
 
 class ReplayRefusedError(Exception):
-    """The API refused a batch for good, or did not take it in time."""
+    """The API rejected a batch permanently, or still had not accepted it after the last retry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What the API said to a batch: `retry_after_s` where it asked to come back."""
+    """The API's response to a batch. `retry_after_s` is how long to wait if it asked for a retry."""
 
     status: int
     body: Mapping[str, Any]
@@ -41,7 +42,7 @@ class Answer:
 
 @dataclass(slots=True)
 class Tally:
-    """What became of what was sent."""
+    """The running totals of a playback."""
 
     batches: int = 0
     accepted: int = 0
@@ -53,9 +54,10 @@ Post = Callable[[Metric], Answer]
 
 
 def load(path: Path, *, app_name: str, every_s: float, students: int | None) -> list[Timed]:
-    """The metrics of a recording in order of time; sequences get an answer each `every_s` seconds.
+    """Return the metrics of a recording in time order.
 
-    `students` takes the first so many students of a sequence file; None takes all.
+    In a sequence file, a student's answers are spaced `every_s` seconds apart, and only the first `students`
+    students are read (all if None).
     """
     if is_sequence_file(path):
         return _from_sequences(read_sequences(path), app_name=app_name, every_s=every_s, students=students)
@@ -64,7 +66,7 @@ def load(path: Path, *, app_name: str, every_s: float, students: int | None) -> 
 
 
 def with_students(timed: Iterable[Timed], student_ids: Iterable[str]) -> list[Timed]:
-    """The recording played by other pupils: the first recorded by the first given, and so on; the rest left out."""
+    """Replace the recorded students, in order of appearance, with `student_ids`. Surplus students are dropped."""
     timed = list(timed)
     recorded = list(dict.fromkeys(metric.get("student_id") for _, metric in timed))
     played_by = dict(zip(recorded, student_ids, strict=False))
@@ -76,7 +78,7 @@ def with_students(timed: Iterable[Timed], student_ids: Iterable[str]) -> list[Ti
 
 
 def batches(timed: list[Timed], *, speed: float, start_ms: int) -> Iterator[tuple[int, list[Metric]]]:
-    """Batches with the time at which each is due: the first moment at `start_ms`, the intervals divided."""
+    """Yield (due time, batch) pairs, with timestamps shifted to start at `start_ms` and gaps divided by `speed`."""
     if not timed:
         return
     first_ms = timed[0][0]
@@ -101,7 +103,7 @@ def play(
     clock_ms: Callable[[], int],
     sleep: Callable[[float], None],
 ) -> Iterator[Tally]:
-    """Send a recording; gives the tally after each batch. Raises ReplayRefusedError."""
+    """Send a recording, and yield the running totals after each batch. Raises ReplayRefusedError."""
     tally = Tally()
     for due_ms, metrics in batches(timed, speed=speed, start_ms=clock_ms()):
         wait_ms = due_ms - clock_ms()
@@ -115,7 +117,7 @@ def play(
 
 
 def rfc3339(at_ms: int) -> str:
-    """Unix milliseconds as the API writes times."""
+    """Format Unix milliseconds as the API writes times."""
     return (_EPOCH + timedelta(milliseconds=at_ms)).isoformat(timespec="milliseconds") + "Z"
 
 
@@ -127,7 +129,7 @@ def _sent(
     sleep: Callable[[float], None],
     tally: Tally,
 ) -> Answer:
-    """The answer to a batch, sent again under the same id as often as the API asks for it."""
+    """Send a batch and return the response, retrying under the same batch id for up to `ATTEMPTS_MOST` attempts."""
     batch_id = str(uuid.uuid4())
     for _ in range(ATTEMPTS_MOST):
         answer = post({"batch_id": batch_id, "sent_at": rfc3339(clock_ms()), "metrics": metrics})
@@ -147,15 +149,17 @@ def _recorded_ms(metric: Metric) -> int:
         raise RecordingError(f"expected a metric with a timestamp, found {metric}") from error
     if moment.tzinfo is None:
         raise RecordingError(f"expected a timestamp with its offset from UTC, found {metric['timestamp']}")
-    return (round(moment.timestamp() * 1e6) + 500) // 1000  # halves go up, as those of rows do for an import
+    # Round half up, as the import's query does with stored rows.
+    return (round(moment.timestamp() * 1e6) + 500) // 1000
 
 
 def _from_sequences(
     sequences: Iterable[Sequence], *, app_name: str, every_s: float, students: int | None
 ) -> list[Timed]:
-    """All students begin together. Ids get a letter in front, so that a number is told from a name.
+    """Convert attempt sequences to answer metrics, with all students starting at the same time.
 
-    An index that comes again, as in files that were joined, is another student: `student-7.2`.
+    Numeric ids get a prefix that says what they are. A repeated student index, as in concatenated files, is a
+    different student, such as `student-7.2`.
     """
     timed: list[Timed] = []
     seen: Counter[str] = Counter()

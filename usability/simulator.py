@@ -1,13 +1,14 @@
-"""A simulated class: what pupils' apps would send, for demonstrations, benchmarks and tests. No data set is in it.
+"""A simulated class that generates the metrics students' apps would send, for demos, benchmarks and tests.
 
-Its numbers are aggregate quantiles measured on classroom writing sessions and tutor sequences: about one stroke
-a second over a lesson (95th percentile of ten seconds 3.5), 8 / 15 / 26 % corrections (10th, 50th, 90th
-percentile of pupils), a pause over 30 s in nine of ten sessions. The class is a calm one: nine of ten answers are
-right, where tutor sequences have two of three. Some pupils are given struggles, each of one kind and with a
-known beginning, so that detection can be measured on them.
+It contains no data set. Its parameters are aggregate quantiles measured on classroom writing sessions and
+tutor sequences: about one keystroke per second over a lesson (3.5 at the 95th percentile of ten-second
+periods), 8 / 15 / 26 % corrections (10th, 50th and 90th percentile of students), and a pause of over 30 s in
+nine out of ten sessions. The class is a calm one: nine out of ten answers are right, against two out of three
+in the tutor sequences. Some students are assigned a struggle, of one kind and with a known start, so that
+detection can be measured against it.
 
-Everything follows from the seed: a pupil's day does not depend on when, or how often, it is asked for.
-Pure: no clock, no I/O; times are unix milliseconds handed in.
+The output is determined by the seed, and does not depend on when or how often it is requested. The module is
+pure, with no clock and no I/O. Times are passed in as Unix milliseconds.
 """
 
 import random
@@ -22,11 +23,11 @@ StruggleKind = Literal[
     "stuck", "guessing", "wheel", "corrections", "silent", "away", "hints", "pauses", "help"
 ]
 
-LESSON_S = 2700.0  # 45 minutes; then the pupil begins the next one
+LESSON_S = 2700.0  # 45 minutes, after which the next lesson begins
 SKILLS = ("fractions", "common-denominator", "decimals", "percentages", "ratios", "equations")
 ITEMS_A_SKILL = 6
 
-# Kinds in the order in which a lesson's struggles are dealt out.
+# The order in which kinds of struggle are assigned within a lesson.
 KINDS: tuple[StruggleKind, ...] = (
     "stuck",
     "corrections",
@@ -42,7 +43,7 @@ KINDS: tuple[StruggleKind, ...] = (
 
 @dataclass(frozen=True, slots=True)
 class Struggle:
-    """A struggle given to a pupil: from `start_s` to `end_s`, in seconds since the lesson began."""
+    """A struggle assigned to a student, from `start_s` to `end_s` in seconds since the lesson began."""
 
     student_id: str
     kind: StruggleKind
@@ -52,18 +53,18 @@ class Struggle:
 
 @dataclass(frozen=True, slots=True)
 class Temper:
-    """What a pupil is like: shares and seconds."""
+    """The behavioural parameters of a simulated student."""
 
-    ability: float  # of first answers right
-    corrections: float  # share of strokes
-    strokes_s: float  # while typing
+    ability: float  # share of first answers that are right
+    corrections: float  # share of keystrokes that are corrections
+    strokes_s: float  # keystrokes per second while typing
     hints: float  # share of wrong answers followed by a hint
     read_s: float  # median time before work on an item begins
 
 
 @dataclass(frozen=True, slots=True)
 class Happening:
-    """Something a pupil does at `at_s` of the lesson; `metadata` as in the API."""
+    """One action of a student, `at_s` seconds into the lesson. `metadata` has the API's format."""
 
     at_s: float
     metric_type: str
@@ -72,7 +73,7 @@ class Happening:
 
 
 class ClassSimulator:
-    """A class that has been at work since `start_ms`; `until` gives what it did since the last call."""
+    """A class that has been working since `start_ms`. `until` returns what it did since the previous call."""
 
     def __init__(
         self,
@@ -84,7 +85,7 @@ class ClassSimulator:
         struggles: int = 6,
         speed: float = 1.0,
     ) -> None:
-        """`struggles` a lesson, at most one a pupil; `speed` is how many lesson seconds pass in one second."""
+        """Set up `struggles` per lesson, at most one per student. `speed` is lesson seconds per real second."""
         self.student_ids = tuple(student_ids)
         self.app_name = app_name
         self.seed = seed
@@ -97,7 +98,7 @@ class ClassSimulator:
         self._next: tuple[int, dict[str, Any]] | None = None
 
     def until(self, now_ms: int) -> list[dict[str, Any]]:
-        """Metrics in the API's form, in order of time, that happened up to `now_ms` and were not given yet."""
+        """Return the new metrics up to `now_ms`, in time order and in the API's format."""
         found: list[dict[str, Any]] = []
         while True:
             if self._next is None:
@@ -108,7 +109,7 @@ class ClassSimulator:
             self._next = None
 
     def struggles(self, lesson: int = 0) -> tuple[Struggle, ...]:
-        """The struggles dealt out in a lesson (counted from 0), by their beginning."""
+        """Return the struggles assigned in a lesson (numbered from 0), in order of start."""
         rng = random.Random(f"{self.seed}:{lesson}:struggles")
         count = min(self.struggles_a_lesson, len(self.student_ids))
         students = rng.sample(self.student_ids, count)
@@ -143,7 +144,7 @@ class ClassSimulator:
 
 
 def temper(seed: int, student_id: str) -> Temper:
-    """What a pupil is like, the same in every lesson."""
+    """Return a student's behavioural parameters, which are the same in every lesson."""
     rng = random.Random(f"{seed}:{student_id}:temper")
     return Temper(
         ability=min(0.98, max(0.7, rng.gauss(0.9, 0.05))),
@@ -157,7 +158,7 @@ def temper(seed: int, student_id: str) -> Temper:
 def _lesson(
     pupil: Temper, struggles: Sequence[Struggle], rng: random.Random, lesson: int
 ) -> Iterator[Happening]:
-    """A pupil's lesson: item after item, with the struggles at their time."""
+    """Generate one student's lesson: item after item, interrupted by each struggle at its start time."""
     waiting = sorted(struggles, key=lambda each: each.start_s)
     at_s = rng.uniform(1.0, 20.0)
     index = 0
@@ -185,7 +186,7 @@ def _lesson(
 
 
 def _item(pupil: Temper, at_s: float, where: dict[str, Any], rng: random.Random) -> Iterator[Happening]:
-    """Reading, working, answering until right; a third wrong answer is followed by the last hint."""
+    """Generate one item: read, type and answer until right. A third wrong answer is followed by the last hint."""
     yield Happening(at_s, "navigation", 1.0, where)
     at_s += _thinking(pupil.read_s, rng)
     yield Happening(at_s, "scrolling", float(rng.randint(1, 4)), where)
@@ -206,7 +207,7 @@ def _item(pupil: Temper, at_s: float, where: dict[str, Any], rng: random.Random)
 
 
 def _thinking(median_s: float, rng: random.Random) -> float:
-    """A pause with a long tail, cut off before it would be a struggle of its own."""
+    """Return a pause from a long-tailed distribution, capped so that it does not look like a struggle."""
     return min(55.0, max(0.4, rng.lognormvariate(0.0, 0.7) * median_s))
 
 
@@ -218,7 +219,7 @@ def _typing(
     rng: random.Random,
     corrections: float | None = None,
 ) -> Iterator[Happening]:
-    """Strokes folded into one report a second, as the SDK does; a second without strokes is not reported."""
+    """Generate keystrokes aggregated per second, as the SDK does. A second without any is not reported."""
     share = pupil.corrections if corrections is None else corrections
     metadata = {**where, "bucket_ms": 1000}
     end_s = at_s + length_s
@@ -250,7 +251,7 @@ def _hint(at_s: float, where: dict[str, Any], *, level: int) -> Happening:
 def _stuck(
     pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
 ) -> Iterator[Happening]:
-    """Wrong answer after wrong answer on one item, each worked for."""
+    """Generate repeated wrong answers on one item, each after real work."""
     attempt = 1
     while at_s < end_s:
         for happening in _typing(pupil, at_s, rng.uniform(8.0, 16.0), where, rng):
@@ -265,7 +266,7 @@ def _stuck(
 def _guessing(
     pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
 ) -> Iterator[Happening]:
-    """Answers every few seconds, most of them wrong."""
+    """Generate an answer every few seconds, most of them wrong."""
     attempt = 1
     while at_s < end_s:
         took_s = rng.uniform(1.2, 4.0)
@@ -280,7 +281,7 @@ def _guessing(
 def _wheel(
     pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
 ) -> Iterator[Happening]:
-    """Try after try at a skill that is new to the pupil, right now and then, never three in a row."""
+    """Generate many attempts at a new skill that are sometimes right, but never three times in a row."""
     run, tries = 0, 0
     skill = f"{where['skill']}-advanced"
     while at_s < end_s or tries < 13:
@@ -296,7 +297,7 @@ def _wheel(
 def _corrections(
     pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
 ) -> Iterator[Happening]:
-    """Typing with far more corrections than usual."""
+    """Generate typing with far more corrections than usual."""
     yield from _typing(
         pupil, at_s, end_s - at_s, where, rng, corrections=min(0.6, pupil.corrections * 2 + 0.3)
     )
@@ -306,7 +307,7 @@ def _corrections(
 def _silent(
     pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
 ) -> Iterator[Happening]:
-    """A wrong answer, then nothing."""
+    """Generate a wrong answer followed by silence."""
     yield _answer(at_s + 3.0, where, correct=False, attempt=1)
     yield from _item(pupil, end_s, where, rng)
 
@@ -314,7 +315,7 @@ def _silent(
 def _away(
     pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
 ) -> Iterator[Happening]:
-    """Another window in front of the app."""
+    """Generate a period in which another window hides the app."""
     yield Happening(at_s + 2.0, "blur", 1.0, {})
     yield Happening(end_s, "focus", 1.0, {})
     yield from _item(pupil, end_s + 2.0, where, rng)
@@ -323,7 +324,7 @@ def _away(
 def _hints(
     pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
 ) -> Iterator[Happening]:
-    """Hints clicked through, item after item."""
+    """Generate rapid clicking through the hints of item after item."""
     index = 0
     while at_s < end_s:
         item = {"item": f"{where['item']}-{index + 1}", "skill": where["skill"]}
@@ -340,7 +341,7 @@ def _hints(
 def _pauses(
     pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
 ) -> Iterator[Happening]:
-    """Some work, a long pause, some work, a long pause."""
+    """Generate short bursts of work separated by long pauses."""
     while at_s < end_s:
         for happening in _typing(pupil, at_s, rng.uniform(4.0, 8.0), where, rng):
             yield happening
@@ -354,7 +355,7 @@ def _pauses(
 def _help(
     pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
 ) -> Iterator[Happening]:
-    """One wrong answer, then the help button; work goes on slowly."""
+    """Generate a wrong answer and a help request, followed by slow work."""
     yield _answer(at_s + 3.0, where, correct=False, attempt=1)
     yield Happening(at_s + 8.0, "help_request", 1.0, where)
     at_s += 20.0

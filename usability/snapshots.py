@@ -1,7 +1,7 @@
-"""Snapshots: what a class did with one app in one window of time, kept for trends.
+"""Snapshots: summaries of what a classroom did in one app in one time window, kept for trends.
 
-A snapshot is a function of stored rows, so taking it again gives the same one, or a better one when rows
-came late: there is one a classroom, app and window.
+There is one snapshot per classroom, app and window. It is computed from stored rows, so taking it again gives
+the same result, or a more complete one if rows arrived late.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
 WINDOW = dt.timedelta(minutes=5)
-# A window is taken when rows that were on their way at its end have come.
+# A snapshot is first taken this long after its window ends, when the rows that were in flight have arrived.
 GRACE = dt.timedelta(seconds=30)
-# And once more after so long: an app's server may send minutes late, and detection reads what is up to ten.
+# It is taken a second and final time after this long. An app's server may send minutes late, and detection
+# accepts metrics up to ten minutes old.
 AGAIN_AFTER = dt.timedelta(minutes=10)
 _KEY = ("classroom", "app_name", "window_start", "window_end")
 _MEASURED = (
@@ -50,7 +51,7 @@ _MEASURED = (
 
 
 class Window(NamedTuple):
-    """What one snapshot is of."""
+    """The classroom, app and start time that identify a snapshot."""
 
     classroom_id: uuid.UUID
     app_name: str
@@ -65,11 +66,12 @@ def take_snapshot(
     *,
     is_imported: bool = False,
 ) -> ClassroomMetricsSnapshot:
-    """The snapshot of that class, app and window, written or written anew. Rates of nothing are None.
+    """Create or replace the snapshot of this classroom, app and window. Rates without data are None.
 
-    `average_frustration_level` is the mean, over the pupils active or with a signal in the window, of their gravest
-    signal's severity: 0 none, 1 low, to 4 critical. `is_imported` is noted in `snapshot_data`: no detector has seen
-    the window, so that it has no signals says nothing. Raises ValueError for a window that ends before it begins.
+    `average_frustration_level` is the mean of each student's worst severity (0 for none, 1 for low, up to 4
+    for critical) over the students who were active or had a signal in the window. `is_imported` is recorded
+    in `snapshot_data`: no detector has seen such a window, so its lack of signals means nothing. Raises
+    ValueError unless the window ends after it starts.
     """
     if window_end <= window_start:
         raise ValueError(f"the window ends at {window_end}, before or when it begins ({window_start})")
@@ -110,13 +112,13 @@ def take_snapshot(
 
 
 def start_of(moment: dt.datetime) -> dt.datetime:
-    """When the window of this moment began: at a multiple of five minutes."""
+    """Return the start of the window that contains `moment`, a multiple of five minutes."""
     length_s = int(WINDOW.total_seconds())
     return dt.datetime.fromtimestamp(int(moment.timestamp()) // length_s * length_s, tz=dt.UTC)
 
 
 def window_before(now: dt.datetime) -> tuple[dt.datetime, dt.datetime]:
-    """The last whole window whose rows have come by `now`."""
+    """Return the start and end of the latest window whose rows have all arrived by `now`."""
     end = start_of(now - GRACE)
     return end - WINDOW, end
 
@@ -124,9 +126,10 @@ def window_before(now: dt.datetime) -> tuple[dt.datetime, dt.datetime]:
 def take_due(
     classroom_ids: Iterable[uuid.UUID], *, now: dt.datetime, behind: Collection[uuid.UUID] = ()
 ) -> int:
-    """Take the last whole window of each class in which something happened, and an earlier one for good.
+    """Take each classroom's first snapshots of the latest window, and the final ones of an earlier window.
 
-    Nothing is taken for good of the classes whose detection is `behind`: it would lack their signals.
+    Returns how many were taken. Windows without metrics are skipped. Classrooms whose detection is `behind`
+    get no final snapshots, which would lack their signals.
     """
     taken = 0
     for classroom in Classroom.objects.filter(pk__in=list(classroom_ids)).order_by("pk"):
@@ -138,7 +141,8 @@ def take_due(
             if there.watched().exists():
                 continue
             if windows := sorted(_windows_used(classroom, begin, end)):
-                with transaction.atomic():  # one app's snapshot says that the window is taken
+                # All or nothing, because one app's snapshot marks the whole window as taken.
+                with transaction.atomic():
                     for window in windows:
                         take_snapshot(classroom, window.app_name, begin, end)
                 taken += len(windows)
@@ -146,9 +150,10 @@ def take_due(
 
 
 def take_missed(classroom_ids: Collection[uuid.UUID], *, before: dt.datetime, now: dt.datetime) -> int:
-    """Take the windows that were over `before` and not taken for good by then, as far back as detection catches up.
+    """Backfill the windows that had ended by `before` but had no final snapshot by then. Return how many.
 
-    Those of an import stay as they are: no detector has seen them.
+    This reaches as far back as detection catches up (`REBUILD`). Snapshots made by an import are left alone,
+    because no detector has seen their metrics.
     """
     begin, end = start_of(now - REBUILD) + WINDOW, window_before(before)[1]
     if begin >= end:
@@ -167,7 +172,10 @@ def take_missed(classroom_ids: Collection[uuid.UUID], *, before: dt.datetime, no
 
 
 def take_imported(windows: Collection[Window]) -> None:
-    """Take these. One that a worker has taken stays as it is: it tells of the class as it was then."""
+    """Take the snapshots of imported windows.
+
+    One that a worker took is kept, as it shows the class as it was then.
+    """
     classrooms = Classroom.objects.in_bulk({window.classroom_id for window in windows})
     for classroom_id, app_name, start in sorted(windows):
         classroom = classrooms[classroom_id]
@@ -177,9 +185,10 @@ def take_imported(windows: Collection[Window]) -> None:
 
 
 def _windows_used(classroom: Classroom, begin: dt.datetime, end: dt.datetime) -> set[Window]:
-    """Those with reports that counted here, and not in another class of these pupils. One starts at `begin`.
+    """Return the windows, aligned to `begin`, with metrics of the classroom's students in this or no classroom.
 
-    The pupils are named: in a join the planner takes each for the one who has sent the most, and reads the window.
+    The students are passed as a list. With a join, the planner assumes that each has as many rows as the most
+    active student, and scans the whole period.
     """
     pupils = pupils_of(classroom.pk)
     with connection.cursor() as cursor:
@@ -193,7 +202,7 @@ def _windows_used(classroom: Classroom, begin: dt.datetime, end: dt.datetime) ->
 
 
 def _worst_severities(here: Q, begin: dt.datetime, end: dt.datetime) -> dict[str, int]:
-    """The gravest severity, as a rank, of each pupil with an event open in the window."""
+    """Return the rank of the worst severity of each student who had an open event in the window."""
     events = FrustrationEvent.objects.filter(
         Q(ended_at__isnull=True) | Q(ended_at__gt=begin),
         Q(resolved_at__isnull=True) | Q(resolved_at__gt=begin),
@@ -213,7 +222,7 @@ def _average_rating(here: Q, begin: dt.datetime, end: dt.datetime) -> float | No
 
 
 def _completion_rate(totals: Totals, length: dt.timedelta) -> float | None:
-    """Completions a pupil and minute; None where nobody was active."""
+    """Return the completions per active student per minute, or None if nobody was active."""
     if not totals.active:
         return None
     return totals.counts.get("completion", 0) / totals.active / (length.total_seconds() / 60)

@@ -1,9 +1,12 @@
-"""What a detection worker reads: the Redis stream while it is there, the stored rows always.
+"""The input of a detection worker: the Redis stream when it is available, backed by the metrics table.
 
-The stream is quick and may lose entries; the rows are complete and a little slower. Both give the same rows,
-and each row is handed on once, known by its id. The stream is read by position and not through a consumer
-group: who reads a partition is settled by its owner row in PostgreSQL, and how far detection has come stands
-there too, written together with its effects; a second cursor in Redis could only disagree.
+The stream is fast but may lose entries. The table is complete but slower. A periodic *sweep* of the table
+finds the rows that the stream missed, and while Redis is down the table is polled. Rows are deduplicated by
+id, so each is delivered once.
+
+The stream is read by position, not through a consumer group. PostgreSQL already records who owns a partition
+and how far detection has got, in the same transaction as the decisions. A second cursor in Redis could only
+disagree with it.
 """
 
 from __future__ import annotations
@@ -46,15 +49,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("gaia.detection")
 
 ENTRIES_A_READ = 200
-PAGES_A_READ = KEEP_ENTRIES // ENTRIES_A_READ  # all there is: the fold takes what was not read for silence
+# Read the whole stream, because the fold would take unread rows for silence.
+PAGES_A_READ = KEEP_ENTRIES // ENTRIES_A_READ
 REDIS_TIMEOUT_S = 2.0
 REDIS_RETRY_S = 2.0
-# Without the stream rows are polled; a poll looks this far behind the last, a sweep as far as commits may lag.
+# Without the stream, the table is polled. A poll overlaps the previous one by POLL_BACK, whereas a sweep
+# looks back as far as a commit can lag.
 POLL_EVERY_S = 0.25
 POLL_BACK = dt.timedelta(seconds=2)
 SWEEP_EVERY_S = 5.0
 REMEMBER = SETTLE + dt.timedelta(seconds=30)
-# An id from further ahead is of a clock that has been set back since.
+# An id further in the future than this was issued before the clock was set back, and is forgotten.
 REMEMBER_AHEAD = dt.timedelta(hours=1)
 PACK_EVERY_S = 1.0
 
@@ -64,25 +69,32 @@ STREAM_UP = Gauge("gaia_detection_stream_up", "Whether the stream is being read 
 
 
 class StreamReader:
-    """Reads partitions of the Redis stream by position. `is_up` is False while Redis takes no writes, or is away."""
+    """A reader of partitions of the Redis stream, which tracks its own positions.
+
+    `is_up` is False while Redis is unreachable or rejects writes. `has_gap` is set whenever entries may have
+    been missed.
+    """
 
     def __init__(self, redis_url: str | None, monotonic_s: Callable[[], float] = time.monotonic) -> None:
         self._url = redis_url
         self._monotonic_s = monotonic_s
         self._client: redis.Redis | None = None
         self._positions: dict[int, str] = {}
-        self._numbers: dict[bytes, dict[int, int]] = {}  # by origin and partition
+        self._numbers: dict[bytes, dict[int, int]] = {}  # last entry number, by origin and partition
         self._mark = f"gaia:reader:{uuid.uuid4().hex}"
         self._retry_at_s = float("-inf")
         self.is_up = False
         self.has_gap = False
 
     def follow(self, partitions: Collection[int]) -> None:
-        """Read these partitions from their present end on, and no others; those followed already go on."""
+        """Follow exactly these partitions.
+
+        New ones start at their current end, and the others keep their position.
+        """
         for partition in self._positions.keys() - set(partitions):
             del self._positions[partition]
         new = set(partitions) - self._positions.keys()
-        # Where Redis is away now, connecting later moves them all to their ends.
+        # If Redis is down now, reconnecting will move every position to the end of its stream.
         self._positions |= dict.fromkeys(new, "0-0")
         if new and self._connect():
             try:
@@ -92,12 +104,13 @@ class StreamReader:
                 self._lose(error)
 
     def read(self, block_ms: int) -> list[StreamRow]:
-        """What has arrived, waiting up to `block_ms` for the first; empty where Redis is away."""
+        """Return the new rows, waiting up to `block_ms` for the first. Returns nothing while Redis is down."""
         if not self._positions or not self._connect():
             return []
         rows: list[StreamRow] = []
         try:
-            # To Redis 0 is for ever, and the least wait lasts until its next tick: a tenth of a second.
+            # To Redis, 0 means block forever, and even the shortest wait lasts until its next tick, 0.1 s.
+            # None does not block.
             rows += self._read_page(block_ms or None)
             for _ in range(PAGES_A_READ if rows else 0):
                 more = self._read_page(None)
@@ -110,9 +123,10 @@ class StreamReader:
         return rows
 
     def go_back(self, now: dt.datetime) -> None:
-        """Read a stream that has begun anew from its beginning.
+        """Rewind to the start of any stream that was recreated with ids below the current position.
 
-        Positions are times of Redis's clock. After that was set back a stream goes on ahead of it, until it is gone.
+        Stream ids come from Redis's clock. If that clock is set back, the ids stay ahead of it until the
+        stream expires. The new stream then starts at the clock, below the position.
         """
         ahead_ms = (now + SETTLE).timestamp() * 1000
         try:
@@ -123,7 +137,7 @@ class StreamReader:
             self._lose(error)
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         if self._client is not None:
             self._client.close()
         self._client, self.is_up = None, False
@@ -143,12 +157,12 @@ class StreamReader:
         try:
             entry = decode_entry(fields.get(FIELD, b""))
         except msgspec.DecodeError:
-            # Not ours, or of another version: the sweep finds its rows in the table.
+            # The entry is foreign or from another version. A sweep will find its rows in the table.
             log.warning("stream_entry_unreadable", extra={"partition": partition})
             self.has_gap = True
             return []
         if self._numbers and entry.origin not in self._numbers:
-            # The web process whose place it takes may have ended between a commit and its hand-over.
+            # A new web process may replace one that died after committing rows but before publishing them.
             self.has_gap = True
         numbers = self._numbers.setdefault(entry.origin, {})
         if partition in numbers and entry.number != numbers[partition] + 1:
@@ -167,7 +181,7 @@ class StreamReader:
                 self._url, socket_timeout=REDIS_TIMEOUT_S, socket_connect_timeout=REDIS_TIMEOUT_S
             )
             self._probe()
-            # What came while nobody read is found by a sweep of the rows; go on from the present end.
+            # Resume at the current end. A sweep will find the rows that arrived while disconnected.
             self._positions = {partition: self._end_of(partition) for partition in self._positions}
         except (RedisError, OSError) as error:
             self._lose(error)
@@ -177,9 +191,10 @@ class StreamReader:
         return True
 
     def _probe(self) -> None:
-        """Renew this reader's mark; if that is gone, entries may be. Raises RedisError.
+        """Refresh this reader's marker key, and report a gap if the key was missing. Raises RedisError.
 
-        A Redis that takes no writes, or was emptied, is read without an error and looks like one to which nobody sends.
+        Reads alone cannot detect a Redis that rejects writes or was flushed: they succeed, and the stream
+        just looks idle.
         """
         if self._client.set(self._mark, "", px=GONE_MS, get=True) is None:
             self.has_gap = True
@@ -191,7 +206,8 @@ class StreamReader:
     def _lose(self, error: Exception) -> None:
         is_first_try = self._retry_at_s == float("-inf")
         if self.is_up or is_first_try:
-            # Its text tells a wrong certificate from a wrong port; no command of a reader has a pupil's data.
+            # The error text distinguishes a bad certificate from a wrong port. It is safe to log, because a
+            # reader's commands contain no student data.
             log.warning("stream_lost", extra={"error": type(error).__name__, "reason": str(error)})
         self.close()
         STREAM_UP.set(0)
@@ -200,7 +216,7 @@ class StreamReader:
 
 @dataclass(frozen=True, slots=True)
 class _Sweep:
-    """One that is under way in another thread, through what was received from `since` to `until`."""
+    """A sweep running in another thread, over the rows received from `since` to `until`."""
 
     found: Future[Found]
     since: dt.datetime
@@ -208,11 +224,11 @@ class _Sweep:
 
 
 class StoredStream:
-    """The rows of the partitions followed, each once, whichever way they come; of a flood the beginning.
+    """The rows of the followed partitions, each delivered once, from the stream or the table. Floods are cut off.
 
-    A sweep has PostgreSQL read twenty seconds of everybody's rows, floods included, and nearly always finds nothing. Where
-    there is a `sweeper`, it waits for that and the stream is read on: unless rows are known to be missing, or the next
-    sweep is due.
+    A sweep makes PostgreSQL read twenty seconds of everybody's rows, floods included, and nearly always finds
+    nothing new. Given a `sweeper` executor, sweeps run there while the stream is read on. The caller only
+    waits for a sweep if rows are known to be missing, or if the next sweep is already due.
     """
 
     def __init__(
@@ -231,24 +247,26 @@ class StoredStream:
         self._swept_at_s = float("-inf")
         self._polled_at_s = float("-inf")
         self._is_missing_rows = True
-        self.settled: dt.datetime | None = None  # what was received before has been handed on
-        self.read_until = dt.datetime.fromtimestamp(0, dt.UTC)  # and nearly all that was stored by then
+        self.settled: dt.datetime | None = None  # every row received before this has been delivered
+        # Nearly every row stored by this time has been delivered.
+        self.read_until = dt.datetime.fromtimestamp(0, dt.UTC)
 
     def follow(self, partitions: Collection[int]) -> None:
-        """Hand on rows of these partitions from now on. Call it before reading what is stored of them."""
+        """Deliver the rows of these partitions from now on. Call this before reading their stored rows."""
         self._reader.follow(partitions)
-        if not partitions:  # no later sweep has to reach back to this moment, however long ago it will be
+        if not partitions:
+            # Reset, so that no later sweep has to reach back to this point, however long ago it is by then.
             self.settled = self._under_way = None
 
     def sweep_from(self, moment: dt.datetime) -> None:
-        """Let the next read sweep the rows received since `moment`, where that is earlier than planned."""
+        """Make the next read sweep the table, reaching back at least to rows received at `moment`."""
         self.settled = moment if self.settled is None else min(self.settled, moment)
         self._is_missing_rows = True
 
     def mark_seen(self, rows: Iterable[StreamRow], now: dt.datetime) -> list[StreamRow]:
-        """These rows are handed on in another way; those that were not before.
+        """Record rows that the caller read from the table itself, and return those that had not been seen before.
 
-        A flood among the latest is known from now on.
+        The most recent of them also count towards the flood limit.
         """
         self._floods.pass_time(self._monotonic_s())
         lately_ms = (now.timestamp() - floods.WINDOW_S) * 1000
@@ -267,14 +285,16 @@ class StoredStream:
         block_ms: int,
         keep_from: dt.datetime | None = None,
     ) -> list[StreamRow]:
-        """Rows of these classes not handed on before, in no particular order.
+        """Return the rows of these classrooms that have not been delivered yet, in no particular order.
 
-        `keep_from`: `mark_seen` will be asked of rows received so long ago. Raises django.db.Error if the rows are away.
+        Seen ids are remembered back to the receipt time `keep_from`, for later calls of `mark_seen`. Raises
+        django.db.Error if the database is unavailable.
         """
-        at_s = self._monotonic_s()  # it stands for `now`, however long Redis takes
+        at_s = self._monotonic_s()  # the monotonic time of `now`, so taken before waiting for Redis
         streamed = self._reader.read(block_ms)
         waited_s = self._monotonic_s() - at_s
-        if waited_s > KEEP_MS / 1000:  # what the stream still had would overtake what it has dropped
+        if waited_s > KEEP_MS / 1000:
+            # Discard this read, or the entries still in the stream would overtake those it has dropped.
             self._is_missing_rows = True
             return []
         self._floods.pass_time(at_s)
@@ -283,7 +303,8 @@ class StoredStream:
         self._is_missing_rows |= self._reader.has_gap
         self._reader.has_gap = False
         rows += self._from_rows(classroom_ids, now, at_s, waited_s=waited_s)
-        # A read sees what comes while it waits for the stream, but not what comes during a pause or between two polls.
+        # A read sees rows that arrive while it blocks on the stream, but not those that arrive while the
+        # process is paused or between two polls.
         seen_s = min(waited_s, block_ms / 1000) if self._reader.is_up else self._polled_at_s - at_s
         self.read_until = now + dt.timedelta(seconds=seen_s)
         if at_s - self._packed_at_s >= PACK_EVERY_S:
@@ -292,13 +313,16 @@ class StoredStream:
         return rows
 
     def close(self) -> None:
-        """End the connection to Redis."""
+        """Close the connection to Redis."""
         self._reader.close()
 
     def _from_rows(
         self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float, *, waited_s: float
     ) -> list[StreamRow]:
-        """What the stream has not brought, as far as it is time to look. It was read until `waited_s` after `now`."""
+        """Return rows that the stream missed, if a sweep or poll is due.
+
+        The stream was read until `now + waited_s`.
+        """
         is_due = at_s - self._swept_at_s >= SWEEP_EVERY_S
         if is_due:
             self._reader.go_back(now)
@@ -313,8 +337,12 @@ class StoredStream:
     def _swept(
         self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float, *, is_due: bool
     ) -> list[StreamRow]:
-        """What the sweep under way has found, once it is done; or none, and the next is begun if it is due."""
-        # No room's clock gets further ahead of a row that was missed than a successor looks back from its checkpoint.
+        """Return the rows that the background sweep found, once it is done.
+
+        With none running, start one if due.
+        """
+        # Wait for a sweep that is still running when the next is due. Otherwise a room's clock could get
+        # further past a missed row than a successor looks back from the checkpoint.
         if (sweep := self._under_way) and (is_due or sweep.found.done()):
             self._under_way = None
             rows = self._fresh_among(sweep.found.result(), classroom_ids, sweep.since)
@@ -327,25 +355,27 @@ class StoredStream:
         return []
 
     def _polled(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float) -> list[StreamRow]:
-        """What has come since the last poll, while there is no stream."""
+        """While the stream is down, return the rows received since the last poll."""
         if self._reader.is_up or at_s - self._polled_at_s < POLL_EVERY_S:
             return []
-        # From the last poll on, however long ago: what a later row has overtaken comes too late for detection.
+        # Start from the last poll, however long ago it was. A row that is delivered after later rows is too
+        # late for detection.
         polled_at = now - dt.timedelta(seconds=at_s - self._polled_at_s)
         self._polled_at_s, since = at_s, max(polled_at - POLL_BACK, self._unsettled_since(now))
         return self._fresh_among(self._search(classroom_ids, since, now)(), classroom_ids, since)
 
     def _unsettled_since(self, now: dt.datetime) -> dt.datetime:
-        """The moment before which all was visible at the last sweep.
+        """Return the time before which every row was visible at the last sweep.
 
-        Where the clock was set back meanwhile that moment is still to come, and is not waited for.
+        If the clock has been set back since, that time may be in the future, so it is capped at
+        `now - SETTLE`.
         """
         return min(self.settled or now, now - SETTLE)
 
     def _search(
         self, classroom_ids: Collection[uuid.UUID], since: dt.datetime, until: dt.datetime
     ) -> Callable[[], Found]:
-        """The question for the ids received in that stretch, which any thread may ask later."""
+        """Return a callable that queries the ids received in this period. It can be run later, in any thread."""
         return partial(
             ids_received,
             list(classroom_ids),
@@ -358,8 +388,9 @@ class StoredStream:
     def _fresh_among(
         self, found: Found, classroom_ids: Collection[uuid.UUID], since: dt.datetime
     ) -> list[StreamRow]:
-        """The rows of those ids that are not known, which are few; of classes that are still asked for."""
-        # A seen row whose id is older than its receipt is not among these. It is read, and then found not to be fresh.
+        """Fetch the rows of the few ids in `found` that are unseen, keeping those of the classrooms still wanted."""
+        # A seen row whose id is older than its receipt time is reported as unknown here. It is fetched, and
+        # `_fresh` then filters it out.
         unknown = self._seen.unknown_in(found, since=since, most=floods.ROWS_A_WINDOW)
         stored = rows_with_ids(
             [uuid.UUID(bytes=key) for key in unknown], at_oldest=since - OLDEST_THAT_COUNTS
@@ -378,7 +409,7 @@ class StoredStream:
         return fresh
 
     def _pack_seen(self, now: dt.datetime, keep_from: dt.datetime) -> None:
-        """Ids so old that no sweep or page has them again are dropped."""
+        """Compact the seen ids, and drop those too old for any sweep or page to return again."""
         oldest = min(min(self.settled or now, now) - REMEMBER, keep_from)
         self._seen.pack(oldest=oldest, newest=now + REMEMBER_AHEAD)
 

@@ -1,8 +1,8 @@
-"""Which partition of the stream a metric belongs to. Pure.
+"""The mapping of metrics to stream partitions. Pure.
 
-The number is a constant of the data, not of the workers: changing it needs an empty stream. All pupils of a
-class share a partition, because class-wide signals and the alert budget need them in one fold with one owner;
-a pupil without a class is placed by student id.
+The number of partitions is a property of the data, not of the number of workers, and can only be changed
+while the stream is empty. All students of a classroom share a partition, because class-wide signals and the
+alert budget need one worker to see them all. A student without a classroom is partitioned by student id.
 """
 
 from zlib import crc32
@@ -11,5 +11,8 @@ PARTITIONS = 16
 
 
 def partition_of(*, classroom_id: str, student_id: str) -> int:
-    """The partition, 0 to 15, of one metric; `classroom_id` is the UUID as text, "" for an unassigned pupil."""
+    """Return a metric's partition, 0 to 15.
+
+    `classroom_id` is the UUID as text, or "" for an unassigned student.
+    """
     return crc32((classroom_id or student_id).encode()) % PARTITIONS

@@ -1,8 +1,9 @@
-"""One watch a classroom and process: reads what is new in the rows and hands it to the sockets that look on.
+"""Polling of the database for changes to watched classrooms, and fan-out to their sockets.
 
-Classrooms that poll at the same time are read together, however many sockets they have. A hint makes the next poll come at
-once; without hints, because the broker is away, the poll comes every few seconds and nothing is missed.
-Alerts are polled apart from seats, whose reading goes through the metrics of every pupil. Belongs to one event loop.
+Each process has one `Watch` per classroom, however many sockets it has, and classrooms that poll at the same
+time share their queries. A hint triggers a poll at once. Without hints, as when the broker is down, polls
+still run every few seconds and nothing is missed. Alerts are polled separately from seats, whose query has to
+read every student's metrics. A watch belongs to one event loop.
 """
 
 from __future__ import annotations
@@ -29,10 +30,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("gaia.push")
 
 POLL_EVERY_S = 3.0
-# Classrooms poll in so many shifts: together they cost a fraction, and a hint waits for one shift at most.
+# Classrooms poll in this many staggered groups. Polling together costs a fraction of polling one by one, and
+# a hint waits behind one group's query at most.
 SHIFTS = 3
 READ_TIMEOUT_S = 10.0
-# Hints that come meanwhile are one poll.
+# The pause after each poll. Hints that arrive during it are coalesced into one poll.
 REST_S = 0.1
 SOCKETS_LIMIT = 500
 FAILURES_LIMIT = 5
@@ -44,28 +46,29 @@ _read_seats = Folded(news_of_seats)
 
 
 class Looker(Protocol):
-    """A socket, as the watch sees it."""
+    """A subscriber of a watch, in practice a socket."""
 
     async def deliver(self, news: News) -> None:
-        """Pass on what is new to this socket."""
+        """Send an update to the client."""
         ...
 
     async def give_up(self) -> None:
-        """Close: what is new cannot be read or passed on."""
+        """Close the connection, because updates cannot be read or delivered."""
         ...
 
 
 class TooMany(Exception):
-    """The classroom has as many sockets as it may have in this process."""
+    """The classroom has reached its limit of sockets in this process."""
 
 
 class Watch:
-    """The sockets of one classroom, which are told what comes after `known` until it is stopped."""
+    """The pollers of one classroom, which send its sockets every change after `known` until stopped."""
 
     def __init__(self, known: Known) -> None:
         self.classroom_id = classroom_id = known.classroom_id
         self.lookers: set[Looker] = set()
-        # Without the cursor: theirs would stay as it is now, when that of the alerts has gone back.
+        # The seat poll gets no cursor. It would never update it, and so would pass on a stale value after the
+        # alert cursor has moved back.
         seats = _Poll(_read_seats, replace(known, cursor=0), self.lookers, failures_limit=math.inf)
         self._alerts = _Poll(_read_alerts, known, self.lookers, then=seats)
         self.ear = _ear_of(asyncio.get_running_loop())
@@ -75,11 +78,11 @@ class Watch:
         ]
 
     def nudge(self) -> None:
-        """Poll now."""
+        """Trigger a poll now."""
         self._alerts.nudged.set()
 
     async def stop(self) -> None:
-        """End the polling."""
+        """Stop polling."""
         for task in self._tasks:
             task.cancel()
         await asyncio.wait(self._tasks)
@@ -87,7 +90,11 @@ class Watch:
 
 @dataclass(eq=False)
 class _Poll:
-    """One kind of news. `known` is what all lookers have been told; a nudge goes on to `then` when they have."""
+    """The polling loop for one kind of update.
+
+    `known` is the state that all lookers have been sent. A nudge is forwarded to the poll `then` once this
+    one has delivered.
+    """
 
     read: Callable[[Known], Awaitable[News]]
     known: Known
@@ -108,7 +115,7 @@ class _Poll:
                 await self._poll()
                 failures = 0
             except Exception as error:
-                # Whatever it is: a watch that ended would leave its sockets open and deaf.
+                # Catch everything: if the loop ended, its sockets would stay open and never be updated.
                 failures += 1
                 is_expected = isinstance(error, DatabaseError | TimeoutError)
                 log.warning(
@@ -131,9 +138,11 @@ class _Poll:
             news = await self.read(self.known)
         is_set_back = news.known.cursor < self.known.cursor
         self.known = news.known
-        if is_set_back:  # their cursors would pass over the alerts that get those numbers again
+        if is_set_back:
+            # The sequence has gone back, as after a database failover. The sockets' cursors would skip the
+            # alerts that reuse those numbers.
             await self._tell_all(lambda looker: looker.give_up())
-        # Also when nothing is new: each socket looks whether it may still be there.
+        # Deliver even if nothing is new, because that is when each socket rechecks its access.
         await self._tell_all(lambda looker: _deliver(looker, news))
 
     async def _tell_all(self, tell: Callable[[Looker], Awaitable[None]]) -> None:
@@ -148,7 +157,7 @@ class _Poll:
 
 
 async def _deliver(looker: Looker, news: News) -> None:
-    """Pass the news on; who could not be told is closed, and asks for what it has missed when it comes again."""
+    """Deliver `news`, and close the socket if that fails. The client catches up when it reconnects."""
     try:
         await looker.deliver(news)
     except Exception:
@@ -169,10 +178,10 @@ def _ear_of(loop: asyncio.AbstractEventLoop) -> push.Ear:
 
 
 async def look_on(classroom_id: uuid.UUID, looker: Looker) -> Watch:
-    """Let the looker be told of what comes from now on. Raises `TooMany`.
+    """Subscribe `looker` to the classroom's changes from now on. Raises `TooMany`.
 
-    What the looker reads afterwards includes everything that the watch knows, of alerts and of seats, so nothing
-    can fall between its own reading and what it is told.
+    Any state that the looker reads afterwards includes all alerts and seats that the watch already knows, so
+    no change can fall between that read and the updates.
     """
     key = (id(asyncio.get_running_loop()), classroom_id)
     watch = _watches.get(key)
@@ -190,7 +199,7 @@ async def look_on(classroom_id: uuid.UUID, looker: Looker) -> Watch:
 
 
 async def look_away(watch: Watch, looker: Looker) -> None:
-    """Forget the looker; the last one ends the watch."""
+    """Unsubscribe `looker`, and stop the watch if it was the last one."""
     if looker not in watch.lookers:
         return
     watch.lookers.discard(looker)

@@ -1,21 +1,27 @@
-"""The detection worker: reads what was stored, folds it, writes what was decided. One `step` at a time.
+"""The detection worker, which runs stored metrics through the detectors and writes their decisions.
 
-The fold is per classroom (usability.detection.classroom): class-wide signals and the alert budget need all
-pupils of a class in one place. So the stream is partitioned by classroom, a partition has one owner, and the
-classroom's row is locked while its alerts are numbered.
+Detection is a *fold*: a pure function (usability.detection.classroom) takes a classroom's state and some
+observations, and returns the new state and decisions. It works per classroom, because class-wide signals and
+the alert budget need all of a class's students in one place. The stream is therefore partitioned by
+classroom, each partition has one owner, and a classroom's row is locked while its alerts are numbered. A
+*room* is a classroom that the worker has loaded into memory. The caller drives the worker by calling
+`Worker.step` in a loop.
 
-What makes it safe to kill: decisions are a function of the stored rows and their receipts, they are written
-once by name and revision, and each transaction checks that the partition is still ours. A successor takes
-the last checkpoint, or nothing, reads the rows received since, comes to the same decisions and writes those
-that are missing. Redis only makes it quicker; without it rows are polled.
+The worker can be killed at any time. Decisions are a function of the stored rows and their receipt times,
+writes are idempotent by id and revision, and each transaction checks that the worker still owns the
+partition. A successor loads the last checkpoint (or starts empty), reads the rows received since, reaches the
+same decisions and writes those that are missing. Redis only reduces latency: without it, the worker polls the
+table.
 
-No class stalls the others. A step folds a bounded slice of what waits, shared out among the rooms, so leases
-are renewed in time whatever the backlog. Rooms that keep up are folded in every step; those that do not take turns in
-the time that is left, as sparse and heavy flows do in RFC 8290, 3. A room that is far behind leaves the stream and reads
-its rows page by page, so no overload fills the memory. A flood from one pupil is passed over (usability.floods), and an
-observation that a detector cannot take is left out alone.
+No classroom can stall the others. A step folds a bounded slice of the waiting rows, shared among the rooms,
+so leases are renewed in time whatever the backlog. Rooms that keep up are folded in every step, and the
+others take turns in the remaining time, like sparse and heavy flows in RFC 8290, section 3. A room that is
+far behind leaves the stream and pages through the table instead, which keeps memory bounded. A flood from one
+student is skipped (usability.floods), and if a detector fails on an observation, only that observation is
+dropped.
 
-Most classes of a city have no lesson at any one time. Such a room's clock is moved now and then, and nothing is read for it.
+Most classrooms of a city have no lesson at any given time. For those, the worker reads nothing and only
+advances the room's clock now and then.
 """
 
 from __future__ import annotations
@@ -56,55 +62,67 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("gaia.detection")
 
-# A row is visible some time after its receipt. The fold's clock runs behind by this, so that what was
-# received before a moment has nearly always arrived when the clock gets there.
+# A row becomes visible some time after its receipt. The fold's clock lags by this much, so that nearly every
+# row received before a given time has arrived when the clock reaches that time.
 LAG = dt.timedelta(milliseconds=200)
 STEP_EVERY_S = 0.1
 POLICIES_EVERY_S = 1.0
-# But the lessons of other classes: detection heeds one only LESSON_KNOWN_AFTER_MS after its beginning.
+# Lessons of other classrooms can be read less often than the rest of the policy, because detection only takes
+# one into account LESSON_KNOWN_AFTER_MS after it starts.
 LESSONS_EVERY_S = 10.0
-# Rooms that had something to fold within so long have their policies read together.
+# The policies of all rooms that had work within this time are read together.
 LATELY_S = 10.0
 CHECKPOINT_EVERY_S = 20.0
-# Of a room in which nothing happens; well within REBUILD.
+# The checkpoint interval of an idle room. It must stay well below REBUILD.
 QUIET_CHECKPOINT_EVERY_S = 600.0
 CURSOR_EVERY_S = 2.0
-# Rows of a room read at once: when it is set up, if that is all; else by page, and then the last seconds whole.
+# How many rows of a room are read at once. A room with fewer than FEW_ROWS to catch up on reads them when it
+# is set up. Otherwise it reads pages of PAGE_ROWS, and then the most recent seconds in one larger page.
 FEW_ROWS = 2_500
 PAGE_ROWS = 20_000
 LAST_PAGE_ROWS = 100_000
-# The most observations one step folds, all rooms together, and of one room at least. Smaller slices leave forty busy
-# classes less than they send meanwhile.
+# The most observations that one step folds across all rooms, and the smallest slice per room. With smaller
+# slices, forty busy classrooms would send rows faster than they are folded.
 STEP_ROWS = 8_000
 SLICE_AT_LEAST = 100
-# How long one step folds rooms that are behind, and how long it reads their pages. What comes for another room waits for it.
+# The time budget per step for folding rooms that are behind, and again for reading their pages. New rows of
+# other rooms are delayed by this much.
 TURNS_S = 0.1
-# Their slices are a step's rows shared among so many at most: each has its whole class unpacked and packed, however short.
+# Rooms that are behind split STEP_ROWS into at most this many slices. Every slice has a fixed cost, however
+# short it is: the state of the whole class is unpacked and packed again.
 TURNS_SHARING = 8
-# While so many wait, a room that is far behind, by so many, leaves the stream; and no more are read by page.
+# While BUSY_ROWS rows are waiting, a room with FAR_BEHIND_ROWS of them leaves the stream. No further pages
+# are read while the rooms that are paging hold BUSY_ROWS.
 BUSY_ROWS = 50_000
 FAR_BEHIND_ROWS = 5_000
-# With so many waiting all the same, every room leaves it that has more than a slice, and no other is set up.
+# If this many rows are waiting nonetheless, every room with more than a minimal slice leaves the stream, and
+# no further room is set up.
 WAITING_MAX = 250_000
-# Who has not read for so long stops, and is its own successor. The stream has dropped entries by then, and a sweep would
-# fetch all of them at once.
+# A worker that has not read for this long stops and starts afresh, like a successor. By then the stream has
+# dropped entries, and a sweep would fetch all of their rows at once.
 STOOD_STILL_S = KEEP_MS / 1000
-# But no more often: where each reading takes that long it would come to nothing else.
+# The minimum time between such restarts. If every read were that slow, the worker would do nothing but
+# restart.
 ANEW_EVERY_S = 300.0
-# The longest that one step brings rooms into memory, and how many at most.
+# The most time that one step spends loading rooms, and the most rooms it loads.
 SET_UP_S = 0.5
 SET_UP_ROOMS = 100
-# A class counts as in a lesson for so long after it has sent; longer than a take-over.
+# A classroom counts as being in a lesson for this long after it last sent a metric. This is longer than a
+# takeover.
 IN_A_LESSON = dt.timedelta(seconds=15)
-# A room whose state could not be folded at all is built again from its rows, but not at once.
+# How long to wait before rebuilding a room whose fold raised an exception.
 BROKEN_FOR_S = 30.0
-# A worker that cannot read the tables asks for no partition for so long: each try takes rooms from the others, unsaved.
+# A worker that cannot read the tables claims no partitions for this long. Each attempt takes rooms away from
+# the other workers, without a checkpoint.
 STAYS_AWAY_S = 30.0
-# A room begins anew no more often: while one web process is ahead of another, it seems set back all the time.
+# The minimum time between resets of a room after a backward clock jump. While one web process's clock is
+# ahead of another's, the clock appears to jump back all the time.
 SET_BACK_EVERY_S = 600.0
-# A room whose row is locked rests for as long as it has been so: a tap has it for a moment, an import for a minute.
+# The cap on the backoff of a room whose classroom row is locked. The room waits as long as the lock has
+# lasted so far: a teacher's action holds it for a moment, and a roster import for a minute.
 LOCKED_REST_MOST_S = 1.0
-# What was decided so long before the predecessor's clock stopped was written by it. The rest is known by name and revision.
+# Decisions made at least this long before the previous owner's watermark are assumed to be written already.
+# Later ones are written again and deduplicated by id and revision.
 REPEATED = dt.timedelta(seconds=60)
 BLOCK_MS = 100
 
@@ -127,14 +145,18 @@ FENCED = Counter("gaia_detection_fenced_total", "Writes refused because the part
 
 @dataclass(slots=True)
 class Room:
-    """One classroom in memory: the state that is written, and what has arrived since.
+    """One classroom in memory: its last committed state, and the rows that have arrived since.
 
-    `repeated_before`: up to there the predecessor had judged, while the room has not caught up with it.
-    `has_caught_up`: it has done so once since it was set up, and its stored cards were made those of its state.
-    `unread_after`: the id after which its next page begins; None while it follows the stream.
-    `left_stream_at`: when it last ceased to do so; until then it has had all that the stream has handed on.
-    `due_ms`: when time alone next changes its state. `worked_s`: when it last had anything to fold.
-    `left_behind_s`: when it had its last slice, if that left rows waiting.
+    - `repeated_before`: the previous owner's watermark, until the room has caught up. Earlier rows are
+      replays.
+    - `has_caught_up`: the room has caught up once since it was set up, and its stored alerts were reconciled
+      with its state.
+    - `unread_after`: the id after which its next page starts, or None while it follows the stream.
+    - `left_stream_at`: when it last left the stream. It has received everything that the stream delivered
+      before then.
+    - `due_ms`: when its state will next change through the passage of time alone.
+    - `worked_s`: when it last had anything to fold.
+    - `left_behind_s`: when it got its last slice, if that slice left rows waiting.
     """
 
     classroom_id: uuid.UUID
@@ -159,20 +181,20 @@ class Room:
 
     @property
     def had_since(self) -> dt.datetime | None:
-        """From which receipt on its next page may have rows that it got from the stream; None where it cannot."""
+        """The receipt time from which the next page may repeat rows from the stream, or None if it cannot."""
         if self.unread_after is None or self.left_stream_at is None:
             return None
         begins_at = moment_of(self.unread_after)
         return begins_at if begins_at <= self.left_stream_at + SETTLE else None
 
     def has_work(self, until_ms: int) -> bool:
-        """Whether a fold up to then would do more than move its clock."""
+        """Return whether folding up to `until_ms` would do more than advance the room's clock."""
         return bool(self.waiting) or self.unread_after is not None or self.due_ms <= until_ms
 
 
 @dataclass(frozen=True, slots=True)
 class Folded:
-    """A room after one slice: its new state, what was decided on the way, what still waits."""
+    """The uncommitted result of folding one slice: the room's new state, the decisions and the remaining rows."""
 
     room: Room
     state: ClassroomState
@@ -182,14 +204,15 @@ class Folded:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether nothing is left to fold or to read by page."""
+        """Whether the room has no rows left to fold and no pages left to read."""
         return not self.waiting and self.room.unread_after is None
 
 
 class Worker:
-    """Detects in the partitions it holds. `clock` gives the present, an aware datetime; `sweeper`: see `StoredStream`.
+    """A worker that runs detection for the partitions it owns.
 
-    Any database error drops everything held in memory: the next step sets it up again from the rows.
+    `clock` returns the current time as an aware datetime. For `sweeper`, see `StoredStream`. Any database
+    error discards all in-memory state, and the next step rebuilds it from the database.
     """
 
     def __init__(
@@ -216,7 +239,10 @@ class Worker:
         self._read_s = monotonic_s()
 
     def step(self) -> bool:
-        """Do what is due; whether there was work. Raises django.db.Error after forgetting all state."""
+        """Do whatever is due and return whether there was work.
+
+        Raises django.db.Error after discarding all state.
+        """
         try:
             return self._step()
         except Fenced as fenced:
@@ -225,7 +251,8 @@ class Worker:
             self.forget()
             return True
         except ProgrammingError:
-            # Tables of another version, as before `migrate`. Each try renews the leases, as if the classes were tended.
+            # The schema is of another version, as before `migrate`. Give up the partitions, or each retry
+            # would renew the leases and the classrooms would appear to be served.
             self.forget()
             self._renewed_s = self._monotonic_s() + STAYS_AWAY_S
             ownership.release(self.name)
@@ -235,7 +262,7 @@ class Worker:
             raise
 
     def forget(self) -> None:
-        """Drop what is in memory; rows and leases stay, and the next step begins from them."""
+        """Discard the in-memory state. Stored rows and leases remain, and the next step starts from them."""
         self.held, self.rooms, self._to_set_up = {}, {}, {}
         for gauge in (HELD, ROOMS, WAITING):
             gauge.set(0)
@@ -243,10 +270,10 @@ class Worker:
         self._renewed_s, self._read_s = float("-inf"), self._monotonic_s()
 
     def stop(self) -> None:
-        """Save where it stands and let everything go. A room that has another owner by now is saved by that one."""
+        """Checkpoint the rooms and release all partitions. A room that already has a new owner is skipped."""
         soon_s = self._monotonic_s() + CHECKPOINT_EVERY_S
         for room in self.rooms.values():
-            if room.checkpoint_due_s <= soon_s:  # in the others nothing has happened since they were saved
+            if room.checkpoint_due_s <= soon_s:  # the other rooms are unchanged since their checkpoint
                 with contextlib.suppress(Fenced):
                     self._save(room)
         ownership.release(self.name)
@@ -254,7 +281,7 @@ class Worker:
         self._stream.close()
 
     def classrooms_at_work(self, within_s: float) -> list[uuid.UUID]:
-        """Those that had anything to fold within so long. Any thread may ask."""
+        """Return the classrooms that had anything to fold in the last `within_s` seconds. Thread-safe."""
         since_s = self._monotonic_s() - within_s
         return [one for one, room in self.rooms.copy().items() if room.worked_s >= since_s]
 
@@ -268,7 +295,8 @@ class Worker:
             return True
         self._read_s = self._monotonic_s()
         rows = self._read(self._clock())
-        if self._stop_if_stood_still():  # also just before the read, which cannot know of that
+        if self._stop_if_stood_still():
+            # The stall may also have come just before the read, which cannot detect it.
             return True
         is_behind = any(room.left_behind_s is not None for room in self._awake())
         if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
@@ -280,7 +308,7 @@ class Worker:
         return bool(rows) or has_written or is_behind
 
     def _stop_if_stood_still(self) -> bool:
-        """Whether it did; the next step begins anew."""
+        """Stop if the worker has stalled, so that the next step starts afresh. Return whether it stopped."""
         has_stood_still = self._monotonic_s() - self._read_s > self._stood_still_s
         if not (has_stood_still and self._is_due("_anew_s", ANEW_EVERY_S)):
             return False
@@ -295,7 +323,7 @@ class Worker:
         setattr(self, what, at_s)
         return True
 
-    # ------------------------------------------------------------ who holds what
+    # ------------------------------------------------------------ partitions and room set-up
 
     def _renew(self, now: dt.datetime) -> None:
         held = ownership.renew(self.name, self.held.keys(), now=now)
@@ -321,9 +349,9 @@ class Worker:
         return holding.epoch if holding else None
 
     def _set_up_next(self, now: dt.datetime) -> None:
-        """Bring rooms that are ours into memory, as many as a step has time and room for.
+        """Load rooms of the owned partitions into memory, within the step's limits on time and waiting rows.
 
-        Of many, those first that are in a lesson.
+        If there are too many for one step, classrooms that are in a lesson go first.
         """
         at_s = self._monotonic_s()
         due = [one for one, after_s in self._to_set_up.items() if after_s <= at_s]
@@ -349,9 +377,10 @@ class Worker:
         policy: RoomPolicy,
         now: dt.datetime,
     ) -> None:
-        """The room as its predecessor left it, with what was received since waiting to be folded, if that is little.
+        """Load a room from its checkpoint, and queue the rows received since if there are only a few.
 
-        The first page of much takes as long as any, and the rooms that are not set up yet would wait for it.
+        A larger backlog is left for `_catch_up`. Reading its first page here would delay the rooms that are
+        not set up yet.
         """
         state = _decoded(RoomCheckpoint.objects.filter(classroom=classroom_id).first(), now)
         if state is None:
@@ -380,7 +409,7 @@ class Worker:
             self._stream.mark_seen(rows, now)
             room.waiting, room.unread_after = rows, None
 
-    # ------------------------------------------------------------ rows to rooms
+    # ------------------------------------------------------------ reading rows
 
     def _waiting(self) -> int:
         return sum(len(room.waiting) for room in self.rooms.values())
@@ -390,7 +419,7 @@ class Worker:
         return [room for room in self.rooms.values() if room.rests_until_s <= at_s]
 
     def _catch_up(self, now: dt.datetime) -> None:
-        """Read the next pages of rooms that are behind, as many as a step has time for and folds: they take turns."""
+        """Read the next page of rooms that are behind, in turn, until the step's time or row budget is used up."""
         behind = [room for room in self.rooms.values() if room.unread_after is not None]
         if sum(len(room.waiting) for room in behind) >= BUSY_ROWS:
             return
@@ -402,10 +431,10 @@ class Worker:
                 return
 
     def _read_page(self, room: Room, now: dt.datetime) -> None:
-        """After the last page the room follows the stream.
+        """Read the room's next page of rows. After its last page, the room follows the stream.
 
-        Commits of the last seconds overtake each other, so a page that reaches them goes on to the end: the stream
-        finds what appears there later, another page would not.
+        Rows of the last few seconds can commit out of id order. A page that reaches that period therefore
+        continues to the end: the stream will find a row that commits late, but a later page would skip it.
         """
         for most in (PAGE_ROWS, LAST_PAGE_ROWS):
             rows = _unread(room, now, most)
@@ -417,9 +446,9 @@ class Worker:
         room.paged_s = self._monotonic_s()
 
     def _read(self, now: dt.datetime) -> list[StreamRow]:
-        """What is new, sorted into the rooms that follow the stream.
+        """Read new rows, queue them in the rooms that follow the stream, and return them.
 
-        Other rooms miss nothing: what is handed on here is stored, and is read with their pages.
+        The other rooms miss nothing, because every row is stored and they will read it in a page.
         """
         following = {one: room for one, room in self.rooms.items() if room.unread_after is None}
         has_work = any(room.waiting for room in self._awake())
@@ -439,7 +468,7 @@ class Worker:
         return rows
 
     def _prepare(self, working: list[Room], now: dt.datetime) -> None:
-        """These are about to be folded: by a policy that is fresh, anew if the clock was set back, and to be saved soon."""
+        """Before a fold, schedule checkpoints, handle a backward clock jump and refresh stale policies."""
         at_s = self._monotonic_s()
         for room in working:
             room.worked_s = at_s
@@ -450,13 +479,14 @@ class Worker:
         stale = [room.classroom_id for room in working if at_s - room.policy_read_s >= POLICIES_EVERY_S]
         if not stale:
             return
-        # Between two readings for all, one that wakes is read alone: when lessons begin, each step has such a one.
+        # Refresh all recently active rooms together, but at most once per interval. In between, read only the
+        # rooms that have just become active: when lessons start, every step has one.
         if self._is_due("_policies_s", POLICIES_EVERY_S):
             stale = self.classrooms_at_work(LATELY_S)
         self._read_policies({one: self.rooms[one] for one in stale}, now, at_s)
 
     def _read_policies(self, rooms: Mapping[uuid.UUID, Room], now: dt.datetime, at_s: float) -> None:
-        """A room whose class is gone is dropped."""
+        """Reload the policies of `rooms`, and drop any room whose classroom no longer exists."""
         recent = {
             one: room.policy.controls
             for one, room in rooms.items()
@@ -474,9 +504,10 @@ class Worker:
     # ------------------------------------------------------------ folding and writing
 
     def _fold(self, now: dt.datetime, until_ms: int) -> bool:
-        """Fold a slice of each room, and its time up to `until_ms`; write what was decided. Whether there was any.
+        """Fold a slice of each room, up to `until_ms`, and write the decisions. Return whether there were any.
 
-        A room takes its new state only after the commit. One that could not be written folds the same slice again.
+        A room adopts its new state only after the commit. If its decisions could not be written, it folds the
+        same slice again.
         """
         awake = self._awake()
         working = [room for room in awake if room.has_work(until_ms)]
@@ -505,9 +536,10 @@ class Worker:
         return any(one.decisions for one in folded)
 
     def _in_turn(self, rooms: list[Room]) -> Iterator[Room]:
-        """All that keep up; then, for as long as there is time, those that are behind, the longest without a slice first.
+        """Yield the rooms that keep up, then those that are behind, longest waiting first, while time remains.
 
-        Of those that were found locked one is tried: its slice may be folded in vain, and an import locks many.
+        Of the lagging rooms whose classroom row was found locked, only one is tried. Its slice may be folded
+        in vain, and a roster import locks many classrooms at once.
         """
         behind = [room for room in rooms if room.left_behind_s is not None]
         free = [room for room in behind if room.locked_since_s is None]
@@ -521,7 +553,7 @@ class Worker:
                 return
 
     def _write(self, folded: list[Folded], partitions: set[int], now: dt.datetime) -> list[Folded]:
-        """Write the decisions and how far these partitions are judged, in one transaction; the rooms that may go on."""
+        """Write the decisions and the partitions' watermarks in one transaction. Return the results to adopt."""
         decided = {one.room.classroom_id: one.decisions for one in folded if one.decisions}
         with ownership.fenced(self.name, [self.held[number] for number in partitions]):
             written = decisions.write(decided, now=now) if decided else ()
@@ -539,9 +571,12 @@ class Worker:
         locked.rests_until_s = at_s + min(at_s - locked.locked_since_s, LOCKED_REST_MOST_S)
 
     def _judged_until(self, partition: int, after: Mapping[uuid.UUID, int]) -> dt.datetime:
-        """How far all rooms of a partition are judged; `after` has the clocks that are about to be written.
+        """Return a partition's watermark: the earliest clock of its rooms.
 
-        A successor takes what is older for written, so a room that is not in memory yet holds it back.
+        `after` has the clocks about to be written.
+
+        A successor assumes that older decisions are written, so a room that is not loaded yet holds the
+        watermark back.
         """
         if any(_partition(one) == partition for one in self._to_set_up):
             return self.held[partition].judged_until or from_ms(0)
@@ -554,7 +589,7 @@ class Worker:
         )
 
     def _fold_room(self, room: Room, now_ms: int, most: int) -> Folded | None:
-        """The room after the next slice; None where its state can no longer be folded: it is built again."""
+        """Fold the room's next slice. If that raises, schedule the room to be rebuilt and return None."""
         try:
             return _folded(room, now_ms, most)
         except Exception:
@@ -566,7 +601,7 @@ class Worker:
             return None
 
     def _checkpoint(self) -> None:
-        """Save one room whose turn it is: one a step spreads the work."""
+        """Checkpoint the most overdue room, if any. Saving one per step spreads the load."""
         at_s = self._monotonic_s()
         due = min(self.rooms.values(), key=attrgetter("checkpoint_due_s"), default=None)
         if due is not None and due.checkpoint_due_s <= at_s:
@@ -591,7 +626,7 @@ class Worker:
 
     def _tell_backlog(self, now: dt.datetime) -> None:
         oldest_ms = min((room.state.clock_ms for room in self.rooms.values()), default=to_ms(now))
-        # A room that is built anew has no clock before its first page.
+        # The cap is for a room that is being rebuilt, whose clock is unset until its first page.
         backlog_s = min(max(0.0, now.timestamp() - oldest_ms / 1000), REBUILD.total_seconds())
         BACKLOG.set(backlog_s)
         ROOMS.set(len(self.rooms))
@@ -612,13 +647,14 @@ def _unread(room: Room, now: dt.datetime, limit: int, *, any_of_them: bool = Fal
 
 
 def _folded(room: Room, now_ms: int, most: int) -> Folded:
-    """The room with some `most` observations received first, at the moment of the last of them, or at `now_ms`.
+    """Fold about `most` of the room's earliest waiting rows.
 
-    Receipts after `now_ms`, of a clock that runs ahead, do not hold it back. The result does not depend on
-    how what waits is divided: the fold passes through every receipt.
+    The clock advances to `now_ms` or, if more rows remain, only to the last receipt time in the slice. Rows
+    received after `now_ms`, by a clock that runs ahead, do not hold it back. The result does not depend on
+    how the rows are sliced, because the fold steps through every receipt time.
     """
-    waiting = sorted(room.waiting, key=attrgetter("id"))  # an id begins with the receipt
-    if len(waiting) > most:  # the order within one millisecond is the fold's to find
+    waiting = sorted(room.waiting, key=attrgetter("id"))  # an id starts with the receipt time
+    if len(waiting) > most:  # never split a millisecond: the fold orders the rows within it
         most = bisect_right(waiting, waiting[most - 1].received_ms, key=attrgetter("received_ms"))
     now_slice, later = waiting[:most], waiting[most:]
     until_ms = now_ms
@@ -633,8 +669,10 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
     )
     state = room.state
     if room.repeated_before is not None:
-        # A rebuilt beginning can only differ from what was at the far end of the look-back; this keeps it out. By the
-        # clock, not by a decision's own time: that of a late answer is old, and nobody has written it.
+        # Replay the period that the previous owner has written, and discard its decisions. A rebuilt state
+        # can differ from the original only at the start of the look-back, and this keeps such differences out
+        # of the database. The cut is by the fold's clock, not by each decision's own time: a decision about a
+        # late answer has an old time, but has not been written.
         written_ms = min(until_ms, to_ms(room.repeated_before - REPEATED))
         written = bisect_right(now_slice, written_ms, key=attrgetter("received_ms"))
         state, _ = step(state, map(observation_of, now_slice[:written]), now_ms=written_ms)
@@ -646,7 +684,10 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
 
 
 def _amended(folded: list[Folded]) -> list[Folded]:
-    """With the amends of the rooms that catch up just now. Also after a checkpoint: it may be of a rebuild half done."""
+    """Add reconciling decisions (`decisions.amends`) for the rooms that have just caught up for the first time.
+
+    This also applies to a room loaded from a checkpoint, which may have been saved halfway through a rebuild.
+    """
     states = {
         one.room.classroom_id: one.state for one in folded if one.is_up_to_date and not one.room.has_caught_up
     }
@@ -657,7 +698,7 @@ def _amended(folded: list[Folded]) -> list[Folded]:
 
 
 def _is_set_back(room: Room, now: dt.datetime) -> bool:
-    """Whether the room's clock is so far ahead that all which comes would be too late for it."""
+    """Return whether the room's clock is so far ahead of real time that every new row would count as too late."""
     limit_ms = room.state.clock_ms - CLOCK_AHEAD // dt.timedelta(milliseconds=1)
     return (
         to_ms(now) < limit_ms
@@ -667,14 +708,14 @@ def _is_set_back(room: Room, now: dt.datetime) -> bool:
 
 
 def _tell_left_out(room: Room, left_out: room_fold.LeftOut) -> None:
-    """Say to the operator, and to nobody else, that a detector failed on an observation."""
+    """Log and count a detector's failure on an observation. Only the operator is told."""
     LEFT_OUT.inc()
     about = {"classroom": str(room.classroom_id), "metric_type": left_out.metric_type}
     log.error("observation_left_out", extra={**about, "error": left_out.error})
 
 
 def _decoded(checkpoint: RoomCheckpoint | None, now: dt.datetime) -> ClassroomState | None:
-    """The state of a checkpoint that can be used: of the present detectors, not older than a rebuild, not of a time to come."""
+    """Return a checkpoint's state, or None if it is older than `REBUILD`, in the future or from other detectors."""
     if checkpoint is None or not to_ms(now - REBUILD) <= checkpoint.clock_ms <= to_ms(now + CLOCK_AHEAD):
         return None
     try:
@@ -684,6 +725,6 @@ def _decoded(checkpoint: RoomCheckpoint | None, now: dt.datetime) -> ClassroomSt
         return None
 
 
-@cache  # asked of every class once a second
+@cache  # called for every classroom once a second
 def _partition(classroom_id: uuid.UUID) -> int:
     return partition_of(classroom_id=str(classroom_id), student_id="")
