@@ -68,10 +68,10 @@ NAMED_VERSION = 5
 _KEPT_DETAILS = ("delay_s", "asked_again_at", "interrupted_at")
 
 DECISIONS = Counter("gaia_detection_decisions_total", "Decisions of detection that were written", ["kind"])
-REFUSED = Counter("gaia_detection_refused_total", "Decisions that PostgreSQL refused, left out alone")
+REFUSED = Counter("gaia_detection_refused_total", "Decisions dropped because PostgreSQL rejected them")
 DELAY = Histogram(
     "gaia_detection_delay_seconds",
-    "From the moment an alert was due to its row",
+    "Time from when an alert was due until it was written",
     buckets=(0.1, 0.25, 0.5, 0.75, 1, 1.25, 1.5, 2, 3, 5, 10, 30),
 )
 

@@ -22,7 +22,7 @@ WINDOW_S = 60.0
 ROWS_A_WINDOW = 10_000
 
 FLOODS = Counter(
-    "gaia_detection_floods_total", "Minutes in which one pupil sent more of one type than is read"
+    "gaia_detection_floods_total", "Times a pupil reached the per-minute limit for one metric type"
 )
 
 

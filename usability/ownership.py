@@ -85,7 +85,7 @@ def fenced(name: str, holdings: Collection[Holding]) -> Iterator[None]:
         epochs = dict(cursor.fetchall())
         for one in holdings:
             if epochs.get(one.partition) != one.epoch:
-                raise Fenced(f"partition {one.partition} has another owner than {name} of epoch {one.epoch}")
+                raise Fenced(f"partition {one.partition} is no longer owned by {name} at epoch {one.epoch}")
         yield
 
 

@@ -77,23 +77,23 @@ def _opened(path: Path) -> Iterator[TextIO]:
         with _open(path) as lines:
             yield lines
     except (UnicodeDecodeError, EOFError, zlib.error) as error:
-        raise RecordingError(f"expected a text in UTF-8, plain or gzipped whole: {error}") from error
+        raise RecordingError(f"expected UTF-8 text, plain or as a complete gzip file: {error}") from error
 
 
 def _sequence(group: list[str], number: int) -> Sequence:
     if len(group) < LINES_A_STUDENT:
-        raise RecordingError(f"line {number}: expected four lines a student, found {len(group)}")
+        raise RecordingError(f"line {number}: expected four lines per student, found {len(group)}")
     head, items, skills, marks = (_fields(line) for line in group)
     if not head:
         raise RecordingError(f"line {number}: expected the index of a student, found nothing")
     if len(skills) != len(marks) or (items and len(items) != len(marks)):
         raise RecordingError(
-            f"line {number}: expected as many problems, skills and marks, "
+            f"line {number}: expected equal numbers of problems, skills and results, "
             f"found {len(items)}, {len(skills)} and {len(marks)}"
         )
     if not set(marks) <= {"0", "1"}:
         raise RecordingError(
-            f"line {number + 3}: expected marks 0 and 1, found {min(set(marks) - {'0', '1'})!r}"
+            f"line {number + 3}: expected only results 0 and 1, found {min(set(marks) - {'0', '1'})!r}"
         )
     attempts = (
         Attempt(item, skill, mark == "1")
@@ -111,10 +111,10 @@ def _metric(line: str, number: int) -> dict[str, Any]:
         metric = json.loads(line)
     except (ValueError, RecursionError) as error:
         raise RecordingError(
-            f"line {number}: expected a metric as JSON, one a line, found {error}"
+            f"line {number}: expected a metric as JSON, one per line, found {error}"
         ) from error
     if not isinstance(metric, dict):
         raise RecordingError(f"line {number}: expected a JSON object, found {type(metric).__name__}")
     if isinstance(metric.get("student_id"), list | dict):
-        raise RecordingError(f"line {number}: expected a text as student_id")
+        raise RecordingError(f"line {number}: expected a string as student_id")
     return metric

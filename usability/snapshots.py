@@ -74,7 +74,7 @@ def take_snapshot(
     ValueError unless the window ends after it starts.
     """
     if window_end <= window_start:
-        raise ValueError(f"the window ends at {window_end}, before or when it begins ({window_start})")
+        raise ValueError(f"the window must end after it begins ({window_start}), but ends at {window_end}")
     pupils = pupils_of(classroom.pk)
     totals = totals_of(pupils, since=window_start, until=window_end, app_name=app_name, within=[classroom.pk])
     here = Q(Q(classroom=classroom) | Q(classroom=None), student_id__in=pupils, app_name=app_name)

@@ -132,13 +132,15 @@ STEP_SECONDS = Histogram(
     buckets=(0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 5),
 )
 HELD = Gauge("gaia_detection_partitions", "Partitions this worker holds")
-BACKLOG = Gauge("gaia_detection_backlog_seconds", "How far the fold's clock is behind now")
+BACKLOG = Gauge("gaia_detection_backlog_seconds", "How far detection lags behind real time")
 ROOMS = Gauge("gaia_detection_rooms", "Classes this worker has in memory")
-WAITING = Gauge("gaia_detection_waiting_rows", "Metrics that were read and wait to be folded")
-REBUILDS = Counter("gaia_detection_rebuilds_total", "Rooms set up again", ["source"])
-LEFT_OUT = Counter("gaia_detection_left_out_total", "Observations a detector failed on, left out alone")
+WAITING = Gauge("gaia_detection_waiting_rows", "Metrics that were read and are waiting for detection")
+REBUILDS = Counter(
+    "gaia_detection_rebuilds_total", "Classes whose detection state was loaded or rebuilt", ["source"]
+)
+LEFT_OUT = Counter("gaia_detection_left_out_total", "Observations dropped because a detector failed on them")
 BROKEN = Counter(
-    "gaia_detection_broken_rooms_total", "Rooms whose state could not be folded, to be built again"
+    "gaia_detection_broken_rooms_total", "Classes whose detection failed and whose state is rebuilt"
 )
 FENCED = Counter("gaia_detection_fenced_total", "Writes refused because the partition had another owner")
 

@@ -205,8 +205,8 @@ def test_resampling_is_by_student_and_repeatable():
     ("text", "words"),
     [
         ("1,2\n3\n4\n", "line 1: expected four lines"),
-        ("1\n1,2\n3\n1\n", "expected as many problems, skills and marks, found 2, 1 and 1"),
-        ("1\n\n3\n7\n", "line 4: expected marks 0 and 1, found '7'"),
+        ("1\n1,2\n3\n1\n", "expected equal numbers of problems, skills and results, found 2, 1 and 1"),
+        ("1\n\n3\n7\n", "line 4: expected only results 0 and 1, found '7'"),
         ("\n1\n3\n1\n", "expected the index of a student"),
     ],
 )
@@ -271,7 +271,7 @@ def test_metrics_are_read_line_by_line_and_broken_lines_are_named(tmp_path):
     with pytest.raises(RecordingError, match="line 2: expected a JSON object, found list"):
         list(read_metrics(path))
     path.write_text('{"student_id": []}\n')
-    with pytest.raises(RecordingError, match="line 1: expected a text as student_id"):
+    with pytest.raises(RecordingError, match="line 1: expected a string as student_id"):
         list(read_metrics(path))
     for broken in ("{\n", "[" * 100_000):
         path.write_text(broken)
@@ -284,7 +284,7 @@ def test_a_json_list_is_not_taken_for_sequences(tmp_path):
     path.write_text('[\n{"a": 1}\n]\n')
 
     assert not is_sequence_file(path)
-    with pytest.raises(RecordingError, match="line 1: expected a metric as JSON, one a line"):
+    with pytest.raises(RecordingError, match="line 1: expected a metric as JSON, one per line"):
         list(read_metrics(path))
 
 

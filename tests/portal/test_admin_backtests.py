@@ -85,7 +85,7 @@ def test_a_back_test_is_asked_for_run_and_shown(operator, classroom, wrong_answe
     [
         ("classrooms", [], "This field is required"),
         ("since", "yesterday", "Enter a valid date/time"),
-        ("since", "2020-01-01T00:00", "at most 92 days before until"),
+        ("since", "2020-01-01T00:00", "must be at most 92 days before the end"),
         ("until", "2020-01-01T00:00", "must be after since"),
         ("changes", "error_streek.warn=4", "error_streek is not a detector"),
         ("changes", "error_streak.warn=-4", "error_streak.warn"),
@@ -155,7 +155,7 @@ def test_too_many_that_wait_are_refused_with_the_reason(operator, classroom, wro
 
     page = operator.post(reverse(ADD), asked(classroom, wrong_answers), follow=True).content.decode()
 
-    assert "10 back-tests wait already" in page
+    assert "10 back-tests are already queued" in page
     assert BackTest.objects.count() == 10
 
 

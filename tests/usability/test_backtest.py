@@ -404,14 +404,14 @@ def test_a_wrong_change_is_refused_by_its_name(room, lesson, change, said):
 
 
 def test_a_budget_is_not_tried_for_one_app_as_it_is_the_classs(room, lesson):
-    with pytest.raises(WishError, match=r"budget\.burst: holds for a whole class"):
+    with pytest.raises(WishError, match=r"budget\.burst: applies to a whole class"):
         wish_for(room, lesson, "budget.burst=1", app_name=APP)
 
 
 def test_all_classes_are_not_cut_short_without_a_word(room, other_room, begin, monkeypatch):
     monkeypatch.setattr("usability.backtest.wish.CLASSES_MOST", 1)
 
-    with pytest.raises(WishError, match="all are more than 1 classes"):
+    with pytest.raises(WishError, match="there are more than 1 classes"):
         make_wish(classrooms=["all"], since=begin, until=begin + MINUTE)
 
 
@@ -480,7 +480,7 @@ def test_the_command_names_an_app_whose_own_profile_the_candidate_does_not_reach
 
 
 def test_the_command_names_the_option_that_is_wrong(room):
-    with pytest.raises(CommandError, match=r"--since: a time such as") as refused:
+    with pytest.raises(CommandError, match=r"--since: expected a time such as") as refused:
         command("--classroom", str(room.pk), "--since", "yesterday", "--set", "nothing.here=1")
 
     assert "--set: nothing.here" in str(refused.value)
@@ -500,7 +500,7 @@ def test_the_command_saves_what_it_tried(room, lesson):
 def test_nothing_is_saved_for_an_app_of_which_nothing_was_tried(room, lesson):
     asked = ("--classroom", "all", "--set", "episodes.hold_s=120", "--save", "active")
 
-    with pytest.raises(CommandError, match="--app: no metric of 'fraction-lab'"):
+    with pytest.raises(CommandError, match="--app: no metrics from 'fraction-lab'"):
         command(*asked, "--app", "fraction-lab")
     command(*asked, "--app", APP)
 

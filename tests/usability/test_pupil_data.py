@@ -163,7 +163,7 @@ def test_the_export_goes_into_a_new_file_that_only_its_owner_reads(kept, tmp_pat
 
     assert path.stat().st_mode & 0o777 == 0o600
     assert len(path.read_text().splitlines()) == sum(ABOUT_P0.values())
-    with pytest.raises(CommandError, match="cannot be made"):
+    with pytest.raises(CommandError, match="cannot be created"):
         call_command("pupil", "export", "p0", "--output", str(path))
 
 
@@ -229,7 +229,7 @@ def test_an_empty_pseudonym_is_no_pupil(db, words):
         kind="activity_profile", owner_key="0" * 32, document_id="d", content=b"", updated_at=timezone.now()
     )
 
-    with pytest.raises(CommandError, match="Nothing is kept"):
+    with pytest.raises(CommandError, match="No data is stored"):
         call_command("pupil", *words)
 
     assert XapiDocument.objects.exists()

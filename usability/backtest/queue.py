@@ -32,7 +32,7 @@ KEPT = dt.timedelta(days=180)
 def ask(wish: Wish, *, who: Any) -> BackTest:
     """Queue a back-test. Raises `Conflict` if too many are unfinished."""
     if BackTest.objects.filter(state__in=[RunState.QUEUED, RunState.RUNNING]).count() >= UNFINISHED_MOST:
-        raise Conflict(f"{UNFINISHED_MOST} back-tests wait already. Ask again when some are done.")
+        raise Conflict(f"{UNFINISHED_MOST} back-tests are already queued. Try again when some have finished.")
     return BackTest.objects.create(created_by=person(who), wish=wish.as_json())
 
 
@@ -61,7 +61,7 @@ def run_next(*, processes: int) -> bool:
     except Exception as error:
         # One failed back-test must not end the loop. The row records the failure, and the log the cause.
         log.exception("backtest_failed", extra={"backtest": str(row.pk)})
-        _end(row, RunState.FAILED, error=f"It ended with {type(error).__name__}; the log has more.")
+        _end(row, RunState.FAILED, error=f"The back-test failed with {type(error).__name__}. See the log.")
     else:
         _end(row, RunState.DONE, result=result, metrics_total=total, metrics_done=total)
         erase_late_examples(result)
@@ -88,7 +88,9 @@ def _fail_silent(now: dt.datetime) -> int:
     """
     silent = BackTest.objects.filter(state=RunState.RUNNING, updated_at__lt=now - SILENT)
     return silent.update(
-        state=RunState.FAILED, ended_at=now, error="It was interrupted: its process has gone. Ask again."
+        state=RunState.FAILED,
+        ended_at=now,
+        error="The back-test was interrupted because its process ended. Start it again.",
     )
 
 

@@ -97,12 +97,14 @@ def make_wish(
     if since >= until:
         errors.append(("until", f"must be after since ({since.isoformat()}), not {until.isoformat()}"))
     elif until - since > LONGEST:
-        errors.append(("since", f"at most {LONGEST.days} days before until: metrics are not kept longer"))
+        errors.append(
+            ("since", f"must be at most {LONGEST.days} days before the end: metrics are not kept longer")
+        )
     stored = _stored_profile(profile, errors) if profile and profile not in PRESETS else None
     parsed = _changes(changes, errors)
     if app_name:
         errors += [
-            ("set", f"{name}: holds for a whole class, not for one app")
+            ("set", f"{name}: applies to a whole class and cannot be set for one app")
             for name, _ in parsed
             if name.partition(".")[0] in OF_CLASS
         ]
@@ -124,10 +126,10 @@ def _classrooms(given: Iterable[str], errors: list[tuple[str, str]]) -> list[uui
     if asked == ["all"]:
         found = Classroom.objects.filter(is_archived=False).order_by("pk").values_list("pk", flat=True)
         if found.count() > CLASSES_MOST:
-            errors.append(("classroom", f"all are more than {CLASSES_MOST} classes: name those to be tried"))
+            errors.append(("classroom", f"there are more than {CLASSES_MOST} classes: name the ones to test"))
         return list(found[:CLASSES_MOST])
     if not asked:
-        errors.append(("classroom", "at least one class, or all"))
+        errors.append(("classroom", "name at least one class, or all"))
     if len(asked) > CLASSES_MOST:
         errors.append(("classroom", f"at most {CLASSES_MOST} classes, not {len(asked)}"))
         return []

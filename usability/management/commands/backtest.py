@@ -131,7 +131,7 @@ class Command(BaseCommand):
         if options["save"]:
             if wish.app_name and not result["metrics"]:
                 raise CommandError(
-                    f"--app: no metric of {wish.app_name!r} in these classes and this time. Nothing was saved."
+                    f"--app: no metrics from {wish.app_name!r} in these classes and this period. Nothing was saved."
                 )
             result["saved"] = self._save(wish, options["save"], is_for_all="all" in options["classroom"])
         self.stdout.write(json.dumps(result) if options["json"] else in_words(result))
@@ -184,7 +184,7 @@ def _moment(field: str, text: str | None, errors: list[tuple[str, str]]) -> dt.d
     if day is not None:
         found = dt.datetime.combine(day, dt.time(), dt.UTC)
     if found is None:
-        errors.append((field, f"a time such as 2026-11-24T08:00:00Z or a date, not {text!r}"))
+        errors.append((field, f"expected a time such as 2026-11-24T08:00:00Z or a date, not {text!r}"))
         return None
     return found if found.tzinfo else found.replace(tzinfo=dt.UTC)
 

@@ -50,7 +50,7 @@ class Command(BaseCommand):
             else:
                 self._erase(options["student_id"], is_sure=options["yes"])
         except NotFound as error:
-            raise CommandError(f"Nothing is kept about a pupil {options['student_id']!r}.") from error
+            raise CommandError(f"No data is stored about pupil {options['student_id']!r}.") from error
 
     def _export(self, student_id: str, output: Path | None) -> None:
         lines = services.export_pupil(student_id, who=None)
@@ -68,7 +68,7 @@ class Command(BaseCommand):
         try:
             output.touch(mode=0o600, exist_ok=False)
         except OSError as error:
-            raise CommandError(f"{output}: cannot be made ({error.strerror}).") from error
+            raise CommandError(f"{output}: cannot be created ({error.strerror}).") from error
         try:
             with output.open("wb") as file:
                 file.writelines(lines)
@@ -82,11 +82,11 @@ class Command(BaseCommand):
                 raise CommandError(
                     "Cannot ask for confirmation without a terminal: pass --yes. Nothing was changed."
                 )
-            if input(f"Type {student_id} to erase all that is kept about this pupil: ") != student_id:
+            if input(f"Type {student_id} to erase all the data stored about this pupil: ") != student_id:
                 raise CommandError("That is not the pupil's id. Nothing was changed.")
         erased: Counter[str] = Counter()
         for kind, count in services.erase_pupil(student_id, who=None):
             erased[kind] += count
         self.stdout.write(
-            ", ".join(f"{kind} {count}" for kind, count in erased.items() if count) or "nothing left"
+            ", ".join(f"{kind} {count}" for kind, count in erased.items() if count) or "nothing left to erase"
         )
