@@ -64,7 +64,7 @@ class ClassroomConsumer(Socket):
     async def connect(self) -> None:
         """Accept the socket, and only then close it if it is refused: a rejected handshake carries no close code."""
         self._held: list[News] | None = []
-        self._telling = asyncio.Lock()
+        self._send_lock = asyncio.Lock()
         # What each sent card looked like, for as long as its alert is unattended.
         self._standing: dict[uuid.UUID, tuple[object, ...]] = {}
         self._is_polling, self._beat_s = False, time.monotonic()
@@ -102,7 +102,7 @@ class ClassroomConsumer(Socket):
         await self.say({"type": "hello", "cursor": self._cursor, "state": state_json(picture)})
         if is_known:
             await self._catch_up(picture.cursor)
-        async with self._telling:
+        async with self._send_lock:
             held, self._held = self._held or [], None
             for news in held:
                 await self._tell(news)
@@ -125,7 +125,7 @@ class ClassroomConsumer(Socket):
 
     async def deliver(self, news: News) -> None:
         """Send or buffer an update, in order. Close the socket if the caller has lost access."""
-        async with self._telling:
+        async with self._send_lock:
             if not await self._may_stay(CHECK_QUIET_EVERY_S if news.is_empty else CHECK_EVERY_S):
                 await self.close(NOT_ALLOWED)
             elif self._held is None:
@@ -187,7 +187,7 @@ class ClassroomConsumer(Socket):
 
     def _drawn(self, signals: Sequence[Signal]) -> dict[uuid.UUID, dict[str, Any]]:
         return {
-            one.alert_id: {"html": card_html(self._classroom, one), **_call_ahead(one)} for one in signals
+            one.alert_id: {"html": card_html(self._classroom, one), **_chime_fields(one)} for one in signals
         }
 
     @cached_property
@@ -311,7 +311,7 @@ def _is_unattended(signal: Signal) -> bool:
     return signal.state == AlertState.NEW and signal.snoozed_until is None
 
 
-def _call_ahead(signal: Signal) -> dict[str, Any]:
+def _chime_fields(signal: Signal) -> dict[str, Any]:
     """Return the chime data for a help request, sent with its card because a page refresh can take many seconds."""
     return {"call": call_of(signal)} if signal.kind == "help" and signal.interrupts else {}
 

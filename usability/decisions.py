@@ -290,7 +290,7 @@ def _write_episode(
         # The episode was not really lost: the new policy only held it back for longer. Its revisions count
         # from the start again.
         event.ended_at, event.revision = None, 0
-    closed = _take_up(rows, event, told) if event is not None and isinstance(told, Held) else None
+    closed = _resume_event(rows, event, told) if event is not None and isinstance(told, Held) else None
     # An event in the student's other classroom may have ended this one. A repeated help request must get
     # through even so.
     is_over = event is not None and event.ended_at is not None and episode.family != SignalFamily.HELP
@@ -311,7 +311,7 @@ def _write_episode(
     return True
 
 
-def _take_up(rows: DecidedRows, event: FrustrationEvent, held: Held) -> TeacherDashboardAlert | None:
+def _resume_event(rows: DecidedRows, event: FrustrationEvent, held: Held) -> TeacherDashboardAlert | None:
     """Resume an event that ended, or reached a higher revision, under a different policy.
 
     If this displaces a later event whose alert was dismissed or resolved, return that alert.
@@ -424,11 +424,11 @@ def _write_alert(
         # is no longer on the way, so the alert reopens as new.
         if is_found and not alert.interventions.filter(at__gte=alert.closed_at).exists():
             alert.state, alert.closed_at = _state_while_open(alert), None
-        elif is_found or _comes_back(alert, told, now):
+        elif is_found or _should_reopen(alert, told, now):
             # The earlier requests have been answered. Only the new one is open.
             rows.store_requests()
             HelpRequest.objects.filter(alert=alert, done_at=None).update(done_at=now)
-            _bring_back(alert)
+            _reopen(alert)
             if episode.family == SignalFamily.HELP:
                 # It waits again from now, behind students who have not had a turn.
                 alert.details["asked_again_at"] = _moment(episode.changed_ms)
@@ -447,7 +447,7 @@ def _state_while_open(alert: TeacherDashboardAlert) -> AlertState:
     return AlertState.NEW if alert.acknowledged_at is None else AlertState.ACKNOWLEDGED
 
 
-def _comes_back(alert: TeacherDashboardAlert, told: Told, now: dt.datetime) -> bool:
+def _should_reopen(alert: TeacherDashboardAlert, told: Told, now: dt.datetime) -> bool:
     """Return whether a closed alert should reopen. This goes by event time, as the worker may be catching up."""
     if alert.is_open:
         return False
@@ -469,7 +469,7 @@ def _outlasts_help(alert: TeacherDashboardAlert, changed_ms: int) -> bool:
     return alert.state == AlertState.RESOLVED and from_ms(changed_ms) - alert.closed_at >= REOPEN_AFTER
 
 
-def _bring_back(alert: TeacherDashboardAlert) -> None:
+def _reopen(alert: TeacherDashboardAlert) -> None:
     alert.state, alert.closed_at, alert.closed_by = AlertState.NEW, None, None
     alert.helping_at, alert.helping_by = None, None
 
@@ -610,7 +610,7 @@ def _update_card(rows: DecidedRows, told: ClassStuckUpdated, seq: int, now: dt.d
         return False
     before = alert.state, alert.is_interrupting, alert.details
     if _outlasts_help(alert, card.changed_ms):
-        _bring_back(alert)
+        _reopen(alert)
     if alert.is_open:
         former = {"former_students": _former_students(alert.details, card)}
         alert.details = alert.details | _card_details(card, told.held_back) | former

@@ -205,7 +205,7 @@ def count_step(*, now: dt.datetime) -> int:
     settled = now - SETTLED_AFTER
     try:
         with transaction.atomic():
-            return _count_step(settled) if _hold(wait=False) else 0
+            return _count_step(settled) if _lock(wait=False) else 0
     except DatabaseError as error:
         log.warning("metric_hours_not_counted", extra={"error": type(error).__name__})
         with transaction.atomic():
@@ -233,12 +233,12 @@ def forget(student_id: str) -> int:
     before they were deleted.
     """
     with transaction.atomic(), connection.cursor() as cursor:
-        _hold(wait=True)
+        _lock(wait=True)
         cursor.execute(f"DELETE FROM {TABLE} WHERE student_id = %s", [student_id])  # noqa: S608 - a constant
         return cursor.rowcount
 
 
-def _hold(*, wait: bool) -> bool:
+def _lock(*, wait: bool) -> bool:
     """Take the rollup's advisory lock until the end of the transaction, and return whether it was acquired."""
     function = "pg_advisory_xact_lock" if wait else "pg_try_advisory_xact_lock"
     with connection.cursor() as cursor:
@@ -252,7 +252,7 @@ def _count_step(settled: dt.datetime) -> int:
         MetricHoursMark.objects.create(counted_until=_first_receipt(settled))
         return 0
     if mark.counted_until > settled + SETTLED_AFTER:
-        _go_back(mark, settled)
+        _rewind(mark, settled)
     if settled - mark.counted_until < STEP:
         return 0
     wanted = mark.counted_until + dt.timedelta(seconds=mark.step_s)
@@ -276,7 +276,7 @@ def _count_step(settled: dt.datetime) -> int:
     return counted
 
 
-def _go_back(mark: MetricHoursMark, to: dt.datetime) -> None:
+def _rewind(mark: MetricHoursMark, to: dt.datetime) -> None:
     """Rewind the watermark to `to`, and remove the metrics received since then from the rollup.
 
     This is needed after the clock was set back, because new metrics would be received below the watermark.
@@ -325,7 +325,7 @@ def count_imported(ids: Sequence[uuid.UUID], *, first: dt.datetime, last: dt.dat
     """
     if _is_kept_by_timescale():
         return
-    _hold(wait=True)
+    _lock(wait=True)
     mark = MetricHoursMark.objects.first()
     if mark is not None:
         with connection.cursor() as cursor:

@@ -57,7 +57,7 @@ def renew(name: str, held: Collection[int], *, now: dt.datetime) -> dict[int, Ho
     """
     with _transaction():
         _make_rows()
-        _live_on(name, now)
+        _renew_liveness(name, now)
         _release_disconnected()
         share = _share()
         kept = _keep(name, sorted(held)[:share])
@@ -160,7 +160,7 @@ def _release_disconnected() -> None:
             release(other)
 
 
-def _live_on(name: str, now: dt.datetime) -> None:
+def _renew_liveness(name: str, now: dt.datetime) -> None:
     """Renew the worker's liveness row, recording the process id of its PostgreSQL backend.
 
     Behind a connection pooler, which may close a backend at any time, no id is recorded. A pooler is

@@ -51,7 +51,15 @@ REOPEN_AFTER = dt.timedelta(minutes=5)
 _PARTS = frozenset({"detectors", "episodes", "class_stuck", "late_s"})
 
 # The fields of a stored profile that detection depends on, plus its id for logging.
-_TOLD = ("id", "app_name", "version", "parameters", "alerts_per_10_min", "alert_burst", "quiet_hours")
+_CACHE_KEY_FIELDS = (
+    "id",
+    "app_name",
+    "version",
+    "parameters",
+    "alerts_per_10_min",
+    "alert_burst",
+    "quiet_hours",
+)
 # How many classrooms with their own settings have their profiles cached. This is more than one worker can
 # have active.
 CLASSES_KEPT = 2_048
@@ -311,7 +319,9 @@ def _profiles_in(
 
 
 def _text_of(rows: ByApp) -> str:
-    told = {app_name: {name: getattr(row, name) for name in _TOLD} for app_name, row in rows.items()}
+    told = {
+        app_name: {name: getattr(row, name) for name in _CACHE_KEY_FIELDS} for app_name, row in rows.items()
+    }
     return json.dumps(told, default=str)
 
 

@@ -81,7 +81,7 @@ class StreamReader:
         self._client: redis.Redis | None = None
         self._positions: dict[int, str] = {}
         self._numbers: dict[bytes, dict[int, int]] = {}  # last entry number, by origin and partition
-        self._mark = f"gaia:reader:{uuid.uuid4().hex}"
+        self._marker_key = f"gaia:reader:{uuid.uuid4().hex}"
         self._retry_at_s = float("-inf")
         self.is_up = False
         self.has_gap = False
@@ -196,7 +196,7 @@ class StreamReader:
         Reads alone cannot detect a Redis that rejects writes or was flushed: they succeed, and the stream
         just looks idle.
         """
-        if self._client.set(self._mark, "", px=GONE_MS, get=True) is None:
+        if self._client.set(self._marker_key, "", px=GONE_MS, get=True) is None:
             self.has_gap = True
 
     def _end_of(self, partition: int) -> str:

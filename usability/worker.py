@@ -529,11 +529,11 @@ class Worker:
             one.room.due_ms = room_fold.next_due_ms(one.state)
             one.room.left_behind_s = self._monotonic_s() if one.waiting else None
             for left_out in one.left_out:
-                _tell_left_out(one.room, left_out)
+                _report_left_out(one.room, left_out)
             if one.is_up_to_date:
                 one.room.repeated_before, one.room.has_caught_up = None, True
         if is_cursor_due:
-            self._tell_backlog(now)
+            self._report_backlog(now)
         self._checkpoint()
         return any(one.decisions for one in folded)
 
@@ -626,7 +626,7 @@ class Worker:
                 update_fields=["clock_ms", "state", "saved_at"],
             )
 
-    def _tell_backlog(self, now: dt.datetime) -> None:
+    def _report_backlog(self, now: dt.datetime) -> None:
         oldest_ms = min((room.state.clock_ms for room in self.rooms.values()), default=to_ms(now))
         # The cap is for a room that is being rebuilt, whose clock is unset until its first page.
         backlog_s = min(max(0.0, now.timestamp() - oldest_ms / 1000), REBUILD.total_seconds())
@@ -709,7 +709,7 @@ def _is_set_back(room: Room, now: dt.datetime) -> bool:
     )
 
 
-def _tell_left_out(room: Room, left_out: room_fold.LeftOut) -> None:
+def _report_left_out(room: Room, left_out: room_fold.LeftOut) -> None:
     """Log and count a detector's failure on an observation. Only the operator is told."""
     LEFT_OUT.inc()
     about = {"classroom": str(room.classroom_id), "metric_type": left_out.metric_type}

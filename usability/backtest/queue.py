@@ -55,7 +55,7 @@ def run_next(*, processes: int) -> bool:
             rows.count_of(one, wish.since, wish.until, wish.app_name) for one in wish.classroom_ids
         )
         BackTest.objects.filter(pk=row.pk).update(metrics_total=total, updated_at=timezone.now())
-        result = run(wish, processes=processes, tell=_Teller(row))
+        result = run(wish, processes=processes, tell=_ProgressWriter(row))
     except (TooLongError, WishError) as refusal:
         _end(row, RunState.FAILED, error=str(refusal) or "It took more than ten minutes. Choose less.")
     except Exception as error:
@@ -99,17 +99,17 @@ def forget_old(now: dt.datetime) -> int:
     return BackTest.objects.filter(created_at__lt=now - KEPT).delete()[0]
 
 
-class _Teller:
+class _ProgressWriter:
     """A progress callback that updates a run's row at most twice a second."""
 
     def __init__(self, row: BackTest) -> None:
         self._row = row
-        self._told_s = 0.0
+        self._written_s = 0.0
 
     def __call__(self, done: int) -> None:
         at_s = time.monotonic()
-        if at_s - self._told_s >= TELL_EVERY_S:
-            self._told_s = at_s
+        if at_s - self._written_s >= TELL_EVERY_S:
+            self._written_s = at_s
             BackTest.objects.filter(pk=self._row.pk).update(metrics_done=done, updated_at=timezone.now())
 
 

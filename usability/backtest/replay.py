@@ -111,7 +111,7 @@ class Replay:
     def _hear(self, decision: Decision) -> None:
         match decision:
             case EpisodeOpened() | EpisodeUpdated() | EpisodeEscalated():
-                self._hear_episode(decision)
+                self._record_episode(decision)
             case EpisodeClosed(episode) if episode.id in self._raised:
                 self._raised[episode.id].closed_ms = episode.closed_ms or episode.changed_ms
             case ClassStuckClosed(card, at_ms):
@@ -133,7 +133,7 @@ class Replay:
                     item=card.topic.name,
                 )
 
-    def _hear_episode(self, told: EpisodeOpened | EpisodeUpdated | EpisodeEscalated) -> None:
+    def _record_episode(self, told: EpisodeOpened | EpisodeUpdated | EpisodeEscalated) -> None:
         episode = told.episode
         if episode.family == SignalFamily.REFERENCE:
             return  # the reference detector produces events but no alerts

@@ -195,7 +195,7 @@ def changed(profile: Profile, changes: Iterable[Change]) -> Profile:
         return from_dict(raw)
     except InvalidProfile as invalid:
         raise WishError(
-            [("set", _told(place, message, changes)) for place, message in invalid.errors]
+            [("set", _error_text(place, message, changes)) for place, message in invalid.errors]
         ) from invalid
 
 
@@ -216,7 +216,7 @@ def _place(raw: dict[str, Any], name: str) -> tuple[dict[str, Any], str]:
     return where, ""
 
 
-def _told(place: tuple[str, ...], message: str, changes: tuple[Change, ...]) -> str:
+def _error_text(place: tuple[str, ...], message: str, changes: tuple[Change, ...]) -> str:
     """Format a validation error under the parameter's dotted name, quoting the value if the user supplied it."""
     name = ".".join(part for part in place if part != "detectors")
     given = dict(changes).get(name)
@@ -258,7 +258,7 @@ def version_of(wish: Wish, classroom: Classroom | None) -> DetectorProfile:
         profile_of(row)
     except InvalidProfile as invalid:
         raise WishError(
-            [("set", _told(place, message, wish.changes)) for place, message in invalid.errors]
+            [("set", _error_text(place, message, wish.changes)) for place, message in invalid.errors]
         ) from invalid
     return row
 

@@ -78,13 +78,13 @@ def _sentence(found: Quality) -> str:
     if not found.pairs:
         return f"after {found.k} attempts: no pupil-skill pair to evaluate"
     return (
-        f"after {found.k} attempts: AUC {_told(found.auc)}; at the operating point precision "
-        f"{_told(found.precision)}, recall {_told(found.recall)}, flagged {found.flagged.value:.1%}; "
+        f"after {found.k} attempts: AUC {_formatted(found.auc)}; at the operating point precision "
+        f"{_formatted(found.precision)}, recall {_formatted(found.recall)}, flagged {found.flagged.value:.1%}; "
         f"{found.spinning} of {found.pairs} pairs wheel-spinning, {found.students} students"
     )
 
 
-def _told(figure: Interval) -> str:
+def _formatted(figure: Interval) -> str:
     """Format a statistic. It has no interval without resamples, and precision is undefined if nobody is flagged."""
     if isnan(figure.value):
         return "not defined"

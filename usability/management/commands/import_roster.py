@@ -65,7 +65,7 @@ def _as_text(plan: Plan, *, is_dry_run: bool) -> list[str]:
         counts = f"{len(diff.added):8}{len(diff.changed):9}{len(diff.ended):8}{diff.unchanged:11}"
         lines.append(f"{table:10}{counts}")
     for table, diff in plan.tables().items():
-        lines += _shown([f"  {verb} {table}: {what}" for verb, what in _told(diff)])
+        lines += _shown([f"  {verb} {table}: {what}" for verb, what in _changes(diff)])
     lines += _shown([f"  orphan {row}" for row in plan.orphans])
     lines += _shown([f"  skipped {row}" for row in plan.skipped])
     if plan.schools.added:
@@ -86,7 +86,7 @@ def _shown(lines: list[str]) -> list[str]:
     return [*lines[:LINES_SHOWN], *([f"  and {more} more (--json lists all)"] if more > 0 else [])]
 
 
-def _told(diff: Diff) -> list[tuple[str, str]]:
+def _changes(diff: Diff) -> list[tuple[str, str]]:
     return [
         *(("+", _name(row)) for row in diff.added),
         *(("~", f"{_name(change.row)} ({', '.join(change.fields)})") for change in diff.changed),
