@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import datetime as dt
 import gzip
 import json
@@ -513,6 +514,40 @@ def test_the_command_ends_with_what_the_site_said(site):
 
     with pytest.raises(CommandError, match="404: the answer is not a JSON object"):
         call_command("replay_metrics", OURS, "--speed", "10000", "--url", url, "--key", "k")
+
+
+def test_the_command_says_that_the_system_was_not_started(settings, tmp_path):
+    settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path)
+
+    with pytest.raises(CommandError, match=r"run\.json: not found"):
+        call_command("replay_metrics", OURS)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "words"),
+    [
+        ("run.json", b'{"url": "http', "not valid JSON"),
+        ("run.json", b"\xff", "not valid JSON"),
+        ("run.json", b"[]", "expected a string at url"),
+        ("run.json", b'{"url": null}', "expected a string at url"),
+        ("demo.json", b'{"keys": {}}', "expected a string at keys.metrics"),
+    ],
+)
+def test_a_damaged_file_of_the_system_is_not_called_missing(settings, tmp_path, name, content, words):
+    settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path)
+    (tmp_path / "run.json").write_text('{"url": "http://127.0.0.1:1"}')
+    (tmp_path / name).write_bytes(content)
+
+    with pytest.raises(CommandError, match=f"{name}: {words}"):
+        call_command("replay_metrics", OURS)
+
+
+def test_nor_is_one_that_cannot_be_read(settings, tmp_path):
+    settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path)
+    (tmp_path / "run.json").mkdir()
+
+    with pytest.raises(CommandError, match=r"run\.json: cannot be read \(Is a directory\)"):
+        call_command("replay_metrics", OURS)
 
 
 def test_the_command_says_that_nobody_answers(monkeypatch, site):

@@ -182,16 +182,22 @@ def _pupils(classroom: str) -> list[str]:
 
 
 def _of_this_checkout(name: str, *keys: str) -> str:
+    """Return the string under the nested `keys` of a JSON file that `make run` wrote. Raises CommandError."""
     path = Path(settings.GAIA.data_dir) / name
+    advice = "give --url and --key"
     try:
         found: Any = json.loads(path.read_text())
-        for key in keys:
-            found = found[key]
-    except (OSError, ValueError, KeyError) as error:
-        raise CommandError(
-            f"{path}: not found; start the system (make run) or give --url and --key"
-        ) from error
-    return str(found)
+    except FileNotFoundError as error:
+        raise CommandError(f"{path}: not found; start the system (make run) or {advice}") from error
+    except OSError as error:
+        raise CommandError(f"{path}: cannot be read ({error.strerror}); {advice}") from error
+    except ValueError as error:
+        raise CommandError(f"{path}: not valid JSON ({error}); {advice}") from error
+    for key in keys:
+        found = found.get(key) if isinstance(found, dict) else None
+    if not isinstance(found, str):
+        raise CommandError(f"{path}: expected a string at {'.'.join(keys)}; {advice}")
+    return found
 
 
 def _poster(url: str, key: str) -> Post:
