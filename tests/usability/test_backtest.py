@@ -569,6 +569,20 @@ def test_a_run_whose_process_has_gone_has_failed_and_the_next_begins(room, lesso
     assert waiting.state == RunState.DONE
 
 
+def test_the_limit_applies_to_queued_back_tests_and_shadow_counts(room, lesson, operator, monkeypatch):
+    monkeypatch.setattr(os, "nice", lambda _increment: None)
+    limits = []
+    monkeypatch.setattr(shadow, "count_due", lambda _now, limit_s=None: limits.append(limit_s))
+    row = queue.ask(wish_for(room, lesson), who=operator)
+
+    command("--work", "--limit", "0.000001")
+
+    row.refresh_from_db()
+    assert row.state == RunState.FAILED
+    assert "more than 1e-06 s" in row.error
+    assert limits == [0.000001]
+
+
 def test_two_are_not_run_at_once(room, lesson, operator):
     running = queue.ask(wish_for(room, lesson), who=operator)
     queue.ask(wish_for(room, lesson), who=operator)

@@ -12,7 +12,7 @@ from django.utils import timezone
 
 from usability.access import person
 from usability.backtest import rows
-from usability.backtest.run import TooLongError, run
+from usability.backtest.run import LIMIT_S, TooLongError, run
 from usability.backtest.wish import Wish, WishError, from_json
 from usability.errors import Conflict
 from usability.kinds import RunState
@@ -44,7 +44,7 @@ def is_waiting(now: dt.datetime) -> bool:
     return states == {RunState.QUEUED}
 
 
-def run_next(*, processes: int) -> bool:
+def run_next(*, processes: int, limit_s: float = LIMIT_S) -> bool:
     """Run the oldest queued back-test, and return whether there was one. A failure is recorded in its row."""
     row = _take()
     if row is None:
@@ -55,9 +55,12 @@ def run_next(*, processes: int) -> bool:
             rows.count_of(one, wish.since, wish.until, wish.app_name) for one in wish.classroom_ids
         )
         BackTest.objects.filter(pk=row.pk).update(metrics_total=total, updated_at=timezone.now())
-        result = run(wish, processes=processes, tell=_ProgressWriter(row))
-    except (TooLongError, WishError) as refusal:
-        _end(row, RunState.FAILED, error=str(refusal) or "It took more than ten minutes. Choose less.")
+        result = run(wish, processes=processes, limit_s=limit_s, tell=_ProgressWriter(row))
+    except TooLongError:
+        late = f"The back-test took more than {limit_s:g} s. Choose a shorter period or fewer classes."
+        _end(row, RunState.FAILED, error=late)
+    except WishError as refusal:
+        _end(row, RunState.FAILED, error=str(refusal))
     except Exception as error:
         # One failed back-test must not end the loop. The row records the failure, and the log the cause.
         log.exception("backtest_failed", extra={"backtest": str(row.pk)})

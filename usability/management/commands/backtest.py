@@ -95,7 +95,8 @@ class Command(BaseCommand):
             type=float,
             default=LIMIT_S,
             metavar="SECONDS",
-            help=f"give up after this long (default: {LIMIT_S:g})",
+            help="give up after this long; with --work, the limit applies to each back-test and to the shadow counts"
+            f" (default: {LIMIT_S:g})",
         )
         parser.add_argument(
             "--save",
@@ -117,7 +118,7 @@ class Command(BaseCommand):
         if not options["limit"] > 0:
             raise CommandError(f"--limit: must be more than 0, not {options['limit']:g}")
         if options["work"]:
-            self._work(options["processes"])
+            self._work(options["processes"], options["limit"])
             return
         wish = _wish(options)
         try:
@@ -136,12 +137,12 @@ class Command(BaseCommand):
             result["saved"] = self._save(wish, options["save"], is_for_all="all" in options["classroom"])
         self.stdout.write(json.dumps(result) if options["json"] else in_words(result))
 
-    def _work(self, processes: int) -> None:
+    def _work(self, processes: int, limit_s: float) -> None:
         """Run the queued back-tests and update the shadow counts, at a low priority to spare the detection worker."""
         os.nice(10)
-        while queue.run_next(processes=processes):
+        while queue.run_next(processes=processes, limit_s=limit_s):
             pass
-        shadow.count_due(timezone.now())
+        shadow.count_due(timezone.now(), limit_s=limit_s)
 
     def _save(self, wish: Wish, state: str, *, is_for_all: bool) -> list[str]:
         classrooms = (None,) if is_for_all and len(wish.classroom_ids) != 1 else wish.classroom_ids
