@@ -135,8 +135,11 @@ class Duties:
             duties["batch ids"] = (BATCH_IDS_EVERY, lambda: forget_batch_ids(now))
             duties["hours"] = (HOURS_EVERY, lambda: count_hours(now))
             duties["pages"] = (PAGES_EVERY, partitions.summarise_new_pages)
-            duties["back-tests"] = (BACK_TESTS_EVERY, lambda: self._send(is_due=queue.is_waiting, now=now))
-            duties["shadows"] = (SHADOWS_EVERY, lambda: self._send(is_due=shadow.is_due, now=now))
+            duties["back-tests"] = (
+                BACK_TESTS_EVERY,
+                lambda: self._start_errand(is_due=queue.is_waiting, now=now),
+            )
+            duties["shadows"] = (SHADOWS_EVERY, lambda: self._start_errand(is_due=shadow.is_due, now=now))
         for name in self._done_at.keys() - duties.keys():  # these duties have moved to another worker
             FAILING.labels(name).set(0)
         # A last run in the future means that the clock was set back. `abs` keeps the duty from waiting until
@@ -209,7 +212,7 @@ class Duties:
         self._has_old_rows = forget_old_rows(now)
         return int(self._has_old_rows)
 
-    def _send(self, *, is_due: Callable[[dt.datetime], bool], now: dt.datetime) -> int:
+    def _start_errand(self, *, is_due: Callable[[dt.datetime], bool], now: dt.datetime) -> int:
         """Start the back-test process if it has work to do and is not already running."""
         if self._errand.is_free() and is_due(now):
             self._errand.start()

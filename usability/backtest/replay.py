@@ -106,9 +106,9 @@ class Replay:
             ),
         )
         for decision in decisions:
-            self._hear(decision)
+            self._record(decision)
 
-    def _hear(self, decision: Decision) -> None:
+    def _record(self, decision: Decision) -> None:
         match decision:
             case EpisodeOpened() | EpisodeUpdated() | EpisodeEscalated():
                 self._record_episode(decision)
