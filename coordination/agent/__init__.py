@@ -1,1 +1,1 @@
-"""The agents' client: one file that needs nothing else of this project."""
+"""How agents connect to GAIA: the standalone command-line client and the MCP server."""

@@ -39,31 +39,36 @@ from typing import IO, Any
 VERSION = "1"
 
 DONE, UNEXPECTED, USAGE, NOTHING, REFUSED, STALE, DENIED, UNREACHED, MISSING, INVALID = range(10)
-PERMANENT_FAILURE = 100  # CMD's way to say that another attempt is of no use
-NOT_NOW = os.EX_TEMPFAIL  # and that neither it nor the task is at fault (sysexits.h)
+PERMANENT_FAILURE = 100  # CMD's exit status for "do not retry this task"
+NOT_NOW = os.EX_TEMPFAIL  # CMD's exit status for a temporary failure, such as an outage (sysexits.h)
 
 LOCK_TTL_S = 60.0
 CALL_TIMEOUT_S = 30.0
-HEARTBEAT_TIMEOUT_LEAST_S = 1.0  # however short the pause between two: only the answer says what to do
-CONNECTION_KEPT_S = 15.0  # longer than from one heartbeat to the next, shorter than servers keep one
-REPEATABLE = ("/heartbeat", "/renew", "/start")
+# Lower bound on a heartbeat's timeout, however short the interval: directives arrive only in the response.
+HEARTBEAT_TIMEOUT_LEAST_S = 1.0
+# How long an idle connection may be reused: longer than the heartbeat interval, and shorter than the usual
+# keep-alive timeout of servers.
+CONNECTION_KEPT_S = 15.0
+REPEATABLE = ("/heartbeat", "/renew", "/start")  # idempotent writes, which need no Idempotency-Key
 BACKOFF_FIRST_S = 0.2
 BACKOFF_MOST_S = 15.0
-UNEXPECTED_REPEATS_MOST = 3  # a 500 may be a bug, a firewall's 403 a rule: a minute of them helps nobody
-LATER = (408, 429, 502, 503, 504, *range(520, 531))  # the last are Cloudflare's for a server that is away
-OUTPUT_BYTES_MOST = 4 * 2**20  # of a command's standard output, the beginning and the end
+# A 500 may be a bug and a 403 a firewall rule, so retrying them for a whole minute is pointless.
+UNEXPECTED_REPEATS_MOST = 3
+# Statuses that mean "try again later". 520-530 are Cloudflare's for an origin that it cannot reach.
+LATER = (408, 429, 502, 503, 504, *range(520, 531))
+OUTPUT_BYTES_MOST = 4 * 2**20  # kept from both the start and the end of a command's standard output
 TEXT_RESULT_MOST = 64_000  # characters
 ERROR_TEXT_MOST = 4_000
 LONG_POLL_S = 20.0
-LOCK_OVERLAP_S = 2.0
-LOCK_MARGIN_S = 0.25  # what it takes to notice that a lock runs out, and to kill its command
-LOCK_GRANTS_MOST = 3  # that are over when they arrive
-PROCESS_ID_MOST = 2**31 - 1  # what a pid_t holds
-GOODBYE_RETRY_S = 5.0  # without one the lease runs out
-HOOK_PATIENCE_S = 3.0  # the assistant waits for its hooks
-MCP_CALLS_MOST = 16  # at once
-MCP_TIMEOUT_S = 60.0  # a tool may wait for half of it
-HOOK_PAUSE_S = 60.0  # before a server that was not reached is tried at a tool again
+LOCK_OVERLAP_S = 2.0  # how long before one wait for a lock ends the next one is sent
+LOCK_MARGIN_S = 0.25  # time needed to notice that a lock is expiring and to kill its command
+LOCK_GRANTS_MOST = 3  # how many grants may arrive already expired before `acquire` gives up
+PROCESS_ID_MOST = 2**31 - 1  # the largest pid_t
+GOODBYE_RETRY_S = 5.0  # short, because the lease expires anyway if the goodbye fails
+HOOK_PATIENCE_S = 3.0  # short, because the assistant blocks on its hooks
+MCP_CALLS_MOST = 16  # concurrent calls
+MCP_TIMEOUT_S = 60.0  # twice the longest `wait_s` that a tool accepts
+HOOK_PAUSE_S = 60.0  # how long the tool hooks leave the server alone after a failed request
 WAY_BACK = (
     "this session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. "
     "Fix the cause, then have the session resumed, or start a new one with `goodbye` and `register`"
@@ -75,7 +80,7 @@ SANDBOXED = (
 
 
 class AgentError(Exception):
-    """Why a command ends without success; `code` is the exit status."""
+    """An error that ends a command; `code` is the exit status."""
 
     def __init__(self, code: int, detail: str, *, slug: str = "", status: int = 0, body: Any = None) -> None:
         super().__init__(detail)
@@ -85,19 +90,20 @@ class AgentError(Exception):
         self.body = body
 
     def as_json(self) -> dict[str, Any]:
-        """The error for --json."""
+        """Return the error as --json prints it."""
         told = {"type": self.slug, "status": self.status, "detail": str(self), "exit": self.code}
         return {"error": told, "problem": self.body}
 
 
-# Calls ---------------------------------------------------------------------------------------------------
+# HTTP calls ----------------------------------------------------------------------------------------------
 
 
 class Connections:
-    """To one site, directly or through the proxy of the environment, each kept for the next call: a new one takes three
-    round trips with TLS, and the server as long as a heartbeat. Safe in threads.
+    """A thread-safe pool of keep-alive connections to one site, direct or through the environment's proxy.
 
-    No redirection is followed: a write would arrive as a GET, and the key at an address that nobody gave it to.
+    Connections are reused because a new one takes three round trips with TLS, and costs the server as much
+    time as a heartbeat. Redirects are not followed: they would turn a write into a GET, and send the key to
+    an address that the user never configured.
     """
 
     def __init__(self, url: str) -> None:
@@ -106,7 +112,7 @@ class Connections:
         self._proxy, self._proxy_login = None, ""
         if proxy and not urllib.request.proxy_bypass(self._site.netloc):
             scheme, _, rest = (proxy if "://" in proxy else f"http://{proxy}").partition("://")
-            # Before `urlsplit`, for which a host ends at a password's / or #.
+            # Split off the credentials first: `urlsplit` would end the host at a / or # in the password.
             self._proxy_login, _, address = rest.rpartition("@")
             self._proxy = urllib.parse.urlsplit(f"{scheme}://{address}")
         self._idle: list[tuple[float, http.client.HTTPConnection]] = []
@@ -114,13 +120,16 @@ class Connections:
 
     @property
     def way(self) -> str:
-        """Words for a message that name the proxy; none where there is none."""
+        """The proxy as a phrase for error messages; empty if there is no proxy."""
         return f" through the proxy {self._proxy.netloc}" if self._proxy else ""
 
     def exchange(
         self, method: str, path: str, data: bytes | None, headers: dict[str, str], timeout_s: float
     ) -> tuple[http.client.HTTPResponse, bytes]:
-        """The answer and its body; `path` is below the site's. Raises OSError and http.client.HTTPException."""
+        """Send one request and return the response and its body.
+
+        `path` is relative to the site's URL. Raises OSError and http.client.HTTPException.
+        """
         target = self._site.path + path
         if self._proxy and self._site.scheme == "http":
             target, headers = f"http://{self._site.netloc}{target}", headers | self._for_proxy()
@@ -131,16 +140,16 @@ class Connections:
             body = answer.read()
         except BaseException:
             connection.close()
-            self.close()  # whatever cut this one has cut the others
+            self.close()  # whatever broke this connection probably broke the idle ones too
             raise
         if connection.sock is not None:
             with self._lock:
-                # The monotonic clock stands while a laptop sleeps.
+                # Use the wall clock, because the monotonic clock stops while a laptop sleeps.
                 self._idle.append((time.time(), connection))
         return answer, body
 
     def close(self) -> None:
-        """End those that are not in use."""
+        """Close the idle connections."""
         with self._lock:
             while self._idle:
                 self._idle.pop()[1].close()
@@ -149,7 +158,7 @@ class Connections:
         with self._lock:
             while self._idle:
                 since, connection = self._idle.pop()
-                end = select.poll()  # `select` takes no file beyond the first 1,024
+                end = select.poll()  # `select` cannot handle file descriptors of 1,024 and above
                 end.register(connection.sock, select.POLLIN)
                 if not end.poll(0) and 0 <= time.time() - since < CONNECTION_KEPT_S:
                     connection.sock.settimeout(timeout_s)
@@ -175,9 +184,9 @@ class Connections:
 
 
 class Client:
-    """JSON over HTTP with the manners the API asks for: keys for writes, patience, one deadline.
+    """A JSON client for the API that retries requests until a deadline, with idempotency keys for writes.
 
-    Proxies are those of the environment: HTTPS_PROXY, HTTP_PROXY, NO_PROXY.
+    Proxies come from the environment: HTTPS_PROXY, HTTP_PROXY, NO_PROXY.
     """
 
     def __init__(
@@ -214,12 +223,14 @@ class Client:
         stop: Callable[[], bool] = lambda: False,
         more_headers: dict[str, str] | None = None,
     ) -> dict[str, Any]:
-        """The answer's JSON object; raises AgentError for a refusal, and when the patience is over.
+        """Send a request, retrying if needed, and return the response's JSON object.
 
-        `path` is one of the API, or of the site where it begins with a slash.
+        `path` is relative to the API, or to the site if it starts with a slash. Raises AgentError if the
+        request is rejected, or if it still fails when `retry_s` has passed or `stop()` is true.
 
-        A write carries one Idempotency-Key through all its repetitions, so it is done once. What is REPEATABLE
-        anyway carries none: the server notes keys in its database, whose absence must cost nobody a lease.
+        A write sends the same Idempotency-Key with every retry, so it takes effect once. The REPEATABLE
+        requests are idempotent anyway and send none: the server stores the keys in its database, and a
+        database outage must not cost anyone a lease.
         """
         headers = {
             "Accept": "application/json",
@@ -253,7 +264,7 @@ class Client:
                     raise problem
             pause_s = patience.next_pause_s(retry_after_s)
             if pause_s is None or stop():
-                # Whatever came last, the next try might have done it.
+                # Whatever the last error was, another attempt might have succeeded.
                 problem.code = UNREACHED
                 raise problem
             self._log("retrying", pause_s=round(pause_s, 2), reason=str(problem))
@@ -266,7 +277,8 @@ class Client:
         answer, raw = self._connections.exchange(method, path, data, headers, timeout_s)
         body = _json_object(raw)
         if answer.status == 404:
-            # A gateway has no route while the server is away. To who begins by registering it means a wrong address.
+            # A 404 from something other than GAIA usually means that a gateway has no route while the server
+            # is down, so it is retried. On the first registration it means a wrong URL.
             is_beginning = path == "/api/v1/sessions" and not self._was_reached
             is_foreign = not (is_beginning or _is_from_gaia(body))
         else:
@@ -280,7 +292,7 @@ class Client:
 
 
 def _is_site(url: str) -> bool:
-    """Whether a connection to it can be tried."""
+    """Return whether `url` is an HTTP(S) URL with a usable host and port."""
     try:
         parts = urllib.parse.urlsplit(url)
         host, port = (parts.hostname or "").encode("idna"), parts.port
@@ -296,21 +308,22 @@ def _sleep(pause_s: float, stop: Callable[[], bool]) -> None:
 
 
 class Patience:
-    """How long to wait before the next try: exponential with full jitter, within one deadline.
-
-    A server's Retry-After is a lower bound.
-    """
+    """A retry schedule: exponential backoff with full jitter, up to a deadline."""
 
     def __init__(self, retry_s: float) -> None:
         self._until = time.monotonic() + retry_s
         self._tries = 0
 
     def next_pause_s(self, retry_after_s: float) -> float | None:
-        """None where no pause fits before the deadline."""
+        """Return the pause before the next attempt, or None if it does not fit before the deadline.
+
+        `retry_after_s`, the server's Retry-After, is a lower bound.
+        """
         left_s = self._until - time.monotonic()
         if left_s < max(retry_after_s, BACKOFF_FIRST_S):
             return None
-        ceiling = min(BACKOFF_MOST_S, BACKOFF_FIRST_S * 2 ** min(self._tries, 20))  # no float holds 2**1024
+        # 2**1024 overflows a float.
+        ceiling = min(BACKOFF_MOST_S, BACKOFF_FIRST_S * 2 ** min(self._tries, 20))
         self._tries += 1
         return max(retry_after_s, random.uniform(0, min(ceiling, left_s)))
 
@@ -320,7 +333,11 @@ def _is_from_gaia(refusal: dict[str, Any]) -> bool:
 
 
 def _code_of(status: int, refusal: dict[str, Any]) -> int:
-    """What may be concluded. The page of a proxy or a firewall says nothing of a key, a token or a result."""
+    """Return the exit status for an error response.
+
+    An error page from a proxy or firewall says nothing about the key, token or result, so it counts as
+    UNEXPECTED unless its status asks for a retry.
+    """
     if status in LATER:
         return UNREACHED
     if status >= 500 or not _is_from_gaia(refusal):
@@ -335,7 +352,8 @@ def _refusal(status: int, body: dict[str, Any]) -> AgentError:
     detail = str(
         body.get("detail") or body.get("title") or f"HTTP {status} without a reason; is GAIA_URL right?"
     )
-    errors = [one for one in body.get("errors") or [] if isinstance(one, dict)]  # a gateway's may be text
+    # A gateway's errors may be plain strings.
+    errors = [one for one in body.get("errors") or [] if isinstance(one, dict)]
     if errors:
         detail = "; ".join(
             f"{'.'.join(str(part) for part in one.get('loc', ()))}: {one.get('msg', '')}" for one in errors
@@ -346,12 +364,12 @@ def _refusal(status: int, body: dict[str, Any]) -> AgentError:
 def _seconds(header: str | None) -> float:
     try:
         return max(0.0, float(header or 0))
-    except ValueError:  # an HTTP date; the backoff will do
+    except ValueError:  # an HTTP date; fall back on the backoff
         return 0.0
 
 
 def _json_object(raw: bytes) -> dict[str, Any]:
-    """The object these bytes are; what is none (a proxy's page) becomes the detail of one."""
+    """Parse `raw` as a JSON object. Wrap anything else, such as a proxy's error page, as `{"detail": …}`."""
     try:
         found = json.loads(raw) if raw else {}
     except ValueError:
@@ -360,13 +378,12 @@ def _json_object(raw: bytes) -> dict[str, Any]:
 
 
 def _in_path(name: str) -> str:
-    return urllib.parse.quote(
-        name, safe="/:._-", errors="surrogateescape"
-    )  # the server says what is no UTF-8
+    # Invalid UTF-8 is passed on for the server to reject.
+    return urllib.parse.quote(name, safe="/:._-", errors="surrogateescape")
 
 
 class Bridge:
-    """The Model Context Protocol from a program's standard input and output to the server's `/mcp` and back."""
+    """A relay for MCP messages between standard input and output and the server's `/mcp` endpoint."""
 
     def __init__(self, client: Client, write: Callable[[str], None]) -> None:
         self._client, self._write = client, write
@@ -374,7 +391,7 @@ class Bridge:
         self._conversation = uuid.uuid4().hex
 
     def relay(self, line: bytes) -> None:
-        """Pass one message on, and write down what is answered to it. Safe in threads."""
+        """Forward one message and write the response, unless it is a notification. Thread-safe."""
         message = _json_object(line)
         method = message.get("method", "")
         try:
@@ -383,7 +400,7 @@ class Bridge:
             )
         except Exception as error:  # noqa: BLE001  whatever it is: an assistant waits for the answer
             answer = getattr(error, "body", None) or {}
-            if "jsonrpc" not in answer:  # not the protocol's refusal, but the site's or none at all
+            if "jsonrpc" not in answer:  # an HTTP error or no response at all, rather than a JSON-RPC error
                 told = {"code": -32000, "message": f"GAIA: {error}"}
                 answer = {"jsonrpc": "2.0", "id": message.get("id"), "error": told}
         if method == "initialize":
@@ -392,10 +409,10 @@ class Bridge:
             self._write(json.dumps(answer))
 
     def _headers(self, message: dict[str, Any]) -> dict[str, str]:
-        """What HTTP repeats of a message: its revision, and since 2026-07-28 what it is about."""
+        """Return the MCP headers: the protocol revision and, from 2026-07-28 on, the method and name."""
         headers = {
             "Accept": "application/json, text/event-stream",
-            "Mcp-Session-Id": self._conversation,  # so that the server knows which call a cancellation means
+            "Mcp-Session-Id": self._conversation,  # lets the server match a cancellation to its call
         }
         params = message.get("params") or {}
         own_version = (params.get("_meta") or {}).get("io.modelcontextprotocol/protocolVersion")
@@ -408,17 +425,17 @@ class Bridge:
         return headers
 
 
-# What is remembered between calls ------------------------------------------------------------------------
+# State kept between commands -----------------------------------------------------------------------------
 
 
 class Memory:
-    """One session's tokens in a file of its own, for its owner's eyes only."""
+    """The state file of one session: its lease and claim tokens, readable only by the user."""
 
     def __init__(self, folder: Path, url: str, name: str) -> None:
         self.path = folder / f"{hashlib.sha256(f'{url} {name}'.encode()).hexdigest()[:24]}.json"
 
     def read(self) -> dict[str, Any]:
-        """What is remembered; nothing where there is no file, or a damaged one."""
+        """Return the stored state; empty if the file is missing or corrupt."""
         try:
             kept = json.loads(self.path.read_text("utf-8"))
         except (OSError, ValueError):
@@ -426,19 +443,22 @@ class Memory:
         return kept if isinstance(kept, dict) else {}
 
     def change(self, **values: Any) -> None:
-        """Replace some values."""
+        """Store `values`, keeping the other entries."""
         with self._writable(), self._alone():
             self._write({**self.read(), **values})
 
     def add_claims(self, tasks: list[dict[str, Any]]) -> None:
-        """Remember the tokens of these tasks."""
+        """Store the claim tokens of `tasks`."""
         with self._writable(), self._alone():
             kept = self.read()
             tokens = {str(task["id"]): task["claim_token"] for task in tasks}
             self._write({**kept, "claims": {**kept.get("claims", {}), **tokens}})
 
     def forget_claim(self, task_id: str) -> None:
-        """The claim is over, however it ended; a token that stays is refused when it is used."""
+        """Remove the token of a claim that has ended.
+
+        Write errors are ignored, because the server rejects a stale token anyway.
+        """
         with contextlib.suppress(OSError), self._alone():
             kept = self.read()
             if kept.get("claims", {}).pop(task_id, None) is not None:
@@ -446,9 +466,10 @@ class Memory:
 
     @contextlib.contextmanager
     def kept_alive(self) -> Iterator[None]:
-        """Be the one process on this machine that renews the session's lease; raises where another does.
+        """Hold the exclusive right, on this machine, to renew the session's lease.
 
-        Each name has a byte of one file to lock.
+        Raises AgentError if another process holds it. All sessions share one lock file, in which each locks
+        the byte at an offset derived from its name.
         """
         with self._writable():
             file = self._lock_file("alive")
@@ -462,7 +483,7 @@ class Memory:
 
     @contextlib.contextmanager
     def _alone(self) -> Iterator[None]:
-        """No other thread or process changes a file meanwhile: hooks may run beside a command."""
+        """Lock the state files against other threads and processes: a hook may run alongside a command."""
         with self._lock_file("changing") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
@@ -476,12 +497,12 @@ class Memory:
             raise AgentError(UNEXPECTED, told) from error
 
     def _lock_file(self, name: str) -> IO[str]:
-        """One for all sessions, which come and go and would leave theirs behind."""
+        """Open a lock file shared by all sessions. Per-session files would pile up."""
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         return (self.path.parent / name).open("a")
 
     def _write(self, kept: dict[str, Any]) -> None:
-        """Written beside and renamed, so the file is never half there; only its owner may read it."""
+        """Replace the file atomically with one that only its owner can read."""
         beside = self.path.with_suffix(".new")
         with open(beside, "w", encoding="utf-8", opener=lambda path, how: os.open(path, how, 0o600)) as file:
             json.dump(kept, file)
@@ -497,22 +518,24 @@ class Memory:
 
 
 class Session:
-    """The verbs of one session, with the tokens they need."""
+    """The API operations of one session, which store and supply its lease and claim tokens."""
 
     def __init__(self, client: Client, memory: Memory, name: str) -> None:
         self.client = client
         self.memory = memory
         self.name = name
-        self._granted = 0  # by this process; the file may be gone, a worker's lease is not
+        # The lease token granted to this process, so that a worker keeps its lease if the state file is
+        # deleted.
+        self._granted = 0
 
     @property
     def has_lease(self) -> bool:
-        """Whether one was granted here, and not given back."""
+        """Whether a lease token is known on this machine. The lease may have expired."""
         return self._known_token() != 0
 
     @property
     def lease_token(self) -> int:
-        """The token of the lease that was granted last; raises where none was."""
+        """The token of the most recent lease. Raises AgentError if there is none."""
         token = self._known_token()
         if not token:
             raise AgentError(USAGE, f"session {self.name} has no lease here; run `gaia-agent register` first")
@@ -522,7 +545,7 @@ class Session:
         return int(self._granted or self.memory.read().get("lease_token") or 0)
 
     def register(self, options: dict[str, Any], **more: Any) -> dict[str, Any]:
-        """Get a lease, or resume the one this machine remembers."""
+        """Get a lease, or resume the one stored on this machine."""
         kept = self.memory.read()
         body = {"session_name": self.name, **options}
         if kept.get("lease_token"):
@@ -530,7 +553,8 @@ class Session:
         try:
             granted = self.client("POST", "sessions", body, **more)
         except AgentError as error:
-            if error.code == REFUSED and "current_task_count" not in error.body:  # else the name is ours
+            # A conflict with `current_task_count` is about our own session's task limit, not about its name.
+            if error.code == REFUSED and "current_task_count" not in error.body:
                 error.args = (f"{error} Another agent needs another --name.",)
             raise
         self._granted = granted["lease_token"]
@@ -545,18 +569,21 @@ class Session:
         return granted
 
     def heartbeat(self, progress: list[dict[str, Any]], **more: Any) -> dict[str, Any]:
-        """Renew the lease; the answer says what to do."""
+        """Renew the lease and the claims in `progress`; return the session's status and directives."""
         body = {"lease_token": self.lease_token, "progress": progress}
         return self.client("POST", f"sessions/{_in_path(self.name)}/heartbeat", body, **more)
 
     def stand_down(self, status: str, **more: Any) -> None:
-        """Become `paused` or `failed`."""
+        """Set the session's status to `paused` or `failed`."""
         verb = "pause" if status == "paused" else "fail"
         body = {"lease_token": self.lease_token, "reason": f"was {status} when its last lease ran out"}
         self.client("POST", f"sessions/{_in_path(self.name)}/{verb}", body, **more)
 
     def claim(self, most: int, wait_s: float, task_types: list[str], **more: Any) -> dict[str, Any]:
-        """Claim up to so many tasks, waiting for the first; the answer has `tasks`, and a `reason` if none."""
+        """Claim up to `most` tasks, waiting up to `wait_s` for the first.
+
+        The response has `tasks`, and a `reason` if there are none.
+        """
         body = {"session_name": self.name, "lease_token": self.lease_token, "max": most, "wait_s": wait_s}
         if task_types:
             body["task_types"] = task_types
@@ -566,13 +593,15 @@ class Session:
         return answer
 
     def fetch_data(self, task: dict[str, Any], **more: Any) -> None:
-        """Give a task the data that its claim came without, as it does while the server's database is away."""
+        """Fetch `task_data` if the claim came without it, as happens while the server's database is down."""
         if task["task_data"] is None:
             task["task_data"] = self.client("GET", f"tasks/{_in_path(task['id'])}", **more)["task_data"]
 
     def still_holds(self, task: dict[str, Any], age_s: float) -> bool:
-        """Whether a claim does that was asked for so long ago. A call that is repeated gets the first answer, however
-        old: where the claim or its lease was due to be renewed since, the claim is.
+        """Return whether the claim on `task`, requested `age_s` seconds ago, is still valid.
+
+        A retried request returns the original response, however old. So if the claim or the lease has become
+        due for renewal since the request, check by renewing the claim.
         """
         beat_s = self.memory.read().get("heartbeat_interval_s", 10.0)
         if age_s < min(beat_s, task.get("claim_expires_in_s", math.inf) / 3):
@@ -587,12 +616,12 @@ class Session:
         return True
 
     def is_overtaken(self, directive: dict[str, Any]) -> bool:
-        """Whether it is about an earlier claim on a task that was claimed here again."""
+        """Return whether `directive` is about an old claim on a task that was claimed here again."""
         token = self.memory.read().get("claims", {}).get(directive.get("task_id"), 0)
         return bool(directive.get("claim_token", token) < token)
 
     def claim_token(self, task_id: str, given: int | None) -> int:
-        """The token given, else the one remembered."""
+        """Return `given`, or else the stored claim token for the task."""
         token = given or self.memory.read().get("claims", {}).get(task_id)
         if not token:
             raise AgentError(USAGE, f"no claim on task {task_id} is known here; give its --token")
@@ -613,19 +642,21 @@ class Session:
             answer = self.client("POST", f"tasks/{_in_path(task_id)}/{verb}", body, **more)
         except AgentError as error:
             is_remembered = self.memory.read().get("claims", {}).get(task_id) == body["claim_token"]
-            if error.code in (STALE, MISSING) and is_remembered:  # else the remembered one may hold
+            # If a different token was rejected, the stored one may still be valid.
+            if error.code in (STALE, MISSING) and is_remembered:
                 self.memory.forget_claim(task_id)
             raise
         self.memory.forget_claim(task_id)
         return answer
 
     def goodbye(self, **more: Any) -> dict[str, Any]:
-        """Leave: claims go back to the queue."""
+        """End the session, which returns its claimed tasks to the queue."""
         body = {"lease_token": self.lease_token}
         try:
             answer = self.client("DELETE", f"sessions/{_in_path(self.name)}", body, **more)
         except AgentError as error:
-            if error.code in (STALE, MISSING):  # else the lease may hold, and its token be needed
+            # After any other error the lease may still be valid, so keep its token.
+            if error.code in (STALE, MISSING):
                 self._forget()
             raise
         self._forget()
@@ -640,9 +671,10 @@ class Session:
 
 
 class Watchdog:
-    """A process that kills the groups it watches when this one ends, however it ends. Safe in threads.
+    """A helper process that kills the watched process groups when this process dies. Thread-safe.
 
-    It reads a pipe whose other end only we hold, and which the kernel closes for us after `kill -9` too.
+    It reads from a pipe whose write end only this process holds. The kernel closes that end however we exit,
+    even after `kill -9`.
     """
 
     _PROGRAM = """
@@ -656,7 +688,7 @@ for group in groups:
 """
 
     def __init__(self) -> None:
-        # In a session of its own it outlives a signal to our whole group.
+        # Its own process session lets it survive a signal sent to our whole process group.
         self._process = subprocess.Popen(
             [sys.executable, "-I", "-S", "-c", self._PROGRAM],
             stdin=subprocess.PIPE,
@@ -665,15 +697,15 @@ for group in groups:
         )
 
     def watch(self, group: int) -> None:
-        """Have this process group end with us."""
+        """Have `group` killed when this process ends."""
         self._tell(f"watch {group}\n")
 
     def forget(self, group: int) -> None:
-        """It has ended, and its number may become another's."""
+        """Stop watching a group that has ended, because its id may be reused."""
         self._tell(f"forget {group}\n")
 
     def close(self) -> None:
-        """End it, and what it still watches."""
+        """Stop the watchdog, which kills the groups that it is still watching."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.wait()
@@ -686,7 +718,11 @@ for group in groups:
 
 
 class Child:
-    """A command in a process group of its own, so that all of it can be stopped."""
+    """A command running in its own process group, so that it can be stopped with its subprocesses.
+
+    `given` is written to its standard input, and its output is captured. If `given` is None, the command
+    inherits our standard streams instead.
+    """
 
     def __init__(
         self, command: list[str], environment: dict[str, str], given: bytes | None, watchdog: Watchdog
@@ -718,18 +754,21 @@ class Child:
         return self._out.content
 
     def result(self) -> Any:
-        """What its output says. Raises AgentError where that is JSON of which only a part was kept."""
+        """Return the output as a task result. Raises AgentError if it is JSON and was truncated."""
         if len(self._out.beginning) > OUTPUT_BYTES_MOST and breaks_off(text_of(self._out.beginning)):
             raise AgentError(INVALID, f"it is JSON of more than {OUTPUT_BYTES_MOST // 2**20} MiB")
         return result_of(self.output)
 
     @property
     def last_words(self) -> str:
-        """The end of its standard error, else of its output, where `claude -p` says why it failed."""
+        """The end of its standard error, or else of its standard output, where `claude -p` reports errors."""
         return text_of(self._err.content).strip() or text_of(self.output).strip()
 
     def wait(self, timeout_s: float) -> int | None:
-        """Its exit status, negative for a signal; None if it still runs. What it left running is stopped."""
+        """Return the exit status (negative for a signal), or None if still running after `timeout_s`.
+
+        Once the command has exited, whatever remains of its process group is killed.
+        """
         try:
             status = self._process.wait(timeout_s)
         except subprocess.TimeoutExpired:
@@ -741,12 +780,14 @@ class Child:
         return status
 
     def stop(self, grace_s: float, is_cut_short: Callable[[], bool] = lambda: False) -> None:
-        """Ask all of it to end, and end it when the grace is over or cut short.
+        """Stop the command and its descendants: SIGTERM, then SIGKILL after `grace_s` or `is_cut_short()`.
 
-        Assistants give each of their commands a process group, and Gemini CLI may leave them running when it ends.
-        Those are asked after it, and have the rest of the grace.
+        Coding assistants run each tool command in its own process group, and Gemini CLI may leave those
+        running when it exits. These groups get SIGTERM after the command, and have what is left of the grace
+        period.
 
-        A second caller waits for the first: to many programs a second request means "do not clean up".
+        A concurrent caller waits for the first instead of signalling again, because many programs take a
+        second SIGTERM to mean "skip the cleanup".
         """
         with self._stopping:
             if not self._is_stopped:
@@ -759,7 +800,8 @@ class Child:
         signal_groups({own}, signal.SIGTERM)
         _sleep(grace_s, lambda: self._process.poll() is not None or is_cut_short())
         if self._process.poll() is None:
-            signal_groups({own}, signal.SIGSTOP)  # or it answers the end of one command with the next
+            # Freeze the command, or it would start a new subprocess whenever one is stopped.
+            signal_groups({own}, signal.SIGSTOP)
         left = signal_groups(left | self._groups_below(), signal.SIGTERM)
         while left and time.monotonic() < until_s and not is_cut_short():
             time.sleep(0.05)
@@ -768,10 +810,10 @@ class Child:
         self.wait(5.0)
 
     def _groups_below(self) -> set[int]:
-        """The other process groups of all that descend from it; none where `ps` does not tell."""
+        """Return the other process groups of the command's descendants; empty if `ps` cannot tell."""
         own = self._process.pid
         rows = processes() if self._process.returncode is None else []
-        if (own, os.getpid(), own) not in rows:  # it has ended, or `ps` numbers as another namespace does
+        if (own, os.getpid(), own) not in rows:  # it has exited, or `ps` sees another PID namespace
             return set()
         found: dict[int, int] = {}
         parents = {own}
@@ -788,21 +830,22 @@ class Child:
 
     def _write(self, given: bytes) -> None:
         assert self._process.stdin is not None
-        with contextlib.suppress(OSError), self._process.stdin as stdin:  # it need not read
+        with contextlib.suppress(OSError), self._process.stdin as stdin:  # the command may ignore its input
             stdin.write(given)
 
     def _read(self, stream: Any, tail: Tail, echo: Any) -> None:
         for chunk in iter(lambda: os.read(stream.fileno(), 65_536), b""):
             tail.add(chunk)
             if echo is not None:
-                with contextlib.suppress(OSError):  # a full disk: unread, the command would wait for ever
+                # Keep reading even if the echo fails (a full disk), or the command would block on its pipe.
+                with contextlib.suppress(OSError):
                     echo.write(chunk.decode("utf-8", "replace"))
                     echo.flush()
         stream.close()
 
 
 def processes() -> list[tuple[int, int, int]]:
-    """Of each its id, its parent's and its group's; none without a `ps` that knows these."""
+    """Return (pid, parent's pid, process group) for every process; empty if `ps` is missing or fails."""
     command = ["ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "pgid="]
     try:
         listed = subprocess.check_output(command, timeout=5.0)
@@ -815,7 +858,7 @@ def processes() -> list[tuple[int, int, int]]:
 
 
 def signal_groups(groups: set[int], number: int) -> set[int]:
-    """Those that were there to be told."""
+    """Send signal `number` to `groups`, and return the groups that it could be sent to."""
     told = set()
     for group in groups:
         with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -825,21 +868,26 @@ def signal_groups(groups: set[int], number: int) -> set[int]:
 
 
 def note_signals(noted: list[int]) -> None:
-    """Append each signal that asks for an end. A terminal that closes asks too, unless `nohup` said to ignore it:
-    the commands are in process groups of their own, and do not hear of it.
+    """Install handlers that append SIGTERM, SIGINT and SIGHUP to `noted`, and ignore Ctrl-Z.
 
-    Nor do they hear Ctrl-Z, so it does nothing: they would work on while nobody renews what they work under.
+    The commands run in their own process groups, so signals from the terminal reach only this process. SIGHUP
+    (the terminal closed) therefore counts as a request to stop, unless `nohup` has set it to be ignored.
+    Ctrl-Z would suspend only this process, leaving the commands running with nothing to renew their claims or
+    lock.
     """
-    # The commands would inherit SIG_IGN, and do not inherit a handler.
+    # Use a no-op handler, because the commands would inherit SIG_IGN.
     signal.signal(signal.SIGTSTP, lambda *_: None)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
-            # No more than this: to set an event takes its lock, which the code that a signal interrupts may hold.
+            # Only append to a list. Setting an Event takes its lock, which the interrupted code may hold.
             signal.signal(number, lambda number, _: noted.append(number))
 
 
 class Tail:
-    """The last bytes of a stream, and its first chunks until they are more than as many."""
+    """A buffer of the last `most` bytes of a stream.
+
+    `beginning` also keeps the first chunks, until they exceed `most` bytes.
+    """
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -848,7 +896,7 @@ class Tail:
         self.beginning = bytearray()
 
     def add(self, chunk: bytes) -> None:
-        """Take a chunk, and let go of what is too much."""
+        """Append `chunk`, and drop the old chunks that are no longer needed."""
         if len(self.beginning) <= self._most:
             self.beginning += chunk
         self._chunks.append(chunk)
@@ -858,22 +906,22 @@ class Tail:
 
     @property
     def content(self) -> bytes:
-        """At most the last so many bytes."""
+        """The last `most` bytes, or all of them if there are fewer."""
         return b"".join(self._chunks)[-self._most :]
 
 
 def text_of(written: bytes | bytearray) -> str:
-    """What a command wrote, with a sign for whatever is no text. The server refuses NUL, and the report with it."""
+    """Decode a command's output, replacing invalid UTF-8 and NUL, which the server would reject."""
     return written.decode("utf-8", "replace").replace("\0", "\ufffd")
 
 
 def legible(value: Any) -> str:
-    """JSON that a model may read: with letters and not their escapes, where UTF-8 is what is written here."""
+    """Return `value` as JSON for a model to read: non-ASCII stays unescaped if stdout is UTF-8."""
     return json.dumps(value, ensure_ascii=getattr(sys.stdout, "encoding", "") != "utf-8")
 
 
 def breaks_off(text: str) -> bool:
-    """Whether it is JSON but for its last word, which may be cut."""
+    """Return whether `text` is valid JSON up to its last token, which may be truncated."""
     try:
         json.loads(text)
     except json.JSONDecodeError as error:
@@ -884,11 +932,11 @@ def breaks_off(text: str) -> bool:
 
 
 def result_of(output: bytes) -> Any:
-    """A command's output as a task's result: the JSON it is, else the end of the text."""
+    """Return a command's output as a task result: parsed if it is JSON, otherwise the end of the text."""
     text = text_of(output)
     try:
         result = json.loads(text)
-        json.dumps(result, allow_nan=False)  # Python reads NaN and Infinity, which are no JSON
+        json.dumps(result, allow_nan=False)  # `loads` accepts NaN and Infinity, which are not JSON
     except (ValueError, RecursionError):
         return {"output": text[-TEXT_RESULT_MOST:]}
     return result
@@ -898,24 +946,27 @@ def result_of(output: bytes) -> Any:
 
 
 class Work:
-    """One claimed task in the making."""
+    """The state of one claimed task while the worker runs it."""
 
     def __init__(self, task: dict[str, Any], folder: Path) -> None:
         self.task = task
         self.id = str(task["id"])
         self.token = int(task["claim_token"])
-        self.renewed_every_s = task.get("claim_expires_in_s", math.inf) / 3  # an older server does not say
-        self.cancelled = threading.Event()  # the claim is void: stop, and report nothing
+        # Older servers omit `claim_expires_in_s`.
+        self.renewed_every_s = task.get("claim_expires_in_s", math.inf) / 3
+        self.cancelled = threading.Event()  # the claim has ended: stop, and report nothing
         self.child: Child | None = None
-        self._beginning = threading.Lock()  # a command runs before `child` names it
-        self.is_waiting = False  # its command said "not now"
-        self.is_reported = False  # from when the report sets out: only its answer tells why the claim ended
-        # What is said of it waits for the server as long as the claim lives: hours of work may depend on it.
+        self._beginning = threading.Lock()  # covers the gap between starting the command and setting `child`
+        self.is_waiting = False  # the command exited with NOT_NOW and will be run again
+        # Set just before the report is sent. From then on a `cancel_task` may be the effect of that report,
+        # and only the report's response tells why the claim ended.
+        self.is_reported = False
+        # Retry this task's requests for as long as the claim lasts: hours of work may depend on them.
         self.patience = {"retry_s": math.inf, "stop": self.cancelled.is_set}
         self._progress_path = folder / f"{self.id}-{self.token}.progress"
 
     def begin(self, command: list[str], environment: dict[str, str], watchdog: Watchdog) -> Child | None:
-        """Start its command; None if it is cancelled. Raises OSError."""
+        """Start the command, or return None if the work is already cancelled. Raises OSError."""
         with self._beginning:
             if self.cancelled.is_set():
                 return None
@@ -923,15 +974,15 @@ class Work:
             return self.child
 
     def stop(self, grace_s: float) -> None:
-        """End the command of cancelled work, also one that is being started just now."""
+        """Stop the command after a cancellation, even if another thread is just starting it."""
         with self._beginning:
             child = self.child
         if child is not None:
             child.stop(grace_s)
 
     def environment(self, session_name: str, *, is_alone: bool) -> dict[str, str]:
-        """What the command is told."""
-        # Whoever acquires under the holder's name has the lock too, so commands side by side need a name each.
+        """Return the environment variables for the command. `is_alone` is false if tasks run in parallel."""
+        # Acquiring a lock under its holder's name succeeds, so parallel commands need distinct owner names.
         lock_owner = session_name if is_alone else f"{session_name}/{self.id}/{self.task['attempt']}"
         return {
             "GAIA_TASK_ID": self.id,
@@ -946,7 +997,7 @@ class Work:
         }
 
     def progress(self) -> dict[str, Any]:
-        """The last line of the progress file, as a heartbeat carries it."""
+        """Return this task's heartbeat entry, with the last line of the progress file."""
         found = {"task_id": self.id, "claim_token": self.token}
         with contextlib.suppress(OSError):
             lines = self._progress_path.read_bytes().splitlines()
@@ -958,7 +1009,7 @@ class Work:
         return found
 
     def note(self, words: str) -> None:
-        """Have the heartbeats say this, as if the command had."""
+        """Write `words` to the progress file, so that heartbeats report them as the task's note."""
         with contextlib.suppress(OSError):
             self._progress_path.write_text(f"0 {' '.join(words.split())}\n", encoding="utf-8")
 
@@ -969,10 +1020,10 @@ class Work:
 
 
 class Worker:
-    """Claims tasks and runs a command for each until there is a reason to end.
+    """The `run` command: claims tasks and runs a command for each until it is stopped or reaches a limit.
 
-    Threads: one for each task that may run at once, one for the heartbeat; the main thread waits, for
-    signals come to it alone.
+    There is one thread per parallel task and one for heartbeats. The main thread only supervises, because
+    Python runs signal handlers in that thread alone.
     """
 
     def __init__(
@@ -984,21 +1035,22 @@ class Worker:
         self._tell = tell
         self._lock = threading.Lock()
         self._leasing = threading.Lock()
-        self._running: list[Work] = []  # of one task there may be two: the last attempt, and the next
+        self._running: list[Work] = []  # may hold two attempts at one task: the old and the new
         self._claiming_stops = threading.Event()
         self._everything_stops = threading.Event()
-        self._has_stopped = threading.Event()  # until then heartbeats go on: a grace may outlast a lease
-        self._stood_down = ""  # "paused" or "failed": wait for the word to go on
-        self._is_draining = False  # that word may still come, until the last task is done
+        # Heartbeats continue until this is set, because a grace period may outlast the lease.
+        self._has_stopped = threading.Event()
+        self._stood_down = ""  # "paused" or "failed" while the session waits to be resumed
+        self._is_draining = False  # exit after the last task, unless the session is resumed first
         self._left = arguments.max_tasks
         self._idle_since = time.monotonic()
-        self._nothing_at = 0.0  # when the server last said that there is no task
+        self._nothing_at = 0.0  # when a claim last came back empty
         self._signals: list[int] = []
         self._fatal: Exception | None = None
         self._interval_s = 10.0
 
     def run(self) -> int:
-        """Work until told or until there is no more; answer the exit status."""
+        """Work until stopped or until a limit is reached, and return the exit status."""
         note_signals(self._signals)
         self._hand_back_what_was_left()
         self._register()
@@ -1020,7 +1072,10 @@ class Worker:
         return DONE
 
     def _or_end(self, loop: Callable[[], None]) -> None:
-        """Without this thread the worker would live on and do nothing, or end as if it were done."""
+        """Run a thread's `loop`, and stop the worker if it raises.
+
+        Otherwise the worker would keep running without that thread, or exit as if it had succeeded.
+        """
         try:
             loop()
         except Exception as error:  # noqa: BLE001  the edge of a thread: the main one raises it
@@ -1029,19 +1084,20 @@ class Worker:
                 self._everything_stops.set()
 
     def _hand_back_what_was_left(self) -> None:
-        """A worker that was killed said no goodbye: its claims would fill this session until their time is over."""
+        """End the session of a killed worker, whose claims would take up slots until they expire."""
         if self._session.has_lease:
             try:
                 self._session.goodbye(stop=self._must_stop)
             except AgentError as error:
-                if error.code not in (STALE, MISSING):  # else the lease is over, and its claims with it
+                # These mean that the lease and its claims are already gone.
+                if error.code not in (STALE, MISSING):
                     raise
 
     def _register(self) -> None:
         granted = self._session.register(session_options(self._arguments), stop=self._must_stop)
         self._interval_s = float(granted["heartbeat_interval_s"])
         self._tell("registered", session=granted["session_name"], lease_token=granted["lease_token"])
-        if self._stood_down:  # a new lease begins idle, and nobody has said to go on
+        if self._stood_down:  # a new lease starts as idle, but nobody has resumed the session
             self._session.stand_down(self._stood_down, stop=self._must_stop)
         else:
             self._follow(granted["status"], [])
@@ -1058,7 +1114,8 @@ class Worker:
         while not self._must_stop():
             self._heed_signals()
             if self._claiming_stops.is_set() or self._is_draining:
-                # A claim thread may hang in its long poll: only running commands are waited for, and no outage.
+                # Wait only for running commands: not for a claim thread in its long poll, nor for a task that
+                # is waiting out an outage.
                 with self._lock:
                     if all(work.is_waiting for work in self._running):
                         return
@@ -1078,13 +1135,14 @@ class Worker:
         return most_s is not None and not self._running and self._nothing_at - self._idle_since >= most_s
 
     def _end(self) -> None:
-        """Stop what runs, hand it back, say goodbye."""
+        """Stop the running commands and end the session, which returns their tasks to the queue."""
         self._claiming_stops.set()
         self._everything_stops.set()
         with self._lock:
             left = list(self._running)
         for work in left:
-            work.cancelled.set()  # all first: their threads stop them side by side, within one grace
+            # Cancel all of them first, so that their threads stop them in parallel, within one grace period.
+            work.cancelled.set()
         for work in left:
             work.stop(self._arguments.grace_s)
             work.forget_progress()
@@ -1094,7 +1152,7 @@ class Worker:
             self._session.goodbye(retry_s=min(GOODBYE_RETRY_S, self._arguments.retry_s))
             self._tell("goodbye", session=self._session.name)
         except AgentError as error:
-            self._tell("goodbye_failed", reason=str(error))  # the lease will run out
+            self._tell("goodbye_failed", reason=str(error))  # the lease will expire
 
     # Claiming and working
 
@@ -1107,7 +1165,7 @@ class Worker:
             self._work_on(Work(task, self._session.memory.path.parent))
 
     def _reserve(self) -> bool:
-        """Take one of the tasks that --max-tasks allows."""
+        """Reserve one of the claims that --max-tasks allows; return False if none is left."""
         with self._lock:
             if self._left is None:
                 return True
@@ -1122,14 +1180,14 @@ class Worker:
                 self._left += 1
 
     def _next_task(self) -> dict[str, Any] | None:
-        """One claimed task, or None after a while without."""
+        """Claim one task, or return None after a long poll or a pause."""
         if self._stood_down or self._is_draining:
             self._claiming_stops.wait(0.5)
             self._nothing_at = time.monotonic()
             return None
         wait_s = LONG_POLL_S
         if self._arguments.idle_exit is not None:
-            # At least a second: while other tasks run, this goes on.
+            # Poll for at least a second, because this loop keeps repeating while other tasks run.
             wait_s = min(wait_s, max(1.0, self._arguments.idle_exit))
         lease_token = self._session.lease_token
         try:
@@ -1143,12 +1201,13 @@ class Worker:
         if not tasks:
             self._nothing_at = time.monotonic()
         if not tasks and answer.get("reason") not in (None, "", "nothing_pending"):
-            # Paused, full, outside its hours: it would be told so at once again.
+            # The session is paused, full or outside its time windows. The server says so without waiting, so
+            # pause to avoid a busy loop.
             self._claiming_stops.wait(1.0)
         return tasks[0] if tasks else None
 
     def _on_trouble(self, error: AgentError, lease_token: int) -> None:
-        """A claim or heartbeat with this token was refused: begin again where that helps, else end."""
+        """Handle a failed claim or heartbeat made with `lease_token`: recover if possible, otherwise stop."""
         if self._everything_stops.is_set():
             return
         if error.code in (STALE, MISSING):
@@ -1158,13 +1217,15 @@ class Worker:
         else:
             self._fatal = error
             self._claiming_stops.set()
-            if error.slug == "not-authenticated":  # no report will be heard, and others get the tasks
+            # The key is no longer valid: every report would be rejected, and the tasks will go to other
+            # sessions.
+            if error.slug == "not-authenticated":
                 self._everything_stops.set()
 
     def _lose_lease(self, error: AgentError, lease_token: int) -> None:
-        """The lease is over, and with it every claim: stop their work, and register anew if there shall be more.
+        """Cancel all work under an expired lease, and register again unless the worker is stopping.
 
-        The thread that notices second finds a newer token, and nothing to do.
+        If several threads notice the loss, the later ones find a newer token and do nothing.
         """
         with self._leasing:
             if self._session.lease_token != lease_token:
@@ -1187,7 +1248,7 @@ class Worker:
     def _work_on(self, work: Work) -> None:
         with self._lock:
             if self._claiming_stops.is_set():
-                return  # it came too late; the goodbye hands it back
+                return  # claimed during shutdown; the goodbye returns it to the queue
             self._running.append(work)
         self._tell("claimed", task=work.id, type=work.task["task_type"], attempt=work.task["attempt"])
         try:
@@ -1204,8 +1265,8 @@ class Worker:
                 self._idle_since = time.monotonic()
 
     def _give_up(self, work: Work, error: AgentError) -> None:
-        """Fail it with a retry, or its claim fills the session until its time is over."""
-        # Nothing is quoted, neither page nor output: a firewall may refuse just that.
+        """Fail the task with a retry, so that its claim does not take up a slot until it expires."""
+        # Quote neither the error page nor the output: that text may be what a firewall is blocking.
         reason = f"the worker gave up after HTTP {error.status}"
         with contextlib.suppress(AgentError):
             answer = self._session.fail(work.id, work.token, reason, retryable=True, **work.patience)
@@ -1222,9 +1283,10 @@ class Worker:
             self._report(work, status)
 
     def _run_again(self, work: Work, pause_s: float) -> int | None:
-        """As `_run_once`, after a pause in which heartbeats go on renewing the claim."""
+        """Pause, then run the command as `_run_once` does. Heartbeats renew the claim during the pause."""
         assert work.child is not None
-        said, work.child = work.child.last_words[-230:], None  # its process id may be another's soon
+        # Drop the finished child, because its process id may be reused.
+        said, work.child = work.child.last_words[-230:], None
         self._tell("waits", task=work.id, seconds=round(pause_s, 1), reason=said)
         work.note(f"waits: {said}")
         work.is_waiting = True
@@ -1232,15 +1294,15 @@ class Worker:
             self._drop(work)
             return None
         work.is_waiting = False
-        work.note(f"runs again after: {said}")  # the server keeps a note until it is told another
+        work.note(f"runs again after: {said}")  # the server keeps a note until it is replaced
         return self._run_once(work)
 
     def _run_once(self, work: Work) -> int | None:
-        """The command's exit status; None where nothing is to be reported."""
+        """Run the command and return its exit status, or None if there is nothing to report."""
         environment = work.environment(self._session.name, is_alone=self._arguments.max_concurrent == 1)
         try:
             child = work.begin(self._arguments.command, environment, self._watchdog)
-        except OSError as error:  # no fault of the task: the goodbye hands it back, for a worker that can
+        except OSError as error:  # not the task's fault: the goodbye returns it for another worker
             self._fatal = AgentError(USAGE, f"cannot run {self._arguments.command[0]}: {error}")
             self._claiming_stops.set()
             return None
@@ -1251,14 +1313,15 @@ class Worker:
             work.stop(self._arguments.grace_s)
             self._drop(work)
             return None
-        if status < 0 and self._signals:  # systemd signals all processes of a service: the task did not fail
+        # Systemd signals every process of a service, so this is a shutdown and not a failure of the task.
+        if status < 0 and self._signals:
             self._tell("handed_back", task=work.id)
             return None
         return status
 
     def _drop(self, work: Work) -> None:
         self._session.memory.forget_claim(work.id)
-        if not self._everything_stops.is_set():  # else it is told as handed back, once
+        if not self._everything_stops.is_set():  # otherwise `_end` reports it as handed back
             self._tell("stopped", task=work.id)
 
     def _report(self, work: Work, status: int) -> None:
@@ -1283,17 +1346,21 @@ class Worker:
         answer = self._session.fail(work.id, work.token, error_text, retryable=is_retryable, **work.patience)
         self._tell("failed", task=work.id, status=answer["status"], reason=reason)
 
-    # Staying alive
+    # Heartbeats
 
     def _rest(self) -> bool:
-        """Until the next heartbeat, which a short claim needs sooner than the lease; False at the end."""
+        """Sleep until the next heartbeat is due; return False once the worker has stopped.
+
+        A short claim may need a heartbeat sooner than the lease does.
+        """
         begun = time.monotonic()
 
         def is_over() -> bool:
-            is_ending = self._everything_stops.is_set()  # all are cancelled then, and ours until the goodbye
+            # During shutdown all work is cancelled, but its claims are ours until the goodbye.
+            is_ending = self._everything_stops.is_set()
             with self._lock:
                 ours = [work for work in self._running if is_ending or not work.cancelled.is_set()]
-            # Asked each time: a new lease may have another pace.
+            # Recompute on every check, because a new lease may have a different interval.
             pause_s = min([self._interval_s, *(max(0.05, work.renewed_every_s) for work in ours)])
             return self._has_stopped.is_set() or time.monotonic() - begun > pause_s
 
@@ -1311,16 +1378,20 @@ class Worker:
             except AgentError as error:
                 self._on_trouble(error, lease_token)
                 if error.code in (STALE, MISSING) and self._claiming_stops.is_set():
-                    return  # the lease is over and no other was taken
+                    return  # the lease has ended, and the worker is not taking a new one
             else:
                 self._follow(answer["status"], answer["directives"])
 
     def _follow(self, status: str, directives: list[dict[str, Any]]) -> None:
-        """Do what a heartbeat's answer says; the status says it as well, and for as long as it holds."""
+        """Act on the status and directives in a heartbeat's response.
+
+        Pause, drain and resume are read from `status`, which keeps reporting them for as long as they apply.
+        """
         if status in ("paused", "failed") and status != self._stood_down:
             self._stood_down = status
             self._tell("paused", status=status, until=f"POST sessions/{self._session.name}/resume")
-        if status == "paused":  # only by way of a resumption, which may lie between two heartbeats
+        # A draining session can be paused only after a resume, which may fall between two heartbeats.
+        if status == "paused":
             self._is_draining = False
         if status in ("idle", "busy") and (self._stood_down or self._is_draining):
             self._stood_down, self._is_draining = "", False
@@ -1336,7 +1407,7 @@ class Worker:
         with self._lock:
             works = [work for work in self._running if work.id == str(directive.get("task_id"))]
         for work in works:
-            # It is said with every answer until the claim is gone.
+            # Every response repeats the directive until we stop reporting the claim, so act on it once.
             if directive.get("claim_token") in (None, work.token) and not work.cancelled.is_set():
                 if not work.is_reported:
                     self._tell("cancelled", task=work.id, reason=directive.get("reason", ""))
@@ -1347,13 +1418,16 @@ class Worker:
 
 
 class Stopwatch:
-    """Errs on the long side: the monotonic clock stands while a laptop sleeps, and the wall clock may be set back."""
+    """A timer that errs on the long side, by using both clocks.
+
+    The monotonic clock stops while a laptop sleeps, and the wall clock may be set back.
+    """
 
     def __init__(self) -> None:
         self._monotonic, self._wall = time.monotonic(), time.time()
 
     def elapsed_s(self) -> float:
-        """Since it was made."""
+        """Return the seconds since the stopwatch was created."""
         return max(time.monotonic() - self._monotonic, time.time() - self._wall)
 
 
@@ -1365,7 +1439,7 @@ class HeldLock:
         self._path = f"locks/{_in_path(key)}"
         self._owner = owner
         self._ttl_s = ttl_s
-        self._last_s = ttl_s / 6  # with less left it counts as lost
+        self._last_s = ttl_s / 6  # with less time left than this, the lock counts as lost
         self._since_asked = Stopwatch()
         self._is_gone = False
         self.fencing_token = 0
@@ -1373,10 +1447,11 @@ class HeldLock:
         self._is_over = threading.Event()
 
     def acquire(self, wait_s: float) -> dict[str, Any]:
-        """Take it, queueing up to so long.
+        """Acquire the lock, queueing for up to `wait_s`.
 
-        A grant may be old when it arrives, for a call that is repeated gets the first answer. Then it is renewed,
-        and where it is over or would count as lost, asked for anew.
+        A grant may be old when it arrives, because a retried request returns the original response. An old
+        grant is renewed. If it has expired, or has so little time left that it counts as lost, the lock is
+        acquired again.
         """
         until = time.monotonic() + wait_s
         for _ in range(LOCK_GRANTS_MOST):
@@ -1393,15 +1468,22 @@ class HeldLock:
         raise AgentError(STALE, "each time the lock was over when its grant came; give it a longer --ttl")
 
     def _left_s(self) -> float:
-        """How long it holds at least: the server's count began no sooner than the first sending of our call."""
+        """Return a lower bound on the lock's remaining time.
+
+        The server's TTL cannot have started before our request was first sent.
+        """
         return 0.0 if self._is_gone else self._ttl_s - self._since_asked.elapsed_s()
 
     def _due_in_s(self) -> float:
-        """It is renewed when a third of its time has passed."""
+        """Return the time until the next renewal, which is due after a third of the TTL."""
         return self._left_s() - self._ttl_s * 2 / 3
 
     def _queue(self, until: float) -> dict[str, Any]:
-        """One call waits LONG_POLL_S at most. The next is sent before it ends, for only who still waits keeps the place."""
+        """Queue for the lock until the monotonic time `until`, and return the grant.
+
+        One request waits at most LONG_POLL_S. The next is sent shortly before it ends, because an owner keeps
+        its place in the queue only while it has a request waiting.
+        """
         self.fencing_token = 0
         while True:
             self._since_asked = Stopwatch()
@@ -1429,27 +1511,28 @@ class HeldLock:
             answer.append(error)
 
     def keep(self) -> None:
-        """Renew it from now on."""
+        """Start renewing the lock in the background."""
         threading.Thread(target=self._keep, daemon=True).start()
 
     def is_given_up(self) -> bool:
-        """Whether it counts as lost, which does not wait for a renewal that hangs."""
+        """Return whether the lock counts as lost, judging by the clock even if a renewal is still hanging."""
         if self._left_s() < self._last_s:
             self.is_lost.set()
         return self.is_lost.is_set()
 
     def is_running_out(self) -> bool:
-        """Whether another may have it in a moment."""
+        """Return whether the lock is about to expire, so that another owner could get it."""
         return self._left_s() < LOCK_MARGIN_S
 
     def release(self) -> None:
-        """Give it back; where that fails its time will run out. It may only now turn out to be lost."""
+        """Release the lock, or leave it to expire if that fails. Set `is_lost` if it was already lost."""
         self._is_over.set()
         has_run_out = self._left_s() <= 0
         try:
             self._client("POST", f"{self._path}/release", self._proof(), retry_s=5.0)
         except AgentError as error:
-            # Its time may have run out only while the release was repeated.
+            # A lock that expired only while the release was being retried was not lost: the command had
+            # already ended.
             if has_run_out or (error.code == STALE and self._left_s() > 0):
                 self.is_lost.set()
 
@@ -1463,7 +1546,7 @@ class HeldLock:
         return held
 
     def _keep(self) -> None:
-        """Renew it whenever that is due, trying again until a sixth of its time is left: then it counts as lost."""
+        """Renew the lock when due. Retry until a sixth of the TTL is left, then count it as lost."""
         while self._rest():
             try:
                 self._renew(
@@ -1478,7 +1561,7 @@ class HeldLock:
                 return
 
     def _rest(self) -> bool:
-        """Until a renewal is due, which it is sooner after a sleep of the machine; False once it is given back."""
+        """Sleep until a renewal is due, counting time spent suspended; return False once released."""
         _sleep(self._due_in_s(), lambda: self._is_over.is_set() or self._due_in_s() <= 0)
         return not self._is_over.is_set()
 
@@ -1486,7 +1569,7 @@ class HeldLock:
 def run_locked(
     client: Client, watchdog: Watchdog, arguments: argparse.Namespace, tell: Callable[..., None]
 ) -> int:
-    """Run a command while holding a lock; its exit status, or STALE where the lock was lost meanwhile."""
+    """Run a command under a lock and return its exit status. Raises AgentError if the lock was lost."""
     lock = HeldLock(client, arguments.lock_key, arguments.owner, arguments.ttl)
     lock.acquire(arguments.wait)
     lock.keep()
@@ -1513,11 +1596,11 @@ def run_locked(
     return status if status >= 0 else 128 - status
 
 
-# Living as long as another process --------------------------------------------------------------------------
+# Keeping a lease for another process ---------------------------------------------------------------------
 
 
 def live_with(session: Session, pid: int) -> None:
-    """Renew the lease until the process ends, then say goodbye. Claims are renewed by who works on them."""
+    """Renew the lease, but not the claims, until process `pid` exits; then end the session."""
     with session.memory.kept_alive():
         interval_s = session.memory.read().get("heartbeat_interval_s", 10.0)
         beat_at = time.monotonic()
@@ -1531,12 +1614,12 @@ def live_with(session: Session, pid: int) -> None:
 
 
 def is_running(pid: int) -> bool:
-    """Whether there is such a process."""
+    """Return whether a process with this id exists."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
         return False
-    except PermissionError:  # somebody else's
+    except PermissionError:  # it belongs to another user
         return True
     return True
 
@@ -1548,14 +1631,15 @@ HOOK_EVENTS = ("SessionStart", *AFTER_A_TOOL, "Stop", "SessionEnd")
 
 
 def hook_settings(command: str, arguments: argparse.Namespace) -> dict[str, Any]:
-    """The part of a settings file that calls this program at each event.
+    """Return the part of an assistant's settings file that runs this program at each hook event.
 
-    `exec` makes the assistant itself its parent, whose life `keep_alive` has the lease follow.
+    `exec` replaces the shell, so that the hook's parent is the assistant itself. `keep_alive` ties the lease
+    to that parent.
     """
     timeouts_s, options = dict.fromkeys(HOOK_EVENTS, 10), _profile_words(arguments)
     if arguments.provider == "codex":
-        del timeouts_s["PostToolUseFailure"]  # its PostToolUse follows those too
-        timeouts_s["SessionEnd"] = 3  # of more it warns at each start
+        del timeouts_s["PostToolUseFailure"]  # Codex sends PostToolUse after a failed tool too
+        timeouts_s["SessionEnd"] = 3  # Codex warns at every start if this is longer
     hooks = {
         event: {"type": "command", "command": f"exec {command} hook {event}{options}", "timeout": timeout_s}
         for event, timeout_s in timeouts_s.items()
@@ -1564,7 +1648,7 @@ def hook_settings(command: str, arguments: argparse.Namespace) -> dict[str, Any]
 
 
 def _profile_words(arguments: argparse.Namespace) -> str:
-    """The options of the session that were given, be it with their defaults, for a shell."""
+    """Return the session options that were given explicitly, even with default values, quoted for a shell."""
     given = vars(arguments)
     names = ("provider", "tier", "lesson", "metadata", "time_windows", "max_concurrent")
     pairs = [(name.replace("_", "-"), str(given[name])) for name in names if given[name]]
@@ -1573,9 +1657,10 @@ def _profile_words(arguments: argparse.Namespace) -> str:
 
 
 def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list[str]:
-    """Register at the start, live while tools are used, complete at a stop, leave at the end.
+    """Handle a hook event, and return the ids of the tasks whose claims have ended.
 
-    Answers the tasks whose claims are over.
+    SessionStart registers, a tool use renews the lease and claims (throttled by `quiet_until`), Stop
+    completes the claimed tasks, and SessionEnd ends the session.
     """
     kept = session.memory.read()
     claims = kept.get("claims", {})
@@ -1599,21 +1684,23 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
 
 
 def _register_conversation(session: Session, arguments: argparse.Namespace) -> None:
-    """The options are remembered for the assistant, which does not know them and may have to `register` itself."""
+    """Register, and store the options for a later `register` by the assistant, which lacks them."""
     options = session_options(arguments)
     session.memory.change(hook_options=options)
     session.register(options)
 
 
 def is_pause(given: dict[str, Any]) -> bool:
-    """Whether the assistant goes on by itself after this Stop: when something in the background ends, or at a set time."""
+    """Return whether the assistant will resume after this Stop, for background work or a wake-up."""
     wakes_up = any(not cron.get("recurring") for cron in given.get("session_crons") or ())
     return wakes_up or bool(given.get("background_tasks"))
 
 
 def to_be_told(memory: Memory, over: list[str], *, is_subagent: bool) -> list[str]:
-    """The tasks to name after a tool. Only who called it reads that, so what a subagent hears is kept for the assistant,
-    unless the task was claimed again meanwhile.
+    """Return the tasks to report as lost after a tool call, given the newly ended claims in `over`.
+
+    Only the caller of the tool sees the hook's output. So what a subagent is told is also saved for the main
+    assistant's next tool call, unless the task has been claimed again by then.
     """
     kept = memory.read()
     untold = kept.get("untold", [])
@@ -1627,35 +1714,38 @@ def to_be_told(memory: Memory, over: list[str], *, is_subagent: bool) -> list[st
 
 
 def conversation_of(session_id: str) -> str:
-    """What stands for an assistant's id of a conversation in a session's name."""
+    """Return the short form of an assistant's conversation id that is used in session names."""
     return re.sub(r"[^A-Za-z0-9._-]", "", session_id)[-8:]
 
 
 def conversation_name(conversation: str, given: str) -> str:
-    """The session's name of a conversation: the given one, unless it is that of the conversation that began this one."""
+    """Return the session name for a conversation.
+
+    That is `given`, unless it is empty or was inherited from a parent conversation that started this one.
+    """
     is_inherited = os.environ.get("GAIA_CONVERSATION", conversation) != conversation
     return given if given and not is_inherited else f"{default_name()}/{conversation}"
 
 
 def tell_commands(conversation: str, name: str) -> None:
-    """Give the commands that the assistant runs the session's name; at its start it says how."""
+    """Export the session name to Claude Code's commands, through the file it names at SessionStart."""
     variables = os.environ.get("CLAUDE_ENV_FILE")
     if variables:
         with Path(variables).open("a", encoding="utf-8") as file:
             file.write(f"export GAIA_SESSION={shlex.quote(name)} GAIA_CONVERSATION={conversation}\n")
-            file.write("unset CODEX_SESSION_ID\n")  # of a Codex that began this conversation
+            file.write("unset CODEX_SESSION_ID\n")  # inherited if Codex started this conversation
 
 
 def keep_alive(session: Session, arguments: argparse.Namespace) -> None:
-    """See to it that something renews a conversation's lease while the assistant lives.
+    """Start a background process that renews the lease while the assistant runs, unless there is one already.
 
-    No hook runs while the assistant thinks or a tool works, and both may take longer than a lease.
+    No hook runs while the assistant is thinking or a tool is working, and either can outlast a lease.
     """
     try:
         with session.memory.kept_alive():
             pass
     except AgentError:
-        return  # it is done
+        return  # another process is already renewing it
     subprocess.Popen(
         [sys.executable, __file__, "heartbeat", "--while", str(os.getppid())],
         env={
@@ -1674,14 +1764,14 @@ def keep_alive(session: Session, arguments: argparse.Namespace) -> None:
 def _claims_that_are_over(
     session: Session, claims: dict[str, int], arguments: argparse.Namespace
 ) -> list[str]:
-    """Renew the lease and these claims; the tasks that are no longer ours, each told once."""
+    """Renew the lease and `claims`, and return the tasks that are no longer ours, each only once."""
     try:
         progress = [{"task_id": task_id, "claim_token": token} for task_id, token in claims.items()]
         directives = session.heartbeat(progress)["directives"]
     except AgentError as error:
         if error.code not in (STALE, MISSING, USAGE):
             raise
-        _register_conversation(session, arguments)  # the lease is over, or there never was one
+        _register_conversation(session, arguments)  # the lease has expired, or there never was one
         return list(claims)
     cancelled = {
         one["task_id"] for one in directives if one["kind"] == "cancel_task" and not session.is_overtaken(one)
@@ -1692,7 +1782,7 @@ def _claims_that_are_over(
 
 
 def _complete(session: Session, task_id: str, token: int) -> None:
-    """Complete a task; a claim that is void is forgotten and no reason to stop at."""
+    """Complete a task, ignoring a claim that has already ended."""
     try:
         session.complete(task_id, token, {"completed_by": "hook"})
     except AgentError as error:
@@ -1704,7 +1794,7 @@ def _complete(session: Session, task_id: str, token: int) -> None:
 
 
 def session_options(arguments: argparse.Namespace) -> dict[str, Any]:
-    """What a registration says of the session."""
+    """Return the fields of a registration request, from the session options."""
     options: dict[str, Any] = {
         "tier": arguments.tier or "worker",
         "provider": arguments.provider or "claude",
@@ -1863,7 +1953,7 @@ TASK_TYPE_HELP = "claim only tasks of this type; repeatable (default: any type)"
 
 
 def build_parser() -> argparse.ArgumentParser:
-    """The command line and its help."""
+    """Build the argument parser, with its help texts."""
     layout = argparse.RawDescriptionHelpFormatter
     shared, profile = _shared_options(), _profile_options()
     parser = argparse.ArgumentParser(
@@ -2133,14 +2223,17 @@ def _positive(text: str) -> int:
 
 
 def _process_id(text: str) -> int:
-    """Not 0 or less, which to `kill` are groups of processes that never end."""
+    """Parse a process id. To `kill`, 0 and below mean groups, which would never seem to exit."""
     if (pid := _positive(text)) > PROCESS_ID_MOST:
         raise argparse.ArgumentTypeError(f"must be the id of a process, not {pid}")
     return pid
 
 
 def _duration(text: str) -> float:
-    """Seconds; `inf` is no limit. No time is ever past `nan`, which fails this comparison as all others."""
+    """Parse a duration in seconds; `inf` means no limit.
+
+    `nan`, a deadline that would never pass, is rejected because it fails every comparison.
+    """
     with contextlib.suppress(ValueError):
         if float(text) >= 0:
             return float(text)
@@ -2155,7 +2248,7 @@ def _lifetime(text: str) -> float:
 
 
 def split_command(words: list[str]) -> tuple[list[str], list[str]]:
-    """The words before and after the first `--`."""
+    """Split `words` into those before and those after the first `--`."""
     if "--" not in words:
         return words, []
     at = words.index("--")
@@ -2163,34 +2256,34 @@ def split_command(words: list[str]) -> tuple[list[str], list[str]]:
 
 
 class Printer:
-    """Answers on standard output, JSON or a few words; remarks on standard error."""
+    """Thread-safe output: results on standard output, as JSON or text; diagnostics on standard error."""
 
     def __init__(self, *, as_json: bool) -> None:
         self._as_json = as_json
         self._lock = threading.Lock()
 
     def answer(self, value: Any, words: str) -> None:
-        """The result of a command."""
+        """Print a command's result: `value` with --json, otherwise `words`."""
         self._write(sys.stdout, json.dumps(value) if self._as_json else words)
 
     def line(self, text: str) -> None:
-        """One line of a protocol."""
+        """Print one line of a protocol, unchanged."""
         self._write(sys.stdout, text)
 
     def tell(self, event: str, **fields: object) -> None:
-        """Something `run` did."""
+        """Print an event of `run` or `lock`: as a JSON line with --json, otherwise as a diagnostic."""
         if self._as_json:
             self._write(sys.stdout, json.dumps({"event": event, **fields}))
         else:
             self.remark(event, **fields)
 
     def remark(self, event: str, **fields: object) -> None:
-        """Something that is not a result, such as a repetition."""
+        """Print a diagnostic, such as a retry, on standard error."""
         told = " ".join(f"{name}={value}" for name, value in fields.items())
         self._write(sys.stderr, f"gaia-agent: {event} {told}".rstrip())
 
     def error(self, error: AgentError) -> None:
-        """Why it did not work."""
+        """Print the error that ended a command."""
         if self._as_json:
             self._write(sys.stdout, json.dumps(error.as_json()))
         else:
@@ -2200,40 +2293,44 @@ class Printer:
             self._write(sys.stderr, f"gaia-agent: {told}")
 
     def _write(self, stream: Any, line: str) -> None:
-        with self._lock, contextlib.suppress(OSError):  # no reader, a full disk, a terminal that was closed
+        with self._lock, contextlib.suppress(OSError):  # a broken pipe, a full disk or a closed terminal
             stream.write(line + "\n")
             stream.flush()
 
 
 def state_folder() -> Path:
-    """Where tokens are kept."""
+    """Return the directory for the state files."""
     given = os.environ.get("GAIA_STATE_DIR")
     if given:
-        return Path(given).absolute()  # a command may work elsewhere
+        return Path(given).absolute()  # a command may change its working directory
     base = os.environ.get("XDG_STATE_HOME") or str(Path.home() / ".local" / "state")
     return Path(base) / "gaia-agent"
 
 
 def default_name() -> str:
-    """A session name made of this host's."""
+    """Return a valid session name derived from the host name."""
     return re.sub(r"[^A-Za-z0-9._:/-]", "-", socket.gethostname())[:200] or "agent"
 
 
 def speaking_for(session_name: str) -> dict[str, str]:
-    """Variables by which a child speaks for this session, and not for a Codex that began its parent."""
+    """Return the variables that make a child process use this session, even if Codex started its parent."""
     return {"GAIA_SESSION": session_name, "CODEX_SESSION_ID": ""}
 
 
 def lock_owner_of(session_name: str) -> str:
-    """GAIA_LOCK_OWNER where it was made for this session, else the session's name."""
-    # The `run` of an earlier version does not say for which.
+    """Return GAIA_LOCK_OWNER if it was set for this session, otherwise the session name."""
+    # Older versions of `run` do not set GAIA_LOCK_SESSION.
     made_for = os.environ.get("GAIA_LOCK_SESSION") or os.environ.get("GAIA_SESSION")
     inherited = os.environ.get("GAIA_LOCK_OWNER")
     return inherited if inherited and made_for == session_name else session_name
 
 
 def own_name(given: str) -> str:
-    """The session's name. Codex lets no hook set a variable, but tells its commands the conversation."""
+    """Return the session name for this invocation.
+
+    Codex's hooks cannot set variables, so under Codex the name is derived from CODEX_SESSION_ID, which it
+    passes to its commands.
+    """
     conversation = conversation_of(os.environ.get("CODEX_SESSION_ID", ""))
     if conversation and given == os.environ.get("GAIA_SESSION", ""):
         return conversation_name(conversation, given)
@@ -2241,13 +2338,14 @@ def own_name(given: str) -> str:
 
 
 def perform(arguments: argparse.Namespace, printer: Printer) -> int:
-    """Do what the command line says; answer the exit status."""
+    """Run the parsed command and return its exit status."""
     if arguments.verb == "hook":
         return perform_hook(arguments, printer)
     if not arguments.url:
         raise AgentError(USAGE, "set GAIA_URL, or give --url")
-    for option in ("name", "owner"):  # not left to argparse: a hook must not end with its exit status
-        if getattr(arguments, option, None) == "":  # as a shell variable that is not set
+    # Checked here because argparse would exit with 2, which a hook must never do.
+    for option in ("name", "owner"):
+        if getattr(arguments, option, None) == "":  # usually an unset shell variable
             raise AgentError(USAGE, f"--{option} is empty: give a value, or leave the option out")
     name = own_name(arguments.name or "")
     client = Client(arguments.url, arguments.key, retry_s=arguments.retry_s, log=printer.remark)
@@ -2265,7 +2363,7 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
 
 
 def perform_register(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
-    """`register`; without options it says of a conversation what its hooks said."""
+    """Run `register`. Without session options, reuse those stored by the conversation's hooks."""
     hook_options = None if _profile_words(arguments) else session.memory.read().get("hook_options")
     granted = session.register(hook_options or session_options(arguments))
     printer.answer(granted, f"{session.name}: {granted['status']}, lease until {granted['lease_expires_at']}")
@@ -2273,8 +2371,10 @@ def perform_register(session: Session, arguments: argparse.Namespace, printer: P
 
 
 def perform_claim(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
-    """`claim`; long waits are many calls."""
-    session.memory.change()  # raises now, and not with a task that nobody would hear of
+    """Run `claim`, splitting a long wait into several long polls."""
+    # Fail now if the state file is not writable, rather than after claiming a task that nobody would learn
+    # about.
+    session.memory.change()
     until = time.monotonic() + arguments.wait
     while True:
         wait_s = max(0.0, min(LONG_POLL_S, until - time.monotonic()))
@@ -2289,7 +2389,7 @@ def perform_claim(session: Session, arguments: argparse.Namespace, printer: Prin
             session.fetch_data(task)
         held = [task for task in answer["tasks"] if session.still_holds(task, since_asked.elapsed_s())]
     except AgentError:
-        for task in answer["tasks"]:  # nobody hears of them: no hook shall renew or complete them
+        for task in answer["tasks"]:  # they are never printed, so no hook may renew or complete them
             session.memory.forget_claim(task["id"])
         raise
     if answer["tasks"] and not held:
@@ -2306,7 +2406,7 @@ def perform_claim(session: Session, arguments: argparse.Namespace, printer: Prin
 
 
 def perform_complete(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
-    """`complete`."""
+    """Run `complete`."""
     text = sys.stdin.read() if arguments.result == "-" else arguments.result
     result = _parsed_json(text, "--result")
     token = session.claim_token(arguments.task_id, arguments.token)
@@ -2316,7 +2416,7 @@ def perform_complete(session: Session, arguments: argparse.Namespace, printer: P
 
 
 def perform_fail(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
-    """`fail`."""
+    """Run `fail`."""
     token = session.claim_token(arguments.task_id, arguments.token)
     answer = session.fail(arguments.task_id, token, arguments.error, retryable=not arguments.final)
     printer.answer(answer, f"{arguments.task_id}: {answer['status']}, retries {answer['retry_count']}")
@@ -2324,8 +2424,8 @@ def perform_fail(session: Session, arguments: argparse.Namespace, printer: Print
 
 
 def perform_heartbeat(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
-    """`heartbeat`, once or for long."""
-    if arguments.while_pid and session.has_lease:  # without one it is refused below
+    """Run `heartbeat`: once, or with --while until a process exits."""
+    if arguments.while_pid and session.has_lease:  # without a lease, the heartbeat below raises the error
         live_with(session, arguments.while_pid)
         return DONE
     progress = [_progress(session, text) for text in arguments.progress]
@@ -2345,7 +2445,7 @@ def _progress(session: Session, text: str) -> dict[str, Any]:
 
 
 def perform_status(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
-    """`status`."""
+    """Run `status`."""
     found = session.client("GET", f"sessions/{_in_path(session.name)}")
     words = (
         f"{session.name}: {found['status']}, {found['health_status']}, "
@@ -2356,7 +2456,7 @@ def perform_status(session: Session, arguments: argparse.Namespace, printer: Pri
 
 
 def perform_goodbye(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
-    """`goodbye`. A conversation goes on after it, so what its hooks said is kept for the next `register`."""
+    """Run `goodbye`. The conversation may continue, so keep its hooks' options for the next `register`."""
     hook_options = session.memory.read().get("hook_options")
     try:
         answer = session.goodbye()
@@ -2368,15 +2468,15 @@ def perform_goodbye(session: Session, arguments: argparse.Namespace, printer: Pr
 
 
 def perform_lock(client: Client, name: str, arguments: argparse.Namespace, printer: Printer) -> int:
-    """`lock`, in its four forms."""
-    if "" in arguments.words:  # as a shell variable that is not set
+    """Run `lock`: with a command, or as `acquire`, `renew` or `release`."""
+    if "" in arguments.words:  # usually an unset shell variable
         raise AgentError(USAGE, "the KEY of a lock is empty")
     ttl_s = LOCK_TTL_S if arguments.ttl is None else arguments.ttl
     if arguments.command:
         if len(arguments.words) != 1:
             raise AgentError(USAGE, "give one KEY before --")
         arguments.lock_key, arguments.ttl = arguments.words[0], ttl_s
-        # One of its own, so that two commands of one session exclude each other.
+        # Use a unique owner, so that two commands of the same session exclude each other.
         arguments.owner = arguments.owner or f"{name}/{os.getpid()}-{uuid.uuid4().hex[:8]}"
         with contextlib.closing(Watchdog()) as watchdog:
             return run_locked(client, watchdog, arguments, printer.tell)
@@ -2399,7 +2499,7 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
 
 
 def perform_mcp(client: Client, printer: Printer) -> int:
-    """`mcp`, until standard input ends."""
+    """Run `mcp` until standard input ends."""
     bridge = Bridge(client, printer.line)
     threading.Thread(target=end_unread, daemon=True).start()
     with ThreadPoolExecutor(MCP_CALLS_MOST) as pool:
@@ -2410,21 +2510,22 @@ def perform_mcp(client: Client, printer: Printer) -> int:
 
 
 def end_unread() -> None:
-    """End at once when nobody can read standard output any more: an assistant that was killed needs no task."""
+    """Exit as soon as standard output has no reader, so that no task is claimed for a killed assistant."""
     output = select.poll()
-    output.register(sys.stdout, 0)  # told without being asked: that the other end is closed
+    output.register(sys.stdout, 0)  # poll reports a closed pipe even with an empty event mask
     ((_, told),) = output.poll()
     if told & (select.POLLERR | select.POLLHUP):
         os._exit(DONE)
 
 
 def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
-    """`hook`: never in the way of the assistant, so it ends well whatever happens."""
+    """Run `hook`. An event exits with 0 even if it fails, so that it never blocks the assistant."""
     if arguments.event == "settings":
-        session_options(arguments)  # refused now, and not at the start of every conversation
+        session_options(arguments)  # reject bad options now, not at the start of every conversation
         plain = build_parser().parse_args(["hook", "settings"])
         for option, variable in (("url", "GAIA_URL"), ("key", "GAIA_KEY"), ("name", "GAIA_SESSION")):
-            if getattr(arguments, option) != getattr(plain, option):  # the assistant's commands need it too
+            # The assistant's own commands need the value too, so it belongs in the environment.
+            if getattr(arguments, option) != getattr(plain, option):
                 printer.remark(
                     f"--{option} is not written into the hooks: set {variable} where the assistant is started"
                 )
@@ -2432,9 +2533,9 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         sys.stdout.write(json.dumps(hook_settings(command, arguments), indent=2) + "\n")
         return DONE
     if os.environ.get("GAIA_TASK_ID"):
-        return DONE  # `run` started this assistant, and looks after its session and task
+        return DONE  # `run` started this assistant, and manages its session and task
     if not arguments.url and arguments.event != "SessionStart":
-        return DONE  # said at the start
+        return DONE  # the missing URL was already reported at SessionStart
     answer: dict[str, Any] = {}
     try:
         given = {} if sys.stdin.isatty() else _json_object(sys.stdin.buffer.read())
@@ -2460,7 +2561,7 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
             answer = {"hookSpecificOutput": output}
     except (AgentError, OSError) as error:
         printer.remark("hook_failed", hook=arguments.event, reason=str(error))
-        if arguments.event not in AFTER_A_TOOL:  # whoever uses ten tools a minute need not read it ten times
+        if arguments.event not in AFTER_A_TOOL:  # these hooks run too often to show a message each time
             answer = {"systemMessage": f"GAIA: {error}"}
     if answer:
         printer.answer(answer, json.dumps(answer))
@@ -2479,9 +2580,10 @@ PERFORM: dict[str, Callable[[Session, argparse.Namespace, Printer], int]] = {
 
 
 def main(words: list[str] | None = None) -> int:
-    """The program; answers its exit status."""
+    """Run the program and return its exit status."""
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="replace")  # LANG=en_US has no sign for some of the help
+        # The help has characters that a non-UTF-8 locale, such as LANG=en_US, cannot encode.
+        sys.stdout.reconfigure(errors="replace")
     ours, command = split_command(sys.argv[1:] if words is None else words)
     parser = build_parser()
     arguments, unknown = parser.parse_known_args(ours)

@@ -1,14 +1,18 @@
-"""GAIA as tools of the Model Context Protocol, for agents that speak it (streamable HTTP at `/mcp`).
+"""GAIA's tools for the Model Context Protocol (MCP), served at `/mcp` over streamable HTTP.
 
-A tool is a call of the API: it goes through this very site under the caller's own key, so scopes, limits, validation and
-what is refused are the API's, and there is no second set of rules. Every exchange stands alone, whichever web process
-answers it, in the revision without sessions (2026-07-28) as in those that begin with `initialize`.
+Each tool calls this site's HTTP API in-process with the caller's own key. Scopes, limits, validation and
+errors are therefore the API's, and there is no second set of rules. The server is stateless, so any web
+process can answer any request, both in the sessionless protocol revision (2026-07-28) and in those that start
+with `initialize`.
 
-A language model calls when it has something to say, which may be minutes later. So its session has a lease of
-`LEASE_TTL_S`, renewed by what it does anyway: claiming and reporting progress.
+A language model cannot send heartbeats, and minutes may pass between its calls. Its session therefore gets a
+long lease, `LEASE_TTL_S`, which is renewed whenever it claims tasks or reports progress.
 
-Who gives up a call hangs up, or sends `notifications/cancelled` and stays. The SDK relates that to nothing where exchanges
-stand alone, so it is done here: a conversation has a name of its own, and every web process hears which call is meant.
+A client cancels a call either by disconnecting or by sending `notifications/cancelled`. In stateless mode the
+SDK cannot match that notification to a call, so this module does: each conversation gets an id, and the
+cancellation is broadcast to all web processes.
+
+The tool functions' docstrings are sent to the model as the tool descriptions.
 """
 
 from __future__ import annotations
@@ -42,8 +46,10 @@ from gaia_site.problems import Problem
 
 LEASE_TTL_S = 900
 OF_THE_PROTOCOL = ("content-", "transfer-", "accept", "mcp-")
-"""What headers begin with that speak of the exchange and not of the calls it makes. An Idempotency-Key is theirs too: a
-claim that is repeated because its answer was lost takes no second task."""
+"""Prefixes of the headers that describe the MCP request itself and are not forwarded to the API.
+
+Idempotency-Key is forwarded, so a claim that is retried after a lost response does not take a second task.
+"""
 
 INSTRUCTIONS = """\
 GAIA shares work among many agents: a queue of tasks to claim, complete and add to, and locks on files.
@@ -57,7 +63,10 @@ WAY_BACK = (
     "Your session gets no more tasks: too many in a row failed or ran out, or an operator stopped it. Waiting does not "
     "help. Tell your user. When they say to go on: leave, and register_session without a lease_token."
 )
-"""Not at once and by itself: a failed session is what keeps a broken agent from emptying the queue."""
+"""Advice for a failed session.
+
+The model must ask its user first: that stop keeps a broken agent from draining the queue.
+"""
 NO_DATA = "Where task_data is null it could not be read just now. Do not begin that task before get_task has told you its data."
 
 SessionName = Annotated[
@@ -77,9 +86,12 @@ Answer = dict[str, Any]
 
 READS = ToolAnnotations(read_only_hint=True, open_world_hint=False)
 WORKS = ToolAnnotations(destructive_hint=False, open_world_hint=False)
-"""For what moves the caller's own session, claims and locks on, and deletes nothing. Unsaid, both count as true."""
+"""Hints for tools that change only the caller's own session, claims and locks.
+
+Both hints default to true if omitted.
+"""
 DELEGATES = ToolAnnotations(destructive_hint=False, open_world_hint=True)
-"""Other agents do what a task says, wherever they run and with their rights."""
+"""Hints for `add_task`. It is open-world: other agents carry out the task, with their own rights."""
 
 TASK = (
     *("id", "idempotency_key", "task_type", "status", "priority", "claimed_by"),
@@ -89,19 +101,19 @@ SESSION = (
     *("session_name", "provider", "status", "health_status", "capabilities"),
     *("current_task_count", "last_heartbeat"),
 )
-"""What lists show. A model reads all that it is sent, and the data of one task may be longer than it can."""
+"""The fields that lists show. Task data is left out, because it could overflow a model's context."""
 
 _caller: ContextVar[HotRequest] = ContextVar("mcp_caller")
 
 
 class Params(msgspec.Struct, frozen=True, rename="camel"):
-    """Of `notifications/cancelled`: which call is given up."""
+    """The parameters of `notifications/cancelled`: the id of the call to cancel."""
 
     request_id: int | str | None = None
 
 
 class Message(msgspec.Struct):
-    """What is looked at before the SDK reads the message."""
+    """The fields of a JSON-RPC message that are needed before the SDK parses it."""
 
     method: str = ""
     id: int | str | None = None
@@ -112,7 +124,7 @@ _message = msgspec.json.Decoder(Message)
 
 
 async def answer(request: HotRequest) -> HotResponse:
-    """One exchange of the protocol. Raises payload-too-large."""
+    """Handle one MCP request. Raises the problem payload-too-large."""
     check_values(request.body)
     _caller.set(request)
     here = await _running_here()
@@ -141,7 +153,7 @@ async def answer(request: HotRequest) -> HotResponse:
 
 
 def _message_of(body: bytes) -> Message:
-    """An empty one where it is none: the SDK says what is wrong."""
+    """Decode `body`, or return an empty message if it is invalid, leaving the SDK to report the error."""
     try:
         return _message.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
@@ -149,7 +161,11 @@ def _message_of(body: bytes) -> Message:
 
 
 def _with_its_reason(refusal: bytes, asked: bytes) -> bytes:
-    """The SDK says "Parse error" and no more, also of a text that was cut in an emoji: a model would send it again."""
+    """Replace the SDK's bare "Parse error" in `refusal` with what is wrong with the request body `asked`.
+
+    Without the reason, such as a string cut in the middle of an emoji, a model would send the same text
+    again.
+    """
     told = json.loads(refusal)
     if told["error"]["code"] == PARSE_ERROR:
         try:
@@ -160,7 +176,7 @@ def _with_its_reason(refusal: bytes, asked: bytes) -> bytes:
 
 
 def _call_name(request: HotRequest, conversation: str, request_id: int | str | None) -> str:
-    """Clients number their calls each for itself, and many may share a key."""
+    """Return a site-wide name for a call: request ids are per client, and clients may share a key."""
     return f"{request.principal.subject} {conversation} {request_id!r}"
 
 
@@ -211,9 +227,10 @@ async def claim_tasks(
     except ToolError as refusal:
         if not heard["directives"]:
             raise
-        # Some are said only once, and the heartbeat has taken them.
+        # Some directives are delivered only once, and the heartbeat above has consumed them.
         raise ToolError(f"{refusal}\nHeed these directives: {json.dumps(heard['directives'])}") from refusal
-    # A claim that ran out puts its task first in the queue: a model would read "take it" and "drop it" in one answer.
+    # An expired claim puts its task at the front of the queue, so this call may have claimed it again. Drop
+    # the `cancel_task` for the old claim, or the model would be told both to take the task and to drop it.
     taken = {task["id"] for task in claimed["tasks"]}
     told = [one for one in heard["directives"] if one["kind"] != "cancel_task" or one["task_id"] not in taken]
     advice = {"advice": WAY_BACK} if claimed.get("reason") == "failed" else {}
@@ -376,7 +393,7 @@ def _in_brief(row: Answer, fields: tuple[str, ...]) -> Answer:
 async def _call(
     method: str, path: str, body: Mapping[str, Any] | None = None, *, query: Mapping[str, Any] | None = None
 ) -> Answer:
-    """What the API answers to the caller. Raises ToolError with the reason of a refusal."""
+    """Call the API as the current caller and return its response. Raises ToolError on an error."""
     request = _caller.get()
     headers = {name: value for name, value in request.headers.items() if not name.startswith(OF_THE_PROTOCOL)}
     given = {name: value for name, value in (query or {}).items() if value is not None}
@@ -395,7 +412,7 @@ async def _call(
 
 
 def _reason(problem: Mapping[str, Any]) -> str:
-    """A problem in one line a model can act on."""
+    """Summarise an API problem in one line that a model can act on."""
     wrong = "; ".join(
         f"{'.'.join(map(str, error['loc'][1:]))}: {error['msg']}".removeprefix(": ")
         for error in problem.get("errors", ())
@@ -406,7 +423,7 @@ def _reason(problem: Mapping[str, Any]) -> str:
 async def _exchange(
     application: Any, method: str, path: str, headers: Mapping[str, str], body: bytes, query: str = ""
 ) -> tuple[int, dict[str, str], bytes]:
-    """Status, headers and body of what an ASGI application answers."""
+    """Call an ASGI application in-process, and return the response's status, headers and body."""
     sent = {"content-type": "application/json"} | dict(headers) | {"content-length": str(len(body))}
     scope = {
         "type": "http",
@@ -427,7 +444,7 @@ async def _exchange(
     async def receive() -> dict[str, Any]:
         nonlocal is_asked
         if is_asked:
-            await asyncio.Future()  # nobody hangs up here: a caller who leaves cancels all of this
+            await asyncio.Future()  # never disconnects; if the real client does, this call is cancelled
         is_asked = True
         return {"type": "http.request", "body": body, "more_body": False}
 
@@ -451,7 +468,7 @@ Calls = dict[str, anyio.CancelScope]
 
 @dataclass(frozen=True, slots=True)
 class _Running:
-    """The SDK's part in one event loop, the task in which it runs, and the calls that are being answered."""
+    """The MCP state of one event loop: the SDK's manager, its task, and the calls in progress."""
 
     manager: StreamableHTTPSessionManager
     is_ready: asyncio.Event
@@ -463,7 +480,7 @@ _running: WeakKeyDictionary[asyncio.AbstractEventLoop, _Running] = WeakKeyDictio
 
 
 async def _running_here() -> _Running:
-    """What speaks the protocol in the running event loop."""
+    """Return the MCP state of the running event loop, starting it on first use."""
     loop = asyncio.get_running_loop()
     if loop not in _running:
         manager, is_ready, calls = _new_manager(), asyncio.Event(), Calls()
@@ -474,7 +491,7 @@ async def _running_here() -> _Running:
 
 
 async def _run(manager: StreamableHTTPSessionManager, is_ready: asyncio.Event, calls: Calls) -> None:
-    """As long as the event loop."""
+    """Run the SDK's manager for the life of the event loop, and apply clients' cancellations."""
     async with manager.run():
         is_ready.set()
         async for call in push.given_up():
@@ -483,7 +500,11 @@ async def _run(manager: StreamableHTTPSessionManager, is_ready: asyncio.Event, c
 
 
 class _Server(MCPServer):
-    """Gemini CLI adds `wait_for_previous` to every tool that it shows its model, heeds it, and sends it along."""
+    """An MCP server that ignores the argument `wait_for_previous`.
+
+    Gemini CLI adds that argument to every tool that it shows its model, acts on it itself, and still sends it
+    on.
+    """
 
     async def call_tool(self, name: str, arguments: dict[str, Any], context: Any = None) -> Any:
         ours = {key: value for key, value in arguments.items() if key != "wait_for_previous"}
@@ -491,7 +512,7 @@ class _Server(MCPServer):
 
 
 def _new_manager() -> StreamableHTTPSessionManager:
-    # The API refuses a field that it does not know. The SDK would leave it out, and the model not hear of it.
+    # Reject unknown arguments, as the API does. The SDK would drop them without telling the model.
     ArgModelBase.model_config["extra"] = "forbid"
     server = _Server("gaia", instructions=INSTRUCTIONS, subscriptions=False)
     for tool in WORKING:
@@ -503,7 +524,7 @@ def _new_manager() -> StreamableHTTPSessionManager:
         json_response=True,
         stateless_http=True,
         max_request_body_size=LIMIT_BYTES,
-        # Host, origin and key were checked on the way here.
+        # The host, origin and key were checked before the request got here.
         transport_security=TransportSecuritySettings(enable_dns_rebinding_protection=False),
     )
     return server.session_manager
