@@ -1,5 +1,6 @@
-"""Traffic, faults and a checker: whether a cluster keeps its promises is observed from outside, through the API.
+"""Black-box verification of a cluster: send traffic through the API, inject faults, check the history.
 
-`history`, `linearizability`, `promises` and `verdict` are pure: they judge what was recorded and know no cluster.
-`traffic`, `network`, `cluster`, `faults` and `run` make that record.
+`traffic`, `chains`, `network`, `cluster`, `faults` and `run` produce a record of the run. `history`,
+`linearizability`, `promises` and `verdict` check that record, and never talk to a cluster. See
+docs/verify.md.
 """

@@ -1,7 +1,8 @@
-"""Tasks that wait for each other, fail, and are tried again: one chain after the other, beside the traffic.
+"""A workload of dependent tasks that fail and are retried, run one chain at a time beside the traffic.
 
-The calls are not in the history, whose operations are fixed; what came of them is judged from the events. For throw-away
-systems alone: a retry needs `admin`, and a task that fails for good calls an operator.
+Its calls are not in the history, which has a fixed set of operations, so chains are checked by their events.
+It runs only on throw-away systems: a retry needs the scope `admin`, and a task that fails permanently alerts
+an operator.
 """
 
 import asyncio
@@ -12,11 +13,11 @@ from coordination.verify.traffic import CLAIM_WAIT_S, RETRY_PAUSE_S, Refused, Tr
 
 LENGTH = 3
 CHAIN_TIMEOUT_S = 90.0
-"""It takes a few seconds, and whatever faults it meets."""
+"""A chain takes a few seconds, plus the duration of any faults that it runs into."""
 
 
 async def run(traffic: Traffic) -> list[list[str]]:
-    """The ids of each chain's tasks in their order. Ends with the traffic, or with a chain that does not come to its end."""
+    """Run chains until the traffic ends or one gets stuck; return each chain's task ids in order."""
     chains: list[list[str]] = []
     with suppress(Refused, TimeoutError):
         while not traffic.is_over:
@@ -28,7 +29,10 @@ async def run(traffic: Traffic) -> list[list[str]]:
 
 
 class Chain:
-    """Its first task fails until all have failed with it; then all are tried again, and completed."""
+    """A sequence of tasks, each depending on the previous one.
+
+    The first task is failed until the whole chain has failed with it. Then all are retried and completed.
+    """
 
     def __init__(self, traffic: Traffic) -> None:
         self.tasks: list[str] = []
@@ -39,7 +43,10 @@ class Chain:
         self._has_failed = False
 
     async def live(self) -> None:
-        """Each step follows from how the last task stands, so a fault may cut any short. Raises Refused."""
+        """Drive the chain to completion. Raises Refused.
+
+        Each step is chosen from the last task's current status, so a fault may interrupt any of them.
+        """
         while len(self.tasks) < LENGTH:
             await self._enqueue()
         while (status := await self._status()) != "completed":
@@ -57,7 +64,7 @@ class Chain:
             "task_type": self._type,
             "task_data": {},
             "depends_on": self.tasks[-1:],
-            "priority": len(self.tasks),  # one that does not wait is taken first
+            "priority": len(self.tasks),  # so that a task that skips its dependency is claimed first
             "max_retries": 1,
         }
         made = await self._ask("POST", "tasks", body)
@@ -69,13 +76,13 @@ class Chain:
         return found.body["status"] if found.is_ok else ""
 
     async def _retry(self) -> None:
-        """The last is asked for first, too: that must be refused."""
+        """Retry every task. The last one is also tried first, out of order, which the server must reject."""
         self._has_failed = True
         for task in (self.tasks[-1], *self.tasks):
             await self._ask("POST", f"tasks/{task}/retry", {})
 
     async def _register(self) -> None:
-        """Without heartbeats: where the lease is too short, another session goes on."""
+        """Register a session. It sends no heartbeats: if its lease expires, a new session takes over."""
         name = self._traffic.names.session("chain", self._traffic.next("chain session"))
         body = {"session_name": name, "tier": "worker", "provider": "claude"}
         made = await self._ask("POST", "sessions", body)

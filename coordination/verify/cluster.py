@@ -1,4 +1,4 @@
-"""A throw-away system: its own PostgreSQL, Redis, nodes and web processes, in a folder that nothing else uses."""
+"""A throw-away system with its own PostgreSQL, Redis, nodes and web processes, in its own folder."""
 
 import asyncio
 import ctypes
@@ -33,19 +33,19 @@ POLL_S = 0.05
 SMALL_POSTGRES = {"shared_buffers": "64MB", "max_wal_size": "1GB", "max_connections": "60"}
 SMALL_DISK_BYTES = 48 * 1024 * 1024
 KEPT_SETTINGS = ("PATH", "HOME", "LANG", "LC_ALL", "VIRTUAL_ENV", "PYTHONPATH", "TMPDIR")
-"""Of our environment: none of the settings of a system that runs here reaches the throw-away one."""
+"""The variables inherited from our environment, besides RAFT_*. This keeps out a real system's settings."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _MNT_DETACH = 2
 
 
 class NotStarted(Exception):
-    """The throw-away system did not come up. The message says which part and what it wrote last."""
+    """The throw-away system did not come up. The message names the part and quotes the end of its log."""
 
 
 @dataclass(frozen=True, slots=True)
 class Build:
-    """The nodes' program as arguments of Python, and what it is told beside a node's settings."""
+    """The program that a node runs: its arguments to Python, and extra environment variables."""
 
     arguments: tuple[str, ...] = ("manage.py", "raft_node")
     environment: Mapping[str, str] = field(default_factory=dict)
@@ -53,7 +53,7 @@ class Build:
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """A checkout of GAIA, and the Python of its environment."""
+    """A checkout of GAIA and the Python interpreter of its virtual environment."""
 
     checkout: str
     python: str
@@ -64,7 +64,7 @@ THIS_VERSION = Version(str(ROOT), sys.executable)
 
 @dataclass(slots=True)
 class Part:
-    """One process of the system. `is_meant_to_run`: that it has ended would be news."""
+    """One process of the system. If it exits while `is_meant_to_run` is set, that counts as a crash."""
 
     name: str
     command: tuple[str, ...]
@@ -78,7 +78,7 @@ class Part:
     is_meant_to_run: bool = False
 
     def start(self) -> None:
-        """Start it; returns at once. From the main thread, as `processes.spawn` asks."""
+        """Start the process. Call this from the main thread, as `processes.spawn` requires."""
         with self.log.open("ab") as output:
             self.process = self._spawn(output)
         self.is_meant_to_run = True
@@ -96,7 +96,7 @@ class Part:
 
     @property
     def is_running(self) -> bool:
-        """Whether it lives (perhaps stopped by a signal)."""
+        """Whether the process is alive, even if it is suspended by SIGSTOP."""
         return self.process is not None and self.process.poll() is None
 
     @property
@@ -112,7 +112,7 @@ class Part:
             self.process.send_signal(number)
 
     async def end(self, number: signal.Signals) -> None:
-        """End it with a signal and wait; one that does not go is killed."""
+        """Send signal `number` and wait for the process to exit, killing it after STOP_TIMEOUT_S."""
         self.is_meant_to_run = False
         self.send(number)
         ends_s = time.monotonic() + STOP_TIMEOUT_S
@@ -129,22 +129,22 @@ class Part:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What a throw-away system is made of."""
+    """The configuration of a throw-away system."""
 
     folder: Path
     nodes: int
     web: int = 2
     build: Build = field(default_factory=Build)
     bad_nodes: int = 0
-    """How many nodes, the first ones, run `build`; the others run the usual one. 0 is all."""
+    """How many nodes run `build`, counting from the first; the rest run the normal build. 0 means all."""
     version: Version = THIS_VERSION
-    """What it begins with."""
+    """The version that the system starts on, before any upgrade."""
     has_small_disk: bool = False
     environment: Mapping[str, str] = field(default_factory=dict)
 
 
 class ThrowAway:
-    """One system. `start`, then `close`, whatever happened between."""
+    """A throw-away system. Always call `close` after `start`, even if `start` failed."""
 
     def __init__(self, settings: Settings, network: Network) -> None:
         self.settings, self.network = settings, network
@@ -167,7 +167,7 @@ class ThrowAway:
     # ---- from nothing to a running system
 
     async def start(self) -> None:
-        """Start everything and wait until commands are taken. Raises NotStarted and EmbeddedServerError."""
+        """Start everything and wait until it is ready. Raises NotStarted and EmbeddedServerError."""
         self.folder.mkdir(parents=True, exist_ok=True)
         (self.folder / "logs").mkdir(exist_ok=True)
         await self._start_servers()
@@ -217,12 +217,15 @@ class ThrowAway:
         await self.until(server.answers, START_TIMEOUT_S, name)
 
     async def _prepare_database(self) -> None:
-        """Tables, a user, a key: what an operator does once."""
+        """Create the tables, a user and an API key."""
         printed = await self._change_database("-m", "coordination.verify.prepare")
         self.key = json.loads(printed.splitlines()[-1])["key"]
 
     async def upgrade(self) -> None:
-        """Migrate the tables to this version, which each node and web process is from its next start. Raises NotStarted."""
+        """Migrate the database to this checkout's version. Raises NotStarted.
+
+        Each node and web process switches to that version at its next start.
+        """
         earlier, self.version = self.version, THIS_VERSION
         await self._change_database("manage.py", "migrate", "--noinput")
         for part in (*self.nodes, *self.web):
@@ -232,7 +235,7 @@ class ThrowAway:
             )
 
     async def _change_database(self, *arguments: str) -> bytes:
-        """Run Python with these arguments; what it printed."""
+        """Run Python with `arguments` against the database, and return its standard output."""
         environment = self.environment("web") | {
             "DJANGO_SUPERUSER_PASSWORD": self._secrets["PASSWORD"],
             "CLUSTER_NODE_URLS": "http://127.0.0.1:9",
@@ -260,22 +263,22 @@ class ThrowAway:
 
     @property
     def node_urls(self) -> list[str]:
-        """Where web reaches the nodes it started with."""
+        """The URLs at which the web processes reach the original nodes."""
         return [f"http://{self.network.http(number)}" for number in range(self.settings.nodes)]
 
     @property
     def urls(self) -> list[str]:
-        """Where clients reach the web processes."""
+        """The URLs of the web processes."""
         return [f"http://127.0.0.1:{one.getsockname()[1]}" for one in self._listeners]
 
     def environment(self, role: str) -> dict[str, str]:
-        """The settings of one process of a role."""
+        """Return the environment for a process of `role`, "web" or "node"."""
         kept = {name: os.environ[name] for name in KEPT_SETTINGS if name in os.environ}
         kept |= {name: value for name, value in os.environ.items() if name.startswith("RAFT_")}
         return {
             **kept,
             "PYTHONUNBUFFERED": "1",
-            "PYTHON_DOTENV_DISABLED": "1",  # the checkout's .env is of the system that runs there
+            "PYTHON_DOTENV_DISABLED": "1",  # the checkout's .env belongs to the real system
             "DJANGO_SETTINGS_MODULE": "gaia_site.settings",
             "GAIA_DATA_DIR": str(self.folder),
             "DATABASE_URL": self._database.url,
@@ -288,15 +291,15 @@ class ThrowAway:
         }
 
     def member_name(self, number: int) -> str:
-        """The id of a node."""
+        """Return the id of node `number`."""
         return f"n{number + 1}"
 
     def node_part(self, number: int) -> Part:
-        """A node that founds the cluster together with the others, as a part that is not started."""
+        """Return a founding member of the cluster, not yet started."""
         return self._part_of(number, self.member_name(number), may_found=True)
 
     def joining_part(self, number: int, name: str) -> Part:
-        """A node that comes later, at the next place of the network."""
+        """Return a node that joins the existing cluster, not yet started, at network position `number`."""
         return self._part_of(number, name, may_found=False)
 
     def _part_of(self, number: int, name: str, *, may_found: bool) -> Part:
@@ -323,7 +326,7 @@ class ThrowAway:
         return Part(name, command, environment, self.folder / "logs" / f"{name}.log", self.version.checkout)
 
     def _web_part(self, number: int) -> Part:
-        """A web process; we hold its socket, so clients of one that is started again wait instead of failing."""
+        """Return a web process. We hold its socket, so clients wait rather than fail while it restarts."""
         listener = socket.create_server(("127.0.0.1", 0), backlog=512)
         listener.set_inheritable(True)
         self._listeners.append(listener)
@@ -340,12 +343,12 @@ class ThrowAway:
 
     @property
     def parts(self) -> list[Part]:
-        """Everything that was started."""
+        """All processes of the system."""
         servers = [getattr(self, name) for name in ("postgres", "redis") if hasattr(self, name)]
         return [*self.web, *self.nodes, *servers]
 
     def pids(self) -> dict[int, int]:
-        """The nodes' process ids by their numbers."""
+        """Return the process ids of the running nodes, by node number."""
         return {number: node.pid for number, node in enumerate(self.nodes) if node.is_running}
 
     # ---- the small disk
@@ -358,7 +361,7 @@ class ThrowAway:
             self.small_disk = place
 
     def fill_small_disk(self) -> None:
-        """Leave no byte free."""
+        """Fill the small disk to the last byte."""
         assert self.small_disk is not None
         with (self.small_disk / "ballast").open("ab", buffering=0) as ballast:
             for size in (1 << 20, 1 << 12, 1):
@@ -369,14 +372,14 @@ class ThrowAway:
                     continue
 
     def empty_small_disk(self) -> None:
-        """Make room again."""
+        """Free the space taken by `fill_small_disk`."""
         assert self.small_disk is not None
         (self.small_disk / "ballast").unlink(missing_ok=True)
 
     # ---- looking at it
 
     async def until(self, condition: Any, timeout_s: float, what: str) -> None:
-        """Ask a blocking question until it is answered with yes. Raises NotStarted."""
+        """Poll the blocking function `condition` until it is true. Raises NotStarted after `timeout_s`."""
         ends_s = time.monotonic() + timeout_s
         while not await asyncio.to_thread(condition):
             dead = [part for part in self.parts if part.is_meant_to_run and not part.is_running]
@@ -386,12 +389,12 @@ class ThrowAway:
             await asyncio.sleep(POLL_S)
 
     def client(self, *numbers: int) -> NodeClient:
-        """A client of the nodes' own interface, for looking."""
+        """Return a client for the internal API of these nodes, or of all original nodes by default."""
         urls = [f"http://{self.network.http(number)}" for number in numbers] or self.node_urls
         return NodeClient(urls, self._secrets["CLUSTER_SECRET"])
 
     def statuses(self) -> dict[int, dict[str, Any]]:
-        """What each node that answers believes, by its number."""
+        """Return the status of each node that responds, by node number."""
         seen = self.client().status_of_each(timeout_s=1.0)
         found = {}
         for number, url in enumerate(self.node_urls):
@@ -401,7 +404,7 @@ class ThrowAway:
         return found
 
     def is_ready(self) -> bool:
-        """Whether every node knows one leader and has begun."""
+        """Return whether all nodes agree on a leader and have applied at least one command."""
         seen = self.statuses()
         leaders = {status["leader"] for status in seen.values()}
         return (
@@ -412,7 +415,7 @@ class ThrowAway:
         )
 
     def web_answers(self) -> bool:
-        """Whether every web process does."""
+        """Return whether every web process passes its health check."""
         try:
             return all(
                 urllib3.request("GET", f"{url}/healthz", timeout=5, retries=False).status == 200
@@ -422,19 +425,19 @@ class ThrowAway:
             return False
 
     def is_whole(self) -> bool:
-        """Whether every node counts in majorities: none is still waiting to be admitted."""
+        """Return whether every node is a voting member, with none still waiting to be admitted."""
         roles = [status["role"] for status in self.statuses().values()]
         return len(roles) == self.settings.nodes and set(roles) <= {"leader", "follower"}
 
     def leader(self) -> int | None:
-        """The number of the node that leads in the newest term."""
+        """Return the number of the leader with the highest term, or None if no node is leader."""
         leading = {
             status["term"]: number for number, status in self.statuses().items() if status["role"] == "leader"
         }
         return leading[max(leading)] if leading else None
 
     def states(self) -> dict[int, tuple[tuple[int, int], bytes]]:
-        """Each node's whole state: its place (revision and clock) and its bytes."""
+        """Return ((revision, clock), encoded state) for each node that responds, by node number."""
         found = {}
         for number in range(self.settings.nodes):
             try:
@@ -446,17 +449,17 @@ class ThrowAway:
         return found
 
     def has_caught_up(self, number: int) -> bool:
-        """Whether a node that joined holds what the others hold."""
+        """Return whether a joining node has applied the log to within 100 entries of the others."""
         joined = next(iter(self.client(number).status_of_each(timeout_s=1.0).values()))
         newest = max((status["applied_index"] for status in self.statuses().values()), default=0)
         return joined is not None and 0 < newest <= joined["applied_index"] + 100
 
     def forget_member(self, name: str) -> None:
-        """Remove the folder of a node that is no member any more."""
+        """Delete the data folder of a node that has been removed from the cluster."""
         shutil.rmtree(self.folder / "nodes" / name, ignore_errors=True)
 
     def note_deaths(self) -> list[Part]:
-        """The parts that ended by themselves since the last look; each is written down."""
+        """Record in `deaths`, and return, the parts that exited unexpectedly since the last call."""
         found = [part for part in self.parts if part.is_meant_to_run and not part.is_running]
         for part in found:
             part.is_meant_to_run = False
@@ -485,12 +488,16 @@ class ThrowAway:
             self._remove_outside()
 
     def _remove_outside(self) -> None:
-        """What had to lie elsewhere: sockets whose path would be too long, servers' data root cannot hand out."""
+        """Remove what had to live outside `folder`.
+
+        That is the sockets if their path would have been too long, and the servers' data if we are root and
+        their account could not reach the folder.
+        """
         for path in (self._database.sockets, self._database.account.folder):
             if not path.is_relative_to(self.folder):
                 shutil.rmtree(path, ignore_errors=True)
 
     def remove_data(self) -> None:
-        """Remove what the system kept; the record of the run stays."""
+        """Delete the system's data, keeping the record of the run."""
         for name in ("nodes", "postgres", "redis", "run"):
             shutil.rmtree(self.folder / name, ignore_errors=True)

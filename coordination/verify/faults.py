@@ -1,7 +1,7 @@
-"""What is done to the system, drawn from the seed: each fault has a beginning, a length, and a way to heal.
+"""Fault injection: a seeded plan of faults, and the code that injects and heals each of them.
 
-A plan is made before the run starts and is the same for the same seed, number of nodes and length. When it is
-carried out "the leader" is whoever leads at that moment, so two runs of one plan are alike and not equal.
+The plan is made before the run, and is the same for the same seed, node count and duration. "The leader"
+means whichever node leads when the fault happens, so two runs of one plan are similar but not identical.
 """
 
 import asyncio
@@ -53,13 +53,13 @@ _LENGTHS_S = {
     "membership": (0.0, 2.0),
 }
 _TAKES_S = {"rolling": 30.0, "membership": 15.0, "postgres": 5.0}
-"""What is begun must be over before the traffic is, so that its recovery is seen."""
+"""Extra time that slow faults need. A fault must end before the traffic does, or its recovery is not seen."""
 _WEIGHTS = {"kill-leader": 3, "pause-leader": 2, "partition": 2, "partition-one-way": 2, "rolling": 1}
 
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """A fault to come: after a quiet time, for so long; `chance` decides its details when it happens."""
+    """A planned fault, which lasts `length_s` after a pause of `quiet_s`. `chance` seeds its details."""
 
     kind: str
     quiet_s: float
@@ -69,7 +69,7 @@ class Planned:
 
 @dataclass(slots=True)
 class Done:
-    """A fault that happened, in nanoseconds of the history's clock. `skipped` says why it did not."""
+    """An attempted fault, timed on the history's clock. `skipped` is the reason if it could not run."""
 
     kind: str
     detail: str = ""
@@ -79,7 +79,7 @@ class Done:
 
 
 def plan(seed: int, seconds: float, kinds: Sequence[str] = KINDS) -> list[Planned]:
-    """The faults of a run: every kind comes once, in an order of its own, before any comes again by weight."""
+    """Plan the faults of a run: every kind once, in random order, and then weighted random repeats."""
     rng = random.Random(f"{seed} faults")
     found: list[Planned] = []
     left_s = seconds - SETTLE_S
@@ -103,7 +103,7 @@ def plan(seed: int, seconds: float, kinds: Sequence[str] = KINDS) -> list[Planne
 
 @dataclass(slots=True)
 class Faults:
-    """Carries a plan out on a system."""
+    """The injector that carries out a plan of faults on a system."""
 
     system: ThrowAway
     api: Api
@@ -111,22 +111,22 @@ class Faults:
     joined: int = 0
     done: list[Done] = field(default_factory=list)
     troubles: list[str] = field(default_factory=list)
-    """What did not come back after it was started again."""
+    """Messages about the parts that did not recover after being started."""
 
     async def run(self, planned: Sequence[Planned], ends_s: float) -> None:
-        """One fault after the other until the plan or the time is over; everything is healed at the end."""
+        """Inject and heal the faults one at a time, skipping any that would not finish by `ends_s`."""
         for fault in planned:
             await self._watch(min(fault.quiet_s, ends_s - time.monotonic()))
             if time.monotonic() >= ends_s - fault.length_s - _TAKES_S.get(fault.kind, 0.0):
                 continue
             await self._carry_out(fault)
-        if self.system.version != THIS_VERSION:  # an upgrade that was asked for is not left to chance
+        if self.system.version != THIS_VERSION:  # a requested upgrade runs even if the plan had none
             await self._watch((ends_s - time.monotonic()) / 2)
             await self._carry_out(Planned("rolling", quiet_s=0.0, length_s=0.0, chance=0))
             await self._watch(SETTLE_S)
 
     async def _watch(self, seconds: float) -> None:
-        """A quiet time, in which a part that ended by itself is noted and started again."""
+        """Wait `seconds` without faults, recording and restarting any part that crashes."""
         ends_s = time.monotonic() + seconds
         while time.monotonic() < ends_s:
             for part in self.system.note_deaths():
@@ -193,7 +193,7 @@ class Faults:
             node.send(signal.SIGCONT)
 
     async def _partition(self, done: Done, rng: random.Random, length_s: float) -> None:
-        """One node or a minority against the rest; one way: what it sends, or what it is sent, is lost."""
+        """Cut a minority off from the rest, in both directions or in only one."""
         count = len(self.system.nodes)
         numbers = list(range(count))
         rng.shuffle(numbers)
@@ -264,7 +264,7 @@ class Faults:
         web.start()
 
     async def _rolling(self, done: Done, rng: random.Random, length_s: float) -> None:
-        """Every node and web process is stopped in order and started again: as this version, if it was an earlier one."""
+        """Restart each node and web process cleanly in turn, upgrading first if that was requested."""
         done.detail = "rolling restart of nodes and web, one after the other"
         if self.system.version != THIS_VERSION:
             done.detail = "upgrade: the tables, then nodes and web, one after the other"
@@ -276,7 +276,7 @@ class Faults:
             await self.system.until(is_back, READY_TIMEOUT_S, f"{part.name} after its restart")
 
     async def _disk_full(self, done: Done, rng: random.Random, length_s: float) -> None:
-        """The last node's disk is full for a while; if it stops, that is its answer, and it is started again."""
+        """Fill the last node's disk for a while. The node is allowed to exit, and is then restarted."""
         if self.system.small_disk is None:
             done.skipped = "no small file system may be mounted here"
             return
@@ -294,7 +294,7 @@ class Faults:
         node.is_meant_to_run = True
 
     async def _membership(self, done: Done, rng: random.Random, length_s: float) -> None:
-        """A node joins, stays a while, and is removed."""
+        """Add a node, keep it for a while, and remove it."""
         number = self.system.settings.nodes
         network = self.system.network
         await asyncio.to_thread(network.add, number)
@@ -345,8 +345,11 @@ def _detail(body: object) -> str:
 def recoveries(
     done: Sequence[Done], successes_ns: Sequence[tuple[int, int]]
 ) -> list[tuple[float | None, float | None]]:
-    """For each fault: seconds from its end to the first success of a call begun after it; and the longest time
-    without any success from its beginning until then. None where nothing succeeded any more.
+    """Return (recovery, longest gap) in seconds for each fault, or (None, None) if it never recovered.
+
+    Recovery is the time from the end of the fault to the first success of a call invoked after that. The
+    longest gap is the longest time without a success between the start of the fault and that recovery.
+    `successes_ns` holds the invocation and return times of the successful calls.
     """
     by_return = sorted(successes_ns, key=lambda one: one[1])
     found: list[tuple[float | None, float | None]] = []

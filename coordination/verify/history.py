@@ -1,7 +1,7 @@
-"""What was asked and what was answered: one operation a line, in the format the API's page of commands fixes.
+"""The history of a run: one request and response per line, in the format described in docs/verify.md.
 
-Times are nanoseconds of one machine's monotonic clock. An operation whose outcome nobody learned has neither
-output nor return: it may have happened at any time after its invocation, or never.
+Times are nanoseconds on one machine's monotonic clock. An operation with an unknown outcome has no output and
+no return time: it may have taken effect at any time after its invocation, or never.
 """
 
 from collections.abc import Iterable, Sequence
@@ -27,9 +27,10 @@ NS_PER_S = 1_000_000_000
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True):
-    """One call. `key` is the lock, session, task (its id, or the idempotency_key where no id was learned) or register.
+    """One API call and its outcome.
 
-    `process` calls one thing after the other; after an unknown outcome its work goes on under another number.
+    `key` names the lock, session, register or task (by id, or by idempotency_key if no id was returned). A
+    `process` makes one call at a time, and continues under a new number after an unknown outcome.
     """
 
     process: int
@@ -42,27 +43,27 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_known(self) -> bool:
-        """Whether the answer was heard."""
+        """Whether the outcome is known."""
         return self.output is not None
 
     @property
     def status(self) -> int:
-        """The status of the answer; 0 where none was heard."""
+        """The HTTP status, or 0 if the outcome is unknown."""
         return 0 if self.output is None else int(self.output["status"])
 
     @property
     def is_ok(self) -> bool:
-        """Whether it was done."""
+        """Whether the call succeeded."""
         return 200 <= self.status < 300
 
     @property
     def may_have_happened(self) -> bool:
-        """Whether it was done, or nobody knows."""
+        """Whether the call succeeded or has an unknown outcome."""
         return self.is_ok or not self.is_known
 
 
 class Seen(msgspec.Struct, frozen=True, kw_only=True):
-    """One event as one watcher was given it; `digest` stands for all its content."""
+    """An event as one watcher received it; `digest` is a hash of its full content."""
 
     watcher: str
     index: int
@@ -73,19 +74,19 @@ class Seen(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HistoryDamaged(Exception):
-    """A file is no history. The message names the line and what is wrong."""
+    """A file of the record is malformed. The message says where and how."""
 
 
 _operation = msgspec.json.Decoder(Operation)
 
 
 def encode(operation: Operation) -> bytes:
-    """One line, with its end."""
+    """Encode `operation` as one line, including the newline."""
     return msgspec.json.encode(operation) + b"\n"
 
 
 def decode(lines: Iterable[bytes]) -> list[Operation]:
-    """The operations of a file in the order of their invocation. Raises HistoryDamaged."""
+    """Parse `lines` and return the operations in order of invocation. Raises HistoryDamaged."""
     found = []
     for number, line in enumerate(lines, start=1):
         if number > LINES_MAX:
@@ -111,18 +112,18 @@ def _checked(operation: Operation, number: int) -> Operation:
 
 
 def read(path: Path) -> list[Operation]:
-    """The operations of a history file. Raises HistoryDamaged and OSError."""
+    """Read the operations of a history file. Raises HistoryDamaged and OSError."""
     with path.open("rb") as lines:
         return decode(lines)
 
 
 def in_order(operations: Iterable[Operation]) -> list[Operation]:
-    """By invocation."""
+    """Return `operations` sorted by invocation time."""
     return sorted(operations, key=lambda operation: operation.invoke_ns)
 
 
 def by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
-    """The operations of each key, in the given order; those without a key are left out."""
+    """Group `operations` by key, keeping their order and omitting those without a key."""
     found: dict[str, list[Operation]] = {}
     for operation in operations:
         if operation.key is not None:
@@ -131,7 +132,7 @@ def by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
 
 
 def overlapping_processes(operations: Sequence[Operation]) -> list[tuple[Operation, Operation]]:
-    """Pairs in which a process began something before its last call had returned: a defect of the record."""
+    """Return the pairs of calls that overlap within one process, which a valid history never has."""
     last: dict[int, Operation] = {}
     found = []
     for operation in in_order(operations):

@@ -1,11 +1,12 @@
-"""Whether a history of one register is linearizable, decided by search; and which few operations show that it is not.
+"""A linearizability checker for one register, which shrinks a violation to a few operations.
 
-The search is Wing and Gong's ("Testing and verifying concurrent objects", 1993) with Lowe's memory of the
-configurations that were tried ("Testing for linearizability", 2017). Registers are independent, so each is judged
-alone (the locality of Herlihy and Wing, 1990; "P-compositionality" in Horn and Kroening, 2015).
+It uses the search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with Lowe's memoisation
+of visited configurations ("Testing for linearizability", 2017). Registers are independent, so each is checked
+separately ("locality" in Herlihy and Wing, 1990; "P-compositionality" in Horn and Kroening, 2015).
 
-A configuration is the first operation that has not taken effect, the set of later ones that have, and the value.
-Only operations that overlap are in that set, so it stays small however long the history is.
+A configuration consists of the first operation that has not taken effect, the set of later operations that
+have, and the register's value. The set holds only overlapping operations, so it stays small however long the
+history is.
 """
 
 import math
@@ -20,7 +21,7 @@ SHRINK_TRIES_MAX = 400
 
 
 class Access(NamedTuple):
-    """A read or a write of one register; `returned` is infinite where the outcome is unknown."""
+    """A read or write of a register; `returned` is infinite if the outcome is unknown."""
 
     invoked: int
     returned: float
@@ -30,7 +31,7 @@ class Access(NamedTuple):
 
 
 class Judgement(NamedTuple):
-    """`is_linearizable` None: the search was given up after so many steps."""
+    """The result for one register; `is_linearizable` is None if the search gave up after `steps` steps."""
 
     is_linearizable: bool | None
     steps: int
@@ -38,10 +39,10 @@ class Judgement(NamedTuple):
 
 
 def accesses(operations: Sequence[Operation]) -> list[Access]:
-    """What counts of a register's history.
+    """Return the operations that constrain the register's history, in order of invocation.
 
-    Left out: reads that gave nothing, writes that were refused, and unknown writes whose value nobody read. Such
-    a write can always be taken as one that has not happened yet.
+    This omits reads that returned no value, rejected writes, and writes with an unknown outcome whose value
+    was never read. Such a write can always be treated as not having happened yet.
     """
     read = {_frozen(one.output.get("value")) for one in operations if _is_read(one) and one.output}
     found = []
@@ -63,12 +64,12 @@ def _is_read(operation: Operation) -> bool:
 
 
 def _frozen(value: Any) -> Any:
-    """A value that can be compared and hashed; JSON's lists and objects by their text."""
+    """Return a hashable form of `value`; lists and dicts are represented by their repr."""
     return repr(value) if isinstance(value, list | dict) else value
 
 
 def judge(operations: Sequence[Operation], *, initial: Any = None, steps_max: int = STEPS_MAX) -> Judgement:
-    """Whether one register's history is linearizable. Where it is not, the witness is a small part that is not."""
+    """Check one register's history. If it is not linearizable, `witness` is a small subset that shows it."""
     found = accesses(operations)
     verdict, steps = search(found, initial, steps_max)
     if verdict is not False:
@@ -77,11 +78,15 @@ def judge(operations: Sequence[Operation], *, initial: Any = None, steps_max: in
 
 
 def search(found: Sequence[Access], initial: Any, steps_max: int) -> tuple[bool | None, int]:
-    """Whether there is an order that explains every answer; None after `steps_max` steps. With the steps taken."""
+    """Return whether some order of the accesses explains every read, and the number of steps taken.
+
+    The first value is None if the search exceeds `steps_max`.
+    """
     must = [access for access in found if access.returned < math.inf]
     may = [access for access in found if access.returned == math.inf]
     tried: set[tuple[int, int, int, Any]] = set()
-    # first: all of `must` before it have taken effect; later, unknown: sets of places as bits.
+    # A configuration is (first, later, unknown, value). All of must[:first] have taken effect. `later` is a
+    # bit set of the accesses that have too, counted from must[first], and `unknown` is the same for `may`.
     stack: list[tuple[int, int, int, Any]] = [(0, 0, 0, initial)]
     steps = 0
     while stack:
@@ -106,7 +111,10 @@ def _successors(
     unknown: int,
     value: Any,
 ) -> Iterator[tuple[int, int, int, Any]]:
-    """What one more operation can make of a configuration: any that was invoked before a pending one returned."""
+    """Yield the configurations reached by applying one more access.
+
+    An access can be next only if it was invoked before every other pending access returned.
+    """
     limit = math.inf
     place = first
     candidates = []
@@ -118,7 +126,7 @@ def _successors(
     for number, access in enumerate(may):
         if access.invoked <= limit and not unknown >> number & 1:
             yield first, later, unknown | 1 << number, access.value
-    # Pushed last, tried first: the one that returned first usually took effect first.
+    # Yield the earliest return last, so that the stack tries it first: it usually took effect first.
     for place in sorted(candidates, key=lambda one: -must[one].returned):
         access = must[place]
         if not (access.is_write or access.value == value):
@@ -130,10 +138,12 @@ def _successors(
 
 
 def shrink(found: Sequence[Access], initial: Any) -> list[Access]:
-    """A small part of a history that is not linearizable and is still none.
+    """Reduce a non-linearizable history to a small subset that is still not linearizable.
 
-    First the shortest beginning that fails (a beginning of a linearizable history is one), then without each value
-    (its write together with its reads, so that nothing is read that nobody wrote), then without each read.
+    1. Find the shortest failing prefix. Bisection works because every prefix of a linearizable history is
+       linearizable.
+    2. Try removing each value: its write together with its reads, so that no read is left without a write.
+    3. Try removing each read.
     """
 
     def fails(part: Sequence[Access]) -> bool:
@@ -168,7 +178,7 @@ def _shortest_beginning(found: Sequence[Access], fails: Callable[[Sequence[Acces
 
 
 def _until(found: Sequence[Access], end: float) -> list[Access]:
-    """What was known at a moment: writes under way may have happened, reads under way have given nothing."""
+    """Return the history as of time `end`: pending writes become unknown, and pending reads are dropped."""
     known = []
     for access in found:
         if access.invoked > end:

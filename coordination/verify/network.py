@@ -1,11 +1,13 @@
-"""The nodes' network, in which single directions can be cut: namespaces where root allows them, else proxies.
+"""The network between the nodes, in which each direction of a link can be cut separately.
 
-*Namespaces*: this process moves into a network (and mount) namespace of its own before anything is started, each
-node into another, all on one bridge. A direction is cut by a wrong hardware address for the receiver: the sender's
-packets leave and nobody takes them, as with a broken switch. Nothing of the machine's own network is touched.
+`Namespaces` needs root. This process enters its own network and mount namespaces before starting anything,
+and each node gets a network namespace on a shared bridge. A direction is cut by giving the sender a wrong MAC
+address for the receiver, so its packets are silently lost, as with a broken switch. The machine's own network
+is not touched.
 
-*Proxies*: each node advertises a port of ours, which passes bytes on to where it really listens. Who dialled is
-found by the connection's port in /proc/net/tcp. A direction is cut by not passing its bytes on.
+`Proxies` is the fallback. Each node advertises the port of a proxy that forwards to its real port. The proxy
+identifies the connecting node by looking up the source port in /proc/net/tcp. A direction is cut by holding
+back its bytes.
 """
 
 import asyncio
@@ -29,7 +31,7 @@ _MS_REC, _MS_PRIVATE = 0x4000, 0x40000
 _libc = ctypes.CDLL(None, use_errno=True)
 
 SUBNET = "10.213.0"
-"""Inside a namespace of our own, so it cannot meet an address of the machine's network."""
+"""Used only inside our own namespace, so it cannot clash with the machine's network."""
 RAFT_PORT, HTTP_PORT = 7400, 7500
 FIRST_HOST = 11
 NOWHERE = "02:00:00:00:de:ad"
@@ -39,43 +41,43 @@ CHUNK_BYTES = 65_536
 
 
 class NetworkFailed(Exception):
-    """The network cannot be made or changed. The message says what was refused."""
+    """The network could not be set up or changed. The message says which step failed."""
 
 
 class Network(Protocol):
-    """Addresses of nodes by their number, 0 and up, and which directions are cut."""
+    """The addresses of the nodes, which are numbered from 0, and control over the links between them."""
 
     kind: str
 
     def add(self, number: int) -> None:
-        """Make the place of a node, before it starts."""
+        """Set up the network for a node, before it starts."""
 
     def prefix(self, number: int) -> tuple[str, ...]:
-        """What the command of a node begins with."""
+        """Return the words to put before the node's command."""
 
     def bind(self, number: int) -> str:
-        """Where a node listens for its peers."""
+        """Return the address on which the node listens for its peers."""
 
     def address(self, number: int) -> str:
-        """Where its peers reach it."""
+        """Return the address at which its peers reach the node."""
 
     def http(self, number: int) -> str:
-        """Where web reaches it."""
+        """Return the address of the node's HTTP API, which the web processes use."""
 
     async def cut(self, sender: int, receiver: int) -> None:
-        """From now on nothing that one sends reaches the other."""
+        """Stop all traffic from `sender` to `receiver`."""
 
     async def heal(self) -> None:
-        """Everything reaches everybody."""
+        """Restore all links."""
 
     async def close(self) -> None:
-        """Give back what was taken."""
+        """Release the network's resources."""
 
 
 def enter_namespaces() -> bool:
-    """Move this process into a network and a mount namespace of its own; whether that could be done.
+    """Move this process into its own network and mount namespaces; return whether that succeeded.
 
-    Call it before any thread is started: a namespace belongs to a thread and the threads it starts.
+    Call this before starting any thread: it affects only the calling thread and those that it starts later.
     """
     if os.geteuid() != 0 or not shutil.which("ip") or _libc.unshare(_CLONE_NEWNET | _CLONE_NEWNS) != 0:
         return False
@@ -100,7 +102,7 @@ def _ip(*arguments: str, prefix: Sequence[str] = ()) -> str:
 
 
 class Namespaces:
-    """A namespace a node. Use only after `enter_namespaces`."""
+    """A network with one namespace per node. Use it only after `enter_namespaces`."""
 
     kind = "namespaces"
 
@@ -109,7 +111,7 @@ class Namespaces:
         self._cut: set[tuple[int, int]] = set()
 
     def add(self, number: int) -> None:
-        """A process that does nothing but keep the namespace, and a cable from there to the bridge."""
+        """Start an idle process to hold the node's namespace, and link it to the bridge with a veth pair."""
         if number in self._holders:
             return
         holder = processes.spawn(["unshare", "--net", "sleep", "infinity"], death_signal=signal.SIGKILL)
@@ -129,31 +131,31 @@ class Namespaces:
         _ip("link", "set", "eth0", "up", prefix=inside)
 
     def prefix(self, number: int) -> tuple[str, ...]:
-        """Enter the namespace; the node keeps the process id."""
+        """Return the `nsenter` command, which execs the node and so keeps its process id."""
         return ("nsenter", f"--net=/proc/{self._holders[number].pid}/ns/net")
 
     def _host(self, number: int) -> str:
         return f"{SUBNET}.{FIRST_HOST + number}"
 
     def bind(self, number: int) -> str:
-        """As the protocol says."""
+        """Return the node's Raft address."""
         return f"{self._host(number)}:{RAFT_PORT}"
 
     def address(self, number: int) -> str:
-        """The same: nothing stands between."""
+        """Return the bind address, because peers connect directly."""
         return self.bind(number)
 
     def http(self, number: int) -> str:
-        """As the protocol says."""
+        """Return the node's HTTP address."""
         return f"{self._host(number)}:{HTTP_PORT}"
 
     async def cut(self, sender: int, receiver: int) -> None:
-        """Send what is for the receiver to a card that nobody has."""
+        """Point the sender's neighbour entry for the receiver at a MAC address that nobody has."""
         await asyncio.to_thread(self._teach, sender, receiver, NOWHERE)
         self._cut.add((sender, receiver))
 
     async def heal(self) -> None:
-        """Teach the right addresses again."""
+        """Restore the correct MAC addresses."""
         for sender, receiver in self._cut:
             await asyncio.to_thread(self._teach, sender, receiver, _hardware(receiver))
         self._cut.clear()
@@ -163,7 +165,7 @@ class Namespaces:
         _ip(*arguments, "dev", "eth0", prefix=self.prefix(sender))
 
     async def close(self) -> None:
-        """The namespaces go with their holders."""
+        """Kill the holder processes, which removes their namespaces."""
         for holder in self._holders.values():
             holder.kill()
             holder.wait()
@@ -182,13 +184,13 @@ def _is_elsewhere(pid: int) -> bool:
 
 
 class Proxies:
-    """A proxy before each node."""
+    """A network with a TCP proxy in front of each node."""
 
     kind = "proxies"
 
     def __init__(self) -> None:
         self.pids: Callable[[], dict[int, int]] = dict
-        """Answers each node's process id by its number."""
+        """Returns the nodes' process ids by node number."""
         self._sockets: dict[int, socket.socket] = {}
         self._ports: dict[int, tuple[int, int]] = {}
         self._servers: list[asyncio.Server] = []
@@ -198,7 +200,7 @@ class Proxies:
         self._pipes: set[asyncio.Task[None]] = set()
 
     def add(self, number: int) -> None:
-        """Listen for a node, and find it ports."""
+        """Open the node's proxy socket, and pick free ports for the node itself."""
         if number in self._sockets:
             return
         listener = socket.create_server(("127.0.0.1", 0), backlog=64)
@@ -209,7 +211,7 @@ class Proxies:
         http.close()
 
     async def serve(self) -> None:
-        """Begin to pass on, for every node that was added since the last call."""
+        """Start the proxies of the nodes added since the last call."""
         for number in range(len(self._servers), len(self._sockets)):
             self._servers.append(await asyncio.start_server(self._accept(number), sock=self._sockets[number]))
 
@@ -257,27 +259,27 @@ class Proxies:
                 await writer.drain()
 
     def prefix(self, number: int) -> tuple[str, ...]:
-        """Nothing: nodes run where we run."""
+        """Return no prefix: the nodes share our network."""
         return ()
 
     def bind(self, number: int) -> str:
-        """Where the node really listens."""
+        """Return the node's real Raft address, behind the proxy."""
         return f"127.0.0.1:{self._ports[number][0]}"
 
     def address(self, number: int) -> str:
-        """The proxy."""
+        """Return the address of the node's proxy."""
         return f"127.0.0.1:{self._sockets[number].getsockname()[1]}"
 
     def http(self, number: int) -> str:
-        """As the protocol says."""
+        """Return the node's HTTP address, which is not proxied."""
         return f"127.0.0.1:{self._ports[number][1]}"
 
     async def cut(self, sender: int, receiver: int) -> None:
-        """Hold what one sends to the other."""
+        """Hold back the bytes from `sender` to `receiver`."""
         self._cut.add((sender, receiver))
 
     async def heal(self) -> None:
-        """Pass on what was held, as TCP would after a while."""
+        """Deliver the held bytes, as TCP retransmission eventually would."""
         self._cut.clear()
         self._open.set()
 
@@ -293,7 +295,7 @@ class Proxies:
 
 
 def owner_of_port(port: int, pids: dict[int, int]) -> int | None:
-    """The number of the node whose process has a connection from this local port."""
+    """Return the number of the node whose process owns the connection from local `port`."""
     inode = _inode_of(port)
     if inode is None:
         return None

@@ -1,7 +1,7 @@
-"""`python -m coordination.verify.prepare`: what an operator does once for a new system, in one process.
+"""`python -m coordination.verify.prepare`: the one-time setup of a new system, in a single process.
 
-Makes the tables, a user nobody signs in as, and a key, which is printed as one JSON object. Only ever run with the
-settings of a throw-away system.
+It applies the migrations, creates a user that nobody signs in as, and prints an API key as one JSON object.
+Run it only with the settings of a throw-away system.
 """
 
 import os
@@ -14,7 +14,7 @@ USER = "verify"
 
 
 def main() -> int:
-    """Do it; the exit code."""
+    """Run the setup and return the exit code."""
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "gaia_site.settings")
     django.setup()
     call_command("migrate", interactive=False, verbosity=0)

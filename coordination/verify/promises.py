@@ -1,9 +1,13 @@
-"""What the API promises, each as a check of a recorded history. Pure: the same history gives the same findings.
+"""The API's guarantees, each as a check on a recorded history. The checks are pure functions.
 
-An operation took effect at one moment between its invocation and its return. So one that returned before another
-was invoked came before it; and a hold granted or renewed for `ttl_s` lasts at least that long from the *invocation*
-of the call that granted it, by the machine's clock. That clock never runs ahead of a second that passed by more
-than the time between two ticks, which every deadline has on top; `slack_s` forgives a leader whose own tick came late.
+They rest on two rules about time:
+
+- An operation takes effect at some instant between its invocation and its return. So if one operation
+  returned before another was invoked, it took effect first.
+- A lock, claim or lease granted or renewed for `ttl_s` lasts at least that long, on the machine's clock, from
+  the *invocation* of the call. The cluster's logical clock can run ahead of real time by at most one tick
+  interval, and the cluster adds that interval to every deadline. `slack_s` is a further allowance for a
+  leader whose tick came late.
 """
 
 from bisect import bisect_left
@@ -21,7 +25,7 @@ FINDINGS_MAX = 20
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A promise that was broken (or could not be judged): where, how, and the operations that show it."""
+    """A violated (or undecidable) guarantee: its key, a description, and the operations that show it."""
 
     check: str
     key: str
@@ -31,7 +35,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One check: how much it looked at, and what it found; it held where it found nothing."""
+    """The result of one check: how many items it examined, and its findings."""
 
     check: str
     promise: str
@@ -40,17 +44,20 @@ class Result:
 
     @property
     def held(self) -> bool:
-        """Whether the promise was kept."""
+        """Whether the check found nothing wrong."""
         return not self.findings
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """All that was recorded of a run.
+    """Everything recorded during a run.
 
-    `lease_s` is how long a lease lasts after a heartbeat; `final` the tasks as the API told them after everything
-    had healed, by id, or None where nobody asked; `events` the whole history of events from where the watchers
-    began, or None; `chains` the ids of tasks of which each depends on the one before.
+    - `lease_s`: how long a lease lasts after a heartbeat.
+    - `final`: the tasks by id, as the API returned them after healing; None if they were not fetched.
+    - `events`: the full event history from where the watchers started; None if it was not fetched.
+    - `watched`: the events that the watchers received.
+    - `is_drained`: whether the run ended by completing all remaining tasks, so that none may be left open.
+    - `chains`: lists of task ids in which each task depends on the previous one.
     """
 
     operations: Sequence[Operation]
@@ -65,7 +72,7 @@ class Record:
 
 @dataclass(slots=True)
 class _Findings:
-    """Gathers the findings of one check; beyond the bound they are only counted."""
+    """A collector for one check's findings. Beyond FINDINGS_MAX, it only counts them."""
 
     check: str
     found: list[Finding] = field(default_factory=list)
@@ -85,7 +92,7 @@ class _Findings:
 
 
 def check(record: Record, *, steps_max: int = STEPS_MAX) -> list[Result]:
-    """Every check, in the order of the page that describes them."""
+    """Run every check on `record`."""
     return [
         check_record(record),
         check_registers(record, steps_max),
@@ -102,7 +109,7 @@ def _chosen(record: Record, *ops: str) -> list[Operation]:
 
 
 def check_record(record: Record) -> Result:
-    """A process does one thing at a time; otherwise nothing that follows from the order of calls could be said."""
+    """Check that each process made one call at a time, which all reasoning about order relies on."""
     found = _Findings("record")
     for first, second in overlapping_processes(record.operations):
         found.add(
@@ -115,7 +122,7 @@ def check_record(record: Record) -> Result:
 
 
 def check_registers(record: Record, steps_max: int = STEPS_MAX) -> Result:
-    """Each register by itself, by search."""
+    """Check that each register's history is linearizable."""
     found = _Findings("registers")
     keys = by_key(_chosen(record, "register.write", "register.read"))
     for key, operations in keys.items():
@@ -132,7 +139,7 @@ def check_registers(record: Record, steps_max: int = STEPS_MAX) -> Result:
 
 
 def _token(operation: Operation) -> int:
-    """The fencing token an operation on a lock is about, 0 where it names none."""
+    """Return the fencing token that a lock operation was granted or presented, or 0 if there is none."""
     if operation.is_ok and operation.op in ("lock.acquire", "lock.renew"):
         assert operation.output is not None
         return int(operation.output["fencing_token"])
@@ -140,7 +147,7 @@ def _token(operation: Operation) -> int:
 
 
 def check_lock_tokens(record: Record) -> Result:
-    """A token has one owner, tokens only grow, and one that was overtaken or given back opens nothing."""
+    """Check that fencing tokens have one owner, increase, and are rejected once superseded or released."""
     found = _Findings("lock tokens")
     keys = by_key(_chosen(record, "lock.acquire", "lock.renew", "lock.release"))
     for key, operations in keys.items():
@@ -177,7 +184,7 @@ def _only_growing(
     token_of: Callable[[Operation], int],
     what: str,
 ) -> None:
-    """No operation is accepted with a token below one that was granted before it was invoked."""
+    """Report operations accepted with a token lower than one accepted before they were invoked."""
     returned = sorted(accepted, key=lambda one: one.return_ns or 0)
     times = [one.return_ns or 0 for one in returned]
     newest: list[Operation] = []
@@ -190,7 +197,7 @@ def _only_growing(
 
 
 def check_lock_holds(record: Record) -> Result:
-    """Mutual exclusion in time: what was granted for so long is nobody else's before, and is not refused before."""
+    """Check mutual exclusion: during its TTL, a lock is neither granted again nor denied to its holder."""
     found = _Findings("lock holds")
     keys = by_key(_chosen(record, "lock.acquire", "lock.renew", "lock.release"))
     for key, operations in keys.items():
@@ -211,7 +218,7 @@ def check_lock_holds(record: Record) -> Result:
 
 
 def _first_release(operations: Iterable[Operation]) -> dict[int, int]:
-    """When each token may have been given back at the earliest."""
+    """Return, for each token, the earliest time at which it may have been released."""
     earliest: dict[int, int] = {}
     for one in operations:
         if one.op == "lock.release" and one.may_have_happened:
@@ -221,7 +228,10 @@ def _first_release(operations: Iterable[Operation]) -> dict[int, int]:
 
 
 def _ends_ns(hold: Operation, slack_s: float) -> int:
-    """Until when a grant or renewal lasts at least. A renewal that names no time gets that of the grant: not judged."""
+    """Return the earliest time at which a grant or renewal may expire.
+
+    A renewal without `ttl_s` reuses the grant's TTL, and is not checked.
+    """
     ttl_s = float(hold.input.get("ttl_s") or 0.0)
     return hold.invoke_ns + int(max(0.0, ttl_s - slack_s) * NS_PER_S)
 
@@ -237,7 +247,7 @@ def _lease(operation: Operation) -> int:
 
 
 def check_lease_tokens(record: Record) -> Result:
-    """Each lease token is granted once, they only grow, and a heartbeat with an overtaken one is not accepted."""
+    """Check that lease tokens are granted once, increase, and are rejected once superseded."""
     found = _Findings("lease tokens")
     keys = by_key(_chosen(record, "session.register", "session.heartbeat"))
     for key, operations in keys.items():
@@ -255,7 +265,7 @@ def check_lease_tokens(record: Record) -> Result:
 
 
 def _granted_once(found: _Findings, key: str, registered: Iterable[Operation]) -> None:
-    """Only who names a token is answered with it again: that is a session that resumes."""
+    """Report lease tokens granted twice, except to a session that resumes by presenting its token."""
     grants: dict[int, Operation] = {}
     for one in registered:
         if one.input.get("lease_token") != _lease(one):
@@ -265,7 +275,7 @@ def _granted_once(found: _Findings, key: str, registered: Iterable[Operation]) -
 
 
 def check_leases_last(record: Record) -> Result:
-    """A session heard within its lease all along is neither taken over nor told that it has expired."""
+    """Check that a session whose lease is still running is neither taken over nor treated as expired."""
     found = _Findings("leases last")
     keys = by_key(_chosen(record, "session.register", "session.heartbeat"))
     lasts_ns = int(max(0.0, record.lease_s - record.slack_s) * NS_PER_S)
@@ -285,7 +295,7 @@ def check_leases_last(record: Record) -> Result:
 
 
 class _Timeline:
-    """The operations of a key, found by time without looking at all of them."""
+    """An index of one key's operations by time. They must be sorted by invocation."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._operations = operations
@@ -293,7 +303,7 @@ class _Timeline:
         self._longest_ns = max(((one.return_ns or 0) - one.invoke_ns for one in operations), default=0)
 
     def within(self, one: Operation, ends_ns: int) -> Iterable[Operation]:
-        """Those that returned after `one` was invoked and before a moment."""
+        """Yield the operations that returned after `one` was invoked and before `ends_ns`."""
         begin = bisect_left(self._invoked, one.invoke_ns - self._longest_ns)
         for place in range(begin, bisect_left(self._invoked, ends_ns)):
             other = self._operations[place]
@@ -312,7 +322,7 @@ class _Grant:
 
 
 def _grants(record: Record) -> dict[str, list[_Grant]]:
-    """Every claim that was granted, by task, in the order of invocation."""
+    """Return the granted claims by task, in order of invocation."""
     grants: dict[str, list[_Grant]] = defaultdict(list)
     for one in _chosen(record, "task.claim"):
         if one.is_ok and one.output is not None:
@@ -322,7 +332,7 @@ def _grants(record: Record) -> dict[str, list[_Grant]]:
 
 
 def check_claims(record: Record) -> Result:
-    """One winner for each claim of a task; tokens and attempts grow together."""
+    """Check that each claim has one winner, and that claim tokens and attempt numbers increase together."""
     found = _Findings("claims")
     grants = _grants(record)
     for task, granted in grants.items():
@@ -354,7 +364,7 @@ def check_claims(record: Record) -> Result:
 
 
 def check_completions(record: Record) -> Result:
-    """Completed once, with the newest token that was ever granted, and then never claimed again."""
+    """Check that a task is completed once, with its newest claim token, and never claimed afterwards."""
     found = _Findings("completions")
     grants = _grants(record)
     done: dict[str, Operation] = {}
@@ -380,7 +390,7 @@ def check_completions(record: Record) -> Result:
 
 
 def check_claims_last(record: Record) -> Result:
-    """A claim is good for as long as was granted: its completion is not refused before, nor is it given away."""
+    """Check that, until a claim expires, its completion is not rejected and its task is not reassigned."""
     found = _Findings("claims last")
     ttl_s = _claim_ttls(record)
     completions = by_key(_chosen(record, "task.complete"))
@@ -406,7 +416,7 @@ def check_claims_last(record: Record) -> Result:
 
 
 def _claim_ttls(record: Record) -> dict[str, float]:
-    """How long a claim of each task lasts, from the bodies that enqueued them."""
+    """Return each task's claim TTL, taken from the request that enqueued it."""
     found = {}
     for one in _chosen(record, "task.enqueue"):
         if one.is_ok and one.output is not None and one.input.get("claim_ttl_s"):
@@ -415,7 +425,7 @@ def _claim_ttls(record: Record) -> dict[str, float]:
 
 
 def _alive_until(record: Record) -> dict[int, int]:
-    """Until when each lease token's session lived at least."""
+    """Return, for each lease token, the earliest time at which its lease may have expired."""
     lasts_ns = int(max(0.0, record.lease_s - record.slack_s) * NS_PER_S)
     found: dict[int, int] = {}
     for one in _chosen(record, "session.register", "session.heartbeat"):
@@ -425,7 +435,7 @@ def _alive_until(record: Record) -> dict[int, int]:
 
 
 def check_enqueued(record: Record) -> Result:
-    """An idempotency_key is one task; nothing is claimed that nobody enqueued."""
+    """Check that an idempotency_key yields one task, and that every claimed task was enqueued."""
     found = _Findings("enqueued once")
     enqueues = _chosen(record, "task.enqueue")
     ids: dict[str, Operation] = {}
@@ -452,7 +462,7 @@ def check_enqueued(record: Record) -> Result:
 
 
 def check_nothing_lost(record: Record) -> Result:
-    """In the end every acknowledged task is there, and every acknowledged completion is too."""
+    """Check that every acknowledged task and completion is present at the end."""
     found = _Findings("nothing lost")
     final = record.final
     if final is None:
@@ -482,7 +492,7 @@ def check_nothing_lost(record: Record) -> Result:
 
 
 def check_watchers(record: Record) -> Result:
-    """Every watcher is told the same events in the same order, without a hole and nothing twice."""
+    """Check that all watchers received the same events in order, without gaps or duplicates."""
     found = _Findings("watchers")
     watchers: dict[str, list[Seen]] = defaultdict(list)
     for seen in record.watched:
@@ -508,7 +518,7 @@ def _place(seen: Seen) -> str:
 
 
 def _same_events(found: _Findings, name: str, told: Sequence[Seen], whole: Sequence[Seen]) -> None:
-    """What a watcher was told against the whole history; it must end where that ends."""
+    """Report the differences between the events that a watcher received and the full history."""
     expected = {(seen.index, seen.sequence): seen for seen in whole}
     heard = {(seen.index, seen.sequence): seen for seen in told}
     for place, seen in expected.items():
@@ -522,7 +532,7 @@ def _same_events(found: _Findings, name: str, told: Sequence[Seen], whole: Seque
 
 
 def check_facts(record: Record) -> Result:
-    """What was acknowledged is in the history of events, at the revision that is its token."""
+    """Check that each acknowledged operation has its event, at the revision equal to any token granted."""
     found = _Findings("facts")
     if record.events is None:
         return found.result("what was acknowledged is in the history of events (nobody asked for it)", 0)
@@ -554,7 +564,7 @@ def check_facts(record: Record) -> Result:
 
 
 def _ordered_facts(found: _Findings, events: Sequence[Seen]) -> None:
-    """In the order of events: a lock is free before it is granted again, a completed task is over."""
+    """Report a lock acquired while it was held, and a task claimed or completed after its completion."""
     held: dict[str, Seen] = {}
     completed: dict[str, Seen] = {}
     for seen in events:
@@ -573,7 +583,7 @@ def _ordered_facts(found: _Findings, events: Sequence[Seen]) -> None:
 
 
 def check_chains(record: Record) -> Result:
-    """In the order of events no task is claimed before the one it depends on is completed, and each chain ends."""
+    """Check that no task is claimed before its dependency completes, and that every chain finishes."""
     found = _Findings("dependencies")
     depends_on = {task: before for chain in record.chains for before, task in pairwise(chain)}
     completed: set[str] = set()

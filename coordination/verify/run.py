@@ -1,4 +1,8 @@
-"""One run from nothing to a verdict: against a throw-away cluster with faults, or beside a running system without."""
+"""One verification run, from start-up to verdict.
+
+`throw_away` starts its own cluster and injects faults. `against` sends the same traffic to a running system,
+without faults. `recheck` checks the record of an earlier run again.
+"""
 
 import asyncio
 import contextlib
@@ -22,21 +26,21 @@ from coordination.verify.traffic import Api, Load, Names, Recorder, Refused, Tra
 from coordination.verify.verdict import Verdict
 
 LEASE_S, HEARTBEAT_S = 6.0, 2.0
-"""Of a throw-away cluster: short, so that leases end within a run."""
+"""The throw-away cluster's lease and heartbeat interval: short, so that leases expire during a run."""
 SNAPSHOT_INTERVAL_S = 10
 HEAL_TIMEOUT_S = 60.0
 DRAIN_TIMEOUT_S = 90.0
 CONVERGE_TIMEOUT_S = 45.0
 WATCH_TIMEOUT_S = 45.0
 SLACK_S = 0.0
-"""How much earlier than promised a lease or hold may end before it is called broken: see docs/verify.md."""
+"""How early a lease, lock or claim may end before that counts as a violation. See docs/verify.md."""
 
 Say = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What a run is told."""
+    """The options of a run."""
 
     base: Path
     seed: int
@@ -59,9 +63,9 @@ def _run_name(seed: int) -> str:
 
 
 async def throw_away(options: Options, say: Say) -> Verdict:
-    """Start a system, load it, hurt it, heal it, and judge what was recorded.
+    """Start a system, run traffic and faults against it, heal it, and check the record.
 
-    Raises NotStarted, NetworkFailed, EmbeddedServerError and Refused where there is nothing to judge.
+    Raises NotStarted, NetworkFailed, EmbeddedServerError or Refused if there is nothing to check.
     """
     run = _run_name(options.seed)
     folder = options.base / run
@@ -151,7 +155,7 @@ async def _observe(options: Options, run: str, system: ThrowAway, say: Say) -> V
 
 
 def _possible(kinds: Sequence[str], nodes: int) -> tuple[str, ...]:
-    """A cluster of one has nobody to be cut from or to hand leadership to."""
+    """Return `kinds` without the faults that need a second node, if there is only one."""
     alone = ("partition", "partition-one-way", "transfer", "membership")
     return tuple(kind for kind in kinds if nodes > 1 or kind not in alone)
 
@@ -181,7 +185,7 @@ def _watch(load: Traffic, after: int) -> list["asyncio.Task[None]"]:
 
 
 async def _under_load(load: Traffic, meanwhile: Awaitable[object], seconds: float) -> None:
-    """The traffic, for so long, while something else happens."""
+    """Run the traffic while awaiting `meanwhile`, and for at least `seconds`."""
     async with asyncio.TaskGroup() as group:
         for role in load.roles():
             group.create_task(_as_coroutine(role))
@@ -198,7 +202,7 @@ async def _as_coroutine(work: Awaitable[None]) -> None:
 
 
 async def _settle(system: ThrowAway) -> list[str]:
-    """Everything runs, hears everybody and knows one leader; what does not, in words."""
+    """Undo all faults and wait for a complete cluster with one leader; return what failed to recover."""
     await system.network.heal()
     system.note_deaths()
     for part in system.parts:
@@ -218,7 +222,7 @@ async def _settle(system: ThrowAway) -> list[str]:
 async def _final(
     load: Traffic, watching: Sequence["asyncio.Task[None]"], *, after: int
 ) -> tuple[Record, list[str]]:
-    """Work off what is left, and ask for everything once more; the record, and what went wrong with that."""
+    """Finish the remaining tasks and fetch the final tasks and events; return the record and any problems."""
     troubles: list[str] = []
     final: dict[str, dict[str, Any]] | None = None
     events: list[Seen] | None = None
@@ -256,7 +260,7 @@ async def _final(
 
 
 async def _converged(system: ThrowAway, load: Traffic) -> Result:
-    """After healing every node comes to the same place with the same bytes."""
+    """Check that all nodes reach the same revision and clock with byte-identical state."""
     check, promise = "convergence", "after healing all nodes come to the same state, byte for byte"
     await _leave(load)
     seen: dict[tuple[int, int], dict[int, str]] = {}
@@ -283,7 +287,7 @@ def _digests(system: ThrowAway, digests: dict[int, str]) -> str:
 
 
 async def _leave(load: Traffic) -> int:
-    """Every session of the run says goodbye; how many did."""
+    """End all sessions of the run, and return how many were ended."""
     left = 0
     with contextlib.suppress(Refused):
         for name, token in load.live_sessions.items():
@@ -296,7 +300,10 @@ async def _leave(load: Traffic) -> int:
 
 
 async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
-    """The same traffic on names of its own, without faults; it cleans up after itself. Raises Refused."""
+    """Run the traffic against a running system, under unique names and without faults, then clean up.
+
+    Raises Refused.
+    """
     run = _run_name(options.seed)
     folder = options.base / run
     folder.mkdir(parents=True)
@@ -309,7 +316,8 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
             say(f"run {run}: seed {options.seed}, against {url}")
             names = Names(run)
             interval_s = await _heartbeat_interval(api, names)
-            # Or a short run ends before enough of them have succeeded, and a healthy system is called broken.
+            # Heartbeat often enough for even a short run to reach SUCCESSES_MIN, or a healthy system would
+            # fail the traffic check.
             beat_s = min(interval_s, options.seconds / (2 * verdict.SUCCESSES_MIN))
             load = Traffic(
                 api, recorder, names, options.load, options.seed, lease_s=interval_s, heartbeat_s=beat_s
@@ -321,7 +329,7 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
             try:
                 seconds, record, troubles = await asyncio.shield(working)
             except asyncio.CancelledError:
-                # Its tasks suit no other session: left behind, they would wait for ever.
+                # No other session can claim the run's tasks, so they would stay in the queue forever.
                 say("interrupted: working off the run's tasks; Ctrl-C again leaves them")
                 lasting.cancel()
                 await working
@@ -349,14 +357,14 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
 async def _to_the_end(
     load: Traffic, lasting: "asyncio.Task[None]", watching: Sequence["asyncio.Task[None]"], *, after: int
 ) -> tuple[float, Record, list[str]]:
-    """The traffic until `lasting` is over or cancelled; how long that was, and what `_final` finds."""
+    """Run the traffic until `lasting` ends or is cancelled; return its duration and `_final`'s results."""
     began_s = time.monotonic()
     await _under_load(load, asyncio.wait([lasting]), 0.0)
     return time.monotonic() - began_s, *await _final(load, watching, after=after)
 
 
 async def _heartbeat_interval(api: Api, names: Names) -> float:
-    """A lease is longer than the interval of its heartbeats, so that long it can be relied on."""
+    """Return the system's heartbeat interval, which is a safe lower bound on its lease duration."""
     name = names.session("probe", 1)
     body = {"session_name": name, "tier": "worker", "provider": "claude"}
     made = await api.ask("POST", "sessions", body, deadline_s=15.0)
@@ -369,7 +377,10 @@ async def _heartbeat_interval(api: Api, names: Names) -> float:
 
 
 async def _clean_up(load: Traffic) -> list[str]:
-    """Sessions leave; what a key without `admin` may not delete stays as rows of finished tasks, and is counted."""
+    """End the run's sessions and delete its finished tasks; return a note with the counts.
+
+    The tasks remain if the key lacks the scope `admin`.
+    """
     left = await _leave(load)
     rows = deleted = 0
     with contextlib.suppress(Refused):
@@ -387,7 +398,7 @@ async def _clean_up(load: Traffic) -> list[str]:
 
 
 def _judged(record: Record, extra: Sequence[Result], *, folder: Path, **about: Any) -> Verdict:
-    """Check, and leave everything that was judged in the folder."""
+    """Run the checks, and save the record and the verdict in `folder`."""
     found = Verdict(
         folder=str(folder),
         counts=verdict.counted(record.operations),
@@ -411,7 +422,7 @@ def _leave_record(folder: Path, record: Record, found: Verdict) -> None:
 
 
 def recheck(folder: Path) -> Verdict:
-    """Judge once more what an earlier run left. Raises HistoryDamaged and OSError."""
+    """Check the record of an earlier run again. Raises HistoryDamaged and OSError."""
     operations = read(folder / "history.jsonl")
     told = _told(folder)
     record = Record(
@@ -427,7 +438,8 @@ def recheck(folder: Path) -> Verdict:
     results = promises.check(record)
     earlier = _earlier(folder)
     if earlier is not None:
-        # What was seen of the running system is in no record: that it broke must not be forgotten.
+        # Some checks observed the live system and cannot be repeated from the record. Keep their results, so
+        # that a failure is not forgotten.
         judged = {result.check for result in results}
         results += [result for result in earlier.results if result.check not in judged]
         return replace(

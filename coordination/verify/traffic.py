@@ -1,8 +1,9 @@
-"""Clients of the API as many small processes: each calls one thing after the other and writes down what it was told.
+"""The workload: many small API clients ("processes") that each make one call at a time and record it.
 
-What is asked comes from one seed; in which order the calls of different processes meet is the machine's business.
-Half of the processes repeat a call whose answer was lost, with the same Idempotency-Key, as the API invites them to;
-the others leave it unknown. Either way an unknown outcome ends the process, and its work goes on under a new number.
+The seed determines what each client asks for; how their calls interleave depends on the machine. Half of the
+clients retry a call whose response was lost, with the same Idempotency-Key, as the API recommends. The others
+leave its outcome unknown. A client whose call ends with an unknown outcome continues under a new process
+number.
 """
 
 import asyncio
@@ -33,12 +34,12 @@ WATCH_PAUSE_S = 0.3
 STREAM_READ_S = 40.0
 CLAIM_WAIT_S = 1.0
 MISTAKES_APART_S = 20.0
-"""A session that lets three claims in a row expire is failed by the cluster, so a worker's mistakes keep a distance."""
+"""Minimum time between a worker's deliberate mistakes: three expired claims in a row fail its session."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """What a call was told: status, body, and the revision it is about."""
+    """An API response: its status, its body, and the revision from its X-Raft-Index header."""
 
     status: int
     body: Any
@@ -46,20 +47,20 @@ class Answer:
 
     @property
     def is_ok(self) -> bool:
-        """Whether it was done."""
+        """Whether the call succeeded."""
         return 200 <= self.status < 300
 
 
 class NotSent(Exception):
-    """Nobody listened: the call never left."""
+    """The connection failed, so the request was never sent."""
 
 
 class Refused(Exception):
-    """The system under test answered a call that prepares or inspects with something else than it should."""
+    """The system under test gave no usable response to a setup or inspection call."""
 
 
 class Api:
-    """The HTTP API at one or more addresses. A call goes to one of them; the next attempt to another."""
+    """A client for the HTTP API at one or more addresses. Retries rotate through the addresses."""
 
     def __init__(self, urls: list[str], key: str) -> None:
         self._urls = [f"{url.rstrip('/')}/api/v1/" for url in urls]
@@ -79,7 +80,7 @@ class Api:
 
     @property
     def count(self) -> int:
-        """How many addresses there are."""
+        """The number of addresses."""
         return len(self._urls)
 
     async def attempt(
@@ -92,7 +93,7 @@ class Api:
         idempotency_key: str = "",
         timeout_s: float = ATTEMPT_TIMEOUT_S,
     ) -> Answer | None:
-        """One request to the address number `at`; None where the outcome is unknown. Raises NotSent."""
+        """Send one request to address number `at`; return None if the outcome is unknown. Raises NotSent."""
         assert self._session is not None, "use it as a context manager"
         headers = {"Idempotency-Key": idempotency_key} if idempotency_key else {}
         try:
@@ -112,7 +113,7 @@ class Api:
             return None
 
     async def events(self, after: int, at: int) -> "aiohttp.ClientResponse":
-        """The live stream of events after an index; to be closed. Raises ClientError and TimeoutError."""
+        """Open the event stream after an index; the caller closes it. Raises ClientError and TimeoutError."""
         assert self._session is not None
         return await self._session.get(
             f"{self._urls[at % len(self._urls)]}events",
@@ -121,7 +122,10 @@ class Api:
         )
 
     async def ask(self, method: str, path: str, body: Any = None, *, deadline_s: float = 60.0) -> Answer:
-        """Ask until there is an answer below 500, of those that prepare and inspect. Raises Refused."""
+        """Make an unrecorded setup or inspection call, retrying until the status is below 500 and not 429.
+
+        Raises Refused after `deadline_s`.
+        """
         ends_s, at, key = time.monotonic() + deadline_s, 0, uuid.uuid4().hex if method != "GET" else ""
         answer: Answer | None = None
         while time.monotonic() < ends_s:
@@ -137,7 +141,7 @@ class Api:
 
 
 def _understood(status: int, content: bytes, index: int) -> Answer | None:
-    """The answer, or None where it leaves open whether something was done."""
+    """Parse a response; return None if it leaves open whether the request took effect."""
     try:
         body = msgspec.json.decode(content) if content else None
     except msgspec.MsgspecError:
@@ -153,7 +157,7 @@ def _slug(body: dict[str, Any]) -> str:
 
 
 class Recorder:
-    """Writes the history as it happens. What has no answer when it closes is written as unknown."""
+    """The writer of the history file. Operations still pending when it closes are written as unknown."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("wb")
@@ -162,12 +166,12 @@ class Recorder:
         self.successes_ns: list[tuple[int, int]] = []
 
     def process(self) -> int:
-        """The number of a new process."""
+        """Return a new process number."""
         self._processes += 1
         return self._processes
 
     def invoke(self, process: int, op: str, key: str | None, body: dict[str, Any]) -> Operation:
-        """An operation begins now."""
+        """Record the start of an operation."""
         begun = Operation(
             process=process,
             op=op,
@@ -181,11 +185,11 @@ class Recorder:
         return begun
 
     def forget(self, begun: Operation) -> None:
-        """It never left."""
+        """Discard an operation whose request was never sent."""
         del self._pending[id(begun)]
 
     def finish(self, begun: Operation, key: str | None, output: dict[str, Any] | None) -> None:
-        """It is over, with an answer or without."""
+        """Write a finished operation; `output` is None if its outcome is unknown."""
         del self._pending[id(begun)]
         now_ns = time.monotonic_ns() if output is not None else None
         done = Operation(
@@ -202,7 +206,7 @@ class Recorder:
         self._file.write(encode(done))
 
     def close(self) -> None:
-        """Write what is pending as unknown, and close."""
+        """Write the pending operations as unknown, and close the file."""
         for begun in self._pending.values():
             self._file.write(encode(begun))
         self._pending.clear()
@@ -211,25 +215,25 @@ class Recorder:
 
 @dataclass(slots=True)
 class Names:
-    """What everything of a run is called, so that it meets nothing of a running system."""
+    """The names that a run uses. All contain the run's id, so they cannot clash with a live system's."""
 
     run: str
 
     @property
     def capability(self) -> str:
-        """Asked for by the run's tasks and had by its sessions alone."""
+        """The capability that the run's tasks require and that only its sessions have."""
         return f"verify-{self.run}"
 
     def lock(self, number: int) -> str:
-        """A lock's key."""
+        """Return a lock's key."""
         return f"verify/{self.run}/lock-{number}"
 
     def session(self, role: str, number: int) -> str:
-        """A session's name."""
+        """Return a session's name."""
         return f"verify-{self.run}-{role}-{number}"
 
     def task(self, number: int) -> str:
-        """A task's idempotency_key."""
+        """Return a task's idempotency_key."""
         return f"verify-{self.run}-task-{number}"
 
     @property
@@ -240,7 +244,7 @@ class Names:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """How many processes of each kind, how long they think, and how long what they ask for lasts."""
+    """The shape of the workload: the number of clients of each kind, their think time, and the TTLs."""
 
     registers: int = 2
     writers: int = 2
@@ -261,7 +265,7 @@ class Load:
 
 @dataclass(slots=True)
 class Traffic:
-    """One run's traffic: what it knows of the system, and the switch that ends it."""
+    """The state shared by a run's clients, including the `stopping` event that ends them."""
 
     api: Api
     recorder: Recorder
@@ -280,17 +284,17 @@ class Traffic:
     _completed: set[str] = field(default_factory=set)
 
     def next(self, what: str) -> int:
-        """1, 2, 3, … for each kind of thing."""
+        """Return the next number, from 1, of the counter named `what`."""
         self._counts[what] += 1
         return self._counts[what]
 
     @property
     def is_over(self) -> bool:
-        """Whether the traffic shall end."""
+        """Whether the traffic has been told to stop."""
         return self.stopping.is_set()
 
     async def pause(self, seconds: float) -> None:
-        """Wait so long, or until the end."""
+        """Sleep for `seconds`, or until the traffic stops."""
         try:
             async with asyncio.timeout(seconds):
                 await self.stopping.wait()
@@ -298,11 +302,11 @@ class Traffic:
             return
 
     def client(self, name: str) -> "Client":
-        """A process of its own with a chance of its own."""
+        """Return a new client, with a random generator seeded from the run's seed and `name`."""
         return Client(self, random.Random(f"{self.seed} {name}"))
 
     def roles(self) -> list[Awaitable[None]]:
-        """Every process of the load, to be run side by side."""
+        """Return one coroutine per client, to be run concurrently."""
         load = self.load
         found: list[Awaitable[None]] = []
         for register in range(load.registers):
@@ -318,23 +322,23 @@ class Traffic:
         return found
 
     def note_enqueued(self, task: str) -> None:
-        """A task is there."""
+        """Record that a task's enqueue was acknowledged."""
         if task not in self._completed:
             self._open.add(task)
 
     def note_completed(self, task: str) -> None:
-        """A task is over."""
+        """Record that a task is known to be completed."""
         self._completed.add(task)
         self._open.discard(task)
 
     @property
     def open_tasks(self) -> int:
-        """Tasks that were acknowledged and whose completion was not."""
+        """The number of acknowledged tasks that are not yet known to be completed."""
         return len(self._open)
 
 
 class Client:
-    """One process."""
+    """One sequential client; `number` is its current process number in the history."""
 
     def __init__(self, traffic: Traffic, rng: random.Random) -> None:
         self.traffic, self.rng = traffic, rng
@@ -343,7 +347,7 @@ class Client:
         self.number = traffic.recorder.process()
 
     def is_over(self) -> bool:
-        """Whether it shall end."""
+        """Return whether the traffic has been told to stop."""
         return self.traffic.is_over
 
     async def think(self, times: float = 1.0) -> None:
@@ -363,10 +367,11 @@ class Client:
         key_of: Callable[[Answer], str | None] | None = None,
         timeout_s: float = ATTEMPT_TIMEOUT_S,
     ) -> Answer | None:
-        """One operation of the history: invoked, asked, once or until it is answered, and written down.
+        """Make one API call, with retries if this client makes them, and record it as an operation.
 
-        `shown` is the input where it is not the body, `told` makes the output of the answer, `key_of` the key where
-        it is learned from the answer. None where the outcome is unknown or the call never left.
+        `shown` replaces the body as the recorded input. `told` builds the recorded output from the response.
+        `key_of` takes the key from the response, for operations that only learn it there. Returns None if the
+        outcome is unknown or the request was never sent.
         """
         recorder = self.traffic.recorder
         begun = recorder.invoke(self.number, op, key, body if shown is None else shown)
@@ -396,12 +401,12 @@ class Client:
     async def _asked(
         self, method: str, path: str, body: Any, timeout_s: float, *, certain: bool
     ) -> tuple[Answer | None, bool]:
-        """The answer, None where it stays unknown, and whether any attempt left.
+        """Return the response, or None if the outcome is unknown, and whether any attempt was sent.
 
-        `certain`: a 503 `no-leader` says that nothing was done. Of a task that is enqueued the row is stored first
-        and offered to the log again and again, so there it says nothing.
+        `certain` says that a 503 `no-leader` proves that nothing happened. That is false for an enqueue,
+        which stores the task's row first and keeps offering it to the log.
         """
-        # Not from the seed: a running system remembers the keys of an earlier run.
+        # Not derived from the seed, because a running system remembers the keys of earlier runs.
         idempotency_key = uuid.uuid4().hex if method != "GET" else ""
         ends_s = time.monotonic() + OPERATION_DEADLINE_S
         is_unknown = was_sent = False
@@ -426,7 +431,7 @@ class Client:
 
 
 def _fields(answer: Answer) -> dict[str, Any]:
-    """The body's fields, without a `status` of its own, which is shown as `state` as in the API's batches."""
+    """Return the body's fields, with its own `status` renamed to `state` as in the API's batch responses."""
     if not isinstance(answer.body, dict):
         return {}
     body = {name: value for name, value in answer.body.items() if name != "status"}
@@ -439,10 +444,11 @@ def _fields(answer: Answer) -> dict[str, Any]:
 
 
 class Register:
-    """A session's `metadata.value`, written with PATCH and read with a linearizable GET.
+    """A register for the linearizability check: a session's `metadata.value`.
 
-    The session sends no heartbeats: what it is stays when its lease is over, and its owner may still change it.
-    A register serves for a while, then the next one takes its place, so that the search stays short.
+    It is written with PATCH and read with a linearizable GET. The session sends no heartbeats, because its
+    metadata outlives its lease and its owner may still change it. The session is replaced every
+    `generation_s`, which keeps each history short enough to search.
     """
 
     def __init__(self, traffic: Traffic, number: int) -> None:
@@ -451,7 +457,7 @@ class Register:
         self._turn = asyncio.Lock()
 
     async def _current(self) -> str:
-        """The register that serves now; makes the next one where its time is over. Empty at the end."""
+        """Return the current session's name, replacing the session if it is due. May be empty at shutdown."""
         async with self._turn:
             while time.monotonic() >= self._until_s and not self._traffic.is_over:
                 await self._make_next()
@@ -473,7 +479,7 @@ class Register:
         self._until_s = time.monotonic() + self._traffic.load.generation_s
 
     async def write(self, client: Client) -> None:
-        """Write one value after another, no value twice."""
+        """Keep writing values, each of them unique."""
         while not client.is_over():
             name = await self._current()
             value = self._traffic.next("value")
@@ -490,7 +496,7 @@ class Register:
             await client.think()
 
     async def read(self, client: Client) -> None:
-        """Read again and again."""
+        """Keep reading the register."""
         while not client.is_over():
             name = await self._current()
             if name and not client.is_over():
@@ -517,7 +523,7 @@ def _refusal(answer: Answer) -> dict[str, Any]:
 
 
 async def hold_locks(client: Client, number: int) -> None:
-    """Take the lock, keep it a while, give it back; sometimes leave it to expire, or come back too late."""
+    """Repeatedly acquire, renew and release a lock; sometimes let it expire, or release it too late."""
     traffic, rng = client.traffic, client.rng
     ttl_s = traffic.load.lock_ttl_s
     while not client.is_over():
@@ -537,7 +543,7 @@ async def hold_locks(client: Client, number: int) -> None:
                 break
         fate = rng.random()
         if fate < 0.08:
-            continue  # left to expire; this owner may ask again and renew it
+            continue  # leave it to expire, unless this owner's next acquire renews it
         if fate < 0.14:
             await traffic.pause(ttl_s * rng.uniform(0.9, 2.0))
         else:
@@ -560,7 +566,7 @@ def _session_body(traffic: Traffic, name: str) -> dict[str, Any]:
 
 
 async def _register(client: Client, name: str, lease_token: int = 0) -> int:
-    """A lease token, or 0."""
+    """Register a session and return its lease token, or 0 on failure."""
     body = _session_body(client.traffic, name) | ({"lease_token": lease_token} if lease_token else {})
     answer = await client.do("session.register", name, "POST", "sessions", body)
     if answer is None or not answer.is_ok:
@@ -576,14 +582,15 @@ async def _beat(client: Client, name: str, token: int) -> Answer | None:
 
 
 async def contend(client: Client, number: int) -> None:
-    """Several want one name: one has the lease, falls silent in the end, and the next takes over."""
+    """Compete for a shared session name: hold its lease for a while, then go silent to be taken over."""
     traffic, rng = client.traffic, client.rng
     name = traffic.names.session("shared", number)
     old = 0
     while not client.is_over():
         token = await _register(client, name)
         if not token:
-            # Not before it is overtaken: it would keep the lease alive, and nobody would take over.
+            # Try the old token only once it has been superseded. Before that, the heartbeat would renew the
+            # lease and prevent the takeover.
             if old and old != traffic.live_sessions[name] and rng.random() < 0.3:
                 await _beat(client, name, old)
             await traffic.pause(rng.uniform(0.2, 0.8))
@@ -604,7 +611,7 @@ async def contend(client: Client, number: int) -> None:
 
 
 async def enqueue(client: Client) -> None:
-    """Enqueue task after task, a few of them twice, while not too many are open."""
+    """Keep enqueuing tasks, some of them twice, and pause while too many are open."""
     traffic, rng = client.traffic, client.rng
     while not client.is_over():
         if traffic.open_tasks >= traffic.load.open_tasks_max:
@@ -642,7 +649,7 @@ async def _enqueue(client: Client, body: dict[str, Any]) -> Answer | None:
 
 
 async def work(client: Client) -> None:
-    """Register, claim, complete; heartbeat in time; now and then let a claim expire, or come back too late."""
+    """Act as a worker that claims and completes tasks, and sometimes abandons one or completes it late."""
     traffic = client.traffic
     while not client.is_over():
         name = traffic.names.session("worker", traffic.next("worker"))
@@ -654,7 +661,7 @@ async def work(client: Client) -> None:
 
 
 async def _work_as(client: Client, name: str, token: int) -> None:
-    """Work as one session until it is no longer one, or an outcome is unknown."""
+    """Work as one session until it is rejected or can get no more tasks, or an outcome is unknown."""
     traffic, rng = client.traffic, client.rng
     beaten_s, erred_s = time.monotonic(), time.monotonic()
     number = client.number
@@ -681,7 +688,7 @@ async def _work_as(client: Client, name: str, token: int) -> None:
         if may_err and fate < 0.3:
             erred_s = time.monotonic()
             if fate < 0.15:
-                continue  # forgotten: its time runs out and another gets it
+                continue  # abandon the claim: it expires and the task is claimed again
             await traffic.pause(traffic.load.claim_ttl_s * rng.uniform(0.8, 2.5))
         else:
             await client.think()
@@ -689,7 +696,7 @@ async def _work_as(client: Client, name: str, token: int) -> None:
 
 
 async def _claim(client: Client, name: str, token: int) -> Answer | None:
-    """Of the run's own type: a task of a running system that asks for no capability fits any session."""
+    """Claim a task of the run's own type. Without the filter we could take a live system's real tasks."""
     body = {
         "session_name": name,
         "lease_token": token,
@@ -721,7 +728,7 @@ async def _complete(client: Client, task: str, token: int) -> None:
 
 
 async def drain(traffic: Traffic, deadline_s: float) -> bool:
-    """After the faults: work off every acknowledged task, as one process. Whether that was done in time."""
+    """Complete all remaining acknowledged tasks with one client; return whether that finished in time."""
     client = traffic.client("drain")
     traffic.stopping.clear()
     ends_s = time.monotonic() + deadline_s
@@ -750,7 +757,7 @@ async def drain(traffic: Traffic, deadline_s: float) -> bool:
 
 
 async def _settle_open(traffic: Traffic) -> None:
-    """A completion whose answer was lost may have been done: ask for what is left."""
+    """Look up the open tasks, because a completion whose response was lost may have succeeded."""
     for task in list(traffic._open):  # noqa: SLF001  the same module
         try:
             found = await traffic.api.ask("GET", f"tasks/{task}?consistency=linearizable", deadline_s=15.0)
@@ -764,7 +771,7 @@ async def _settle_open(traffic: Traffic) -> None:
 
 
 async def watch_pages(traffic: Traffic, name: str, after: int, at: int) -> None:
-    """A watcher that asks for page after page, until it has been told everything up to `watch_until`."""
+    """Watch the events by polling for pages, until all up to `watch_until` have arrived."""
     traffic.watched_to[name] = after
     while not _has_seen_all(traffic, name):
         answer = None
@@ -783,7 +790,7 @@ async def watch_pages(traffic: Traffic, name: str, after: int, at: int) -> None:
 
 
 async def watch_stream(traffic: Traffic, name: str, after: int, at: int) -> None:
-    """A watcher on the live stream, which goes on after its last event when the connection is lost."""
+    """Watch the live event stream, and reconnect after the last event if the connection is lost."""
     traffic.watched_to[name] = after
     while not _has_seen_all(traffic, name):
         at += 1
@@ -796,8 +803,10 @@ async def watch_stream(traffic: Traffic, name: str, after: int, at: int) -> None
 
 
 async def _read_stream(traffic: Traffic, name: str, response: aiohttp.ClientResponse) -> None:
-    """Blocks end with an empty line. Events of one index may come in several reads, so an index counts as seen
-    when the next one begins: going on after it would leave the rest of it out.
+    """Record server-sent events until the connection closes or the watcher has seen everything.
+
+    The events of one index may arrive in several reads. So an index counts as seen only when the next one
+    begins or the stream is quiet for a second: resuming after a partly read index would skip the rest of it.
     """
     if response.status != 200:
         await asyncio.sleep(WATCH_PAUSE_S)
@@ -840,7 +849,7 @@ def _note(traffic: Traffic, name: str, events: list[dict[str, Any]]) -> None:
 
 
 def seen_of(name: str, event: dict[str, Any]) -> Seen:
-    """One event as a watcher was given it."""
+    """Return the record of `event` as the watcher `name` received it."""
     content = json.dumps(event, sort_keys=True).encode()
     return Seen(
         watcher=name,
@@ -853,7 +862,7 @@ def seen_of(name: str, event: dict[str, Any]) -> Seen:
 
 
 async def all_events(api: Api, after: int) -> list[Seen]:
-    """The whole history after an index, as it is now. Raises Refused."""
+    """Fetch the current event history after index `after`. Raises Refused."""
     found: list[Seen] = []
     fresh = "&consistency=linearizable"
     for _ in range(STEPS_A_PAGE_MAX):
@@ -868,7 +877,7 @@ async def all_events(api: Api, after: int) -> list[Seen]:
 
 
 async def all_tasks(api: Api, task_type: str) -> dict[str, dict[str, Any]]:
-    """The run's tasks by id, as they are now. Raises Refused."""
+    """Fetch the current status and idempotency_key of the run's tasks, by id. Raises Refused."""
     found: dict[str, dict[str, Any]] = {}
     path = f"tasks?task_type={task_type}&limit={PAGE}&consistency=linearizable"
     for _ in range(STEPS_A_PAGE_MAX):

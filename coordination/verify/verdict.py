@@ -1,4 +1,7 @@
-"""What a run comes to, for people and as JSON. It held only if every check held, traffic that proves something included."""
+"""The outcome of a run, as text or JSON.
+
+A run holds only if every check held, including the check that there was enough traffic to prove anything.
+"""
 
 import json
 from collections import Counter
@@ -13,15 +16,15 @@ from coordination.verify.history import OPS, Operation
 from coordination.verify.promises import Finding, Result
 
 SUCCESSES_MIN = 5
-"""Of each kind of operation: a kind that hardly ever succeeded was not checked."""
+"""Successes required per kind of operation: a kind that hardly ever succeeded was not really tested."""
 RATE_MIN = 1.0
-"""Successes a second over the whole run."""
+"""Successes required per second, averaged over the run."""
 SHOWN_OPERATIONS = 12
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault with its times in seconds since the traffic began, and what it cost."""
+    """A fault as the verdict reports it: its times in seconds since the traffic began, and its impact."""
 
     kind: str
     detail: str
@@ -34,7 +37,7 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Everything about one run."""
+    """The full result of one run."""
 
     run: str
     seed: int
@@ -55,7 +58,7 @@ class Verdict:
 
 
 def counted(operations: Sequence[Operation]) -> dict[str, dict[str, int]]:
-    """How often each operation came to each outcome: its status, or unknown."""
+    """Count the outcomes of each kind of operation, by HTTP status or as "unknown"."""
     counts = Counter((one.op, str(one.status) if one.is_known else "unknown") for one in operations)
     found: dict[str, dict[str, int]] = {}
     for (op, outcome), count in sorted(counts.items()):
@@ -64,7 +67,7 @@ def counted(operations: Sequence[Operation]) -> dict[str, dict[str, int]]:
 
 
 def enough_traffic(operations: Sequence[Operation], seconds: float, ops: Sequence[str] = OPS) -> Result:
-    """A run in which little succeeded shows little."""
+    """Check that enough operations succeeded for the other checks to mean something."""
     check = "traffic"
     done = Counter(one.op for one in operations if one.is_ok)
     findings = [
@@ -81,7 +84,7 @@ def enough_traffic(operations: Sequence[Operation], seconds: float, ops: Sequenc
 def faults_of(
     done: Sequence[Done], recoveries: Sequence[tuple[float | None, float | None]], begin_ns: int
 ) -> list[Fault]:
-    """The faults in the run's own time."""
+    """Return the faults with their recovery times, and with times relative to `begin_ns`."""
     return [
         Fault(
             kind=one.kind,
@@ -97,19 +100,19 @@ def faults_of(
 
 
 def untried(kinds: Sequence[str], done: Sequence[Done]) -> list[str]:
-    """A note on the faults that were asked for and never happened: a short run holds without them."""
+    """Return a note listing the requested faults that never ran, since a short run can hold without them."""
     tried = {one.kind for one in done if not one.skipped}
     left = [kind for kind in kinds if kind not in tried]
     return [f"not tried in this run: {', '.join(left)}"] if left else []
 
 
 def as_json(verdict: Verdict) -> str:
-    """One JSON object."""
+    """Format `verdict` as one JSON object."""
     return json.dumps(msgspec.to_builtins(verdict) | {"held": verdict.held})
 
 
 def as_text(verdict: Verdict) -> str:
-    """For a terminal."""
+    """Format `verdict` for a terminal."""
     lines = [
         f"run {verdict.run}: seed {verdict.seed}, {verdict.mode}, {verdict.nodes} nodes",
         f"network by {verdict.network}, {verdict.seconds:.0f} s",
