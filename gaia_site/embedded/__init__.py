@@ -1,5 +1,6 @@
-"""PostgreSQL and Redis started by GAIA itself, for laptops, tests and demonstrations.
+"""PostgreSQL and Redis started by GAIA itself, for laptops, tests and demos.
 
-Only binaries are used. The Python interfaces that wheels bring with them create accounts, change rights of folders above
-the data, and leave servers behind; here a server is an ordinary child process on a Unix socket of its own.
+Only the binaries are used. The Python wrappers that ship in the wheels create accounts, change the
+permissions of parent folders, and leave servers running. Here each server is an ordinary child process with
+its own Unix socket.
 """

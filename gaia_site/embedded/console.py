@@ -1,4 +1,4 @@
-"""The one log that a person reads: every line behind the name of the part it comes from."""
+"""The combined log that `up` prints, with each line prefixed by the name of its process."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ _NAME_WIDTH = 9
 
 
 class Console:
-    """Writes to the standard output, in colour on a terminal (unless NO_COLOR is set).
+    """A log on standard output, in colour on a terminal unless NO_COLOR is set.
 
-    A line that cannot be written is dropped: neither a full disk nor a reader that has gone stops the system.
+    A line that cannot be written is dropped, so a full disk or a closed pipe does not stop the system.
     """
 
     def __init__(self) -> None:
@@ -21,7 +21,7 @@ class Console:
         self._is_coloured = self._stream.isatty() and "NO_COLOR" not in os.environ
 
     def write(self, source: str, line: str) -> None:
-        """One line of one part."""
+        """Write one line of output from the part named `source`."""
         label = f"{source:<{_NAME_WIDTH}}│"
         colour = _COLOURS.get(source.partition("-")[0])
         if self._is_coloured and colour:
@@ -29,7 +29,7 @@ class Console:
         self.say(f"{label} {line}")
 
     def say(self, text: str = "") -> None:
-        """A line of our own, without a source."""
-        # The stream's own buffer would keep what was not written, and fail the exit of the process with it.
+        """Write a line without a prefix."""
+        # Bypass the stream's buffer, which would keep unwritten data and make the flush at exit fail.
         with suppress(OSError), open(self._stream.fileno(), "wb", closefd=False) as output:
             output.write(f"{text}\n".encode(self._stream.encoding, "replace"))

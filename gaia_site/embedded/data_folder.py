@@ -1,4 +1,4 @@
-"""The folder of one embedded system (`.gaia`): its lock, its secrets, the ports of its parts, what runs."""
+"""The data folder of an embedded system (`.gaia`): its lock, secrets, ports and process list."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from gaia_site.env import WrongSetting, is_copied, split_address
 
 START_TIME_TOLERANCE_S = 1.0
 NODE_PORTS = range(20_000, 30_000)
-"""Below the ports that the kernel hands to clients, so that a remembered one is free at the next start."""
+"""Below the kernel's ephemeral port range, so that a saved port is still free at the next start."""
 
 _PORT_ATTEMPTS = 200
 
 
 class AlreadyRunning(Exception):
-    """Another `up` holds the lock. The message names it."""
+    """Another `up` holds the lock, or no free port was found."""
 
 
 @dataclass(frozen=True, slots=True)
 class Secrets:
-    """What signs cookies and authenticates nodes in this system; made once."""
+    """The keys that sign cookies and authenticate nodes, generated once per data folder."""
 
     secret_key: str
     cluster_secret: str
@@ -39,7 +39,7 @@ class Secrets:
 
 @dataclass(frozen=True, slots=True)
 class NodeAddresses:
-    """A Raft node's name and its two addresses on the loopback: for its peers, for web."""
+    """A Raft node's id and its two loopback addresses: `raft` for its peers, `http` for the web processes."""
 
     node_id: str
     raft: str
@@ -47,23 +47,24 @@ class NodeAddresses:
 
     @property
     def url(self) -> str:
-        """Where web reaches it."""
+        """The base URL of the node's HTTP API."""
         return f"http://{self.http}"
 
 
 class DataFolder:
-    """`.gaia`. Made by us, never readable by others; the servers' account may pass it where root runs them."""
+    """The `.gaia` folder, created unreadable to others. Under root, the servers' account may traverse it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._lock: IO[str] | None = None
 
     def make(self) -> None:
-        """Make the folder. Raises WrongSetting where that, or a file in it, is refused."""
+        """Create the folder. Raises WrongSetting if it cannot be created or written to."""
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             if os.geteuid() == 0:
-                # The servers run under another account. A folder that was there keeps what it allowed: it may be /tmp.
+                # The servers run as another user, who must traverse the folder. Only add permissions, because
+                # an existing folder may be shared, such as /tmp.
                 self.path.chmod(stat.S_IMODE(self.path.stat().st_mode) | 0o011)
             (self.path / "lock").touch()
         except OSError as error:
@@ -73,7 +74,7 @@ class DataFolder:
             ) from error
 
     def lock(self) -> None:
-        """Hold the folder until this process ends, however it ends. Raises AlreadyRunning."""
+        """Lock the folder until this process exits, however it exits. Raises AlreadyRunning."""
         opened = (self.path / "lock").open("a+")
         try:
             fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -89,7 +90,7 @@ class DataFolder:
         self._lock = opened
 
     def read(self, name: str) -> dict[str, Any]:
-        """The JSON object in a file; empty where it is not there or was cut short."""
+        """Return the JSON object in the file `name`; empty if the file is missing or corrupt."""
         try:
             found = json.loads((self.path / name).read_bytes())
         except (FileNotFoundError, ValueError):
@@ -97,11 +98,11 @@ class DataFolder:
         return found if isinstance(found, dict) else {}
 
     def write(self, name: str, content: dict[str, Any]) -> None:
-        """Replace a JSON file in one step, readable by us alone."""
+        """Atomically replace a JSON file with one that only we can read."""
         self.write_text(name, json.dumps(content, indent=2) + "\n")
 
     def write_text(self, name: str, text: str) -> None:
-        """Replace a file in one step, readable by us alone."""
+        """Atomically replace a file with one that only we can read."""
         unfinished = self.path / f".{name}.{os.getpid()}"
         descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(descriptor, "w") as opened:
@@ -115,7 +116,7 @@ class DataFolder:
         (self.path / name).unlink(missing_ok=True)
 
     def secrets(self) -> Secrets:
-        """The secrets of this system, made at the first call."""
+        """Return the system's secrets, generating them on first use."""
         found = self.read("secrets.json")
         wanted = {
             name: found.get(name) or secrets.token_urlsafe(48) for name in ("secret_key", "cluster_secret")
@@ -125,7 +126,7 @@ class DataFolder:
         return Secrets(**wanted)
 
     def node_addresses(self, count: int) -> list[NodeAddresses]:
-        """Addresses for nodes 1 to `count`: those of the last start, unless somebody else took a port meanwhile."""
+        """Return addresses for nodes 1 to `count`, reusing those of the last start if they are still free."""
         remembered = self.read("nodes.json").get("nodes", [])
         nodes = [NodeAddresses(**entry) for entry in remembered]
         taken = {split_address(address)[1] for node in nodes for address in (node.raft, node.http)}
@@ -138,8 +139,9 @@ class DataFolder:
         return nodes[:count]
 
     def metrics_addresses(self, names: Sequence[str], nodes: Sequence[NodeAddresses]) -> dict[str, str]:
-        """An address for each name, beside those of the nodes: that of the last start where it is still free, so that
-        Prometheus finds it again.
+        """Return a metrics address for each of `names`, distinct from the addresses of `nodes`.
+
+        The address from the last start is reused if it is still free, so that Prometheus finds it again.
         """
         remembered = self.read("metrics.json")
         of_nodes = {address for node in nodes for address in (node.raft, node.http)}
@@ -151,7 +153,10 @@ class DataFolder:
         return {name: remembered[name] for name in names}
 
     def members(self) -> set[str]:
-        """The nodes in this folder that belong to its cluster: it needs a majority of them, whatever NODES says."""
+        """Return the ids of the nodes stored here that are cluster members.
+
+        The cluster needs a majority of them, whatever NODES says.
+        """
         folders = self.path.glob("nodes/node-[1-9]")
         return {
             folder.name
@@ -160,9 +165,10 @@ class DataFolder:
         }
 
     def end_left_behind(self) -> list[str]:
-        """End what an earlier `up` that was killed left running; returns the names. The lock must be in hand.
+        """Stop the processes left behind by a killed `up`, and return their names. Requires the lock.
 
-        A process is taken for ours only if it began when `run.json` says that ours did: numbers are used again.
+        Process ids are reused, so a process counts as ours only if its start time matches the one in
+        `run.json`.
         """
         run = self.read("run.json")
         if is_copied(run, self.path):
@@ -170,7 +176,7 @@ class DataFolder:
         ended = []
         for entry in [*run.get("processes", []), *run.get("others", [])]:
             if entry.get("role") in {"up", "postgres", "redis"}:
-                continue  # the servers' own modules know them better
+                continue  # `up` is gone, and the servers have their own `end_orphan`
             began = processes.started_at(entry["pid"])
             if began is None or abs(began - entry.get("started_at", 0)) > START_TIME_TOLERANCE_S:
                 continue
@@ -180,7 +186,7 @@ class DataFolder:
 
 
 def _free_address(taken: set[int]) -> str:
-    """A loopback address whose port nobody holds and that is not in `taken`, which it joins."""
+    """Return a loopback address with a free port that is not in `taken`, and add the port to `taken`."""
     for _ in range(_PORT_ATTEMPTS):
         port = random.choice(NODE_PORTS)
         address = f"127.0.0.1:{port}"

@@ -1,4 +1,4 @@
-"""Servers that the operator runs and `up` uses: whether they can be reached, asked before anything is started."""
+"""A start-up check that the external servers named by DATABASE_URL and REDIS_URL are usable."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PROBE_TIMEOUT_S = 5
 
 
 def must_answer(database_url: str | None, redis_url: str | None) -> None:
-    """Raises WrongSetting where an address is given and no server lets us in there."""
+    """Connect to each URL that is set. Raises WrongSetting if its server is unreachable or rejects us."""
     if database_url:
         try:
             psycopg.connect(database_url, connect_timeout=PROBE_TIMEOUT_S).close()
@@ -24,7 +24,7 @@ def must_answer(database_url: str | None, redis_url: str | None) -> None:
                 redis_url, socket_timeout=PROBE_TIMEOUT_S, socket_connect_timeout=PROBE_TIMEOUT_S
             ) as client:
                 broker.must_take_writes(client)
-        except (redis.RedisError, ValueError) as error:  # a wrong parameter is a ValueError
+        except (redis.RedisError, ValueError) as error:  # a bad URL parameter raises ValueError
             raise _not_reached("REDIS_URL", "Redis", error) from error
 
 

@@ -1,4 +1,4 @@
-"""One embedded PostgreSQL: prepare its data, say how to start it, know when it answers, end an orphan of it."""
+"""An embedded PostgreSQL: its data folder, command line, readiness check and orphan cleanup."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from gaia_site.embedded.binaries import EmbeddedServerError
 
 DATABASE = "gaia"
 USER = "gaia"
-STOP_SIGNAL = (
-    signal.SIGINT
-)  # "fast": ends sessions and syncs; "smart" (SIGTERM) would wait for clients for ever
+# "Fast" shutdown, which ends sessions and syncs. "Smart" (SIGTERM) would wait for clients forever.
+STOP_SIGNAL = signal.SIGINT
 INITDB_TIMEOUT_S = 120
-CHILDREN_NOTICE_S = 10.0  # measured some 10 ms
-_START_TIME_TOLERANCE_S = 2.0  # between the kernel's and postmaster.pid's start time; measured 0.03 s
+CHILDREN_NOTICE_S = 10.0  # how long a dead server's children get to exit; measured about 10 ms
+# Allowed difference between the start times from the kernel and postmaster.pid; measured 0.03 s.
+_START_TIME_TOLERANCE_S = 2.0
 
-# Two cores and 4 GB or more. What makes a commit durable (fsync, full_page_writes, synchronous_commit) is stated
-# so that nobody wonders, and never relaxed: group commit buys more.
+# Tuned for two cores and at least 4 GB. The durability settings (fsync, full_page_writes, synchronous_commit)
+# are spelled out to leave no doubt. Never relax them: group commit gains more.
 SETTINGS = {
     "listen_addresses": "",
     "unix_socket_permissions": "0700",
@@ -39,8 +39,8 @@ SETTINGS = {
     "max_wal_size": "4GB",
     "checkpoint_timeout": "15min",
     "checkpoint_completion_target": "0.9",
-    "wal_compression": "pglz",  # which every build can replay, whichever wrote the data
-    "max_connections": "60",  # every process's pool (10), the COPY connections, and 10 for people
+    "wal_compression": "pglz",  # every build can replay this, whichever build wrote the data
+    "max_connections": "60",  # each process's pool (10), the COPY connections, and 10 for interactive use
     "jit": "off",
     "max_parallel_workers_per_gather": "1",
     "random_page_cost": "1.1",
@@ -50,7 +50,7 @@ SETTINGS = {
     "autovacuum_naptime": "20s",
     "timezone": "UTC",
     "log_timezone": "UTC",
-    "log_line_prefix": "",  # `up` says where a line comes from
+    "log_line_prefix": "",  # `up` adds its own prefix
     "log_checkpoints": "off",
     "idle_in_transaction_session_timeout": "60s",
     "lock_timeout": "10s",
@@ -61,9 +61,9 @@ SMALL_MEMORY_BYTES = 4 * 1024**3
 
 @dataclass(frozen=True, slots=True)
 class Postgres:
-    """PostgreSQL on a Unix socket in `sockets`, its data in `account.folder/postgres`.
+    """PostgreSQL on a Unix socket in `sockets`, with its data in `account.folder/postgres`.
 
-    `overrides` replaces single settings, for tests.
+    `overrides` replaces individual settings, for tests.
     """
 
     account: Account
@@ -83,13 +83,13 @@ class Postgres:
 
     @property
     def command(self) -> list[str]:
-        """How to start it."""
+        """The command that starts the server."""
         return [str(self.account.binaries.postgres / "postgres"), "-D", str(self.data)]
 
     def prepare(self) -> None:
-        """Make the data folder where there is none, and write the settings anew.
+        """Initialise the data folder if it is missing, and rewrite the settings.
 
-        Raises EmbeddedServerError where the data belongs to another major version.
+        Raises EmbeddedServerError if the data belongs to another major version.
         """
         if not self.data.exists():
             self._initialise()
@@ -104,17 +104,17 @@ class Postgres:
         self._write_settings()
 
     def _initialise(self) -> None:
-        """Run initdb into a folder beside, renamed when it is whole: one that was cut short is never taken for data."""
+        """Run initdb in a temporary folder and rename it, so that an interrupted run is never used."""
         unfinished = self.data.with_name("postgres.unfinished")
         shutil.rmtree(unfinished, ignore_errors=True)
-        identity = named(self.account.identity)  # for this step alone; `prepare` hands the folder over
+        identity = named(self.account.identity)  # only for initdb; `prepare` then changes the owner
         owned_folder(unfinished, identity)
         command = [
             *identity.prefix,
             str(self.account.binaries.postgres / "initdb"),
             f"--pgdata={unfinished}",
             f"--username={USER}",
-            "--auth-local=trust",  # sound because only one account and root can enter the socket's folder
+            "--auth-local=trust",  # safe because only one account and root can enter the socket folder
             "--auth-host=scram-sha-256",
             "--encoding=UTF8",
             *self._locale(),
@@ -138,7 +138,7 @@ class Postgres:
         unfinished.rename(self.data)
 
     def _locale(self) -> tuple[str, ...]:
-        """The builtin provider orders text alike on every machine; PostgreSQL 16 does not have it yet."""
+        """Return initdb's locale options. The builtin provider (17 and later) sorts alike everywhere."""
         if self.version >= 17:
             return ("--locale=C", "--locale-provider=builtin", "--builtin-locale=C.UTF-8")
         return ("--locale=C", "--lc-ctype=C.UTF-8")
@@ -158,9 +158,9 @@ class Postgres:
                 opened.write(include)
 
     def end_orphan(self) -> int | None:
-        """End a server that an earlier run left on this data, and remove a lock file that nobody holds.
+        """Stop a server that an earlier run left on this data, or remove its stale lock file.
 
-        Returns the pid that was ended. Call it only with the lock on the data folder's owner in hand.
+        Returns the pid that was stopped, if any. The caller must have exclusive use of the data folder.
         """
         lock_file = self.data / "postmaster.pid"
         try:
@@ -168,16 +168,17 @@ class Postgres:
         except (FileNotFoundError, NotADirectoryError):
             return None
         if len(lines) < 3 or not lines[0].strip().lstrip("-").isdecimal():
-            self._forget_lock()  # a start that was cut short; PostgreSQL refuses an empty one for ever
+            # Left by an interrupted start. PostgreSQL never starts while an empty lock file exists.
+            self._forget_lock()
             return None
         pid = abs(int(lines[0]))
         if not processes.is_alive(pid):
             self._forget_the_dead()
             return None
         if processes.executable(pid) is None:
-            return None  # another account's process: PostgreSQL passes over the file
+            return None  # another user's process, so PostgreSQL ignores the lock file
         if not self._is_ours(pid, lines):
-            # The number was given to somebody else. PostgreSQL would refuse for ever if the account is the same.
+            # The pid has been reused. If that process has the same user, PostgreSQL would refuse to start.
             self._forget_lock()
             return None
         if not processes.end(pid, (STOP_SIGNAL, 30), (signal.SIGQUIT, 10), (signal.SIGKILL, 5)):
@@ -186,9 +187,10 @@ class Postgres:
         return pid
 
     def _forget_the_dead(self) -> None:
-        """Remove a dead server's lock files, once its own children have noticed and ended.
+        """Remove a dead server's lock files, once its children have noticed its death and exited.
 
-        A dead parent that nobody has reaped still answers to its number, and PostgreSQL would refuse for ever.
+        An unreaped (zombie) server still has its pid, so PostgreSQL would take the files as live and refuse
+        to start.
         """
         deadline = time.monotonic() + CHILDREN_NOTICE_S
         while processes.any_works_in(self.data.resolve()) and time.monotonic() < deadline:
@@ -212,9 +214,9 @@ class Postgres:
         )
 
     def answers(self) -> bool:
-        """Does it take connections? Makes our database when it is not there yet."""
+        """Return whether the server accepts connections, and create our database if it is missing."""
         if not self._says_ready():
-            return False  # asking earlier would only fill its log with refusals
+            return False  # connecting earlier would only fill its log with errors
         try:
             with psycopg.connect(
                 host=str(self.sockets), user=USER, dbname="postgres", autocommit=True, connect_timeout=2

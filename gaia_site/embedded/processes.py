@@ -1,4 +1,4 @@
-"""Starting a child that ends with its parent, and recognising one that did not."""
+"""Starting child processes that die with their parent, and identifying any that survived. Linux only."""
 
 from __future__ import annotations
 
@@ -20,13 +20,16 @@ _PR_SET_PDEATHSIG = 1
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """As whom a child runs: `uid` None = as this process; `prefix` = a command that enters a namespace first."""
+    """The user that a child runs as.
+
+    `uid` is None for this process's user. `prefix` is a command that first enters a user namespace.
+    """
 
     uid: int | None = None
     prefix: tuple[str, ...] = ()
 
     def popen_arguments(self) -> dict[str, Any]:
-        """What subprocess must be told to change to `uid`."""
+        """Return the arguments that make subprocess switch to `uid`."""
         return {} if self.uid is None else {"user": self.uid, "group": self.uid, "extra_groups": []}
 
 
@@ -43,10 +46,10 @@ def spawn(
     output: int | IO[bytes] | None = None,
     descriptors: Sequence[int] = (),
 ) -> subprocess.Popen[bytes]:
-    """A child in a session of its own that gets `death_signal` when this process ends, however it ends.
+    """Start a child that receives `death_signal` when this process exits, however it exits.
 
-    Call it from the main thread: the kernel sends the signal when the *thread* that forked ends. The session of
-    its own keeps Ctrl-C in the terminal from reaching the children before they are stopped in order.
+    Call this from the main thread: the kernel sends the signal when the *thread* that forked ends. The child
+    gets its own session, so that Ctrl-C does not reach it and the children can be stopped in order.
     """
     parent = os.getpid()
 
@@ -70,7 +73,7 @@ def spawn(
 
 
 def started_at(pid: int) -> float | None:
-    """Unix time at which a living process began, exact to 10 ms; None where there is none or it is a zombie."""
+    """Return the Unix time at which a process started, to 10 ms; None if it is gone or a zombie."""
     try:
         after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         boot = next(line for line in Path("/proc/stat").read_text().splitlines() if line.startswith("btime"))
@@ -83,23 +86,23 @@ def started_at(pid: int) -> float | None:
 
 
 def is_alive(pid: int) -> bool:
-    """Does the process exist and is not a zombie?"""
+    """Return whether the process exists and is not a zombie."""
     return started_at(pid) is not None
 
 
 def executable(pid: int) -> str | None:
-    """The path of a process's program, without the kernel's mark for a deleted file; None where it cannot be read."""
+    """Return the path of a process's executable, without a " (deleted)" suffix; None if it is unreadable."""
     return _link(f"/proc/{pid}/exe")
 
 
 def working_folder(pid: int) -> Path | None:
-    """The folder a process works in; None where it cannot be read."""
+    """Return a process's working directory, or None if it is unreadable."""
     found = _link(f"/proc/{pid}/cwd")
     return Path(found) if found else None
 
 
 def any_works_in(folder: Path) -> bool:
-    """Does any living process that we may look at work in this folder?"""
+    """Return whether any process that we may inspect has `folder` as its working directory."""
     numbers = (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal())
     return any(working_folder(number) == folder for number in numbers)
 
@@ -112,9 +115,9 @@ def _link(path: str) -> str | None:
 
 
 def end(pid: int, *signals: tuple[signal.Signals, float]) -> bool:
-    """Send each signal in turn until the process is gone; each comes with its patience in seconds.
+    """Send each (signal, seconds to wait) in turn until the process exits; return whether it did.
 
-    Returns whether it is gone. For processes that are not our children: ours are waited for by their Popen.
+    This is for processes that are not our children, which are waited for through their Popen.
     """
     for number, patience_s in signals:
         try:

@@ -1,4 +1,4 @@
-"""One embedded Redis: write its configuration, say how to start it, know when it answers, end an orphan of it."""
+"""An embedded Redis: its configuration, command line, readiness check and orphan cleanup."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from gaia_site.embedded.account import Account, owned_folder
 from gaia_site.embedded.binaries import EmbeddedServerError
 
 STOP_SIGNAL = signal.SIGTERM
-_START_TIME_TOLERANCE_S = 5.0  # the pid file is written a little after the process began
+_START_TIME_TOLERANCE_S = 5.0  # the pid file is written shortly after the process starts
 _PROBE_TIMEOUT_S = 2.0
 _READ_BYTES = 65_536
 
 
 @dataclass(frozen=True, slots=True)
 class RedisServer:
-    """Redis on a Unix socket in `sockets`, its append-only file in `account.folder/redis`.
+    """Redis on a Unix socket in `sockets`, with its append-only file in `account.folder/redis`.
 
-    Redis has no guard of its own: a second one on the same socket takes it over and both write the same file.
-    Whoever starts one must hold a lock for its life.
+    Redis does not lock its data: a second server would take over the socket, and both would write to the same
+    file. The caller must therefore hold a lock for as long as the server runs.
     """
 
     account: Account
@@ -48,7 +48,7 @@ class RedisServer:
 
     @property
     def command(self) -> list[str]:
-        """How to start it."""
+        """The command that starts the server."""
         return [str(self.account.binaries.redis), str(self.data / "redis.conf")]
 
     @property
@@ -56,7 +56,7 @@ class RedisServer:
         return self.data / "redis.pid"
 
     def prepare(self) -> None:
-        """Make the folder, mend what a power cut left in it, and write the configuration anew."""
+        """Create the folder, repair append-only files after a power cut, and rewrite the configuration."""
         owned_folder(self.data, self.account.identity)
         for path in self.data.rglob("*.aof"):
             _cut_zeros_at_end(path)
@@ -68,11 +68,11 @@ class RedisServer:
             f"pidfile {_quoted(self._pid_file)}",
             f"dir {_quoted(self.data)}",
             "appendonly yes",
-            "aof-use-rdb-preamble no",  # an older Redis refuses to start on a newer one's
+            "aof-use-rdb-preamble no",  # an older Redis cannot read a newer one's preamble
             "appendfsync everysec",
             'save ""',
             "maxmemory 512mb",
-            "maxmemory-policy noeviction",  # anything else may drop a stream or a consumer group in silence
+            "maxmemory-policy noeviction",  # any other policy may silently drop a stream or a consumer group
             "databases 16",
             "loglevel warning",
         ]
@@ -81,7 +81,7 @@ class RedisServer:
         configuration.chmod(0o644)
 
     def end_orphan(self) -> int | None:
-        """End a server that an earlier run left on this data; returns its pid. The lock must be in hand."""
+        """Stop a server that an earlier run left on this data, and return its pid. Requires the lock."""
         try:
             pid, written = int(self._pid_file.read_text()), self._pid_file.stat().st_mtime
         except (FileNotFoundError, ValueError):
@@ -90,7 +90,8 @@ class RedisServer:
         is_ours = (
             began is not None
             and program is not None
-            and Path(program).name in ("redis-server", "redis-check-rdb")  # Debian links the one to the other
+            # On Debian, redis-server is a symlink to redis-check-rdb.
+            and Path(program).name in ("redis-server", "redis-check-rdb")
             and processes.working_folder(pid) == self.data.resolve()
             and abs(began - written) <= _START_TIME_TOLERANCE_S
         )
@@ -103,7 +104,7 @@ class RedisServer:
         return pid
 
     def answers(self) -> bool:
-        """Does it take commands (and has it read its file)?"""
+        """Return whether the server has loaded its data and accepts commands."""
         client = redis.Redis(
             unix_socket_path=str(self.socket),
             socket_timeout=_PROBE_TIMEOUT_S,
@@ -119,9 +120,11 @@ class RedisServer:
 
 
 def _cut_zeros_at_end(path: Path) -> None:
-    """A file may have grown on the disk before its content got there.
+    """Truncate the zero bytes at the end of an append-only file.
 
-    Redis passes over a last command that breaks off, but refuses to start on zeros. No whole command ends with one.
+    After a power cut, the file's size may have reached the disk without its content. Redis tolerates a
+    truncated last command, but refuses to start on zeros. No complete command ends with a zero byte, so none
+    is lost.
     """
     with path.open("r+b") as file:
         size = end = file.seek(0, os.SEEK_END)

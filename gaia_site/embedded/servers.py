@@ -1,4 +1,4 @@
-"""Both embedded servers together, started and stopped by one process: what tests and throw-away runs need."""
+"""Both embedded servers, started and stopped together without a supervisor, for tests and short runs."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ STOP_TIMEOUT_S = 30.0
 
 @dataclass(slots=True)
 class Servers:
-    """A PostgreSQL and a Redis with their data below one folder."""
+    """A PostgreSQL and a Redis with their data in one folder."""
 
     postgres: postgres.Postgres
     redis: redis.RedisServer
     _running: list[tuple[subprocess.Popen[bytes], signal.Signals]] = field(default_factory=list)
 
     def start(self) -> None:
-        """Start both and wait until they answer. Their output goes to files beside the data.
+        """Start both servers and wait until they respond. Their output goes to log files next to the data.
 
-        Raises EmbeddedServerError, with what the server wrote, where one does not come up.
+        Raises EmbeddedServerError, quoting the log, if one does not start.
         """
         folder = self.postgres.account.folder
         for server, stop_signal in ((self.postgres, postgres.STOP_SIGNAL), (self.redis, redis.STOP_SIGNAL)):
@@ -68,7 +68,7 @@ class Servers:
         return [child.pid for child, _ in self._running]
 
     def stop(self) -> None:
-        """Stop what was started, the last first."""
+        """Stop the running servers in reverse order."""
         while self._running:
             child, stop_signal = self._running.pop()
             child.send_signal(stop_signal)
@@ -82,7 +82,7 @@ class Servers:
 def servers_in(
     folder: Path, *, postgres_version: int = 18, overrides: dict[str, str] | None = None
 ) -> Servers:
-    """Servers whose data lies below `folder`, not started. Raises EmbeddedServerError."""
+    """Return servers with their data in `folder`, not yet started. Raises EmbeddedServerError."""
     account = choose_account(folder, postgres_version)
     sockets = socket_folder(account)
     return Servers(

@@ -1,7 +1,7 @@
-"""Runs the parts of a system as children of one process: one log, restarts with back-off, an orderly end.
+"""A process supervisor: one combined log, restarts with backoff, and an ordered shutdown.
 
-One thread, one loop: `step` waits for output, signals or the next due restart, and acts. Children are started
-from that thread alone, because their death signal is bound to it.
+It is a single-threaded loop in which `step` waits for output, a signal or a timeout, and then acts. All
+children are started from that thread, because their parent-death signal is tied to it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ READ_BYTES = 65_536
 STEP_S = 0.5
 READY_POLL_S = 0.05
 SIGNALS_TOGETHER_S = 1.0
-_SIGNAL_NAMES = {one.value: one.name for one in signal.Signals}  # real-time signals have none
+_SIGNAL_NAMES = {one.value: one.name for one in signal.Signals}  # real-time signals have no name
 
 
 class PartFailed(Exception):
@@ -36,12 +36,12 @@ class PartFailed(Exception):
 
 
 class Stopped(Exception):
-    """Somebody asked for the end while the supervisor was waiting for something else."""
+    """A shutdown was requested while the supervisor was waiting for something else."""
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One child: how it is started and stopped, and how its death is met."""
+    """The specification of a child process: how to start, stop and restart it."""
 
     name: str
     role: str
@@ -49,22 +49,22 @@ class Part:
     environment: Mapping[str, str]
     stop_signal: signal.Signals = signal.SIGTERM
     patience_s: float = 15.0
-    """how long it may take to stop before it is killed"""
+    """How long it may take to stop before it is killed."""
     identity: Identity = OURSELVES
     cwd: str = "/"
     address: str = ""
     metrics_url: str = ""
     descriptors: tuple[int, ...] = ()
-    """inherited sockets"""
+    """File descriptors of the sockets that it inherits."""
     before_restart: Callable[[], object] | None = None
     restart_delay_s: float = BACKOFF_FIRST_S
 
 
 class Log(Protocol):
-    """Where the lines of all parts go."""
+    """The destination of all parts' output."""
 
     def write(self, source: str, line: str) -> None:
-        """One line of one part."""
+        """Write one line of output from the part named `source`."""
 
 
 @dataclass(slots=True)
@@ -76,7 +76,7 @@ class _Child:
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """A living child, for those who write it down."""
+    """A running child, as reported by `Supervisor.running`."""
 
     part: Part
     pid: int
@@ -84,7 +84,10 @@ class Running:
 
 
 class Supervisor:
-    """Children, their output and their deaths. `on_change` is told after every start of a child."""
+    """The parent of the parts, which relays their output and restarts them when they die.
+
+    `on_change` is called after every start or restart of a supervised part.
+    """
 
     def __init__(self, log: Log, on_change: Callable[[], None]) -> None:
         self._log = log
@@ -98,7 +101,7 @@ class Supervisor:
         self._woken, self._waker = socket.socketpair()
 
     def listen_to_signals(self) -> None:
-        """From now on SIGINT, SIGTERM and SIGHUP ask for the end; the last not where `nohup` said to ignore it."""
+        """Treat SIGINT, SIGTERM and SIGHUP as requests to stop; SIGHUP stays ignored under `nohup`."""
         for one in (self._woken, self._waker):
             one.setblocking(False)
         signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
@@ -109,7 +112,11 @@ class Supervisor:
         signal.signal(signal.SIGCHLD, lambda *_: None)  # only to wake the loop
 
     def _ask_to_stop(self, _number: int, _frame: object) -> None:
-        """`make` passes SIGTERM on to us, and a terminal sends to both: what comes together is one wish."""
+        """Count a request to stop.
+
+        Signals in quick succession count once, because one signal can reach us both directly and through
+        `make`.
+        """
         now = time.monotonic()
         if now - self._last_signal > SIGNALS_TOGETHER_S:
             self._stop_signals += 1
@@ -117,15 +124,15 @@ class Supervisor:
 
     @property
     def must_stop(self) -> bool:
-        """Has the end been asked for?"""
+        """Whether a shutdown has been requested."""
         return self._stop_signals > 0
 
     def ask_to_stop(self) -> None:
-        """As a signal would."""
+        """Request a shutdown, as a signal would."""
         self._stop_signals += 1
 
     def running(self) -> list[Running]:
-        """The living children, in the order of their start."""
+        """Return the running children in the order in which they started."""
         found = []
         for child in self._children.values():
             began = processes.started_at(child.process.pid)
@@ -134,11 +141,12 @@ class Supervisor:
         return found
 
     def start(self, part: Part) -> None:
-        """Start a part that is kept running from now on."""
+        """Start `part`, and keep it running from now on."""
         self._children[part.name] = self._spawn(part)
         try:
             self._on_change()
-        except OSError as error:  # a part that died of a full disk would take all the others with it
+        # On a full disk, raising here would turn one part's restart into a shutdown of all of them.
+        except OSError as error:
             self._log.write("up", f"the start of {part.name} could not be noted: {error}")
 
     def _spawn(self, part: Part) -> _Child:
@@ -158,9 +166,9 @@ class Supervisor:
         return child
 
     def run_to_end(self, *parts: Part, timeout_s: float) -> None:
-        """Run parts that end by themselves, side by side.
+        """Run one-off `parts` in parallel and wait until they exit.
 
-        Raises PartFailed where one fails or takes too long, Stopped where the end is asked for meanwhile.
+        Raises PartFailed if one fails or exceeds `timeout_s`, and Stopped if a shutdown is requested.
         """
         waiting = [self._spawn(part) for part in parts]
         deadline = time.monotonic() + timeout_s
@@ -181,7 +189,7 @@ class Supervisor:
                 self._end(child, patience_s=5)
 
     def wait_until(self, ready: Callable[[], bool], *, what: str, timeout_s: float) -> None:
-        """Keep the parts running until `ready()`. Raises PartFailed after `timeout_s`, Stopped when asked to end."""
+        """Supervise until `ready()` is true. Raises PartFailed after `timeout_s`, or Stopped."""
         deadline = time.monotonic() + timeout_s
         while not ready():
             if self.must_stop:
@@ -191,12 +199,12 @@ class Supervisor:
             self.step(READY_POLL_S)
 
     def run(self) -> None:
-        """Keep the parts running until the end is asked for. Raises PartFailed."""
+        """Supervise until a shutdown is requested. Raises PartFailed."""
         while not self.must_stop:
             self.step(STEP_S)
 
     def step(self, wait_s: float) -> None:
-        """Pass on output, start again what has died and is due. Raises PartFailed."""
+        """Wait up to `wait_s` for output, reap dead parts and restart those due. Raises PartFailed."""
         self._pass_on_output(wait_s)
         for name, child in list(self._children.items()):
             if child.process.poll() is not None:
@@ -230,7 +238,7 @@ class Supervisor:
         self._due[part.name] = (now + delay_s, part)
 
     def stop(self, order: tuple[str, ...]) -> None:
-        """Stop all parts, role by role in this order; those of one role together. A second signal cuts patience."""
+        """Stop all parts, one role at a time in `order`. A further signal brings SIGKILL forward."""
         self._due.clear()
         for role in order:
             group = [child for child in self._children.values() if child.part.role == role]
@@ -283,7 +291,7 @@ class Supervisor:
             return
 
     def _read(self, child: _Child) -> bool:
-        """Pass on what can be read now; False at the end of the output or where nothing waits."""
+        """Relay the output that is available now; return False if there is none or the pipe is closed."""
         stream: IO[bytes] | None = child.process.stdout
         assert stream is not None
         try:
@@ -303,7 +311,7 @@ class Supervisor:
         return True
 
     def _drain(self, child: _Child) -> None:
-        """Pass on the last words of a child that has ended; grandchildren that hold its output are not waited for."""
+        """Relay an exited child's remaining output, without waiting for descendants that hold its pipe."""
         stream = child.process.stdout
         if stream is None or stream.closed:
             return
@@ -313,7 +321,7 @@ class Supervisor:
             self._close_output(child, stream)
 
     def _close_output(self, child: _Child, stream: IO[bytes]) -> None:
-        """Nothing more is read; a last line without an end is still passed on."""
+        """Close the child's pipe, after relaying a last line that has no newline."""
         if child.unfinished:
             self._log.write(child.part.name, child.unfinished.decode(errors="replace").rstrip())
             child.unfinished = bytearray()

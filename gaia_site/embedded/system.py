@@ -1,4 +1,4 @@
-"""The whole system on one machine: which parts there are, in which order they come and go."""
+"""The whole system on one machine, as `manage.py up` runs it: its parts, and their start and stop order."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from gaia_site.embedded.console import Console
 
 STOP_ORDER = ("demo", "web", "worker", "node", "redis", "postgres")
-"""Web first: it drains while everything it needs is still there."""
+"""Web stops before the parts that it depends on, so that it can finish its open requests."""
 
 SERVER_TIMEOUT_S = 60.0
 PREPARE_TIMEOUT_S = 300.0
@@ -38,13 +38,13 @@ COLLECT = (
     "collectstatic",
     "--noinput",
     "--verbosity=0",
-    # No page uses these files of packages, and each is hashed and compressed anew at every start.
+    # No page uses these packages' static files, which would be hashed and compressed again at every start.
     "--ignore=rest_framework",
     "--ignore=django_htmx",
 )
 
 POOLS = {"web": "12", "worker": "6", "node": "4", "demo": "3"}
-"""Most database connections of one process of each role; with the embedded server's 60 they leave room for people."""
+"""Database pool size per role. The embedded server allows 60, which leaves some for interactive use."""
 
 
 class CannotRun(Exception):
@@ -53,7 +53,7 @@ class CannotRun(Exception):
 
 @dataclass(frozen=True, slots=True)
 class _Addresses:
-    """Where the running system's servers are."""
+    """The URLs of the database and Redis in use."""
 
     database_url: str
     redis_url: str
@@ -75,12 +75,12 @@ class System:
 
     @property
     def _demo_url(self) -> str:
-        """Where the demonstration will be; "" without one."""
+        """The site's URL for the demo; empty if the demo is off."""
         return "" if self._settings.demo is Demo.OFF else self.url
 
     @property
     def _host(self) -> str:
-        """As an address names it. We ask there whether the site is ready, so it must answer to it."""
+        """The host as written in a URL. The readiness check uses it, so it is added to ALLOWED_HOSTS."""
         host = "127.0.0.1" if self._settings.host in {"0.0.0.0", "::"} else self._settings.host  # noqa: S104
         return f"[{host}]" if ":" in host else host
 
@@ -90,17 +90,17 @@ class System:
         return f"http://{self._host}:{self._settings.port}"
 
     def run(self) -> None:
-        """Start everything, keep it running until a signal comes, stop everything.
+        """Start everything, supervise it until a signal arrives, and stop everything.
 
-        Raises WrongSetting before anything is started, and CannotRun where it does not start or a part cannot be kept
-        running; everything is stopped then too.
+        Raises WrongSetting before anything is started. Raises CannotRun if the system fails to start or a
+        part keeps dying, after stopping the other parts.
         """
         began = time.monotonic()
         self._supervisor.listen_to_signals()
         try:
             self._data.make()
             self._data.lock()
-            self._end_left_behind()  # a web process among it may still hold the port
+            self._end_left_behind()  # a leftover web process may still hold the port
             self._listener = self._listen()
             given.must_answer(self._settings.database_url, self._settings.redis_url)
             self._start(began)
@@ -142,7 +142,7 @@ class System:
         self._greet(time.monotonic() - began)
 
     def _listen(self) -> socket.socket:
-        """The web's listening socket. We hold it, so a restart of web refuses nobody."""
+        """Open the site's listening socket. We hold it, so no connection is refused while web restarts."""
         host, port = self._settings.host, self._settings.port
         listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -233,7 +233,7 @@ class System:
         }
 
     def _pool_of(self, role: str) -> str:
-        """Several web processes share what one has."""
+        """Return the pool size for one process of `role`. The web processes divide theirs among them."""
         most = int(POOLS[role])
         return str(max(4, most // self._settings.web_processes) if role == "web" else most)
 
@@ -258,7 +258,7 @@ class System:
         return replace(part, address=node.raft, metrics_url=f"{node.url}/metrics")
 
     def _web(self, number: int) -> Part:
-        """One web process; all of them take their connections from the one socket."""
+        """Return a web process. All of them accept connections from the same socket."""
         assert self._listener is not None
         listening_at = str(self._listener.fileno())
         command = (sys.executable, str(self._folder / "manage.py"), "web", "--fd", listening_at)
@@ -298,7 +298,7 @@ class System:
         say()
 
     def _about_nodes(self) -> Iterator[str]:
-        """What to do where the cluster in the data has other members than NODES asks for."""
+        """Yield instructions for the operator if the stored cluster's members do not match NODES."""
         command = ".venv/bin/python manage.py cluster"
         if len(self._nodes) > self._settings.nodes:
             yield f"{len(self._nodes)} nodes run, not {self._settings.nodes}: the cluster in this data has so many"
@@ -310,7 +310,7 @@ class System:
                 yield f"{node.node_id} runs and is no member yet: `{command} add {node.node_id} {node.raft}`"
 
     def _write_run_file(self) -> None:
-        """Name the parts for people, for tests, and for the next start."""
+        """Write `run.json`, which lists the running parts for operators, tests and the next start."""
         if self._addresses is None:
             return
         running = [
