@@ -1,1 +1,1 @@
-"""The demonstration: people, a class and keys, real agents on real errands, and a class that is simulated and says so."""
+"""The demo: users, classes and keys, agents doing small real tasks, and a class labelled as simulated."""

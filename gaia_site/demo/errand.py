@@ -1,6 +1,8 @@
-"""One errand over this checkout, as an agent runs it: the task comes as JSON on stdin, the result leaves on stdout.
+"""The command that the demo's agents run for each task, or "errand".
 
-Real work on real files, small enough for a laptop. Standard library only, for a process of its own each time.
+An errand is a small piece of real work on this checkout's files, such as counting lines. The task arrives as
+JSON on standard input, and the result goes to standard output. Each errand is a new process, so this script
+uses only the standard library.
 """
 
 from __future__ import annotations
@@ -18,11 +20,11 @@ BYTES_MOST = 2_000_000
 
 
 class WrongErrand(Exception):
-    """The task asks for something that is no errand, or for a file outside the checkout."""
+    """The task has an unknown type, or names a path that is not allowed."""
 
 
 def file_of(task_data: dict[str, Any]) -> Path:
-    """The file the task is about. Raises WrongErrand unless it lies in the checkout and is small."""
+    """Return the task's file. Raises WrongErrand unless it is a small file inside the checkout."""
     path = (ROOT / str(task_data.get("path", ""))).resolve()
     if not path.is_relative_to(ROOT) or not path.is_file() or path.stat().st_size > BYTES_MOST:
         raise WrongErrand(f"not a small file of the checkout: {task_data.get('path')!r}")
@@ -30,7 +32,7 @@ def file_of(task_data: dict[str, Any]) -> Path:
 
 
 def count_lines(path: Path) -> dict[str, Any]:
-    """Lines in all, of code, of comments, and blank ones."""
+    """Count the file's total, blank, comment and code lines."""
     lines = path.read_text(errors="replace").splitlines()
     blank = sum(1 for line in lines if not line.strip())
     comments = sum(1 for line in lines if line.lstrip().startswith("#"))
@@ -38,20 +40,20 @@ def count_lines(path: Path) -> dict[str, Any]:
 
 
 def check_syntax(path: Path) -> dict[str, Any]:
-    """Does it parse, and what is in it? Raises SyntaxError where it does not."""
+    """Parse the file and count its functions and classes. Raises SyntaxError."""
     nodes = list(ast.walk(ast.parse(path.read_text(), filename=str(path))))
     functions = sum(isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) for node in nodes)
     return {"functions": functions, "classes": sum(isinstance(node, ast.ClassDef) for node in nodes)}
 
 
 def checksum(path: Path) -> dict[str, Any]:
-    """The SHA-256 of the file."""
+    """Return the file's SHA-256 and size."""
     content = path.read_bytes()
     return {"sha256": hashlib.sha256(content).hexdigest(), "size_bytes": len(content)}
 
 
 def find_long_functions(path: Path) -> dict[str, Any]:
-    """The longest functions with their lengths in lines."""
+    """Return the five longest functions and their lengths in lines."""
     tree = ast.parse(path.read_text(), filename=str(path))
     lengths = [
         (node.end_lineno - node.lineno + 1, node.name)
@@ -72,7 +74,7 @@ ERRANDS: dict[str, Callable[[Path], dict[str, Any]]] = {
 
 
 def survey(task_data: dict[str, Any]) -> dict[str, Any]:
-    """What a folder's other errands were for: its Python files and lines together."""
+    """Count the Python files and lines in a folder. This is the last task of each lesson."""
     folder = (ROOT / str(task_data.get("folder", ""))).resolve()
     if not folder.is_relative_to(ROOT) or not folder.is_dir():
         raise WrongErrand(f"not a folder of the checkout: {task_data.get('folder')!r}")
@@ -85,7 +87,7 @@ TASK_TYPES = (*ERRANDS, SURVEY)
 
 
 def run(task: dict[str, Any]) -> dict[str, Any]:
-    """The result of a task. Raises WrongErrand, SyntaxError or OSError."""
+    """Run `task` and return its result. Raises WrongErrand, SyntaxError or OSError."""
     task_type, task_data = task.get("task_type"), task.get("task_data") or {}
     if task_type == SURVEY:
         return survey(task_data)
@@ -95,7 +97,7 @@ def run(task: dict[str, Any]) -> dict[str, Any]:
 
 
 def main() -> int:
-    """Exit code 0 and the result on stdout, or 1 and the reason on stderr."""
+    """Print the result and return 0, or print the error on standard error and return 1."""
     try:
         result = run(json.load(sys.stdin))
     except (WrongErrand, SyntaxError, OSError, ValueError) as error:

@@ -1,4 +1,4 @@
-"""Which errands the demonstration enqueues: lesson after lesson, one folder of this checkout each."""
+"""The tasks that the demo enqueues, grouped into lessons of a few files of this checkout each."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PRIORITIES = 3
 
 @dataclass(frozen=True, slots=True)
 class Errands:
-    """One lesson: errands over a few files of a folder, and a survey of the folder once they are all done."""
+    """One lesson: errands on a few files of a folder, then a survey of the folder that depends on them."""
 
     folder: str
     paths: tuple[str, ...]
@@ -31,7 +31,7 @@ class Errands:
         }
 
     def tasks(self, lesson_id: str) -> list[dict[str, Any]]:
-        """The body of `POST tasks` for the files. Keys come from the lesson, so a retry enqueues nothing twice."""
+        """Return the body of `POST tasks` for the files. Keys derive from the lesson, so retries are safe."""
         return [
             {
                 "idempotency_key": f"{lesson_id[-8:]}:{task_type}:{path}",
@@ -46,7 +46,7 @@ class Errands:
         ]
 
     def survey(self, lesson_id: str, depends_on: list[str]) -> dict[str, Any]:
-        """The body of `POST tasks` for what waits for all the others."""
+        """Return the body of `POST tasks` for the survey, which waits for the tasks in `depends_on`."""
         return {
             "idempotency_key": f"{lesson_id[-8:]}:survey",
             "task_type": "survey",
@@ -58,7 +58,7 @@ class Errands:
 
 
 def round_of() -> Iterator[Errands]:
-    """Every Python file of our folders once, a few at a time."""
+    """Yield lessons that together cover every non-empty Python file in FOLDERS once."""
     for top in FOLDERS:
         folders = sorted({path.parent for path in (ROOT / top).rglob("*.py")})
         for folder in folders:

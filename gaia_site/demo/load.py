@@ -1,4 +1,4 @@
-"""The load of the demonstration, through the public API like anybody's: agents on errands, a simulated class."""
+"""The demo's traffic, all through the public API: agents running errands, and a simulated class."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ AGENT = ROOT / "coordination" / "agent" / "gaia_agent.py"
 ERRAND = ROOT / "gaia_site" / "demo" / "errand.py"
 
 LESSON_EVERY_S = 20.0
-"""One lesson holds at most 17 errands: some 50 a minute, for as long as the demonstration runs."""
+"""A lesson has at most 17 errands, so this gives about 50 a minute."""
 METRICS_EVERY_S = 2.0
 METRICS_A_BATCH = 2_000
 BATCHES_WAITING = 300
-"""Batches kept while the site does not answer (ten minutes of them); then the oldest are given up."""
+"""Batches buffered while the site is unavailable (ten minutes' worth); beyond that the oldest are dropped."""
 STRUGGLES_A_LESSON = 14
 ALREADY_AT_WORK_MS = 360_000
-"""The class has been at it this long when the demonstration begins: the first struggle has lasted long enough for a card."""
+"""How far into its lesson the class starts, so that the first struggle is old enough to raise an alert."""
 REQUEST_TIMEOUT_S = 10.0
 DRAIN_S = 3
-"""How long an agent's errand may go on when the demonstration ends; none takes longer."""
+"""How long an agent may take to finish its errand when the demo stops. No errand takes longer."""
 
 log = structlog.get_logger("gaia.demo")
 
 
 def wall_clock_ms() -> int:
-    """The wall clock in whole milliseconds."""
+    """Return the wall clock time in whole milliseconds."""
     return round(time.time() * 1000)
 
 
@@ -50,7 +50,7 @@ class Refused(Exception):
 
 
 class Api:
-    """The public API of this site, spoken to with one key."""
+    """A client for this site's public API, with one key."""
 
     def __init__(self, url: str, key: str) -> None:
         self._url = f"{url}/api/v1/"
@@ -60,7 +60,7 @@ class Api:
         )
 
     def post(self, path: str, body: Any, *, idempotency_key: str = "") -> Any:
-        """The answer to a POST. Raises Refused or urllib3's HTTPError; the same key makes a retry safe."""
+        """POST `body` and return the response's JSON. Raises Refused or urllib3's HTTPError."""
         headers = self._headers | ({"Idempotency-Key": idempotency_key} if idempotency_key else {})
         answer = self._pool.request("POST", self._url + path, json=body, headers=headers)
         if answer.status >= 400:
@@ -69,14 +69,14 @@ class Api:
 
 
 class Repeating:
-    """An action that is due every so often; what keeps it from succeeding now is logged, and it is tried again."""
+    """A periodic action. If a request fails, the error is logged and the action runs again when next due."""
 
     def __init__(self, name: str, every_s: float, action: Callable[[], None]) -> None:
         self._name, self._every_s, self._action = name, every_s, action
         self._due = 0.0
 
     def step(self, now: float) -> bool:
-        """Act if it is time; was it?"""
+        """Run the action if it is due, and return whether it was."""
         if now < self._due:
             return False
         self._due = now + self._every_s
@@ -88,14 +88,14 @@ class Repeating:
 
 
 class ErrandGiver:
-    """Enqueues one lesson after the other, for ever."""
+    """An endless source of lessons for the agents."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
         self._lessons: Iterator[Errands] = itertools.chain.from_iterable(iter(lambda: list(round_of()), []))
 
     def give(self) -> None:
-        """One lesson with its tasks. Raises Refused and urllib3's HTTPError."""
+        """Enqueue the next lesson and its tasks. Raises Refused and urllib3's HTTPError."""
         errands, key = next(self._lessons), f"demo-{uuid.uuid4()}"
         lesson_id = self._api.post("lessons", errands.lesson, idempotency_key=key)["id"]
         lines = self._api.post("tasks", errands.tasks(lesson_id), idempotency_key=f"{key}-tasks")
@@ -104,10 +104,11 @@ class ErrandGiver:
 
 
 class ClassAtWork:
-    """What the pupils' apps send: a batch every two seconds, each sent until it is acknowledged.
+    """The simulated students' apps, which send a batch every two seconds and retry until it is acknowledged.
 
-    What was played until `ended_ms` is not played over: pupils would have done two things at once. After a laptop has
-    slept the class begins anew, as at a start: a night would be a million metrics.
+    The time before `ended_ms`, when the last run ended, is not simulated again, or students would have done
+    two things at once. After a long pause, such as a suspended laptop, the class restarts instead of catching
+    up: one night would be a million metrics.
     """
 
     def __init__(self, api: Api, student_ids: list[str], *, now_ms: int, ended_ms: int = 0) -> None:
@@ -126,28 +127,30 @@ class ClassAtWork:
         )
 
     def send(self) -> None:
-        """Send what happened since the last call. Raises Refused and urllib3's HTTPError."""
+        """Send the metrics generated since the last call. Raises Refused and urllib3's HTTPError."""
         now_ms = wall_clock_ms()
         if now_ms - self._played_ms > ALREADY_AT_WORK_MS:
             self._simulator = self._begun(now_ms, self._played_ms)
         self._played_ms = now_ms
-        # By pupil: in order of time, the first batch of what lies behind would leave all of them silent since.
+        # Sort by student. In time order, the first batch of a backlog would make every student look idle
+        # until the last batch arrived.
         metrics = sorted(self._simulator.until(now_ms), key=lambda metric: metric["student_id"])
         for start in range(0, len(metrics), METRICS_A_BATCH):
             batch = metrics[start : start + METRICS_A_BATCH]
             self._waiting.append({"batch_id": str(uuid.uuid4()), "metrics": batch})
         while self._waiting:
             batch = self._waiting[0] | {"sent_at": datetime.now(UTC).isoformat().replace("+00:00", "Z")}
-            # Its id makes a repetition safe. Under an Idempotency-Key that would be refused, for its new `sent_at`.
+            # `batch_id` makes a retry safe. With an Idempotency-Key it would be rejected, because `sent_at`
+            # changes.
             self._api.post("usability/metrics", batch)
             self._waiting.popleft()
 
 
 def agent(number: int, *, url: str, key: str, environment: dict[str, str]) -> Part:
-    """One agent: the client that anybody downloads, running an errand a task.
+    """Return the process of one agent: the standard client, running `errand.py` for each task.
 
-    It takes errands alone: whoever tries the system beside it has tasks of their own. It needs PATH and what it
-    is told here; the servers' secrets stay with us.
+    It claims only errands, to leave alone the tasks of anyone trying out the system. It gets only
+    `environment`, the URL and its key, and none of the servers' secrets.
     """
     name = f"agent-{number}"
     command = (
@@ -161,9 +164,10 @@ def agent(number: int, *, url: str, key: str, environment: dict[str, str]) -> Pa
 def run(
     content: dict[str, Any], supervisor: Supervisor, environment: dict[str, str], *, ended_ms: int
 ) -> None:
-    """Keep agents and class at work until the supervisor is asked to stop. `content` is that of demo.json.
+    """Run the agents and the class until the supervisor is asked to stop.
 
-    `ended_ms` is when the last run ended. Raises PartFailed where an agent cannot be kept running.
+    `content` is the content of demo.json, and `ended_ms` is when the last run ended. Raises PartFailed if an
+    agent keeps dying.
     """
     url, keys = content["url"], content["keys"]
     for number in range(1, AGENTS + 1):

@@ -1,7 +1,7 @@
-"""The weeks before the demonstration began, so that trends, effects and a pupil's earlier lessons have something to show.
+"""Simulated lessons from the weeks before the demo, to fill the trend, effect and student history pages.
 
-The API takes nothing so old. These lessons are imported, and judged by the detectors of production. Pupils take no notice
-of the help that their teacher noted, so the comparison with no help should find nothing.
+The API rejects metrics this old, so they are imported directly and run through the production detectors. The
+simulated students ignore their teacher's interventions, so the comparison with no help should find no effect.
 """
 
 from __future__ import annotations
@@ -33,9 +33,12 @@ from usability.selectors.classrooms import pupils_of
 from usability.simulator import LESSON_S, ClassSimulator
 
 APP_NAME = "simulated-fractions"
-"""Not the app of today's lesson: a pupil has one open episode of a kind in an app, and an old one would end today's."""
+"""The app of the past lessons, which must differ from the live lesson's.
+
+A student has one open episode per kind and app, so an old episode would end today's.
+"""
 STRUGGLES = (18, 17, 15, 12, 9, 8, 7)
-"""Of each lesson, one a week."""
+"""The number of struggles in each weekly lesson, oldest first."""
 LESSON = timedelta(seconds=LESSON_S)
 UNTIL_ALL_IS_OVER = timedelta(minutes=30)
 HELPED_SHARE = 0.4
@@ -44,18 +47,18 @@ COMES_AFTER_S = (15, 180)
 HELP = ("explained", "hinted")
 
 Shown = dict[UUID, tuple[datetime, datetime]]
-"""By alert, from when it was more than information until it was over, or the lesson was."""
+"""For each alert id, when it rose above the severity "info", and when it or the lesson ended."""
 
 
 def fill_in(classroom_id: UUID, teacher: User, *, now: datetime) -> None:
-    """Play the lessons that are missing, each in some seconds. One that was broken off is completed.
+    """Simulate the missing lessons, at a few seconds each, and finish any that was interrupted.
 
     Raises django.db.Error.
     """
     classroom = Classroom.objects.get(pk=classroom_id)
     made = datetime.combine(classroom.created_at.astimezone(UTC), time(9), UTC)
     if now - made > timedelta(weeks=1):
-        return  # what is missing by now may have been deleted as old
+        return  # after a week, missing data may have been deleted for its age
     first = made - timedelta(weeks=len(STRUGGLES), days=made.weekday() - calendar.THURSDAY)
     classroom.enrollments.filter(created_at__gt=first).update(created_at=first)
     for week, struggles in enumerate(STRUGGLES):
@@ -74,7 +77,7 @@ def fill_in(classroom_id: UUID, teacher: User, *, now: datetime) -> None:
 
 
 def play(classroom_id: UUID, begin: datetime, *, seed: int, struggles: int) -> Shown:
-    """Store one lesson that is over, with what detection makes of it; nothing twice."""
+    """Store one past lesson's metrics and detection results, and return its alerts. Idempotent."""
     end = begin + LESSON
     simulator = ClassSimulator(
         pupils_of(classroom_id), seed=seed, start_ms=to_ms(begin), app_name=APP_NAME, struggles=struggles
@@ -103,7 +106,7 @@ def play(classroom_id: UUID, begin: datetime, *, seed: int, struggles: int) -> S
 
 
 def visits(shown: Shown, rng: random.Random) -> Iterator[tuple[UUID, datetime, str]]:
-    """To which alerts a teacher comes, when, and with what help."""
+    """Yield the simulated teacher's interventions as (alert id, time, kind)."""
     for alert_id, (since, until) in shown.items():
         comes = since + timedelta(seconds=rng.uniform(*COMES_AFTER_S))
         if rng.random() < HELPED_SHARE and comes < until:
@@ -111,16 +114,20 @@ def visits(shown: Shown, rng: random.Random) -> Iterator[tuple[UUID, datetime, s
 
 
 def measure(begin: datetime) -> None:
-    """The effects of the lesson that began then."""
+    """Measure the effects of the interventions in the lesson that started at `begin`."""
     while effects.measure_due(now=begin + LESSON + UNTIL_ALL_IS_OVER):
         pass
 
 
 def _write(classroom_id: UUID, decided: Sequence[detection.Decision], begin: datetime) -> None:
-    """In one go, so that no live page sees a card of then; good news, which nothing closes, is left out."""
+    """Store the decisions in one transaction, so that no live page shows a past alert as open.
+
+    `Recovered` decisions are left out, because nothing would close their alerts.
+    """
     end = begin + LESSON
     with transaction.atomic():
-        Classroom.objects.select_for_update(no_key=True).get(pk=classroom_id)  # `write` would not wait for it
+        # Lock the classroom first: `decisions.write` would skip it if someone else held the lock.
+        Classroom.objects.select_for_update(no_key=True).get(pk=classroom_id)
         decisions.write(
             {classroom_id: [one for one in decided if not isinstance(one, detection.Recovered)]}, now=end
         )

@@ -1,4 +1,4 @@
-"""Who and what the demonstration needs in the database. Made once, found again at every later start."""
+"""The demo's users, classes and API keys: created once, and reused at every later start."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KEYS = {
     "admin": ("admin", [Scope.ADMIN]),
     "teacher": ("teacher", [Scope.TEACHER]),
 }
-"""Name of a key in demo.json → its owner and scopes. What a metrics key reads is what its owner teaches."""
+"""Each key's name in demo.json → its owner and scopes. A metrics key can read only its owner's classes."""
 
 PUPILS = (
     *(
@@ -76,19 +76,22 @@ LOGINS = ("admin", "teacher", "other_teacher")
 
 
 class NotOurs(Exception):
-    """People of the database have the names that the demonstration's would have."""
+    """The database already has users with the demo's user names, and the demo did not create them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A user name and its password, in clear: it is shown to whoever started the demonstration."""
+    """A user name and its password in plain text, to be shown to whoever started the demo."""
 
     username: str
     password: str
 
 
 def prepare(known: dict[str, Any], *, url: str) -> dict[str, Any]:
-    """The content of demo.json. `known` is that of an earlier start; what of it still holds is kept. Raises NotOurs."""
+    """Create what is missing and return the content of demo.json. Raises NotOurs.
+
+    `known` is the previous content, whose passwords and keys are kept if they still work.
+    """
     with transaction.atomic():
         _spare_others()
         logins = {name: _login(name, known) for name in LOGINS}
@@ -111,7 +114,7 @@ def prepare(known: dict[str, Any], *, url: str) -> dict[str, Any]:
 
 
 def as_shell_variables(content: dict[str, Any]) -> str:
-    """The content of demo.json that a shell wants: `. demo.env`, then paste an example."""
+    """Return the content of demo.env: shell exports that let the documentation's examples run as written."""
     variables = {
         "GAIA_URL": content["url"],
         **{f"GAIA_{name.upper()}_KEY": secret for name, secret in content["keys"].items()},
@@ -122,16 +125,16 @@ def as_shell_variables(content: dict[str, Any]) -> str:
 
 
 def _spare_others() -> None:
-    """A login of the demonstration gets a new password, which is printed: nobody else's may."""
+    """Raise NotOurs rather than take over a real user, whose password the demo would reset and print."""
     if ApiKey.objects.filter(name__startswith=KEY_MARK).exists():
-        return  # it was made here before
+        return  # the demo was set up in this database before
     others = User.objects.filter(username__in=LOGINS).order_by("username").values_list("username", flat=True)
     if others:
         raise NotOurs(f"The database has people of its own ({', '.join(others)}): start with DEMO=0.")
 
 
 def _login(name: str, known: dict[str, Any]) -> Login:
-    """The user of this name; a password that is no longer known, or was changed, is replaced."""
+    """Create or update the user `name`, resetting the password if the known one no longer works."""
     user, _ = User.objects.get_or_create(username=name)
     password = known.get("logins", {}).get(name, {}).get("password", "")
     if not (password and user.check_password(password)):
@@ -160,7 +163,7 @@ def _classroom(school: School, name: str, teacher: User, pupils: tuple[str, ...]
 
 
 def _key(name: str, owner: User, scopes: list[Scope], known: dict[str, Any]) -> str:
-    """The secret of the key of this name: the known one if it still opens, else a new one in place of the old."""
+    """Return the secret of the key `name`: the known one if it still works, otherwise a replacement."""
     secret = known.get("keys", {}).get(name, "")
     if secret and _opens(secret, owner):
         return str(secret)

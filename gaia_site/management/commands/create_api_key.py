@@ -1,4 +1,4 @@
-"""`manage.py create_api_key`: a new key to the API, printed once."""
+"""`manage.py create_api_key`: create an API key and print it once."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ NOTES = "scopes:\n" + "\n".join(f"  {scope.value:15}{scope.label}" for scope in 
 
 
 class Command(BaseCommand):
-    """Makes a key, prints its secret and keeps only the hash."""
+    """Creates a key, prints its secret and stores only the hash."""
 
     help = "Create an API key and print it. Only its hash is stored, so it cannot be shown again."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """The fields of a key."""
+        """Add the options that describe the key."""
         add_notes(parser, NOTES)
         parser.add_argument("--name", required=True, help="a name that says who or what uses the key")
         parser.add_argument(
@@ -64,7 +64,7 @@ class Command(BaseCommand):
         )
 
     def handle(self, **options: Any) -> None:
-        """Prints the key on standard output, alone, so that a script can keep it."""
+        """Create the key and print only it on standard output, so that a script can capture it."""
         days = options["days"]
         if days is not None and not 1 <= days <= 36_500:
             raise CommandError(f"--days must be from 1 to 36500, not {days}")

@@ -1,4 +1,4 @@
-"""`manage.py demo`: the load of the demonstration, until it is stopped. `up` runs it; demo_setup comes before."""
+"""`manage.py demo`: run the demo's traffic until stopped. Needs `demo_setup` first; `up` runs both."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ ROUTINE = tuple(f"gaia-agent: {event} " for event in ("registered", "claimed", "
 
 
 class _WithoutRoutine(Console):
-    """What goes well is seen in the admin. Its hundred lines a minute would push the logins off the screen."""
+    """A console that hides the agents' routine events, which the admin shows anyway.
+
+    At a hundred lines a minute, they would scroll the demo's logins off the screen.
+    """
 
     def write(self, source: str, line: str) -> None:
         if not line.startswith(ROUTINE):
@@ -32,7 +35,7 @@ class _WithoutRoutine(Console):
 
 
 class Command(BaseCommand):
-    """Eight agents on real errands over this checkout, and a simulated class, both through the public API."""
+    """Runs eight agents on errands in this checkout, and a simulated class, through the public API."""
 
     help = (
         "Run the demo's agents and simulated class against the running site, until Ctrl-C. Run `manage.py demo_setup`"
@@ -65,7 +68,7 @@ class Command(BaseCommand):
 
 
 def _fill_in_the_past(content: dict[str, Any]) -> None:
-    """Beside today's lesson, which does not wait for it. What is left undone the next start does."""
+    """Simulate the past lessons in the background. The next start finishes whatever is left undone."""
     try:
         teacher = User.objects.get(username=content["logins"]["teacher"]["username"])
         past.fill_in(UUID(content["classroom_id"]), teacher, now=timezone.now())

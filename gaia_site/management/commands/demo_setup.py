@@ -1,4 +1,4 @@
-"""`manage.py demo_setup`: the people, classes and keys of the demonstration, written to demo.json and demo.env."""
+"""`manage.py demo_setup`: create the demo's users, classes and keys, and write demo.json and demo.env."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from gaia_site.embedded.data_folder import DataFolder
 
 
 class Command(BaseCommand):
-    """Makes what is missing and keeps what is there: running it twice changes nothing."""
+    """Creates only what is missing, so running it twice changes nothing."""
 
     help = (
         "Create the demo's users, classes and API keys, and write their details to demo.json and demo.env in"

@@ -1,4 +1,4 @@
-"""`manage.py prepare`: what has to be in the database before `up` starts the site, made by one process."""
+"""`manage.py prepare`: set up the database, in one process, before `up` starts the site."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from usability.partitions import ensure_partitions
 
 
 class Command(BaseCommand):
-    """Makes what is missing: running it twice changes nothing."""
+    """Creates only what is missing, so running it twice changes nothing."""
 
     help = (
         "Prepare the database: apply the migrations and create the daily partitions for metrics. Safe to run again."
@@ -27,7 +27,8 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         call_command("migrate", interactive=False, verbosity=0)
-        # After holidays the days that a worker had made are over, and metrics may come before its first step.
+        # After a long shutdown, the partitions that the worker created in advance have run out, and metrics
+        # may arrive before it creates new ones.
         ensure_partitions(timezone.now().date())
         if options["demo_url"]:
             call_command("demo_setup", url=options["demo_url"])

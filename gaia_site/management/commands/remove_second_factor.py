@@ -1,4 +1,4 @@
-"""`manage.py remove_second_factor`: for somebody who has lost device and recovery codes, where no admin can help."""
+"""`manage.py remove_second_factor`: the last resort for a user who lost their device and recovery codes."""
 
 from __future__ import annotations
 

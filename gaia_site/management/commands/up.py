@@ -1,4 +1,4 @@
-"""`manage.py up`: the whole system on this machine, from nothing. What `make run` calls."""
+"""`manage.py up`: run the whole system on this machine, with no prior setup. `make run` calls it."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ environment variables (docs/settings.md lists them all):
 
 
 class Command(BaseCommand):
-    """Starts PostgreSQL and Redis where none is configured, the nodes, web, worker and demonstration."""
+    """Starts PostgreSQL and Redis unless they are configured, then the nodes, web, worker and demo."""
 
     help = (
         "Run the whole system on this machine until Ctrl-C: PostgreSQL, Redis, the Raft nodes, web, a detection worker"
         " and the demo. This is what `make run` calls."
     )
-    requires_system_checks: list[str] = []  # there is no database yet to check anything against
+    requires_system_checks: list[str] = []  # there is no database to check yet
 
     def add_arguments(self, parser: CommandParser) -> None:
         add_notes(parser, NOTES)

@@ -17,20 +17,23 @@ from gaia_site.arguments import not_empty
 from gaia_site.runtime import allow_all_files
 
 SWITCH_S = 0.0005
-"""How long the event loop waits for a thread that computes, after each look at its sockets. Python's own 5 ms, for each of
-a few threads that ask the database, are what hot calls took most of their time with."""
+"""The interpreter's thread switch interval: how long the event loop waits for the GIL after each poll.
+
+With Python's default of 5 ms and a few threads querying the database, this wait was most of a hot call's
+latency.
+"""
 
 BEAT_S = 5.0
 
 
 class Command(BaseCommand):
-    """Serves until SIGTERM, then answers what is open and ends."""
+    """Serves until SIGTERM, then finishes the open requests and exits."""
 
     help = "Run a web process, which serves the API, the pages and the WebSockets, until SIGTERM."
     requires_system_checks = ()
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Where to listen."""
+        """Add the options that say where to listen."""
         parser.add_argument(
             "--host",
             type=not_empty,
@@ -50,10 +53,10 @@ class Command(BaseCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Serve."""
+        """Start the server and run until it is stopped."""
         sys.setswitchinterval(SWITCH_S)
         allow_all_files()
-        # Twisted takes the loop it finds when it is first imported, which the next imports do.
+        # Install the reactor first: the imports below would otherwise make Twisted choose its own.
         asyncioreactor.install(uvloop.new_event_loop())
         from gaia_site.asgi import application, ending  # noqa: PLC0415
         from gaia_site.web_server import WebServer  # noqa: PLC0415
@@ -69,7 +72,7 @@ def _listener(host: str, port: int, descriptor: int | None) -> socket.socket:
     try:
         if descriptor is not None:
             return socket.socket(fileno=descriptor)
-        if ":" in host:  # `::` is every address, as for `up`
+        if ":" in host:  # dual stack, so that `::` means every address, as it does for `up`
             return socket.create_server((host, port), family=socket.AF_INET6, dualstack_ipv6=True)
         return socket.create_server((host, port))
     except (OSError, OverflowError, ValueError) as error:
