@@ -74,7 +74,7 @@ WAY_BACK = (
     "Fix the cause, then have the session resumed, or start a new one with `goodbye` and `register`"
 )
 SANDBOXED = (
-    "Codex's sandbox has no network: use GAIA's tools by MCP, or ask the user for "
+    "Codex's sandbox has no network: use GAIA's MCP tools instead, or ask the user to enable "
     "sandbox_workspace_write.network_access"
 )
 
@@ -201,9 +201,9 @@ class Client:
         if not _is_site(url):
             raise AgentError(USAGE, f"GAIA_URL must be http://… or https://…, not {url!r}")
         if not key.strip():
-            raise AgentError(DENIED, "set GAIA_KEY, or give --key: a key with the scope agent")
+            raise AgentError(DENIED, "no API key: set GAIA_KEY, or give --key; the key needs the scope agent")
         if not re.fullmatch(r"[ -~]+", key.strip()):
-            raise AgentError(DENIED, "GAIA_KEY holds more than a key: a second line, or a sign beyond ASCII")
+            raise AgentError(DENIED, "GAIA_KEY must be a single line of printable ASCII characters")
         self.url = url.rstrip("/")
         self._connections = Connections(self.url)
         self._key = key.strip()
@@ -253,7 +253,7 @@ class Client:
             except (OSError, http.client.HTTPException) as error:
                 if isinstance(error, PermissionError) and os.environ.get("CODEX_SANDBOX_NETWORK_DISABLED"):
                     raise AgentError(UNREACHED, SANDBOXED) from error
-                reason = f"{self.url} was not reached{self._connections.way}: {error}"
+                reason = f"could not reach {self.url}{self._connections.way}: {error}"
                 problem, retry_after_s = AgentError(UNREACHED, reason), 0.0
             else:
                 if status < 400:
@@ -286,7 +286,7 @@ class Client:
             is_foreign = answer.status < 300 and not is_json and (answer.status, path) != (202, "/mcp")
         if is_foreign or 300 <= answer.status < 400:
             place = answer.headers.get("Location")
-            raise OSError(f"it redirects to {place}" if place else "what answers there is not GAIA")
+            raise OSError(f"it redirects to {place}" if place else "the response is not from GAIA")
         self._was_reached |= answer.status < 300
         return answer.status, _seconds(answer.headers.get("Retry-After")), body
 
@@ -477,7 +477,7 @@ class Memory:
             try:
                 fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, int(self.path.stem[:15], 16))
             except BlockingIOError:
-                told = "this name works here already; give each worker its --name"
+                told = "another process on this machine is using this session name; give each worker its own --name"
                 raise AgentError(REFUSED, told) from None
             yield
 
@@ -493,7 +493,7 @@ class Memory:
         try:
             yield
         except OSError as error:
-            told = f"cannot write in {self.path.parent}: {error.strerror}; GAIA_STATE_DIR may name another folder"
+            told = f"cannot write in {self.path.parent}: {error.strerror}; set GAIA_STATE_DIR to a writable folder"
             raise AgentError(UNEXPECTED, told) from error
 
     def _lock_file(self, name: str) -> IO[str]:
@@ -538,7 +538,9 @@ class Session:
         """The token of the most recent lease. Raises AgentError if there is none."""
         token = self._known_token()
         if not token:
-            raise AgentError(USAGE, f"session {self.name} has no lease here; run `gaia-agent register` first")
+            raise AgentError(
+                USAGE, f"session {self.name} has no lease on this machine; run `gaia-agent register` first"
+            )
         return token
 
     def _known_token(self) -> int:
@@ -555,7 +557,7 @@ class Session:
         except AgentError as error:
             # A conflict with `current_task_count` is about our own session's task limit, not about its name.
             if error.code == REFUSED and "current_task_count" not in error.body:
-                error.args = (f"{error} Another agent needs another --name.",)
+                error.args = (f"{error} If another agent is using this name, choose a different --name.",)
             raise
         self._granted = granted["lease_token"]
         is_same = granted["lease_token"] == kept.get("lease_token")
@@ -624,7 +626,9 @@ class Session:
         """Return `given`, or else the stored claim token for the task."""
         token = given or self.memory.read().get("claims", {}).get(task_id)
         if not token:
-            raise AgentError(USAGE, f"no claim on task {task_id} is known here; give its --token")
+            raise AgentError(
+                USAGE, f"this session has no saved claim on task {task_id}; give its claim token with --token"
+            )
         return int(token)
 
     def complete(self, task_id: str, token: int, result: Any, **more: Any) -> dict[str, Any]:
@@ -756,7 +760,7 @@ class Child:
     def result(self) -> Any:
         """Return the output as a task result. Raises AgentError if it is JSON and was truncated."""
         if len(self._out.beginning) > OUTPUT_BYTES_MOST and breaks_off(text_of(self._out.beginning)):
-            raise AgentError(INVALID, f"it is JSON of more than {OUTPUT_BYTES_MOST // 2**20} MiB")
+            raise AgentError(INVALID, f"the output is JSON of more than {OUTPUT_BYTES_MOST // 2**20} MiB")
         return result_of(self.output)
 
     @property
@@ -1465,7 +1469,9 @@ class HeldLock:
                 continue
             if self._left_s() > self._last_s:
                 return held
-        raise AgentError(STALE, "each time the lock was over when its grant came; give it a longer --ttl")
+        raise AgentError(
+            STALE, "the lock kept expiring before the server's response arrived; use a longer --ttl"
+        )
 
     def _left_s(self) -> float:
         """Return a lower bound on the lock's remaining time.
@@ -2237,7 +2243,7 @@ def _duration(text: str) -> float:
     with contextlib.suppress(ValueError):
         if float(text) >= 0:
             return float(text)
-    raise argparse.ArgumentTypeError(f"must be seconds, 0 or more, not {text!r}")
+    raise argparse.ArgumentTypeError(f"must be a number of seconds, 0 or more, not {text!r}")
 
 
 def _lifetime(text: str) -> float:
@@ -2289,7 +2295,7 @@ class Printer:
         else:
             told = str(error)
             if error.slug == "lease-expired":
-                told += " Its tasks go to others. Run `gaia-agent register` for a new one."
+                told += " Its tasks return to the queue. Run `gaia-agent register` to get a new lease."
             self._write(sys.stderr, f"gaia-agent: {told}")
 
     def _write(self, stream: Any, line: str) -> None:
@@ -2393,7 +2399,7 @@ def perform_claim(session: Session, arguments: argparse.Namespace, printer: Prin
             session.memory.forget_claim(task["id"])
         raise
     if answer["tasks"] and not held:
-        raise AgentError(STALE, "the claim was over when its answer came; claim again")
+        raise AgentError(STALE, "the claim had ended by the time the server's response arrived; claim again")
     answer["tasks"] = held
     lines = [
         f"{task['id']} {task['task_type']} token={task['claim_token']} {legible(task['task_data'])}"
@@ -2481,13 +2487,13 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
         with contextlib.closing(Watchdog()) as watchdog:
             return run_locked(client, watchdog, arguments, printer.tell)
     if len(arguments.words) != 2 or arguments.words[0] not in ("acquire", "renew", "release"):
-        raise AgentError(USAGE, "give acquire, renew or release and a KEY, or a KEY and -- CMD")
+        raise AgentError(USAGE, "expected `lock acquire|renew|release KEY` or `lock KEY -- CMD`")
     action, key = arguments.words
     owner = arguments.owner or lock_owner_of(name)
     if action == "acquire":
         answer = HeldLock(client, key, owner, ttl_s).acquire(arguments.wait)
     elif not arguments.token:
-        raise AgentError(USAGE, f"{action} needs the fencing --token")
+        raise AgentError(USAGE, f"{action} needs --token, the fencing token printed by `lock acquire`")
     else:
         body = {"owner_id": owner, "fencing_token": arguments.token}
         if action == "renew" and arguments.ttl is not None:
@@ -2556,7 +2562,7 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         if arguments.event in AFTER_A_TOOL:
             over = to_be_told(session.memory, over, is_subagent="agent_id" in given)
         if over:
-            news = [f"GAIA: your claim on task {task_id} is over. Stop working on it." for task_id in over]
+            news = [f"GAIA: your claim on task {task_id} has ended. Stop working on it." for task_id in over]
             output = {"hookEventName": arguments.event, "additionalContext": "\n".join(news)}
             answer = {"hookSpecificOutput": output}
     except (AgentError, OSError) as error:

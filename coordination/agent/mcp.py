@@ -18,6 +18,7 @@ The tool functions' docstrings are sent to the model as the tool descriptions.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import json
 import secrets
 from collections.abc import Mapping
@@ -45,43 +46,54 @@ from gaia_site.hot import HotRequest, HotResponse
 from gaia_site.problems import Problem
 
 LEASE_TTL_S = 900
-OF_THE_PROTOCOL = ("content-", "transfer-", "accept", "mcp-")
+PROTOCOL_HEADER_PREFIXES = ("content-", "transfer-", "accept", "mcp-")
 """Prefixes of the headers that describe the MCP request itself and are not forwarded to the API.
 
 Idempotency-Key is forwarded, so a claim that is retried after a lost response does not take a second task.
 """
 
 INSTRUCTIONS = """\
-GAIA shares work among many agents: a queue of tasks to claim, complete and add to, and locks on files.
-To work: register_session once with a name of your own, then repeat claim_tasks, do the task, complete_task (or fail_task).
-While a task takes longer than a few minutes call report_progress, or it is given to another agent.
-Keep the lease_token and each claim_token: they prove that you still hold what you change.
-Before you change something that others may change too, such as a file, acquire_lock it, and release_lock it after.
+GAIA coordinates work among agents, with a shared task queue (add, claim and complete tasks) and locks on files.
+To work on tasks, call register_session once with a unique name. Then repeat: call claim_tasks, do the task, and call complete_task (or fail_task).
+During a long task, call report_progress every few minutes. Otherwise your claim expires and the task goes to another agent.
+Keep the lease_token and each claim_token: later calls need them to prove that the session or task is still yours.
+Before you change something that other agents may also change, such as a file, call acquire_lock. Call release_lock when you are done.
 """
 
 WAY_BACK = (
-    "Your session gets no more tasks: too many in a row failed or ran out, or an operator stopped it. Waiting does not "
-    "help. Tell your user. When they say to go on: leave, and register_session without a lease_token."
+    "Your session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. Waiting will not "
+    "help. Tell your user. Only when they tell you to continue, call leave, and then register_session without a lease_token."
 )
 """Advice for a failed session.
 
 The model must ask its user first: that stop keeps a broken agent from draining the queue.
 """
-NO_DATA = "Where task_data is null it could not be read just now. Do not begin that task before get_task has told you its data."
+NO_DATA = "If a task's task_data is null, the server could not read it just now. Do not start that task until get_task returns its data."
 
 SessionName = Annotated[
-    str, Field(max_length=255, description="Your name, unique among all agents, such as alice/refactoring.")
+    str,
+    Field(
+        max_length=255,
+        description="The name of your session, unique among all agents, such as alice/refactoring.",
+    ),
 ]
 LeaseToken = Annotated[
     int,
-    Field(description="From register_session; after lease-expired your tasks are others', register again."),
+    Field(
+        description="The token returned by register_session. The error lease-expired means that you have lost your session and its tasks: register again."
+    ),
 ]
 TaskId = Annotated[UUID, Field(description="The id of the task.")]
 ClaimToken = Annotated[
-    int, Field(description="From claim_tasks; after stale-token the task is not yours any more.")
+    int,
+    Field(
+        description="The token returned with the task by claim_tasks. The error stale-token means that the task is no longer yours: stop working on it."
+    ),
 ]
-Owner = Annotated[str, Field(description="Who holds the lock: your session_name.")]
-Wait = Annotated[float, Field(ge=0, le=30, description="How many seconds to wait for it.")]
+Owner = Annotated[str, Field(description="The owner of the lock: your session_name.")]
+Wait = Annotated[
+    float, Field(ge=0, le=30, description="How many seconds to wait if the request cannot be met at once.")
+]
 Answer = dict[str, Any]
 
 READS = ToolAnnotations(read_only_hint=True, open_world_hint=False)
@@ -142,7 +154,7 @@ async def answer(request: HotRequest) -> HotResponse:
         finally:
             here.calls.pop(call, None)
     if scope.cancelled_caught:
-        error = {"code": REQUEST_CANCELLED, "message": "Given up by its client."}
+        error = {"code": REQUEST_CANCELLED, "message": "The request was cancelled by the client."}
         return HotResponse(200, {"jsonrpc": "2.0", "id": message.id, "error": error})
     if status == 400 and headers.get("content-type") == "application/json":
         body = _with_its_reason(body, request.body)
@@ -186,15 +198,24 @@ def _call_name(request: HotRequest, conversation: str, request_id: int | str | N
 async def register_session(
     session_name: SessionName,
     provider: Literal["claude", "codex", "gemini", "openai", "ollama"],
-    capabilities: Annotated[list[str], Field(description="What tasks may ask for, such as python.")] = [],  # noqa: B006  never changed
+    capabilities: Annotated[
+        list[str],
+        Field(
+            description="Your capabilities, such as python. You get a task only if you have all that it requires."
+        ),
+    ] = [],  # noqa: B006  never changed
     lease_token: Annotated[
         int | None,
         Field(
-            description="To go on for 15 minutes more with a session that you registered before; tell its capabilities again. Who lost it takes another name."
+            description="Omit this for a new session. To extend your existing session by 15 minutes, pass its token, and pass its capabilities again. If you have lost the token, register under a different name."
         ),
     ] = None,
 ) -> Answer:
-    """Begin to work under a name. 15 minutes after your last claim_tasks or report_progress it ends: its tasks and locks go to others."""
+    """Start a session, which you need in order to claim tasks, and get its lease_token.
+
+    The session expires 15 minutes after your last call to register_session, claim_tasks or report_progress.
+    Its tasks then return to the queue and its locks are released.
+    """
     wish = {
         "session_name": session_name,
         "provider": provider,
@@ -212,13 +233,19 @@ async def claim_tasks(
         Field(
             ge=1,
             le=100,
-            description="Only as many as you work on at once, 5 at most: each needs its own report_progress, or it counts as your failure.",
+            description="How many tasks to claim. Claim only as many as you will work on at once; a session holds at most 5. Each needs its own report_progress calls, and a claim that expires counts as a failure of your session.",
         ),
     ] = 1,
     wait_s: Wait = 0,
-    task_types: Annotated[list[str], Field(description="Only of these types; empty: any.")] = [],  # noqa: B006
+    task_types: Annotated[
+        list[str], Field(description="Claim only tasks of these types. Empty means any type.")
+    ] = [],  # noqa: B006
 ) -> Answer:
-    """Take the next tasks, which nobody else gets then. `directives` may ask you to pause, to stop, or to drop a task."""
+    """Claim the next tasks in the queue. No other agent gets a task while your claim on it lasts.
+
+    Follow any `directives` in the result: pause (claim nothing until resumed), drain (finish your tasks and
+    claim no more) or cancel_task (stop working on that task).
+    """
     lease = {"lease_token": lease_token}
     heard = await _call("POST", f"sessions/{session_name}/heartbeat", lease)
     wish = {"session_name": session_name, "max": max, "wait_s": wait_s, "task_types": task_types}
@@ -228,7 +255,7 @@ async def claim_tasks(
         if not heard["directives"]:
             raise
         # Some directives are delivered only once, and the heartbeat above has consumed them.
-        raise ToolError(f"{refusal}\nHeed these directives: {json.dumps(heard['directives'])}") from refusal
+        raise ToolError(f"{refusal}\nFollow these directives: {json.dumps(heard['directives'])}") from refusal
     # An expired claim puts its task at the front of the queue, so this call may have claimed it again. Drop
     # the `cancel_task` for the old claim, or the model would be told both to take the task and to drop it.
     taken = {task["id"] for task in claimed["tasks"]}
@@ -247,7 +274,11 @@ async def report_progress(
     percent: Annotated[float, Field(ge=0, le=100)],
     note: Annotated[str, Field(max_length=255)] = "",
 ) -> Answer:
-    """Keep a task that takes long, and show how far it is. `directives` may ask you to pause, to stop, or to drop a task."""
+    """Report progress on a task, which renews your claim and your session. Call this every few minutes.
+
+    Follow any `directives` in the result: pause (claim nothing until resumed), drain (finish your tasks and
+    claim no more) or cancel_task (stop working on that task).
+    """
     progress = {"task_id": str(task_id), "claim_token": claim_token, "percent": percent, "note": note}
     return await _call(
         "POST", f"sessions/{session_name}/heartbeat", {"lease_token": lease_token, "progress": [progress]}
@@ -257,9 +288,9 @@ async def report_progress(
 async def complete_task(
     task_id: TaskId,
     claim_token: ClaimToken,
-    result: Annotated[Any, Field(description="What came out, as JSON: at most 1 MiB.")] = None,
+    result: Annotated[Any, Field(description="The task's result: any JSON value of at most 1 MiB.")] = None,
 ) -> Answer:
-    """Hand in a task that is done."""
+    """Report a task that you claimed as completed, with its result."""
     return await _call("POST", f"tasks/{task_id}/complete", {"claim_token": claim_token, "result": result})
 
 
@@ -267,15 +298,15 @@ async def fail_task(
     task_id: TaskId,
     claim_token: ClaimToken,
     error_message: str,
-    retryable: Annotated[bool, Field(description="Whether another attempt may succeed.")] = True,  # noqa: FBT002
+    retryable: Annotated[bool, Field(description="Whether another attempt could succeed.")] = True,  # noqa: FBT002
 ) -> Answer:
-    """Give up a task, saying why; it is tried again later where that makes sense."""
+    """Report a task that you claimed as failed. It is retried if it is retryable and has retries left."""
     wish = {"claim_token": claim_token, "error_message": error_message, "retryable": retryable}
     return await _call("POST", f"tasks/{task_id}/fail", wish)
 
 
 async def leave(session_name: SessionName, lease_token: LeaseToken) -> Answer:
-    """End your session. What you have claimed and not completed goes to others at once."""
+    """End your session. Your unfinished tasks return to the queue at once, and your locks are released."""
     return await _call("DELETE", f"sessions/{session_name}", {"lease_token": lease_token})
 
 
@@ -284,26 +315,35 @@ async def add_task(
     idempotency_key: Annotated[
         str,
         Field(
-            description="Names the task: the same again adds no second one. To try a failed one again, take a new key."
+            description="A unique name for the task. Repeating a key does not add a second task, so use a new key to run a failed task again."
         ),
     ],
     task_type: str,
-    task_data: Annotated[dict[str, Any], Field(description="What whoever claims it has to know.")],
+    task_data: Annotated[
+        dict[str, Any], Field(description="Everything that the agent who claims the task needs to know.")
+    ],
     priority: int = 0,
     depends_on: Annotated[
-        list[str], Field(description="Ids of tasks that have to be completed before.")
+        list[str],
+        Field(description="The ids of tasks that must be completed before this one can be claimed."),
     ] = [],  # noqa: B006
     required_capabilities: Annotated[
-        list[str], Field(description="Only an agent that has all of these gets it; see find_sessions.")
+        list[str],
+        Field(
+            description="Only an agent with all of these capabilities can claim the task. find_sessions lists each agent's capabilities."
+        ),
     ] = [],  # noqa: B006
     target_session: Annotated[
-        str | None, Field(description="The session_name of the only agent that gets it.")
+        str | None, Field(description="The session_name of the only agent that may claim the task.")
     ] = None,
     lesson_id: Annotated[
-        str | None, Field(description="The group of tasks that it counts in, as a claimed task names it.")
+        str | None,
+        Field(
+            description="The id of the lesson (a group of related tasks) to add the task to, such as the lesson_id of a task that you claimed."
+        ),
     ] = None,
 ) -> Answer:
-    """Put work into the queue, for any agent unless you say which."""
+    """Add a task to the queue. Any agent may claim it, unless you require capabilities or name a session."""
     wish = {"idempotency_key": idempotency_key, "task_type": task_type, "task_data": task_data}
     order = {"priority": priority, "depends_on": depends_on, "lesson_id": lesson_id}
     whom = {"required_capabilities": required_capabilities, "target_session": target_session}
@@ -315,22 +355,23 @@ async def find_tasks(
     status: Literal["pending", "assigned", "in_progress", "completed", "failed", "cancelled"] | None = None,
     task_type: str | None = None,
     claimed_by: Annotated[
-        str | None, Field(description="The session_name of who has it now; a finished task has none.")
+        str | None,
+        Field(description="List only tasks that this session_name holds now. Finished tasks never match."),
     ] = None,
     limit: Annotated[int, Field(ge=1, le=100)] = 20,
 ) -> Answer:
-    """Tasks, newest first, without their data and results."""
+    """List tasks, newest first, without their data and results. Use get_task for those."""
     query = {"status": status, "task_type": task_type, "claimed_by": claimed_by, "limit": limit}
     return _page_in_brief(await _call("GET", "tasks", query=query | {"brief": "true"}), TASK)
 
 
 async def get_task(task_id: TaskId) -> Answer:
-    """One task with its data, its result and every attempt at it."""
+    """Get one task with its data, its result and all of its attempts."""
     return await _call("GET", f"tasks/{task_id}")
 
 
 async def find_sessions(limit: Annotated[int, Field(ge=1, le=100)] = 20) -> Answer:
-    """The agents that were last heard or changed, with what they do and whether they are well."""
+    """List agents' sessions, most recently updated first, with status, health, capabilities and task count."""
     query = {"limit": limit, "ordering": "-updated_at"}
     return _page_in_brief(await _call("GET", "sessions", query=query), SESSION)
 
@@ -339,7 +380,7 @@ async def acquire_lock(
     lock_key: Annotated[
         str,
         Field(
-            description="What is locked, spelt as others will: a file by its repository's name and its path there, such as repo/src/main.py."
+            description="The name of the thing to lock, which all agents must spell the same way. For a file, use the repository's name and the path within it, such as repo/src/main.py."
         ),
     ],
     owner_id: Owner,
@@ -347,12 +388,12 @@ async def acquire_lock(
         float,
         Field(
             allow_inf_nan=False,
-            description="It is free again after so many seconds, and when your session ends; acquire it again to keep it.",
+            description="The lock expires after this many seconds, or when your session ends. To keep it longer, call acquire_lock again before then.",
         ),
     ] = 600,
     wait_s: Wait = 0,
 ) -> Answer:
-    """Keep others from something until you release it. Refused, with the owner, while somebody else has it."""
+    """Acquire an exclusive lock and get its fencing_token. If another agent holds it, the error names the owner."""
     return await _call(
         "POST", f"locks/{lock_key}/acquire", {"owner_id": owner_id, "ttl_s": ttl_s, "wait_s": wait_s}
     )
@@ -361,9 +402,9 @@ async def acquire_lock(
 async def release_lock(
     lock_key: str,
     owner_id: Owner,
-    fencing_token: Annotated[int, Field(description="From acquire_lock.")],
+    fencing_token: Annotated[int, Field(description="The token returned by acquire_lock.")],
 ) -> Answer:
-    """Let others have it."""
+    """Release a lock that you hold, so that other agents can acquire it."""
     return await _call(
         "POST", f"locks/{lock_key}/release", {"owner_id": owner_id, "fencing_token": fencing_token}
     )
@@ -395,7 +436,11 @@ async def _call(
 ) -> Answer:
     """Call the API as the current caller and return its response. Raises ToolError on an error."""
     request = _caller.get()
-    headers = {name: value for name, value in request.headers.items() if not name.startswith(OF_THE_PROTOCOL)}
+    headers = {
+        name: value
+        for name, value in request.headers.items()
+        if not name.startswith(PROTOCOL_HEADER_PREFIXES)
+    }
     given = {name: value for name, value in (query or {}).items() if value is not None}
     status, _, answered = await _exchange(
         request.site,
@@ -516,10 +561,10 @@ def _new_manager() -> StreamableHTTPSessionManager:
     ArgModelBase.model_config["extra"] = "forbid"
     server = _Server("gaia", instructions=INSTRUCTIONS, subscriptions=False)
     for tool in WORKING:
-        server.add_tool(tool, annotations=WORKS)
-    server.add_tool(add_task, annotations=DELEGATES)
+        server.add_tool(tool, description=inspect.getdoc(tool), annotations=WORKS)
+    server.add_tool(add_task, description=inspect.getdoc(add_task), annotations=DELEGATES)
     for tool in READING:
-        server.add_tool(tool, annotations=READS)
+        server.add_tool(tool, description=inspect.getdoc(tool), annotations=READS)
     server.streamable_http_app(
         json_response=True,
         stateless_http=True,

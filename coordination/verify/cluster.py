@@ -385,7 +385,7 @@ class ThrowAway:
             dead = [part for part in self.parts if part.is_meant_to_run and not part.is_running]
             if time.monotonic() > ends_s:
                 told = "".join(f"\n{part.name}: {part.last_words}" for part in dead or self.parts)
-                raise NotStarted(f"{what} was not there within {timeout_s:.0f} s{told}")
+                raise NotStarted(f"timed out after {timeout_s:.0f} s waiting for {what}{told}")
             await asyncio.sleep(POLL_S)
 
     def client(self, *numbers: int) -> NodeClient:

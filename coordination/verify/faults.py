@@ -206,14 +206,14 @@ class Faults:
         outward = [(one, other) for one in apart for other in rest]
         inward = [(other, one) for one, other in outward]
         if done.kind == "partition":
-            cuts, how = outward + inward, "from"
+            cuts, how = outward + inward, "cut off from"
         elif rng.random() < 0.5:
-            cuts, how = outward, "to"
+            cuts, how = outward, "cannot send to"
         else:
-            cuts, how = inward, "hears nothing of"
+            cuts, how = inward, "cannot receive from"
         names = [self.system.nodes[number].name for number in apart]
         others = [self.system.nodes[number].name for number in rest]
-        done.detail = f"{'+'.join(names)} cut {how} {'+'.join(others)} for {length_s:.1f} s"
+        done.detail = f"{'+'.join(names)} {how} {'+'.join(others)} for {length_s:.1f} s"
         done.begin_ns = time.monotonic_ns()
         try:
             for sender, receiver in cuts:
@@ -244,7 +244,7 @@ class Faults:
             )
             done.detail += f": {answer.status}"
         except Refused:
-            done.detail += ": not taken"
+            done.detail += ": no response"
 
     async def _postgres(self, done: Done, rng: random.Random, length_s: float) -> None:
         number = rng.choice([signal.SIGINT, signal.SIGQUIT, signal.SIGKILL])
@@ -278,7 +278,7 @@ class Faults:
     async def _disk_full(self, done: Done, rng: random.Random, length_s: float) -> None:
         """Fill the last node's disk for a while. The node is allowed to exit, and is then restarted."""
         if self.system.small_disk is None:
-            done.skipped = "no small file system may be mounted here"
+            done.skipped = "cannot mount a small file system here (needs root and namespaces)"
             return
         node = self.system.nodes[-1]
         done.detail = f"the disk of {node.name} full for {length_s:.1f} s"
@@ -334,7 +334,7 @@ class Faults:
                 return
             await asyncio.sleep(0.2)
         raise NotStarted(
-            f"{spare.name} was added, and ended or did not catch up within {JOIN_TIMEOUT_S:.0f} s"
+            f"{spare.name} was added, but exited or did not catch up within {JOIN_TIMEOUT_S:.0f} s"
         )
 
 

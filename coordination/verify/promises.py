@@ -115,7 +115,7 @@ def check_record(record: Record) -> Result:
         found.add(
             str(first.process), "a process called again before its last call had returned", first, second
         )
-    return found.result("the record is one of sequential processes", len(record.operations))
+    return found.result("each client process makes one call at a time", len(record.operations))
 
 
 # --- registers -----------------------------------------------------------------------------------
@@ -130,7 +130,7 @@ def check_registers(record: Record, steps_max: int = STEPS_MAX) -> Result:
         if judgement.is_linearizable is None:
             found.add(key, f"not decided within {judgement.steps} steps of the search")
         elif not judgement.is_linearizable:
-            found.add(key, "no order of these explains what was read", *judgement.witness)
+            found.add(key, "no order of these operations explains the values read", *judgement.witness)
     looked_at = sum(map(len, keys.values()))
     return found.result("reads and writes of a register are linearizable", looked_at)
 
@@ -209,7 +209,7 @@ def check_lock_holds(record: Record) -> Result:
                 if given_up.get(token, ends_ns) <= (other.return_ns or 0):
                     continue
                 if other.is_ok and other.op == "lock.acquire" and _token(other) > token:
-                    found.add(key, f"granted anew while token {token} held it", hold, other)
+                    found.add(key, f"granted again while token {token} held it", hold, other)
                 if other.status == 412 and _token(other) == token and _precedes(hold, other):
                     found.add(key, f"token {token} was refused before its time was over", hold, other)
     return found.result(
@@ -258,7 +258,7 @@ def check_lease_tokens(record: Record) -> Result:
         granted = {_lease(one) for one in registered}
         for one in accepted:
             if one.op == "session.heartbeat" and granted and _lease(one) not in granted:
-                found.add(key, f"lease token {_lease(one)} was accepted and never granted", one)
+                found.add(key, f"lease token {_lease(one)} was accepted but never granted", one)
     return found.result(
         "a lease token grows with every takeover and is void once overtaken", sum(map(len, keys.values()))
     )
@@ -384,7 +384,7 @@ def check_completions(record: Record) -> Result:
             told = "a stale token completed it" if _precedes(grant.operation, one) else "claimed again"
             found.add(one.key, f"{told}: token {grant.token} is newer than {token}", grant.operation, one)
     return found.result(
-        "a completion is accepted with the current token alone, and a completed task is never claimed again",
+        "a completion is accepted only with the current token, and a completed task is never claimed again",
         len(completions),
     )
 
@@ -457,7 +457,7 @@ def check_enqueued(record: Record) -> Result:
             if enqueued is not None and enqueued.output is not None and enqueued.output["id"] != task["id"]:
                 found.add(name, "claimed under another id than it was enqueued with", enqueued, one)
             if invoked.get(name, (one.return_ns or 0) + 1) > (one.return_ns or 0):
-                found.add(name, "claimed before anybody asked for it", one)
+                found.add(name, "claimed before it was enqueued", one)
     return found.result("an idempotency_key is one task, and no task comes from nowhere", len(enqueues))
 
 
@@ -466,20 +466,22 @@ def check_nothing_lost(record: Record) -> Result:
     found = _Findings("nothing lost")
     final = record.final
     if final is None:
-        return found.result("no acknowledged task or completion is lost (nobody asked in the end)", 0)
+        return found.result(
+            "no acknowledged task or completion is lost (the final tasks were not fetched)", 0
+        )
     acknowledged = [one for one in _chosen(record, "task.enqueue") if one.is_ok and one.output is not None]
     for one in acknowledged:
         assert one.output is not None
         task = str(one.output["id"])
         if task not in final:
-            found.add(task, "acknowledged, and not there in the end", one)
+            found.add(task, "acknowledged, but missing at the end", one)
         elif record.is_drained and final[task]["status"] != "completed":
-            found.add(task, f"{final[task]['status']} after everything was worked off", one)
+            found.add(task, f"{final[task]['status']} at the end, when all tasks should be completed", one)
     completed = [one for one in _chosen(record, "task.complete") if one.is_ok and one.key is not None]
     for one in completed:
         status = final.get(one.key or "", {}).get("status", "not there")
         if status != "completed":
-            found.add(one.key or "", f"its completion was acknowledged, and in the end it is {status}", one)
+            found.add(one.key or "", f"its completion was acknowledged, but at the end it is {status}", one)
     names: dict[str, str] = {}
     for task, row in final.items():
         other = names.setdefault(str(row["idempotency_key"]), task)
@@ -504,11 +506,11 @@ def check_watchers(record: Record) -> Result:
     for name, told in watchers.items():
         for before, after in pairwise(told):
             if (after.index, after.sequence) <= (before.index, before.sequence):
-                found.add(name, f"{_place(after)} was told after {_place(before)}")
+                found.add(name, f"{_place(after)} was received after {_place(before)}")
         if record.events is not None:
             _same_events(found, name, told, whole)
     return found.result(
-        "events come in order, none is left out or told twice, and every watcher is told the same",
+        "events come in order, none is missing or duplicated, and every watcher receives the same",
         len(record.watched) + len(whole),
     )
 
@@ -523,19 +525,21 @@ def _same_events(found: _Findings, name: str, told: Sequence[Seen], whole: Seque
     heard = {(seen.index, seen.sequence): seen for seen in told}
     for place, seen in expected.items():
         if place not in heard:
-            found.add(name, f"was not told of {_place(seen)}")
+            found.add(name, f"did not receive {_place(seen)}")
         elif heard[place].digest != seen.digest:
-            found.add(name, f"was told something else at {_place(seen)}")
+            found.add(name, f"received different content for {_place(seen)}")
     for place, seen in heard.items():
         if place not in expected:
-            found.add(name, f"was told of {_place(seen)}, which is not in the history")
+            found.add(name, f"received {_place(seen)}, which is not in the history")
 
 
 def check_facts(record: Record) -> Result:
     """Check that each acknowledged operation has its event, at the revision equal to any token granted."""
     found = _Findings("facts")
     if record.events is None:
-        return found.result("what was acknowledged is in the history of events (nobody asked for it)", 0)
+        return found.result(
+            "what was acknowledged is in the history of events (the events were not fetched)", 0
+        )
     facts = {(seen.kind, seen.subject, seen.index) for seen in record.events}
     subjects = {(seen.kind, seen.subject) for seen in record.events}
     looked_at = 0
@@ -599,9 +603,9 @@ def check_chains(record: Record) -> Result:
     done = completed & retried
     for number, chain in enumerate(record.chains, start=1):
         if not chain or not done.issuperset(chain):
-            found.add(f"chain {number}", f"not all were tried again and completed: {', '.join(chain)}")
+            found.add(f"chain {number}", f"not all tasks were retried and completed: {', '.join(chain)}")
     return found.result(
-        "a task waits for what it depends on, also when it is tried again, and then runs",
+        "a task waits for its dependencies, even after a retry, and then runs",
         sum(map(len, record.chains)),
     )
 

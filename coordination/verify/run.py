@@ -124,7 +124,7 @@ async def _observe(options: Options, run: str, system: ThrowAway, say: Say) -> V
             chaining = asyncio.ensure_future(chains.run(load))
             planned = plan(options.seed, options.seconds, _possible(options.kinds, options.nodes))
             await _under_load(load, faults.run(planned, time.monotonic() + options.seconds), options.seconds)
-            say(f"  {_since(begin_ns)}  healed; working off what is left")
+            say(f"  {_since(begin_ns)}  healed; finishing the remaining tasks")
             seconds = (time.monotonic_ns() - begin_ns) / 1e9
             troubles = [*faults.troubles, *await _settle(system)]
             chained = await chaining
@@ -165,7 +165,7 @@ def _listed(check: str, promise: str, troubles: Sequence[str], looked_at: int) -
 
 
 def _in_the_end(troubles: Sequence[str], looked_at: int) -> Result:
-    promise = "what was hurt comes back by itself, answers, and everything is worked off"
+    promise = "everything that was disrupted recovers, the API responds, and all tasks finish"
     return _listed("in the end", promise, troubles, looked_at)
 
 
@@ -210,10 +210,8 @@ async def _settle(system: ThrowAway) -> list[str]:
         if not part.is_running:
             part.start()
     try:
-        await system.until(system.is_ready, HEAL_TIMEOUT_S, "a healed system")
-        await system.until(
-            system.is_whole, HEAL_TIMEOUT_S, "a cluster whose nodes all count in its majorities"
-        )
+        await system.until(system.is_ready, HEAL_TIMEOUT_S, "the system to recover")
+        await system.until(system.is_whole, HEAL_TIMEOUT_S, "every node to be a voting member")
     except NotStarted as trouble:
         return [str(trouble)]
     return []
@@ -228,7 +226,7 @@ async def _final(
     events: list[Seen] | None = None
     try:
         if not await traffic.drain(load, DRAIN_TIMEOUT_S):
-            troubles.append(f"{load.open_tasks} acknowledged tasks were not worked off in time")
+            troubles.append(f"{load.open_tasks} acknowledged tasks were not completed in time")
         final = await traffic.all_tasks(load.api, load.names.task_type)
         events = await traffic.all_events(load.api, after)
         load.watch_until = events[-1].index if events else after
@@ -241,12 +239,12 @@ async def _final(
         await asyncio.gather(*watching, return_exceptions=True)
     until = load.watch_until or after
     troubles += [
-        f"{name} was told of events up to {told_to}, and there are some up to {until}"
+        f"{name} received events up to index {told_to}, but the history goes up to {until}"
         for name, told_to in load.watched_to.items()
         if told_to < until
     ]
     told = {seen.watcher for seen in load.seen}
-    troubles += [f"{name} was told of no event" for name in load.watched_to if events and name not in told]
+    troubles += [f"{name} received no events" for name in load.watched_to if events and name not in told]
     record = Record(
         operations=(),
         lease_s=load.lease_s,
@@ -330,7 +328,7 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
                 seconds, record, troubles = await asyncio.shield(working)
             except asyncio.CancelledError:
                 # No other session can claim the run's tasks, so they would stay in the queue forever.
-                say("interrupted: working off the run's tasks; Ctrl-C again leaves them")
+                say("interrupted: finishing the run's tasks; press Ctrl-C again to leave them in the queue")
                 lasting.cancel()
                 await working
                 raise
@@ -391,7 +389,7 @@ async def _clean_up(load: Traffic) -> list[str]:
             deleted += gone.is_ok
             if gone.status == 403:
                 break
-    return [f"cleaned up: {left} sessions left, {deleted} of {rows} finished tasks deleted"]
+    return [f"cleaned up: {left} sessions ended, {deleted} of {rows} finished tasks deleted"]
 
 
 # --- the judgement -------------------------------------------------------------------------------
@@ -461,7 +459,7 @@ def recheck(folder: Path) -> Verdict:
         counts=verdict.counted(operations),
         faults=(),
         results=[*results, verdict.enough_traffic(operations, span_s, ops)],
-        notes=["the run left no verdict: how the system ended is not judged"],
+        notes=["the run left no verdict, so the system's final state was not checked"],
     )
 
 

@@ -71,13 +71,15 @@ def enough_traffic(operations: Sequence[Operation], seconds: float, ops: Sequenc
     check = "traffic"
     done = Counter(one.op for one in operations if one.is_ok)
     findings = [
-        Finding(check, op, f"succeeded {done[op]} times, not {SUCCESSES_MIN}")
+        Finding(check, op, f"succeeded {done[op]} times, fewer than {SUCCESSES_MIN}")
         for op in ops
         if done[op] < SUCCESSES_MIN
     ]
     least = int(seconds * RATE_MIN)
     if done.total() < least:
-        findings.append(Finding(check, "", f"{done.total()} successes in {seconds:.0f} s, not {least}"))
+        findings.append(
+            Finding(check, "", f"{done.total()} successes in {seconds:.0f} s, fewer than {least}")
+        )
     return Result(check, "there was traffic of every kind, and it succeeded", done.total(), tuple(findings))
 
 

@@ -130,7 +130,7 @@ def _spare_others() -> None:
         return  # the demo was set up in this database before
     others = User.objects.filter(username__in=LOGINS).order_by("username").values_list("username", flat=True)
     if others:
-        raise NotOurs(f"The database has people of its own ({', '.join(others)}): start with DEMO=0.")
+        raise NotOurs(f"The demo would overwrite existing users ({', '.join(others)}): start with DEMO=0.")
 
 
 def _login(name: str, known: dict[str, Any]) -> Login:

@@ -50,8 +50,8 @@ def choose_account(folder: Path, postgres_version: int) -> Account:
     found = [place / "postgres" for place in places if (place / "postgres").exists()]
     if found and not (account.folder / "postgres").exists():
         message = (
-            f"The servers must now keep their data in another folder than before. Move {found[0]} to "
-            f"{account.folder}, or away to begin anew."
+            f"The servers now need their data in a different folder. Move {found[0]} to "
+            f"{account.folder}, or move it elsewhere to start with an empty database."
         )
         raise EmbeddedServerError(message)
     if account.folder != folder:
@@ -72,8 +72,8 @@ def _possible_account(folder: Path, postgres_version: int) -> Account:
     if account is not None:
         return account
     message = (
-        "PostgreSQL refuses to run as root, and this machine allows none of: another user number, a user "
-        "namespace, a folder below /var/lib or /var/tmp. Run as an ordinary user, or set DATABASE_URL and REDIS_URL."
+        "PostgreSQL refuses to run as root, and no alternative works on this machine (another uid, a user "
+        "namespace, or a folder in /var/lib or /var/tmp). Run as an ordinary user, or set DATABASE_URL and REDIS_URL."
     )
     raise EmbeddedServerError(message)
 
@@ -123,8 +123,8 @@ def named(identity: Identity) -> Identity:
     namespace = _namespace()
     if namespace is None:
         message = (
-            f"User {os.geteuid()} has no name on this machine, and PostgreSQL's initdb asks for it. "
-            "Run as a user of /etc/passwd, or set DATABASE_URL and REDIS_URL."
+            f"User {os.geteuid()} has no name on this machine, and PostgreSQL's initdb needs one. "
+            "Run as a user listed in /etc/passwd, or set DATABASE_URL and REDIS_URL."
         )
         raise EmbeddedServerError(message)
     return namespace
@@ -219,7 +219,9 @@ def socket_folder(account: Account) -> Path:
     if not short.exists():
         owned_folder(short, account.identity)
     if not _is_private_folder(short, owner=owner, mode=0o700):
-        message = f"{short} exists and is not a private folder of ours. Remove it."
+        message = (
+            f"{short} exists and has the wrong owner or permissions for the servers' sockets. Remove it."
+        )
         raise EmbeddedServerError(message)
     return short
 

@@ -69,8 +69,8 @@ class DataFolder:
             (self.path / "lock").touch()
         except OSError as error:
             raise WrongSetting(
-                f"GAIA_DATA_DIR is {self.path}, where nothing can be kept ({error.strerror}). "
-                "Choose a folder that this account may write."
+                f"GAIA_DATA_DIR is {self.path}, which cannot be written to ({error.strerror}). "
+                "Choose a folder that this user can write to."
             ) from error
 
     def lock(self) -> None:
@@ -82,8 +82,9 @@ class DataFolder:
             opened.seek(0)
             holder = opened.read().strip() or "unknown"
             opened.close()
-            url = self.read("run.json").get("url", "its start")
-            raise AlreadyRunning(f"This system runs already: process {holder}, at {url}.") from None
+            url = self.read("run.json").get("url")
+            where = f"at {url}" if url else "still starting"
+            raise AlreadyRunning(f"This system is already running: process {holder}, {where}.") from None
         opened.truncate(0)
         opened.write(f"{os.getpid()}\n")
         opened.flush()

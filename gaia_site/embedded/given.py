@@ -31,6 +31,6 @@ def must_answer(database_url: str | None, redis_url: str | None) -> None:
 def _not_reached(name: str, server: str, error: Exception) -> WrongSetting:
     reason = str(error).strip().partition("\n")[0].rstrip(".")
     return WrongSetting(
-        f"{name} names a {server} that does not let us in ({reason}). "
-        "Start it or correct the address; without it `up` starts its own."
+        f"{name} names a {server} that cannot be used ({reason}). "
+        f"Start the server or correct the address, or unset {name} to have `up` start its own."
     )

@@ -96,8 +96,8 @@ class Postgres:
         found = (self.data / "PG_VERSION").read_text().strip()
         if found != str(self.version):
             message = (
-                f"{self.data} holds data of PostgreSQL {found}, and this is {self.version}. "
-                f"Start with PG={found}, or move the folder away to begin anew."
+                f"{self.data} holds data of PostgreSQL {found}, but the server is version {self.version}. "
+                f"Start with PG={found}, or move the folder away to start with an empty database."
             )
             raise EmbeddedServerError(message)
         owned_folder(self.data, self.account.identity)
@@ -133,7 +133,9 @@ class Postgres:
         if done.returncode != 0:
             message = f"initdb could not make {unfinished}: {(done.stderr or done.stdout).strip()}"
             if set(str(self.account.binaries.postgres)) & set('"$`'):
-                message += '\nIt gives its own path to a shell. Move the checkout to one without ", $ and `.'
+                message += (
+                    '\ninitdb passes its own path to a shell. Move the checkout to a path without ", $ or `.'
+                )
             raise EmbeddedServerError(message)
         unfinished.rename(self.data)
 
@@ -182,7 +184,7 @@ class Postgres:
             self._forget_lock()
             return None
         if not processes.end(pid, (STOP_SIGNAL, 30), (signal.SIGQUIT, 10), (signal.SIGKILL, 5)):
-            message = f"A PostgreSQL of an earlier start (pid {pid}) on {self.data} does not end."
+            message = f"Could not stop the PostgreSQL (pid {pid}) that an earlier run left on {self.data}."
             raise EmbeddedServerError(message)
         return pid
 

@@ -99,7 +99,7 @@ class RedisServer:
             self._pid_file.unlink(missing_ok=True)
             return None
         if not processes.end(pid, (STOP_SIGNAL, 30), (signal.SIGKILL, 5)):
-            message = f"A Redis of an earlier start (pid {pid}) on {self.data} does not end."
+            message = f"Could not stop the Redis (pid {pid}) that an earlier run left on {self.data}."
             raise EmbeddedServerError(message)
         return pid
 

@@ -147,7 +147,7 @@ class Supervisor:
             self._on_change()
         # On a full disk, raising here would turn one part's restart into a shutdown of all of them.
         except OSError as error:
-            self._log.write("up", f"the start of {part.name} could not be noted: {error}")
+            self._log.write("up", f"the start of {part.name} could not be recorded: {error}")
 
     def _spawn(self, part: Part) -> _Child:
         process = processes.spawn(
@@ -195,7 +195,7 @@ class Supervisor:
             if self.must_stop:
                 raise Stopped
             if time.monotonic() > deadline:
-                raise PartFailed(f"{what} was not there within {timeout_s:.0f} s.")
+                raise PartFailed(f"{what} was not ready within {timeout_s:.0f} s.")
             self.step(READY_POLL_S)
 
     def run(self) -> None:
@@ -233,7 +233,7 @@ class Supervisor:
         recent = sum(1 for death in deaths if now - death <= DEATHS_WINDOW_S)
         delay_s = min(part.restart_delay_s * 2 ** (recent - 1), BACKOFF_MOST_S)
         self._log.write(
-            "up", f"{part.name} (pid {child.process.pid}) ended by {how}; again in {delay_s:.2g} s"
+            "up", f"{part.name} (pid {child.process.pid}) ended by {how}; restarting in {delay_s:.2g} s"
         )
         self._due[part.name] = (now + delay_s, part)
 

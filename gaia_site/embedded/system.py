@@ -154,7 +154,7 @@ class System:
             if error.errno not in {errno.EADDRINUSE, errno.EACCES}:
                 raise WrongSetting(
                     f"HOST is {host}, where this machine cannot listen ({error.strerror}). "
-                    "HOST=127.0.0.1 serves this machine alone, HOST=0.0.0.0 every network it is in, "
+                    "HOST=127.0.0.1 serves only this machine; HOST=0.0.0.0 serves all of its networks, "
                     "under the names in ALLOWED_HOSTS."
                 ) from error
             raise CannotRun(
@@ -170,7 +170,8 @@ class System:
         account = choose_account(self._data.path, self._settings.postgres_version)
         if account.folder != self._data.path:
             self._console.write(
-                "up", f"the servers' data lies in {account.folder}: root cannot hand out this folder"
+                "up",
+                f"the servers' data is in {account.folder}: they cannot run as root, and no other user can reach GAIA_DATA_DIR",
             )
         sockets = socket_folder(account)
         if not database_url:
@@ -301,13 +302,13 @@ class System:
         """Yield instructions for the operator if the stored cluster's members do not match NODES."""
         command = ".venv/bin/python manage.py cluster"
         if len(self._nodes) > self._settings.nodes:
-            yield f"{len(self._nodes)} nodes run, not {self._settings.nodes}: the cluster in this data has so many"
+            yield f"{len(self._nodes)} nodes are running, not {self._settings.nodes}: the existing cluster has that many"
             last = self._nodes[-1].node_id
-            yield f"    for fewer: `{command} remove {last}`, stop, delete {self._data.path / 'nodes' / last}"
+            yield f"    to remove one: run `{command} remove {last}`, stop GAIA, and delete {self._data.path / 'nodes' / last}"
         members = self._old_members | self._data.members()
         for node in self._nodes if self._old_members else ():
             if node.node_id not in members:
-                yield f"{node.node_id} runs and is no member yet: `{command} add {node.node_id} {node.raft}`"
+                yield f"{node.node_id} is running but is not a member yet; to add it: `{command} add {node.node_id} {node.raft}`"
 
     def _write_run_file(self) -> None:
         """Write `run.json`, which lists the running parts for operators, tests and the next start."""

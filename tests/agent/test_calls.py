@@ -98,7 +98,7 @@ def test_it_gives_up_when_its_patience_is_over(tmp_path):
     done = Agent("http://127.0.0.1:9", tmp_path)("register", "--retry-s", "0.5")
 
     assert done.returncode == gaia_agent.UNREACHED
-    assert "was not reached" in done.stderr
+    assert "could not reach" in done.stderr
 
 
 def test_a_server_error_is_repeated_a_few_times_only(server, agent):
@@ -157,7 +157,7 @@ def test_a_page_that_is_no_json_is_shown(server, agent):
     ("answer", "told"),
     [
         ((308, {"Location": "https://gaia.example/"}, b""), "redirects to https://gaia.example/"),
-        ((200, {}, b"<title>Log in to the network</title>"), "what answers there is not GAIA"),
+        ((200, {}, b"<title>Log in to the network</title>"), "the response is not from GAIA"),
     ],
 )
 def test_what_others_answer_in_place_of_gaia_is_no_answer(server, agent, answer, told):
@@ -166,7 +166,7 @@ def test_what_others_answer_in_place_of_gaia_is_no_answer(server, agent, answer,
     done = agent("register", "--retry-s", "0")
 
     assert done.returncode == gaia_agent.UNREACHED
-    assert f"{server.url} was not reached: " in done.stderr
+    assert f"could not reach {server.url}: " in done.stderr
     assert told in done.stderr
 
 
@@ -220,7 +220,7 @@ def test_a_proxy_that_is_in_the_way_is_named_without_its_password(server, agent)
 
     done = agent("status", "--retry-s", "0")
 
-    assert f"{server.url} was not reached through the proxy 127.0.0.1:9: " in done.stderr
+    assert f"could not reach {server.url} through the proxy 127.0.0.1:9: " in done.stderr
     assert "a-password" not in done.stderr
 
 
@@ -293,7 +293,7 @@ def test_it_says_which_folder_it_cannot_write_in(server, agent, words):
 
     assert done.returncode == gaia_agent.UNEXPECTED
     assert done.stderr.startswith(
-        "gaia-agent: cannot write in /dev/null/state: Not a directory; GAIA_STATE_DIR"
+        "gaia-agent: cannot write in /dev/null/state: Not a directory; set GAIA_STATE_DIR"
     )
 
 
@@ -354,7 +354,7 @@ def test_claimed_tasks_are_completed_and_failed_with_their_remembered_tokens(ser
         "retryable": False,
     }
     assert again.returncode == gaia_agent.USAGE
-    assert "no claim on task t1" in again.stderr
+    assert "no saved claim on task t1" in again.stderr
 
 
 def test_a_task_is_printed_with_its_data_or_not_at_all(server, agent):
@@ -364,7 +364,7 @@ def test_a_task_is_printed_with_its_data_or_not_at_all(server, agent):
 
     assert agent("claim").stdout == 't1 work token=101 {"n": 1}\n'
     assert agent("claim").stdout == ""
-    assert "no claim on task t2" in agent("complete", "t2").stderr
+    assert "no saved claim on task t2" in agent("complete", "t2").stderr
 
 
 @pytest.mark.parametrize(("encoding", "read"), [("utf-8", "Ü 你"), ("latin-1", r"\u00dc \u4f60")])
@@ -465,8 +465,8 @@ def test_a_goodbye_that_fails_keeps_only_tokens_that_may_still_hold(server, agen
         (["heartbeat"], "run `gaia-agent register` first"),
         (["run"], "give the command to run after --"),
         (["run", "wc", "-l"], "unrecognised arguments: wc -l; put the command to run after --"),
-        (["lock", "k"], "give acquire, renew or release"),
-        (["lock", "renew", "k"], "needs the fencing --token"),
+        (["lock", "k"], "expected `lock acquire|renew|release KEY`"),
+        (["lock", "renew", "k"], "needs --token, the fencing token"),
         (["lock", "", "--", "true"], "KEY of a lock is empty"),
         (["lock", "a", "b", "--", "true"], "give one KEY"),
         (["register", "--metadata", "{"], "--metadata must be JSON"),
@@ -475,14 +475,17 @@ def test_a_goodbye_that_fails_keeps_only_tokens_that_may_still_hold(server, agen
         (["register", "--url", "https://.example"], "must be http"),
         (["claim", "--max", "0"], "must be at least 1"),
         (["run", "--max-tasks", "0"], "must be at least 1"),
-        (["claim", "--wait", "nan"], "--wait: must be seconds, 0 or more"),
-        (["claim", "--wait", "soon"], "--wait: must be seconds, 0 or more"),
-        (["status", "--retry-s", "-1"], "--retry-s: must be seconds"),
+        (["claim", "--wait", "nan"], "--wait: must be a number of seconds, 0 or more"),
+        (["claim", "--wait", "soon"], "--wait: must be a number of seconds, 0 or more"),
+        (["status", "--retry-s", "-1"], "--retry-s: must be a number of seconds"),
         *(
-            (["run", f"--{name}", "nan"], f"--{name}: must be seconds")
+            (["run", f"--{name}", "nan"], f"--{name}: must be a number of seconds")
             for name in ("idle-exit", "grace-s", "drain-s", "outage-s")
         ),
-        *((["lock", "k", f"--{name}", "nan"], f"--{name}: must be seconds") for name in ("wait", "grace-s")),
+        *(
+            (["lock", "k", f"--{name}", "nan"], f"--{name}: must be a number of seconds")
+            for name in ("wait", "grace-s")
+        ),
         *((["lock", "k", "--ttl", ttl], "--ttl: must be") for ttl in ("nan", "inf", "0", "-1")),
         (["lock", "release", "k", "--token", "-1"], "--token: must be at least 1"),
         (["complete", "t1", "--token", "0"], "--token: must be at least 1"),
@@ -532,7 +535,7 @@ def test_it_says_what_to_do_about_a_lease_that_is_over(server, agent):
     server.works().on("POST tasks/claim", problem(409, "lease-expired"))
     agent.register()
 
-    assert "Its tasks go to others. Run `gaia-agent register`" in agent("claim").stderr
+    assert "Its tasks return to the queue. Run `gaia-agent register`" in agent("claim").stderr
 
 
 @pytest.mark.parametrize(

@@ -125,7 +125,7 @@ def test_another_name_is_advised_only_where_the_name_is_taken(live, tmp_path):
 
     assert "has 2 tasks" in smaller.stderr
     assert "--name" not in smaller.stderr
-    assert "another --name" in taken.stderr
+    assert "a different --name" in taken.stderr
 
 
 def test_heartbeats_without_a_lease_do_not_end_as_if_they_were_sent(live):

@@ -181,7 +181,7 @@ def test_an_assistant_whose_session_failed_reads_the_way_back(site, name):
 
     stopped, again = converse(site, conversation)
 
-    assert "leave, and register_session" in stopped["advice"]
+    assert "leave, and then register_session" in stopped["advice"]
     assert [task["id"] for task in again["tasks"]] == [made["id"]]
     assert "advice" not in again
 
@@ -300,7 +300,7 @@ def ask_the_bridge(*messages):
 def test_an_assistant_is_told_that_the_server_is_away():
     told = ask_the_bridge({"jsonrpc": "2.0", "id": 1, "method": "tools/list"})
 
-    assert "was not reached" in told[1]
+    assert "could not reach" in told[1]
 
 
 def test_an_assistant_has_an_answer_to_whatever_it_asks():

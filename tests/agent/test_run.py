@@ -263,7 +263,7 @@ def test_json_too_long_to_be_kept_fails_the_task_and_is_not_taken_for_text(serve
         (one.body["error_message"], one.body["retryable"]) for one in server.heard("POST tasks/t1/fail")
     ]
     lengths = [len(one.body["result"]["output"]) for one in server.heard("POST tasks/t1/complete")]
-    refused = ("the result was refused: it is JSON of more than 4 MiB", False)
+    refused = ("the result was refused: the output is JSON of more than 4 MiB", False)
     assert (failures, lengths) == (([refused], []) if is_json else ([], [64_000]))
 
 
@@ -900,7 +900,7 @@ def test_a_second_worker_of_the_same_name_does_not_share_its_lease(server, agent
     second = agent("run", "--", *ECHO)
 
     assert second.returncode == gaia_agent.REFUSED
-    assert "give each worker its --name" in second.stderr
+    assert "give each worker its own --name" in second.stderr
     assert not server.heard("DELETE sessions/ann")
     first.signal()
     first.end()
@@ -1621,7 +1621,7 @@ def test_an_assistant_is_told_once_that_a_claim_is_over(server, agent):
 
     output = json.loads(first)["hookSpecificOutput"]
     assert output["hookEventName"] == "PostToolUse"
-    assert "claim on task t1 is over" in output["additionalContext"]
+    assert "claim on task t1 has ended" in output["additionalContext"]
     assert second == ""
 
 
@@ -1642,7 +1642,7 @@ def test_a_tool_that_failed_renews_claims_and_tells_of_them_too(agent, cancelled
 
     output = json.loads(told)["hookSpecificOutput"]
     assert output["hookEventName"] == "PostToolUseFailure"
-    assert "claim on task t1 is over" in output["additionalContext"]
+    assert "claim on task t1 has ended" in output["additionalContext"]
 
 
 def test_what_a_subagent_is_told_the_assistant_is_told_as_well(agent, cancelled):
@@ -1650,7 +1650,7 @@ def test_what_a_subagent_is_told_the_assistant_is_told_as_well(agent, cancelled)
 
     told = [converse(agent, "hook PostToolUse", given=given)[0] for given in (subagent, subagent, "{}", "{}")]
 
-    assert ["claim on task t1 is over" in one for one in told] == [True, False, True, False]
+    assert ["claim on task t1 has ended" in one for one in told] == [True, False, True, False]
 
 
 def test_the_assistant_is_not_told_to_stop_a_task_that_was_claimed_again(server, agent, cancelled):
@@ -1680,7 +1680,7 @@ def test_a_hook_whose_lease_is_over_registers_again_and_says_what_was_lost(serve
 
     _, told = converse(agent, "claim; sleep 0.1", "hook PostToolUse")
 
-    assert "claim on task t1 is over" in told
+    assert "claim on task t1 has ended" in told
     assert len(server.heard("POST sessions")) == 2
 
 

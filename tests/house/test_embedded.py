@@ -374,7 +374,7 @@ def test_somebody_elses_folder_is_not_used_for_sockets(deep: Path) -> None:
     sockets = socket_folder(chosen)
     try:
         sockets.chmod(0o755)
-        with pytest.raises(EmbeddedServerError, match="not a private folder of ours"):
+        with pytest.raises(EmbeddedServerError, match="wrong owner or permissions"):
             socket_folder(chosen)
     finally:
         sockets.rmdir()

@@ -90,7 +90,7 @@ def test_a_child_that_died_is_started_again_and_the_log_says_how_it_ended(
 def test_so_is_one_that_a_signal_without_a_name_has_ended(supervisor: Supervisor, log: Lines) -> None:
     supervisor.start(shell("odd", "kill -40 $$"))
 
-    step_until(supervisor, lambda: "ended by signal 40; again" in str(log.of("up")))
+    step_until(supervisor, lambda: "ended by signal 40; restarting" in str(log.of("up")))
 
 
 def test_parts_go_on_where_the_disk_has_no_room_to_note_them(log: Lines) -> None:

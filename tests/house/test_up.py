@@ -121,7 +121,12 @@ def test_from_nothing_to_running_killed_started_again_and_stopped(data: Path, up
     assert [one["role"] for one in second.run_file()["others"]] == ["demo"]
     # The cluster in the data goes on, whatever NODES says.
     assert len(second.pids("node")) == 2
-    eventually(lambda: "node-2 runs and is no member yet" in "\n".join(second.lines), "that", 5, second.lines)
+    eventually(
+        lambda: "node-2 is running but is not a member yet" in "\n".join(second.lines),
+        "that",
+        5,
+        second.lines,
+    )
     with psycopg.connect(second.run_file()["database_url"]) as connection:
         assert connection.execute("SELECT word FROM kept").fetchall() == [("before",)]
 
@@ -275,7 +280,7 @@ def test_a_second_start_in_the_same_folder_says_who_runs(running: Up) -> None:
 
     assert second.wait_for_end() == 1
     eventually(lambda: second.lines, "its last words", 5)
-    assert f"runs already: process {running.process.pid}, at {running.url}" in "\n".join(second.lines)
+    assert f"already running: process {running.process.pid}, at {running.url}" in "\n".join(second.lines)
     assert status_of(f"{running.url}/readyz") == 200
 
 
@@ -292,7 +297,7 @@ def test_a_second_checkout_runs_beside_it_with_three_nodes_in_one_cluster(
     assert other.wait_for_end() == 0
     other = up(NODES="1").wait_until_ready()
     assert len(other.pids("node")) == 3
-    eventually(lambda: "3 nodes run, not 1" in "\n".join(other.lines), "that", 5, other.lines)
+    eventually(lambda: "3 nodes are running, not 1" in "\n".join(other.lines), "that", 5, other.lines)
 
 
 def test_it_gets_ready_where_the_site_is_given_another_name(up: Callable[..., Up]) -> None:
@@ -364,13 +369,13 @@ def test_a_wrong_setting_is_refused_before_anything_starts(data: Path, up: Calla
 @pytest.mark.parametrize(
     ("name", "value", "advice"),
     [
-        ("GAIA_DATA_DIR", "/dev/null", "Choose a folder that this account may write."),
-        ("GAIA_DATA_DIR", "/proc/gaia", "Choose a folder that this account may write."),
-        ("DATABASE_URL", "postgresql://gaia:a-password@127.0.0.1:9/gaia", "without it `up` starts its own"),
-        ("REDIS_URL", "redis://:a-password@127.0.0.1:9/0", "without it `up` starts its own"),
-        ("REDIS_URL", "redis://127.0.0.1:9/0?socket_timeout=soon", "without it `up` starts its own"),
-        ("HOST", "192.0.2.1", "HOST=127.0.0.1 serves this machine alone"),
-        ("HOST", "no-such-host.invalid", "HOST=127.0.0.1 serves this machine alone"),
+        ("GAIA_DATA_DIR", "/dev/null", "Choose a folder that this user can write to."),
+        ("GAIA_DATA_DIR", "/proc/gaia", "Choose a folder that this user can write to."),
+        ("DATABASE_URL", "postgresql://gaia:a-password@127.0.0.1:9/gaia", "to have `up` start its own"),
+        ("REDIS_URL", "redis://:a-password@127.0.0.1:9/0", "to have `up` start its own"),
+        ("REDIS_URL", "redis://127.0.0.1:9/0?socket_timeout=soon", "to have `up` start its own"),
+        ("HOST", "192.0.2.1", "HOST=127.0.0.1 serves only this machine"),
+        ("HOST", "no-such-host.invalid", "HOST=127.0.0.1 serves only this machine"),
     ],
 )
 def test_a_setting_that_leads_nowhere_is_named_with_what_to_do(

@@ -45,4 +45,4 @@ def test_a_watcher_that_was_given_only_empty_pages_is_a_trouble(monkeypatch) -> 
         _, troubles = await run._final(load, [asyncio.ensure_future(asyncio.sleep(0))], after=0)
         return troubles
 
-    assert asyncio.run(end()) == ["untold was told of no event"]
+    assert asyncio.run(end()) == ["untold received no events"]
