@@ -132,7 +132,7 @@ class Connections:
         """
         target = self._site.path + path
         if self._proxy and self._site.scheme == "http":
-            target, headers = f"http://{self._site.netloc}{target}", headers | self._for_proxy()
+            target, headers = f"http://{self._site.netloc}{target}", headers | self._proxy_headers()
         connection = self._kept(timeout_s) or self._new(timeout_s)
         try:
             connection.request(method, target, data, headers)
@@ -172,10 +172,10 @@ class Connections:
         kind = http.client.HTTPSConnection if is_secure else http.client.HTTPConnection
         connection = kind(first.netloc.rpartition("@")[2], timeout=timeout_s)
         if self._proxy and self._site.scheme == "https":
-            connection.set_tunnel(self._site.netloc, headers=self._for_proxy())
+            connection.set_tunnel(self._site.netloc, headers=self._proxy_headers())
         return connection
 
-    def _for_proxy(self) -> dict[str, str]:
+    def _proxy_headers(self) -> dict[str, str]:
         if not self._proxy_login:
             return {}
         name, _, password = self._proxy_login.partition(":")
@@ -444,12 +444,12 @@ class Memory:
 
     def change(self, **values: Any) -> None:
         """Store `values`, keeping the other entries."""
-        with self._writable(), self._alone():
+        with self._writable(), self._locked():
             self._write({**self.read(), **values})
 
     def add_claims(self, tasks: list[dict[str, Any]]) -> None:
         """Store the claim tokens of `tasks`."""
-        with self._writable(), self._alone():
+        with self._writable(), self._locked():
             kept = self.read()
             tokens = {str(task["id"]): task["claim_token"] for task in tasks}
             self._write({**kept, "claims": {**kept.get("claims", {}), **tokens}})
@@ -459,7 +459,7 @@ class Memory:
 
         Write errors are ignored, because the server rejects a stale token anyway.
         """
-        with contextlib.suppress(OSError), self._alone():
+        with contextlib.suppress(OSError), self._locked():
             kept = self.read()
             if kept.get("claims", {}).pop(task_id, None) is not None:
                 self._write(kept)
@@ -482,7 +482,7 @@ class Memory:
             yield
 
     @contextlib.contextmanager
-    def _alone(self) -> Iterator[None]:
+    def _locked(self) -> Iterator[None]:
         """Lock the state files against other threads and processes: a hook may run alongside a command."""
         with self._lock_file("changing") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -759,7 +759,7 @@ class Child:
 
     def result(self) -> Any:
         """Return the output as a task result. Raises AgentError if it is JSON and was truncated."""
-        if len(self._out.beginning) > OUTPUT_BYTES_MOST and breaks_off(text_of(self._out.beginning)):
+        if len(self._out.beginning) > OUTPUT_BYTES_MOST and is_truncated_json(text_of(self._out.beginning)):
             raise AgentError(INVALID, f"the output is JSON of more than {OUTPUT_BYTES_MOST // 2**20} MiB")
         return result_of(self.output)
 
@@ -924,7 +924,7 @@ def legible(value: Any) -> str:
     return json.dumps(value, ensure_ascii=getattr(sys.stdout, "encoding", "") != "utf-8")
 
 
-def breaks_off(text: str) -> bool:
+def is_truncated_json(text: str) -> bool:
     """Return whether `text` is valid JSON up to its last token, which may be truncated."""
     try:
         json.loads(text)
@@ -1061,10 +1061,10 @@ class Worker:
         self._heed_signals()
         self._idle_since = time.monotonic()
         threads = [
-            threading.Thread(target=self._or_end, args=(self._claim_and_work,), daemon=True)
+            threading.Thread(target=self._stop_on_error, args=(self._claim_and_work,), daemon=True)
             for _ in range(self._arguments.max_concurrent)
         ]
-        beat = threading.Thread(target=self._or_end, args=(self._keep_alive,), daemon=True)
+        beat = threading.Thread(target=self._stop_on_error, args=(self._keep_alive,), daemon=True)
         for thread in [*threads, beat]:
             thread.start()
         try:
@@ -1075,7 +1075,7 @@ class Worker:
             raise self._fatal
         return DONE
 
-    def _or_end(self, loop: Callable[[], None]) -> None:
+    def _stop_on_error(self, loop: Callable[[], None]) -> None:
         """Run a thread's `loop`, and stop the worker if it raises.
 
         Otherwise the worker would keep running without that thread, or exit as if it had succeeded.
@@ -1199,7 +1199,7 @@ class Worker:
                 1, wait_s, self._arguments.task_type, retry_s=math.inf, stop=self._claiming_stops.is_set
             )
         except AgentError as error:
-            self._on_trouble(error, lease_token)
+            self._handle_error(error, lease_token)
             return None
         tasks = answer["tasks"]
         if not tasks:
@@ -1210,7 +1210,7 @@ class Worker:
             self._claiming_stops.wait(1.0)
         return tasks[0] if tasks else None
 
-    def _on_trouble(self, error: AgentError, lease_token: int) -> None:
+    def _handle_error(self, error: AgentError, lease_token: int) -> None:
         """Handle a failed claim or heartbeat made with `lease_token`: recover if possible, otherwise stop."""
         if self._everything_stops.is_set():
             return
@@ -1380,7 +1380,7 @@ class Worker:
             try:
                 answer = self._session.heartbeat(progress, retry_s=self._interval_s / 2, timeout_s=timeout_s)
             except AgentError as error:
-                self._on_trouble(error, lease_token)
+                self._handle_error(error, lease_token)
                 if error.code in (STALE, MISSING) and self._claiming_stops.is_set():
                     return  # the lease has ended, and the worker is not taking a new one
             else:
@@ -1642,7 +1642,7 @@ def hook_settings(command: str, arguments: argparse.Namespace) -> dict[str, Any]
     `exec` replaces the shell, so that the hook's parent is the assistant itself. `keep_alive` ties the lease
     to that parent.
     """
-    timeouts_s, options = dict.fromkeys(HOOK_EVENTS, 10), _profile_words(arguments)
+    timeouts_s, options = dict.fromkeys(HOOK_EVENTS, 10), _session_option_words(arguments)
     if arguments.provider == "codex":
         del timeouts_s["PostToolUseFailure"]  # Codex sends PostToolUse after a failed tool too
         timeouts_s["SessionEnd"] = 3  # Codex warns at every start if this is longer
@@ -1653,7 +1653,7 @@ def hook_settings(command: str, arguments: argparse.Namespace) -> dict[str, Any]
     return {"hooks": {event: [{"hooks": [hook]}] for event, hook in hooks.items()}}
 
 
-def _profile_words(arguments: argparse.Namespace) -> str:
+def _session_option_words(arguments: argparse.Namespace) -> str:
     """Return the session options that were given explicitly, even with default values, quoted for a shell."""
     given = vars(arguments)
     names = ("provider", "tier", "lesson", "metadata", "time_windows", "max_concurrent")
@@ -1682,7 +1682,7 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
             _complete(session, task_id, token)
     elif event in AFTER_A_TOOL and time.time() >= kept.get("quiet_until", 0):
         session.memory.change(quiet_until=time.time() + HOOK_PAUSE_S)
-        over = _claims_that_are_over(session, claims, arguments)
+        over = _renew_claims(session, claims, arguments)
         keep_alive(session, arguments)
         session.memory.change(quiet_until=time.time() + kept.get("heartbeat_interval_s", 10) / 2)
         return over
@@ -1767,9 +1767,7 @@ def keep_alive(session: Session, arguments: argparse.Namespace) -> None:
     )
 
 
-def _claims_that_are_over(
-    session: Session, claims: dict[str, int], arguments: argparse.Namespace
-) -> list[str]:
+def _renew_claims(session: Session, claims: dict[str, int], arguments: argparse.Namespace) -> list[str]:
     """Renew the lease and `claims`, and return the tasks that are no longer ours, each only once."""
     try:
         progress = [{"task_id": task_id, "claim_token": token} for task_id, token in claims.items()]
@@ -2370,7 +2368,7 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
 
 def perform_register(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
     """Run `register`. Without session options, reuse those stored by the conversation's hooks."""
-    hook_options = None if _profile_words(arguments) else session.memory.read().get("hook_options")
+    hook_options = None if _session_option_words(arguments) else session.memory.read().get("hook_options")
     granted = session.register(hook_options or session_options(arguments))
     printer.answer(granted, f"{session.name}: {granted['status']}, lease until {granted['lease_expires_at']}")
     return DONE
@@ -2507,7 +2505,7 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
 def perform_mcp(client: Client, printer: Printer) -> int:
     """Run `mcp` until standard input ends."""
     bridge = Bridge(client, printer.line)
-    threading.Thread(target=end_unread, daemon=True).start()
+    threading.Thread(target=exit_when_stdout_closes, daemon=True).start()
     with ThreadPoolExecutor(MCP_CALLS_MOST) as pool:
         for line in sys.stdin.buffer:
             if line.strip():
@@ -2515,7 +2513,7 @@ def perform_mcp(client: Client, printer: Printer) -> int:
     return DONE
 
 
-def end_unread() -> None:
+def exit_when_stdout_closes() -> None:
     """Exit as soon as standard output has no reader, so that no task is claimed for a killed assistant."""
     output = select.poll()
     output.register(sys.stdout, 0)  # poll reports a closed pipe even with an empty event mask

@@ -149,7 +149,7 @@ def shrink(found: Sequence[Access], initial: Any) -> list[Access]:
     def fails(part: Sequence[Access]) -> bool:
         return search(part, initial, SHRINK_STEPS_MAX)[0] is False
 
-    part = _shortest_beginning(found, fails)
+    part = _shortest_prefix(found, fails)
     tries = 0
     values = list(dict.fromkeys(access.value for access in reversed(part)))
     for value in values:
@@ -165,7 +165,7 @@ def shrink(found: Sequence[Access], initial: Any) -> list[Access]:
     return part
 
 
-def _shortest_beginning(found: Sequence[Access], fails: Callable[[Sequence[Access]], bool]) -> list[Access]:
+def _shortest_prefix(found: Sequence[Access], fails: Callable[[Sequence[Access]], bool]) -> list[Access]:
     ends = sorted(access.returned for access in found if access.returned < math.inf)
     low, high = 0, len(ends) - 1
     while low < high:

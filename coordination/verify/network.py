@@ -126,7 +126,7 @@ class Namespaces:
         _ip("link", "set", cable, "master", "gaia0")
         _ip("link", "set", cable, "up")
         _ip("link", "set", "lo", "up", prefix=inside)
-        _ip("link", "set", "eth0", "address", _hardware(number), prefix=inside)
+        _ip("link", "set", "eth0", "address", _mac_address(number), prefix=inside)
         _ip("addr", "add", f"{self._host(number)}/24", "dev", "eth0", prefix=inside)
         _ip("link", "set", "eth0", "up", prefix=inside)
 
@@ -151,16 +151,16 @@ class Namespaces:
 
     async def cut(self, sender: int, receiver: int) -> None:
         """Point the sender's neighbour entry for the receiver at a MAC address that nobody has."""
-        await asyncio.to_thread(self._teach, sender, receiver, NOWHERE)
+        await asyncio.to_thread(self._set_neighbour, sender, receiver, NOWHERE)
         self._cut.add((sender, receiver))
 
     async def heal(self) -> None:
         """Restore the correct MAC addresses."""
         for sender, receiver in self._cut:
-            await asyncio.to_thread(self._teach, sender, receiver, _hardware(receiver))
+            await asyncio.to_thread(self._set_neighbour, sender, receiver, _mac_address(receiver))
         self._cut.clear()
 
-    def _teach(self, sender: int, receiver: int, hardware: str) -> None:
+    def _set_neighbour(self, sender: int, receiver: int, hardware: str) -> None:
         arguments = ("neigh", "replace", self._host(receiver), "lladdr", hardware, "nud", "permanent")
         _ip(*arguments, "dev", "eth0", prefix=self.prefix(sender))
 
@@ -172,7 +172,7 @@ class Namespaces:
         self._holders.clear()
 
 
-def _hardware(number: int) -> str:
+def _mac_address(number: int) -> str:
     return f"02:00:00:00:00:{FIRST_HOST + number:02x}"
 
 

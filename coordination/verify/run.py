@@ -403,11 +403,11 @@ def _judged(record: Record, extra: Sequence[Result], *, folder: Path, **about: A
         results=[*promises.check(record), *extra],
         **about,
     )
-    _leave_record(folder, record, found)
+    _save_record(folder, record, found)
     return found
 
 
-def _leave_record(folder: Path, record: Record, found: Verdict) -> None:
+def _save_record(folder: Path, record: Record, found: Verdict) -> None:
     with (folder / "watchers.jsonl").open("wb") as lines:
         for seen in (*(record.events or ()), *record.watched):
             lines.write(msgspec.json.encode(seen) + b"\n")

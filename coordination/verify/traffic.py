@@ -29,7 +29,7 @@ OPERATION_DEADLINE_S = 20.0
 RETRY_PAUSE_S = 0.25
 PAGE = 500
 EVENTS_MAX = 2_000_000
-STEPS_A_PAGE_MAX = 10_000
+PAGES_MAX = 10_000
 WATCH_PAUSE_S = 0.3
 STREAM_READ_S = 40.0
 CLAIM_WAIT_S = 1.0
@@ -106,7 +106,7 @@ class Api:
             ) as response:
                 content = await response.read()
                 index = int(response.headers.get("X-Raft-Index") or 0)
-                return _understood(response.status, content, index)
+                return _parse_answer(response.status, content, index)
         except aiohttp.ClientConnectorError as error:
             raise NotSent(str(error)) from error
         except (aiohttp.ClientError, TimeoutError):
@@ -140,7 +140,7 @@ class Api:
         raise Refused(f"{method} {path}: no answer within {deadline_s:.0f} s (the last one: {answer})")
 
 
-def _understood(status: int, content: bytes, index: int) -> Answer | None:
+def _parse_answer(status: int, content: bytes, index: int) -> Answer | None:
     """Parse a response; return None if it leaves open whether the request took effect."""
     try:
         body = msgspec.json.decode(content) if content else None
@@ -865,7 +865,7 @@ async def all_events(api: Api, after: int) -> list[Seen]:
     """Fetch the current event history after index `after`. Raises Refused."""
     found: list[Seen] = []
     fresh = "&consistency=linearizable"
-    for _ in range(STEPS_A_PAGE_MAX):
+    for _ in range(PAGES_MAX):
         answer = await api.ask("GET", f"events?after_index={after}&limit={PAGE}{fresh}")
         if not answer.is_ok:
             raise Refused(f"GET events: {answer.status} {answer.body}")
@@ -873,14 +873,14 @@ async def all_events(api: Api, after: int) -> list[Seen]:
         after, fresh = answer.body["last_index"], ""
         if answer.body["next"] is None:
             return found
-    raise Refused(f"more than {STEPS_A_PAGE_MAX} pages of events")
+    raise Refused(f"more than {PAGES_MAX} pages of events")
 
 
 async def all_tasks(api: Api, task_type: str) -> dict[str, dict[str, Any]]:
     """Fetch the current status and idempotency_key of the run's tasks, by id. Raises Refused."""
     found: dict[str, dict[str, Any]] = {}
     path = f"tasks?task_type={task_type}&limit={PAGE}&consistency=linearizable"
-    for _ in range(STEPS_A_PAGE_MAX):
+    for _ in range(PAGES_MAX):
         answer = await api.ask("GET", path)
         if not answer.is_ok:
             raise Refused(f"GET tasks: {answer.status} {answer.body}")
@@ -889,4 +889,4 @@ async def all_tasks(api: Api, task_type: str) -> dict[str, dict[str, Any]]:
         if answer.body["next"] is None:
             return found
         path = answer.body["next"].partition("/api/v1/")[2]
-    raise Refused(f"more than {STEPS_A_PAGE_MAX} pages of tasks")
+    raise Refused(f"more than {PAGES_MAX} pages of tasks")

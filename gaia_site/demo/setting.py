@@ -93,7 +93,7 @@ def prepare(known: dict[str, Any], *, url: str) -> dict[str, Any]:
     `known` is the previous content, whose passwords and keys are kept if they still work.
     """
     with transaction.atomic():
-        _spare_others()
+        _refuse_existing_users()
         logins = {name: _login(name, known) for name in LOGINS}
         users = {user.username: user for user in User.objects.filter(username__in=logins)}
         school, _ = School.objects.get_or_create(name=SCHOOL, defaults={"time_zone": "UTC"})
@@ -124,7 +124,7 @@ def as_shell_variables(content: dict[str, Any]) -> str:
     return "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
 
 
-def _spare_others() -> None:
+def _refuse_existing_users() -> None:
     """Raise NotOurs rather than take over a real user, whose password the demo would reset and print."""
     if ApiKey.objects.filter(name__startswith=KEY_MARK).exists():
         return  # the demo was set up in this database before
@@ -165,14 +165,14 @@ def _classroom(school: School, name: str, teacher: User, pupils: tuple[str, ...]
 def _key(name: str, owner: User, scopes: list[Scope], known: dict[str, Any]) -> str:
     """Return the secret of the key `name`: the known one if it still works, otherwise a replacement."""
     secret = known.get("keys", {}).get(name, "")
-    if secret and _opens(secret, owner):
+    if secret and _is_valid_key(secret, owner):
         return str(secret)
     ApiKey.objects.filter(name=KEY_MARK + name, revoked_at=None).update(revoked_at=timezone.now())
     _, secret = issue_key(name=KEY_MARK + name, owner=owner, scopes=[str(scope) for scope in scopes])
     return secret
 
 
-def _opens(secret: str, owner: User) -> bool:
+def _is_valid_key(secret: str, owner: User) -> bool:
     try:
         return principal_of(secret).user == owner
     except Problem:

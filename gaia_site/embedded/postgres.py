@@ -171,24 +171,24 @@ class Postgres:
             return None
         if len(lines) < 3 or not lines[0].strip().lstrip("-").isdecimal():
             # Left by an interrupted start. PostgreSQL never starts while an empty lock file exists.
-            self._forget_lock()
+            self._remove_lock()
             return None
         pid = abs(int(lines[0]))
         if not processes.is_alive(pid):
-            self._forget_the_dead()
+            self._remove_lock_after_crash()
             return None
         if processes.executable(pid) is None:
             return None  # another user's process, so PostgreSQL ignores the lock file
         if not self._is_ours(pid, lines):
             # The pid has been reused. If that process has the same user, PostgreSQL would refuse to start.
-            self._forget_lock()
+            self._remove_lock()
             return None
         if not processes.end(pid, (STOP_SIGNAL, 30), (signal.SIGQUIT, 10), (signal.SIGKILL, 5)):
             message = f"Could not stop the PostgreSQL (pid {pid}) that an earlier run left on {self.data}."
             raise EmbeddedServerError(message)
         return pid
 
-    def _forget_the_dead(self) -> None:
+    def _remove_lock_after_crash(self) -> None:
         """Remove a dead server's lock files, once its children have noticed its death and exited.
 
         An unreaped (zombie) server still has its pid, so PostgreSQL would take the files as live and refuse
@@ -198,9 +198,9 @@ class Postgres:
         while processes.any_works_in(self.data.resolve()) and time.monotonic() < deadline:
             time.sleep(0.02)
         if not processes.any_works_in(self.data.resolve()):
-            self._forget_lock()
+            self._remove_lock()
 
-    def _forget_lock(self) -> None:
+    def _remove_lock(self) -> None:
         (self.data / "postmaster.pid").unlink(missing_ok=True)
         (self.sockets / ".s.PGSQL.5432.lock").unlink(missing_ok=True)
 
