@@ -1,1 +1,1 @@
-"""A person's own login: password and second factor, and the pages on which they are looked after."""
+"""A user's own account: password, second factor, and the pages that manage them."""

@@ -1,4 +1,4 @@
-"""People in the admin: invitations, the way out for one who has lost their second factor, and for a stolen account."""
+"""The user admin, with actions to invite users, remove a lost second factor and lock out a stolen account."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from gaia_site.row_page import RowPage
 
 
 class PersonForm(UserChangeForm):
-    """Django writes all that the page showed: one that was opened before would give back a right that was taken."""
+    """The user form with optimistic locking. Django saves every field, so a stale page could restore a revoked right."""
 
     opened = forms.CharField(required=False, widget=forms.HiddenInput)
 
@@ -38,7 +38,7 @@ class PersonForm(UserChangeForm):
         self.initial["opened"] = hashlib.sha256(repr(shown).encode()).hexdigest()
 
     def clean(self) -> dict[str, Any]:
-        """The person is still as the page showed them."""
+        """Reject the form if the user has changed since the page was opened."""
         if self.cleaned_data.get("opened") not in ("", self.initial["opened"]):
             raise forms.ValidationError(
                 "Nothing was saved: this person has been changed since. Open the page anew."
@@ -47,7 +47,7 @@ class PersonForm(UserChangeForm):
 
 
 class PersonAdmin(RowPage, UserAdmin):
-    """Django's own, with the second factor."""
+    """Django's user admin, plus the second factor and account actions."""
 
     form = PersonForm
     readonly_fields = ("last_login",)
@@ -55,44 +55,48 @@ class PersonAdmin(RowPage, UserAdmin):
     actions = ("invite", "remove_second_factor", "lock_out")
 
     def get_fieldsets(self, request: HttpRequest, obj: User | None = None) -> list[Any]:
-        """With the form's hidden field, for those who may save."""
+        """Add the form's hidden `opened` field for users who may save."""
         (title, first), *others = super().get_fieldsets(request, obj)
         hidden = ["opened"] if obj and self.has_change_permission(request, obj) else []
         return [(title, {**first, "fields": [*first["fields"], *hidden]}), *others]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[User]:
-        """Each with whether they have one."""
+        """Annotate each user with whether they have a second factor."""
         theirs = SecondFactor.objects.filter(user=OuterRef("pk"))
         return super().get_queryset(request).annotate(has_factor=Exists(theirs))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> User | None:
-        """Held until it is saved: Django writes the whole row, and would bring back a password or *Active*."""
+        """Lock the user's row on POST. Django saves the whole row, which could restore an old password or *Active*."""
         user = super().get_object(request, object_id, from_field)
         if user is not None and request.method == "POST":
             with still_signed_in(request) if user == request.user else held(user):
-                return super().get_object(request, object_id, from_field)  # None: deleted meanwhile
+                return super().get_object(request, object_id, from_field)  # None if deleted meanwhile
         return user
 
     def actions_for(self, request: HttpRequest, user: User) -> list[str]:
-        """None of them is for oneself."""
+        """Return the actions that apply to `user`. None applies to one's own account."""
         fits = {"invite": user.is_active, "remove_second_factor": user.has_factor, "lock_out": True}
         return [action for action in self.actions if fits[action] and user != request.user]
 
     @transaction.atomic
     def user_change_password(self, request: HttpRequest, id: str, form_url: str = "") -> HttpResponse:  # noqa: A002
-        """In one transaction, as the other forms are."""
+        """Run Django's password form in a transaction, like the other admin forms."""
         return super().user_change_password(request, id, form_url)
 
     @admin.display(description="second factor", ordering="has_factor")
     def second_factor_state(self, user: User) -> str:
-        """In a word."""
+        """Return "on" or "off"."""
         return "on" if user.has_factor else "off"
 
     @admin.action(description="Invite: links with which they choose a password", permissions=["change"])
     def invite(self, request: HttpRequest, users: QuerySet[User]) -> HttpResponse | None:
-        """A page for one, a table for a mail merge for several. Never oneself, who would need no old password."""
+        """Show one user's invitation link, or download a mail-merge CSV for several.
+
+        Admins cannot invite themselves, which would let them change their password without the old one.
+        """
         is_one = users.count() == 1
-        # After *Select all* no file lies about that opens the accounts in use, or that of an admin who was locked out.
+        # Bulk invitations skip staff and users with a password. Otherwise *Select all* would produce a file
+        # that opens accounts in use, or that of a locked-out admin.
         plain = users.filter(
             password__startswith=UNUSABLE_PASSWORD_PREFIX, is_staff=False, is_superuser=False
         )
@@ -124,7 +128,7 @@ class PersonAdmin(RowPage, UserAdmin):
 
     @admin.action(description="Remove the second factor: for a lost device", permissions=["change"])
     def remove_second_factor(self, request: HttpRequest, users: QuerySet[User]) -> HttpResponse | None:
-        """Asks first. Never one's own, which would go without password and code."""
+        """Remove second factors after confirmation, but never one's own, which requires password and code."""
         rows = list(users.filter(has_factor=True).exclude(pk=request.user.pk))
         if not rows:
             words = "None of these has a second factor that you can remove. Your own is under Second factor."
@@ -138,7 +142,7 @@ class PersonAdmin(RowPage, UserAdmin):
 
     @admin.action(description="Lock out: for a stolen account", permissions=["change"])
     def lock_out(self, request: HttpRequest, users: QuerySet[User]) -> HttpResponse | None:
-        """Asks first. Never oneself, who might be the last to let anybody in."""
+        """Lock users out after confirmation, but never oneself, who might be the last admin."""
         rows = list(users.exclude(pk=request.user.pk))
         if not rows:
             self.message_user(request, "Another admin has to lock you out.", messages.WARNING)

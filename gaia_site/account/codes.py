@@ -1,7 +1,8 @@
-"""The two kinds of code, an app's and those for recovery, and how what makes them is kept. Asks no database.
+"""Generation and verification of TOTP codes and recovery codes, without database access.
 
-An app's secret has to be read again, so it is sealed under `SECRET_KEY`: a copy of the database makes no codes. Of a
-recovery code only a salted hash is kept, without that key: it still opens after the key was changed.
+A TOTP secret must be read back, so it is stored encrypted ("sealed") with `SECRET_KEY`, and a copy of the
+database alone yields no codes. A recovery code is stored as a salted hash that does not involve that key, so
+it still works after the key is changed.
 """
 
 from __future__ import annotations
@@ -21,18 +22,19 @@ SECRET_BYTES = 20  # RFC 4226, section 4
 DIGITS = 6
 DRIFT_STEPS = 1  # RFC 6238, section 5.2: a step is 30 s
 RECOVERY_CODES = 10
-# 80 bits, so a slow hash would protect nothing; and none that is taken for another on paper.
+# 16 characters of this alphabet give 80 bits, so a slow hash would add nothing. It omits look-alike
+# characters.
 RECOVERY_LETTERS = "abcdefghjkmnpqrstvwxyz0123456789"
 RECOVERY_LENGTH = 16
 
 
 def new_sealed_secret() -> str:
-    """A secret for an app, as it is kept."""
+    """Return a new TOTP secret, encrypted for storage."""
     return _seal().encrypt(secrets.token_bytes(SECRET_BYTES)).decode()
 
 
 def secret_of(sealed: str) -> bytes | None:
-    """The secret; None where it was sealed under another `SECRET_KEY`."""
+    """Decrypt a secret, or return None if it was encrypted with a different `SECRET_KEY`."""
     try:
         return _seal().decrypt(sealed)
     except InvalidToken:
@@ -45,7 +47,7 @@ def _seal() -> Fernet:
 
 
 def step_of(code: str, *, sealed: str, now_s: float, after: int = -1) -> int | None:
-    """The time step whose code this is, if it is about now and later than `after`; else None."""
+    """Return the time step of `code` if it is within DRIFT_STEPS of now and later than `after`, else None."""
     digits, secret = _bare(code), secret_of(sealed)
     if secret is None or not (len(digits) == DIGITS and digits.isascii() and digits.isdigit()):
         return None
@@ -55,19 +57,19 @@ def step_of(code: str, *, sealed: str, now_s: float, after: int = -1) -> int | N
 
 
 def as_text(secret: bytes) -> str:
-    """The secret for whoever types it into an app."""
+    """Format the secret for typing into an authenticator app."""
     return " ".join(_fours(base64.b32encode(secret).decode()))
 
 
 def as_picture(secret: bytes, *, name: str) -> str:
-    """The QR code as a `data:` address. Black on white in every theme: not all apps read it the other way round."""
+    """Return the QR code as a `data:` URL. It is black on white in every theme, as some apps cannot scan the inverse."""
     query = urlencode({"secret": base64.b32encode(secret), "issuer": ISSUER})
     address = f"otpauth://totp/{ISSUER}:{quote(name, safe='@')}?{query}"
     return segno.make_qr(address, error="m").svg_data_uri(dark="#000", light="#fff", omitsize=True)
 
 
 def new_recovery_codes() -> list[str]:
-    """A set of them, as they are shown."""
+    """Return a new set of recovery codes, formatted for display."""
     return [
         "-".join(_fours("".join(secrets.choice(RECOVERY_LETTERS) for _ in range(RECOVERY_LENGTH))))
         for _ in range(RECOVERY_CODES)
@@ -75,7 +77,7 @@ def new_recovery_codes() -> list[str]:
 
 
 def digest_of(code: str, *, salt: str) -> str:
-    """What is kept of a recovery code."""
+    """Return the salted hash under which a recovery code is stored."""
     return hashlib.sha256(f"{salt}:{_bare(code)}".encode()).hexdigest()
 
 

@@ -1,4 +1,4 @@
-"""What is done with a password or a second factor. Each change stands in the log and in the person's history in the admin."""
+"""Services for passwords and second factors. Every change is logged and added to the user's admin history."""
 
 from __future__ import annotations
 
@@ -26,25 +26,25 @@ from gaia_site.models import SecondFactor
 
 log = logging.getLogger("gaia.account")
 
-# Of two web processes, at most: beyond that they would not take the same codes either.
+# The maximum clock skew between web processes. With more, they would not accept the same codes either.
 CLOCKS_APART = timedelta(minutes=1)
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """A code did not open. With `wait_s` it was not even looked at: the last wrong one is too recent."""
+    """A rejected code. If `wait_s` is set, it was not even checked, because the last wrong code was too recent."""
 
     wait_s: int = 0
 
 
 def factor_of(user: User) -> SecondFactor | None:
-    """The person's factor, if they have one."""
+    """Return the user's second factor, if any."""
     return SecondFactor.objects.filter(user=user).first()
 
 
 @contextmanager
 def held(user: User) -> Iterator[SecondFactor | None]:
-    """:func:`factor_of` in a transaction during which nobody else uses it, changes it or makes one."""
+    """Lock the user's row in a transaction and yield their factor, so nobody else can use, change or create one."""
     with transaction.atomic():
         User.objects.select_for_update(no_key=True).filter(pk=user.pk).exists()
         yield factor_of(user)
@@ -52,9 +52,10 @@ def held(user: User) -> Iterator[SecondFactor | None]:
 
 @contextmanager
 def still_signed_in(request: HttpRequest) -> Iterator[None]:
-    """:func:`held`, round what would outlast a login that was ended since its request began: a password, a factor, a key.
+    """Lock the user like :func:`held`, and raise SessionInterrupted if the login has ended since the request began.
 
-    Another password, as after a lock-out, ends a login and leaves its row.
+    Use it around changes that would outlast the login, such as a new password, factor or key. The password is
+    compared too, because changing it, as a lock-out does, ends a login without deleting its session row.
     """
     with held(request.user):
         as_it_began = User.objects.filter(pk=request.user.pk, password=request.user.password)
@@ -64,9 +65,10 @@ def still_signed_in(request: HttpRequest) -> Iterator[None]:
 
 
 def enrol(user: User, *, sealed: str, step: int, keeping: str | None = None) -> list[str]:
-    """Make this secret the person's factor, in place of any other, and end all their logins but `keeping`.
+    """Make `sealed` the user's second factor, replacing any other, and end all their logins except `keeping`.
 
-    `step` is that of the code which confirmed it. Returns the recovery codes, which cannot be shown again.
+    `step` is the time step of the code that confirmed it. Return the recovery codes, which cannot be shown
+    again.
     """
     with held(user) as old:
         if old is not None:
@@ -78,7 +80,7 @@ def enrol(user: User, *, sealed: str, step: int, keeping: str | None = None) -> 
 
 
 def renew_recovery_codes(user: User) -> list[str]:
-    """New ones in place of all that are left; none for somebody without a factor."""
+    """Replace the user's recovery codes and return the new ones, or none if the user has no second factor."""
     with held(user) as factor:
         if factor is None:
             return []
@@ -87,7 +89,11 @@ def renew_recovery_codes(user: User) -> list[str]:
 
 
 def remove_factor(user: User, *, by: User | None, keeping: str | None = None) -> bool:
-    """Whether there was one. Ends all logins but `keeping`: a lost device may be signed in. `by` None is a command."""
+    """Remove the user's second factor, and return whether there was one.
+
+    All logins except `keeping` are ended, since a lost device may be signed in. `by` is None for a management
+    command.
+    """
     with held(user) as factor:
         if factor is None:
             return False
@@ -98,13 +104,14 @@ def remove_factor(user: User, *, by: User | None, keeping: str | None = None) ->
 
 
 def spend_code(user: User, code: str) -> Refused | None:
-    """Use up a code of either kind; None where it was right. Each wrong one doubles the wait, from a second on."""
+    """Consume a TOTP or recovery code, returning None if it is valid. Each wrong code doubles a wait of 1 s."""
     with held(user) as factor:
         if factor is None:
             return Refused()
         now = timezone.now()
         is_allowed, why = factor.verify_is_allowed()
-        # A clock that is wrong refuses every code; when it is put right, its time is not waited for.
+        # Ignore a failure dated in the future. A wrong clock rejects every code, and once it is corrected the
+        # user must not have to wait until that date.
         if not is_allowed and factor.throttling_failure_timestamp <= now + CLOCKS_APART:
             return Refused(wait_s=math.ceil((why["locked_until"] - now).total_seconds()))
         step = codes.step_of(code, sealed=factor.sealed_secret, now_s=now.timestamp(), after=factor.last_step)
@@ -125,16 +132,16 @@ def spend_code(user: User, code: str) -> Refused | None:
 
 
 def change_password(user: User, password: str) -> None:
-    """Django ends each login that began with the old one when it is next used."""
+    """Set the password. Django ends each login made with the old one on its next use."""
     user.set_password(password)
     user.save(update_fields=["password"])
     record("password_changed", user, by=user)
 
 
 def lock_out(user: User, *, by: User) -> None:
-    """End all that a thief may have or have made: password, logins, second factor, keys. A new password lets the person in."""
+    """Revoke all that a thief may hold: password, logins, second factor and keys. A new password restores access."""
     with held(user) as factor:
-        user.set_unusable_password()  # ends the logins, as any other password does
+        user.set_unusable_password()  # ends the logins, like any password change
         user.save(update_fields=["password"])
         if factor is not None:
             factor.delete()
@@ -144,11 +151,11 @@ def lock_out(user: User, *, by: User) -> None:
 
 
 def record(event: str, *users: User, by: User | None) -> None:
-    """Tell the log, and each one's history in the admin. `by` None is a command."""
+    """Add `event` to the log and to each user's admin history. `by` is None for a management command."""
     for user in users:
         fields = {"user_id": user.pk, "by_user_id": by.pk if by else None}
         transaction.on_commit(partial(log.info, event, extra=fields))
-    # The admin's history wants somebody for each line.
+    # The admin history requires an acting user, so a command's entry is attributed to the affected user.
     words = event.replace("_", " ").capitalize() + ("." if by else " by a command on the server.")
     LogEntry.objects.log_actions((by or users[0]).pk, users, CHANGE, words)
 
@@ -162,7 +169,7 @@ def _save_with_new_codes(factor: SecondFactor) -> list[str]:
 
 
 def _end_logins(user: User, *, keeping: str | None) -> None:
-    # Django's rows do not say whose they are, so all are read: those of the last eight hours.
+    # Session rows have no user column, so decode all live ones, which are those of the last eight hours.
     live = Session.objects.filter(expire_date__gt=timezone.now()).exclude(pk=keeping or "")
     theirs = [row.pk for row in live.iterator() if row.get_decoded().get(SESSION_KEY) == str(user.pk)]
     Session.objects.filter(pk__in=theirs).delete()

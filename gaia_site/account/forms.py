@@ -1,4 +1,4 @@
-"""The forms in which somebody shows that a login is theirs."""
+"""Forms for codes, re-authentication, new passwords and invitations."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from gaia_site.sign_in import SignInForm
 
 
 def posted(request: HttpRequest) -> QueryDict | None:
-    """What a form is bound to; None while its page is only shown."""
+    """Return the data to bind a form to, or None unless the request is a POST."""
     return request.POST if request.method == "POST" else None
 
 
 def code_field(hint: str, **attributes: Any) -> forms.CharField:
-    """A field for a code."""
+    """Return a form field for a one-time code."""
     attributes |= {"autocomplete": "one-time-code", "autocapitalize": "none", "spellcheck": "false"}
     return forms.CharField(
         label=gettext_lazy("Code"), help_text=hint, max_length=40, widget=forms.TextInput(attributes)
@@ -30,7 +30,7 @@ def code_field(hint: str, **attributes: Any) -> forms.CharField:
 
 
 def words_for(refused: factors.Refused) -> str:
-    """What to tell somebody whose code did not open."""
+    """Return the error message for a rejected code."""
     if not refused.wait_s:
         return _("This code is wrong, or was used before. Try the next one.")
     if refused.wait_s < 120:
@@ -52,13 +52,13 @@ class CodeForm(forms.Form):
 
 
 class FirstCodeForm(forms.Form):
-    """Shows that an app has the new secret."""
+    """The code which proves that the authenticator app has the new secret."""
 
     code = code_field(gettext_lazy("The six digits that the app shows now."), inputmode="numeric")
 
 
 class PasswordAgainForm(SignInForm):
-    """The password of who is signed in. A wrong one counts as at the sign-in: a browser left open is no way round."""
+    """Re-authentication by password. Failures count as at sign-in, so an unattended browser allows no more guesses."""
 
     error_messages: ClassVar = {
         **SignInForm.error_messages,
@@ -66,7 +66,8 @@ class PasswordAgainForm(SignInForm):
     }
 
     def __init__(self, request: HttpRequest) -> None:
-        # In the request itself, whatever it sent: the name also says whether the browser is known, and has tries of its own.
+        # Overwrite the username in the request itself, because the known-browser check and the count of
+        # failures read it from there.
         request.POST = request.POST.copy()
         request.POST["username"] = request.user.get_username()
         super().__init__(request, posted(request))
@@ -74,7 +75,7 @@ class PasswordAgainForm(SignInForm):
 
 
 class BothAgainForm(PasswordAgainForm):
-    """The password, and a code where the person has a factor."""
+    """Re-authentication by password, plus a code if the user has a second factor."""
 
     def __init__(self, request: HttpRequest) -> None:
         super().__init__(request)
@@ -82,7 +83,7 @@ class BothAgainForm(PasswordAgainForm):
             self.fields["code"] = code_field(EITHER_KIND)
 
     def clean(self) -> dict[str, Any]:
-        """A code is looked at only after the right password."""
+        """Check the code, but only if the password is correct."""
         given = super().clean()
         if "code" in given and not self.errors:
             with factors.held(self.request.user):
@@ -94,19 +95,19 @@ class BothAgainForm(PasswordAgainForm):
         return given
 
     def with_code_spent(self) -> None:
-        """What is done in one transaction with that."""
+        """Do nothing. Subclasses override this to act in the transaction that consumes the code."""
 
 
 class NewCodesForm(BothAgainForm):
-    """Has the new recovery codes in `recovery` once it is valid."""
+    """Re-authentication that renews the recovery codes. Once it is valid, they are in `recovery`."""
 
     def with_code_spent(self) -> None:
-        """A failure takes no code: the one that was typed may be the last."""
+        """Renew the codes in the same transaction, so that a failure cannot use up the user's last code."""
         self.recovery = factors.renew_recovery_codes(self.request.user)
 
 
 class NewPasswordFields(SetPasswordMixin, forms.Form):
-    """A new password twice."""
+    """A new password and its confirmation."""
 
     new_password1, new_password2 = SetPasswordMixin.create_password_fields(
         gettext_lazy("New password"), gettext_lazy("New password again")
@@ -117,14 +118,14 @@ class NewPasswordFields(SetPasswordMixin, forms.Form):
     owner: User
 
     def clean(self) -> dict[str, Any] | None:
-        """By the rules that hold in the admin."""
+        """Validate the new password by the same rules as the admin."""
         self.validate_passwords("new_password1", "new_password2")
         self.validate_password_for_user(self.owner, "new_password2")
         return super().clean()
 
 
 class NewPasswordForm(NewPasswordFields, PasswordAgainForm):
-    """The old password, and a new one twice."""
+    """The current password, and a new one with its confirmation."""
 
     error_messages: ClassVar = PasswordAgainForm.error_messages | SetPasswordMixin.error_messages
 
@@ -140,7 +141,7 @@ INVITATION_IS_OVER = gettext_lazy(
 
 
 class InvitationForm(forms.Form):
-    """Finds who is invited."""
+    """An invitation link. Once it is valid, `user` is the invited user."""
 
     code = forms.CharField(
         label=gettext_lazy("Link"),
@@ -150,7 +151,7 @@ class InvitationForm(forms.Form):
     )
 
     def clean_code(self) -> str:
-        """Nothing tells a link that is over from one that never was."""
+        """Look up the invited user. Expired and invalid links get the same error."""
         self.user = invitations.invited(self.cleaned_data["code"])
         if self.user is None:
             raise forms.ValidationError(INVITATION_IS_OVER)
@@ -158,7 +159,7 @@ class InvitationForm(forms.Form):
 
 
 class InvitedPasswordForm(NewPasswordFields):
-    """The password of who is invited; bound once one has been typed."""
+    """The invited user's new password. The form is bound only once a password has been posted."""
 
     def __init__(self, request: HttpRequest, owner: User) -> None:
         super().__init__(request.POST if "new_password1" in request.POST else None)

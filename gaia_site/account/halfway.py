@@ -1,4 +1,7 @@
-"""Between the password and the code. There is no login meanwhile, so nothing that honours one needs to know of this."""
+"""The state between the password step and the code step of a sign-in.
+
+The user is not logged in during it, so code that trusts a login need not know about it.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +20,13 @@ HALFWAY_FOR = timedelta(minutes=5)
 
 
 def begin(request: HttpRequest, user: User) -> bool:
-    """After the right password: whether that has signed them in. If not, their code is awaited."""
+    """Continue after a correct password. Return True if the user is now signed in, False if a code is needed."""
     if HALFWAY in request.session:
-        request.session.flush()  # a login would inherit its early end
+        request.session.flush()  # or the login would inherit its short expiry
     with factors.held(user) as factor:
         if factor is None:
             login(request, user)
-            request.session.save()  # now, so that an enrolment at the same moment finds it and ends it
+            request.session.save()  # save under the lock, so that a concurrent enrolment finds and ends it
             return True
     request.session.flush()
     request.session[HALFWAY] = [user.pk, factor.pk, user.get_session_auth_hash(), user.backend]
@@ -32,7 +35,7 @@ def begin(request: HttpRequest, user: User) -> bool:
 
 
 def awaited(request: HttpRequest) -> User | None:
-    """Whose code is awaited; nobody's once the time is over, or their password or factor is another."""
+    """Return the user whose code is awaited, or None if time is up or their password or factor has changed."""
     if HALFWAY not in request.session:
         return None
     user_id, factor_id, password_mark, backend = request.session[HALFWAY]
@@ -44,12 +47,12 @@ def awaited(request: HttpRequest) -> User | None:
 
 
 def finish(request: HttpRequest, user: User, code: str) -> factors.Refused | None:
-    """Sign them in if the code is right."""
+    """Sign the user in if `code` is valid, or else return the refusal."""
     with factors.held(user):
         refused = factors.spend_code(user, code)
         if refused is None:
             request.session.flush()
             login(request, user)
             request.session[CODE_SHOWN] = True
-            request.session.save()  # as in `begin`, for a removal
+            request.session.save()  # as in `begin`, for a concurrent removal of the factor
         return refused

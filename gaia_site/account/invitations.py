@@ -1,7 +1,8 @@
-"""Links with which people choose their own password, so that no admin has to invent one and know it.
+"""Invitation links that let users choose their own password, so that no admin ever knows it.
 
-Nothing is stored. A code is signed over the passwords of both people, so it ends with either: once it is used, and when
-the invited or the inviter is locked out. It stands in the link's fragment, which browsers send to no server's log.
+Nothing is stored. The code's signature covers the password hashes of the invited user and the inviter, so the
+code expires when either changes: once it is used, or when one of the two is locked out. It goes in the link's
+fragment, which browsers do not send, so it stays out of server logs.
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ from django.contrib.auth.tokens import PasswordResetTokenGenerator
 
 from gaia_site.account import factors
 
-# In what was pasted, which may be the whole link and a full stop: who is invited, by whom, and Django's token.
+# Finds the invited user's id, the inviter's id and Django's token in pasted text, which may be the whole link
+# followed by a full stop.
 _CODE = re.compile(r"(?:\A|#)([0-9]{1,9})-([0-9]{1,9})-([0-9a-z]+-[0-9a-f]+)")
 
 
 class _Tokens(PasswordResetTokenGenerator):
-    """Django's, which also end with a sign-in and after `PASSWORD_RESET_TIMEOUT`."""
+    """Django's reset tokens, tied to the inviter. They also expire on sign-in and after `PASSWORD_RESET_TIMEOUT`."""
 
     def __init__(self, by: User) -> None:
         super().__init__()
@@ -29,14 +31,14 @@ class _Tokens(PasswordResetTokenGenerator):
 
 
 def invite(users: Sequence[User], *, by: User) -> list[str]:
-    """A code for each. Their passwords hold until it is used."""
+    """Return an invitation code for each user. An existing password stays valid until the code is used."""
     factors.record("invited", *users, by=by)
     tokens = _Tokens(by)
     return [f"{user.pk}-{by.pk}-{tokens.make_token(user)}" for user in users]
 
 
 def invited(code: str) -> User | None:
-    """Whose password this code may set; nobody's once the inviter could not set it themselves."""
+    """Return the user whose password `code` may set, or None. The inviter must still be allowed to set it too."""
     found = _CODE.search(code)
     if found is None:
         return None
@@ -48,12 +50,16 @@ def invited(code: str) -> User | None:
 
 
 def accept(user: User, code: str, password: str) -> bool:
-    """Give `user` the password, if the code is still theirs. It signs nobody in: a second factor is asked for as ever."""
-    hashed = make_password(password)  # takes long, and no row is held for it
+    """Set the password if `code` is still valid for `user`, and return whether it was.
+
+    This does not sign the user in, so it does not bypass a second factor.
+    """
+    hashed = make_password(password)  # slow, so do it before locking the row
     with factors.held(user):
         if invited(code) != user:
             return False
         User.objects.filter(pk=user.pk).update(password=hashed)
-        reset(username=user.get_username())  # who forgot the old one has often tried until it was shut
+        # Users who forgot their password have often hit the attempt limit.
+        reset(username=user.get_username())
         factors.record("invitation_accepted", user, by=user)
     return True

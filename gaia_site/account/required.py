@@ -1,7 +1,7 @@
-"""`STAFF_SECOND_FACTOR`: a login of the staff that has shown no code reaches nothing but the way to get one.
+"""Enforcement of `STAFF_SECOND_FACTOR`: a staff login without a code is confined to the set-up pages.
 
-The login itself remembers that it has shown one, so no request asks the database about it. That stays true because
-a factor that goes takes its logins along.
+The session records that a code was entered, so the check needs no query. That flag cannot go stale, because
+removing a factor ends the user's logins.
 """
 
 from __future__ import annotations
@@ -16,22 +16,23 @@ from django.http import HttpRequest, HttpResponse
 from gaia_site.problems import LOAD_ANEW
 
 CODE_SHOWN = "code_shown"
-# The API refuses such a login itself, in its own words, and takes a key that comes beside its cookie.
+# The API is exempt because it rejects such a login with its own error, and accepts a key sent along with the
+# cookie.
 LEFT_OPEN = ("/account/second-factor/", "/admin/logout/", "/sign-out/", "/api/")
 
 
 def is_required_of(user: Any) -> bool:
-    """Whether this person may not do without a second factor."""
+    """Return whether `user` must have a second factor."""
     return settings.GAIA.staff_second_factor and user.is_staff
 
 
 def is_confined(user: Any, session: Any) -> bool:
-    """Whether this login of theirs is good for nothing yet."""
+    """Return whether this login is confined to setting up a second factor."""
     return is_required_of(user) and not session.get(CODE_SHOWN)
 
 
 def confine(get_response: Callable[[HttpRequest], HttpResponse]) -> Callable[[HttpRequest], HttpResponse]:
-    """The middleware for pages. The API and sockets ask :func:`is_confined` in `gaia_site.keys`."""
+    """Build the middleware that confines pages. The API and sockets check :func:`is_confined` in `gaia_site.keys`."""
 
     def answer(request: HttpRequest) -> HttpResponse:
         if request.path_info.startswith(LEFT_OPEN) or not is_confined(request.user, request.session):

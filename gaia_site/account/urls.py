@@ -1,4 +1,4 @@
-"""Addresses of a person's own login. They are there also where the teachers' pages are not."""
+"""The account pages' URLs, which exist even if the teacher dashboard is disabled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The second step of the sign-in, and the pages on which a person sets their second factor and password."""
+"""The code step of the sign-in, and the pages where users manage their second factor and password."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def own_page(view: View) -> View:
 @never_cache
 @sensitive_post_parameters()
 def code(request: HttpRequest) -> HttpResponse:
-    """The second step of both sign-in pages."""
-    if request.user.is_authenticated:  # in another tab
+    """Ask for the code, as the second step of both sign-in pages."""
+    if request.user.is_authenticated:  # signed in from another tab
         return HttpResponseRedirect(_onward(request) or _home(request))
     user = halfway.awaited(request)
     if user is None:
@@ -68,25 +68,25 @@ def code(request: HttpRequest) -> HttpResponse:
 
 @own_page
 def overview(request: HttpRequest) -> HttpResponse:
-    """Whether there is a factor, and what can be done about it."""
+    """Show whether the user has a second factor, and the available actions."""
     return _page(request, "overview", factor=factors.factor_of(request.user))
 
 
 @own_page
 def set_up(request: HttpRequest) -> HttpResponse:
-    """Ask who it is, then offer a secret. A factor that is there holds until the new one is confirmed."""
+    """Re-authenticate, then offer a new secret. An existing factor stays valid until the new one is confirmed."""
     form = BothAgainForm(request)
     if not form.is_valid():
         return _page(request, "set_up", form=form)
     with factors.still_signed_in(request):
-        request.session.cycle_key()  # whoever has a copy of the cookie does not get to see the secret
+        request.session.cycle_key()  # so that a stolen copy of the cookie cannot see the secret
     request.session[OFFER] = [codes.new_sealed_secret(), time.time()]
     return redirect_to_login(_onward(request), "account:scan")
 
 
 @own_page
 def scan(request: HttpRequest) -> HttpResponse:
-    """Show the offered secret; its first code makes it the factor."""
+    """Show the offered secret, and enrol it once the user enters a valid code."""
     sealed, offered_s = request.session.get(OFFER, ("", 0))
     secret = codes.secret_of(sealed)
     if secret is None or time.time() - offered_s > OFFERED_FOR_S:
@@ -110,7 +110,7 @@ def scan(request: HttpRequest) -> HttpResponse:
 
 @own_page
 def new_codes(request: HttpRequest) -> HttpResponse:
-    """New recovery codes. They are in this answer and in no message, cookie or log."""
+    """Issue new recovery codes. They appear only in this response, never in a message, cookie or log."""
     form = NewCodesForm(request)
     if "code" not in form.fields:
         return redirect("account:second-factor")
@@ -121,7 +121,7 @@ def new_codes(request: HttpRequest) -> HttpResponse:
 
 @own_page
 def turn_off(request: HttpRequest) -> HttpResponse:
-    """Back to the password alone, for those who may."""
+    """Remove the user's second factor, unless they are required to have one."""
     form = BothAgainForm(request)
     if "code" not in form.fields or is_required_of(request.user):
         return redirect("account:second-factor")
@@ -136,7 +136,7 @@ def turn_off(request: HttpRequest) -> HttpResponse:
 
 @own_page
 def password(request: HttpRequest) -> HttpResponse:
-    """A new password; this login alone goes on."""
+    """Change the password, ending all the user's logins except this one."""
     form = NewPasswordForm(request)
     if not form.is_valid():
         return _page(request, "password", form=form)
@@ -151,7 +151,7 @@ def password(request: HttpRequest) -> HttpResponse:
 @never_cache
 @sensitive_post_parameters()
 def invitation(request: HttpRequest) -> HttpResponse:
-    """Take a link's code, then a password for whom it invites."""
+    """Validate an invitation code, then let the invited user choose a password."""
     shown = InvitationForm(posted(request))
     if not shown.is_valid():
         return _page(request, "invitation", form=shown, sign_in_url=settings.LOGIN_URL)
@@ -162,7 +162,7 @@ def invitation(request: HttpRequest) -> HttpResponse:
     if not invitations.accept(user, code, form.cleaned_data["new_password1"]):
         shown.add_error("code", INVITATION_IS_OVER)
         return _page(request, "invitation", form=shown, sign_in_url=settings.LOGIN_URL)
-    logout(request)  # or at a shared computer "Sign in" would lead into the session of who was there before
+    logout(request)  # or, on a shared computer, "Sign in" would lead into the previous user's login
     return _page(request, "invited", name=user.get_username(), sign_in_url=settings.LOGIN_URL)
 
 
@@ -177,7 +177,7 @@ def _page(request: HttpRequest, template: str, **context: Any) -> HttpResponse:
 
 
 def _onward(request: HttpRequest) -> str:
-    """Where the person wanted to go, if that is a page of ours; else empty."""
+    """Return the `next` URL if it is on this site, else ""."""
     wanted = request.GET.get("next", "")
     if url_has_allowed_host_and_scheme(wanted, {request.get_host()}, require_https=request.is_secure()):
         return wanted
@@ -190,5 +190,5 @@ def _home(request: HttpRequest) -> str:
 
 
 def _host(request: HttpRequest) -> str:
-    """Tells two sites apart in an app. Without the port: a colon ends the issuer there."""
+    """Return the host that labels this site in an authenticator app, without the port: a colon ends the issuer."""
     return split_domain_port(request.get_host())[0]
