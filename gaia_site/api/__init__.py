@@ -1,1 +1,1 @@
-"""What every call of the API shares: the endpoint class, parsers, addresses, schema and documentation."""
+"""What all API calls share: the endpoint base class, parsers, URL routing, schema and documentation."""

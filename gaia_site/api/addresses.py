@@ -1,4 +1,4 @@
-"""Addresses of the API: each works with and without a slash at its end, and the schema shows one."""
+"""API URL patterns, which match with or without a trailing slash but appear only once in the schema."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from rest_framework.views import APIView
 
 
 class LenientRoute(RoutePattern):
-    """Django's route, which minds neither one slash at its end nor a UUID in capitals, as some languages write it."""
+    """A route that also accepts a trailing slash, and upper-case UUIDs as some languages format them."""
 
     def match(self, path: str) -> Any:
-        """As Django's. Where there is a UUID there is no name, which capitals would matter to."""
+        """Match `path`. Lower-casing it is safe, because no route with a UUID also has a case-sensitive name."""
         path = path.removesuffix("/")
         has_uuid = any(isinstance(one, UUIDConverter) for one in self.converters.values())
         return super().match(path.lower() if has_uuid else path)
 
 
 def address(route: str, view: type[APIView]) -> URLPattern:
-    """`django.urls.path` for an endpoint class, indifferent to a final slash."""
+    """Like `django.urls.path` for an endpoint class, with an optional trailing slash."""
     return URLPattern(LenientRoute(route, is_endpoint=True), view.as_view())

@@ -1,4 +1,4 @@
-"""The schema at /api/schema, and a page that explains it without scripts or anything from elsewhere."""
+"""The OpenAPI document at /api/schema, and a reference page that needs no scripts or external resources."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ INTEGER_COLUMN_MOST = 2**31 - 1
 
 @cache
 def schema() -> dict[str, Any]:
-    """The OpenAPI 3.1 document as plain data; made once a process, for it follows from the code alone."""
+    """Return the OpenAPI 3.1 document as plain data. It depends only on the code, so it is cached."""
     made = SchemaGenerator().get_schema(request=None, public=True)
     made["info"]["description"] = DESCRIPTION
     made["tags"] = [{"name": name, "description": about} for name, about in NOUNS.items()]
@@ -41,7 +41,7 @@ class SchemaView(View):
     """The document as JSON, or as YAML with `?format=yaml`."""
 
     def get(self, request: HttpRequest) -> HttpResponse:
-        """200 for everybody: it holds nothing but what these pages say."""
+        """Return the document. It is public, as it contains nothing beyond the documentation."""
         is_yaml = request.GET.get("format") == "yaml"
         kind = "application/yaml" if is_yaml else "application/vnd.oai.openapi+json; charset=utf-8"
         return HttpResponse(_encoded(is_yaml=is_yaml), content_type=kind)
@@ -49,7 +49,7 @@ class SchemaView(View):
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """One line of a body, an answer or a list of parameters; `objects` are the names of those that it may hold."""
+    """A row in a table of fields or parameters. `objects` names the object types that it may contain."""
 
     name: str
     kind: str
@@ -61,7 +61,7 @@ class Field:
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """An object that fields hold."""
+    """A named object type that fields refer to."""
 
     name: str
     about: str
@@ -70,7 +70,7 @@ class Shape:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One status an operation answers."""
+    """One response of an operation."""
 
     status: str
     about: str
@@ -96,7 +96,7 @@ class Operation:
 
 @dataclass(slots=True)
 class Section:
-    """The calls of one noun."""
+    """The operations under one tag."""
 
     name: str
     about: str
@@ -104,7 +104,7 @@ class Section:
 
 
 def sections(document: Mapping[str, Any]) -> list[Section]:
-    """The document by noun, in the order of its tags."""
+    """Group the document's operations by tag, in the order of its tags."""
     found = {tag["name"]: Section(tag["name"], tag["description"]) for tag in document["tags"]}
     for path, item in document["paths"].items():
         for verb in VERBS:
@@ -114,7 +114,7 @@ def sections(document: Mapping[str, Any]) -> list[Section]:
 
 
 def shapes(document: Mapping[str, Any], shown: list[Section]) -> list[Shape]:
-    """The objects that these sections link to, and those that they link to in turn, by name."""
+    """Return the object types that the sections link to, directly or indirectly, sorted by name."""
     calls = [call for section in shown for call in section.operations]
     wanted = [name for call in calls for name in call.body_objects]
     for call in calls:
@@ -151,12 +151,15 @@ def _operation(document: Mapping[str, Any], path: str, verb: str, said: Mapping[
 
 
 def _content(said: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The shape of a body or an answer in its first media type."""
+    """Return the schema of a request body or response, for its first media type."""
     return next(iter(said.get("content", {}).values()), {}).get("schema", {})
 
 
 def _answer(document: Mapping[str, Any], status: str, said: Mapping[str, Any]) -> Answer:
-    """A success shows the fields of its first form and names the others; an error only names its object."""
+    """Describe a response. A success lists its first alternative's fields and names the others.
+
+    An error only names its object type.
+    """
     shape = _content(said)
     about = said.get("description") or _resolved(document, shape).get("description", "")
     if not status.startswith("2"):
@@ -167,14 +170,14 @@ def _answer(document: Mapping[str, Any], status: str, said: Mapping[str, Any]) -
 
 
 def _fields(document: Mapping[str, Any], shape: Mapping[str, Any]) -> Iterator[Field]:
-    """The top fields of an object, of a list's items, or of the first alternative."""
+    """Yield the top-level fields of an object, of a list's items, or of the first alternative."""
     shape = _resolved(document, shape)
     for name, inner in shape.get("properties", {}).items():
         yield _field(document, name, inner, is_required=name in shape.get("required", []))
 
 
 def _field(document: Mapping[str, Any], name: str, shape: Mapping[str, Any], *, is_required: bool) -> Field:
-    """Without a description of its own it has that of its enumeration or object."""
+    """Describe a field. If it has no description, use that of its enumeration or object type."""
     return Field(
         name,
         _kind(document, shape),
@@ -186,7 +189,7 @@ def _field(document: Mapping[str, Any], name: str, shape: Mapping[str, Any], *, 
 
 
 def _objects(document: Mapping[str, Any], shape: Mapping[str, Any]) -> tuple[str, ...]:
-    """The names of the objects that a value may be, or be a list or a map of."""
+    """Return the names of the object types that a value may be, directly or as a list or map of them."""
     if "$ref" in shape:
         name = shape["$ref"].rpartition("/")[2]
         named = document["components"]["schemas"][name]
@@ -210,7 +213,7 @@ def _resolved(document: Mapping[str, Any], shape: Mapping[str, Any]) -> Mapping[
 
 
 def _kind(document: Mapping[str, Any], shape: Mapping[str, Any]) -> str:
-    """A type in a word or two."""
+    """Describe a type in a few words."""
     if "$ref" in shape:
         return _kind(document, document["components"]["schemas"][shape["$ref"].rpartition("/")[2]])
     if "enum" in shape:
@@ -227,7 +230,7 @@ def _kind(document: Mapping[str, Any], shape: Mapping[str, Any]) -> str:
 
 
 def _bounds(shape: Mapping[str, Any]) -> str:
-    """The range of a number or the length of a text; nothing of what only a column's width limits."""
+    """Describe a number's range or a string's length, omitting a range that only reflects a column's width."""
     if "minimum" in shape and shape.get("maximum", INTEGER_COLUMN_MOST) < INTEGER_COLUMN_MOST:
         return f", {shape['minimum']:,.10g} to {shape['maximum']:,.10g}"
     return f", up to {shape['maxLength']:,} characters" if "maxLength" in shape else ""
@@ -243,8 +246,8 @@ def _page() -> str:
 
 
 class DocumentationView(View):
-    """A page for people: every call with its parameters, body and answers."""
+    """The HTML reference of every call, with its parameters, body and responses."""
 
     def get(self, request: HttpRequest) -> HttpResponse:
-        """The page, the same for everybody and made once: it takes a fifth of a second."""
+        """Return the page. It is the same for everyone and takes 0.2 s to render, so it is cached."""
         return HttpResponse(_page())

@@ -1,7 +1,7 @@
-"""The class behind every call of the API that Django serves.
+"""The base class of every API call that Django serves.
 
-An endpoint names its scopes and has one method a verb. Here, once for all: who calls, how often, with
-which Idempotency-Key, from which page; and what every answer carries.
+An endpoint declares its scopes and has one method per HTTP verb. The base class handles authentication, rate
+limits, Idempotency-Key, CORS and the common response headers.
 """
 
 from __future__ import annotations
@@ -28,30 +28,31 @@ from gaia_site.problems import Problem, invalid
 
 UNSAFE = frozenset({"POST", "PUT", "PATCH", "DELETE"})
 UNKNOWN_NAMED_MOST = 20
-"""Of the unknown fields of one object. A body may have half a million, whose errors would take a gigabyte."""
+"""Maximum unknown fields reported per object. A body may have half a million, whose errors would take a gigabyte."""
 
 
 class _Replay(Exception):
-    """Carries the first answer past the method that would work again."""
+    """Raised to skip the view method and return the stored response instead."""
 
     def __init__(self, answer: HttpResponse) -> None:
         self.answer = answer
 
 
 class StrictSerializer(serializers.Serializer):
-    """A JSON object of a request. It refuses fields it does not know, so that a misspelt option never passes silently.
+    """A JSON object in a request. Unknown fields are rejected, so that a misspelt option never passes silently.
 
-    Each field judges its own value and raises DRF's ValidationError; `validate` judges them together. Neither a field's
-    `source` nor a method `validate_<field>` counts.
+    Each field validates its own value and raises DRF's ValidationError, and `validate` checks them together.
+    A field's `source` and `validate_<field>` methods are ignored.
     """
 
     def to_internal_value(self, data: Any) -> Any:
-        """Tells everything that is wrong at once, unknown names first: they explain what is missing.
+        """Validate `data` and report all errors at once, unknown fields first, as they often explain missing ones.
 
-        A field that was left out is not asked: most are, and DRF's way to their defaults was a fifth of a whole enqueue.
+        Omitted optional fields bypass DRF. Most fields are omitted, and DRF's handling of defaults would take
+        a fifth of an enqueue.
         """
         if not isinstance(data, Mapping):
-            return super().to_internal_value(data)  # which refuses it
+            return super().to_internal_value(data)  # which rejects it
         value: dict[str, Any] = {}
         errors: dict[str, Any] = {} if data.keys() <= self._known.keys() else self._unknown(data)
         for name, field in self._known.items():
@@ -67,7 +68,7 @@ class StrictSerializer(serializers.Serializer):
         return value
 
     def run_validators(self, value: Any) -> None:
-        """DRF goes through all fields for these, also where there are none."""
+        """Skip this step if there are no validators, since DRF would still iterate over all fields."""
         if self.validators:
             super().run_validators(value)
 
@@ -83,16 +84,16 @@ class StrictSerializer(serializers.Serializer):
 
 
 class Endpoint(APIView):
-    """One address of the API.
+    """The view for one API path.
 
-    `scopes`: verb to the scopes of which a caller needs one.
-    `is_open_to_pages`: browsers of other origins may call it, with a key that lists their origin.
-    `is_idempotent`: False where POST changes nothing.
-    `writes_rows_alone`: its changes are rows that no command of the replicated log stands for; with an Idempotency-Key
-    they and the answer are one transaction.
+    - `scopes`: for each HTTP verb, the scopes of which the caller needs at least one.
+    - `is_open_to_pages`: cross-origin pages may call it, with a key that lists their origin.
+    - `is_idempotent`: whether writes honour Idempotency-Key. False if POST changes nothing.
+    - `writes_rows_alone`: it writes rows directly, not through the replicated log. With an Idempotency-Key,
+      the rows and the stored response are committed in one transaction.
     """
 
-    permission_classes: ClassVar[Sequence[Any]] = ()  # the scopes decide
+    permission_classes: ClassVar[Sequence[Any]] = ()  # `scopes` is used instead
     scopes: ClassVar[Mapping[str, Sequence[str]]] = {}
     is_open_to_pages: ClassVar[bool] = False
     is_idempotent: ClassVar[bool] = True
@@ -101,29 +102,29 @@ class Endpoint(APIView):
     _started: idempotency.Started | None = None
     _allowance: throttling.Allowance | None = None
 
-    # What a method may ask ----------------------------------------------------------------------
+    # Helpers for view methods -------------------------------------------------------------------
 
     @property
     def caller(self) -> Principal:
-        """Who calls."""
+        """The authenticated caller."""
         return self.request.auth
 
     @cached_property
     def command_id(self) -> bytes:
-        """The id (16 bytes) of the command this request stands for in the replicated log."""
+        """The 16-byte id of this request's command in the replicated log."""
         attempt = self._attempt()
         return attempt.request_id if attempt else idempotency.new_request_id()
 
     def only(self, *parameters: str) -> None:
-        """Refuses query parameters other than these."""
+        """Reject any query parameter that is not in `parameters`."""
         check_parameters(self.request.query_params, parameters)
 
     def body(self, serializer: type[serializers.Serializer]) -> Any:
-        """The validated body: an object. One left out counts as empty."""
+        """Return the validated body, which must be an object. A missing body counts as an empty object."""
         return the_one(serializer).run_validation(_object(self.request.data))
 
     def items(self) -> list[Any] | None:
-        """The body as a batch; None where it is a single object. Raises payload-too-large."""
+        """Return the body if it is a batch (a list), else None. Raises `payload-too-large`."""
         data = self.request.data
         if not isinstance(data, list):
             return None
@@ -133,14 +134,14 @@ class Endpoint(APIView):
     # DRF's hooks --------------------------------------------------------------------------------
 
     def check_permissions(self, request: Request) -> None:
-        """Counts the call, refused or not, and demands a scope of this verb. HEAD is a GET without its body."""
+        """Count the call against the rate limit, then require a scope for its verb. HEAD is treated as GET."""
         if not isinstance(request.auth, Principal):
             raise Problem("not-authenticated", "Send Authorization: Bearer <api key>, or sign in.")
         self._count("pupil" if self.caller.is_pupil else "default", self.caller.subject)
         request.auth.demand(*self.scopes["GET" if request.method == "HEAD" else request.method])
 
     def initial(self, request: Request, *args: Any, **kwargs: Any) -> None:
-        """Before the method: caller, rate, scope, page of origin, a pupil's turn, and whether the answer is known."""
+        """Check credentials, rate, scope and origin, serialize a student's requests, and replay a stored response."""
         if request.method not in self.allowed_methods:
             return  # DRF answers 405
         try:
@@ -159,14 +160,14 @@ class Endpoint(APIView):
             self._begin(request)
 
     def options(self, request: Request, *args: Any, **kwargs: Any) -> HttpResponseBase:
-        """A browser's question before it sends; asked without credentials."""
+        """Answer a CORS preflight or other OPTIONS request, which needs no credentials."""
         headers = {"Allow": ", ".join(self.allowed_methods)}
         if self.is_open_to_pages:
             headers |= cors.preflight_headers(request.headers.get("Origin"), self.allowed_methods)
         return HttpResponse(status=204, headers=headers)
 
     def dispatch(self, request: Any, *args: Any, **kwargs: Any) -> HttpResponseBase:
-        """OPTIONS needs no caller; everything else goes DRF's way."""
+        """Answer OPTIONS without authentication, and dispatch everything else through DRF."""
         if request.method == "OPTIONS":
             self.request = request
             return self.options(request)
@@ -174,7 +175,7 @@ class Endpoint(APIView):
             return super().dispatch(request, *args, **kwargs)
 
     def handle_exception(self, exc: Exception) -> HttpResponseBase:
-        """A known answer is an answer; the rest becomes a problem in :mod:`gaia_site.problems`."""
+        """Return a replayed response as is. Other exceptions become problems in :mod:`gaia_site.problems`."""
         if isinstance(exc, _Replay):
             return exc.answer
         return super().handle_exception(exc)
@@ -182,13 +183,13 @@ class Endpoint(APIView):
     def finalize_response(
         self, request: Request, response: HttpResponseBase, *args: Any, **kwargs: Any
     ) -> HttpResponseBase:
-        """After the method: headers, and the answer kept for repetitions."""
+        """Add the common headers, and store the response if the request has an Idempotency-Key."""
         response = super().finalize_response(request, response, *args, **kwargs)
         if self._allowance is not None:
             for name, value in self._allowance.headers.items():
                 response.headers.setdefault(name, value)
         response.headers.setdefault("Cache-Control", "no-store")
-        # Not `request.auth`, which would judge a refused credential anew and raise.
+        # Not `request.auth`, which would authenticate a rejected credential again and raise.
         caller = getattr(request, "_auth", None)
         if self.is_open_to_pages and isinstance(caller, Principal):
             for name, value in cors.headers(caller, request.headers.get("Origin")).items():
@@ -200,7 +201,7 @@ class Endpoint(APIView):
             self._keep(self._started, response)
         return response
 
-    # Ours ---------------------------------------------------------------------------------------
+    # Internals ----------------------------------------------------------------------------------
 
     def _count(self, policy: str, subject: str) -> None:
         self._allowance = throttling.take(policy, subject)
@@ -210,7 +211,7 @@ class Endpoint(APIView):
         key = idempotency.read_key(self.request.headers)
         if key is None:
             return None
-        data = self.request.data  # parsed here, so that a bad body is refused before anything is kept
+        data = self.request.data  # parse now, so that a bad body is rejected before anything is stored
         body = getattr(self.request, "json_bytes", b"") if data is not None else b""
         return idempotency.Attempt(
             caller=self.caller.subject,
@@ -230,7 +231,7 @@ class Endpoint(APIView):
         self._started = begun
         if self.writes_rows_alone:
             verb = request.method.lower()
-            # DRF calls next what it finds under the verb's name.
+            # DRF looks up the handler by the verb's name next, so wrap it there.
             setattr(self, verb, partial(self._answer_with_rows, begun, getattr(self, verb)))
 
     def _answer_with_rows(
@@ -251,7 +252,8 @@ class Endpoint(APIView):
 
     def _keep(self, started: idempotency.Started, response: HttpResponseBase) -> None:
         if isinstance(response, Response):
-            response.render()  # Django would later, but not for a client that has hung up and will ask again
+            # Render now. Django would later, but not for a client that has disconnected and will retry.
+            response.render()
         if isinstance(response, HttpResponse):
             idempotency.finish(started, response)
         else:
@@ -266,8 +268,8 @@ def _object(data: Any) -> Any:
 
 @cache
 def the_one(serializer: type[serializers.Serializer]) -> serializers.Serializer:
-    """One for all requests: to make its fields takes several times as long as to use them.
+    """Return one shared instance of `serializer`, since building its fields costs several times more than using them.
 
-    So it knows no request, and its messages stay in the language of the first.
+    The instance therefore has no request context, and its messages stay in the first request's language.
     """
     return serializer()

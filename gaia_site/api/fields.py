@@ -1,4 +1,4 @@
-"""Fields and filters of the API: a value comes as what it is, and what it may be is named where it is not."""
+"""Strict serializer fields and filters, which do not coerce types and say what is allowed in their errors."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rest_framework.validators import ProhibitSurrogateCharactersValidator
 
 
 class _NoSurrogates(ProhibitSurrogateCharactersValidator):
-    """DRF's looks at each letter in Python."""
+    """DRF's validator with a shortcut for ASCII, since it checks each character in Python."""
 
     def __call__(self, value: str) -> None:
         if not value.isascii():
@@ -20,41 +20,41 @@ class _NoSurrogates(ProhibitSurrogateCharactersValidator):
 
 
 class StrictCharField(serializers.CharField):
-    """Text that must come as text: numbers and booleans are not converted, spaces not trimmed."""
+    """A string field that neither converts numbers and booleans nor trims whitespace."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(trim_whitespace=False, **options)
         self.validators[self.validators.index(ProhibitSurrogateCharactersValidator())] = _NoSurrogates()
 
     def to_internal_value(self, data: Any) -> str:
-        """The text as it came."""
+        """Reject anything but a string."""
         if not isinstance(data, str):
             self.fail("invalid")
         return super().to_internal_value(data)
 
 
 class StrictIntegerField(serializers.IntegerField):
-    """A whole number that must come as a JSON number."""
+    """An integer that must be sent as a JSON number."""
 
     def to_internal_value(self, data: Any) -> int:
-        """Refuses text, booleans and fractions."""
+        """Reject strings, booleans and fractions."""
         if isinstance(data, bool) or not isinstance(data, int | float) or data != data // 1:
             self.fail("invalid")
         return super().to_internal_value(int(data))
 
 
 class BoundedListField(serializers.ListField):
-    """A list that is refused for its length before its items are judged: a body may have half a million."""
+    """A list whose length is checked before its items, of which a body may have half a million."""
 
     def run_child_validation(self, data: list[Any]) -> list[Any]:
-        """The items as their field has them."""
+        """Check the length, then validate the items."""
         if len(data) > self.max_length:
             self.fail("max_length", max_length=self.max_length)
         return super().run_child_validation(data)
 
 
 def choices_filter(choices: type[TextChoices], **options: Any) -> ChoiceFilter:
-    """Equality with one of the values; another value is a validation error that names them."""
+    """Return an equality filter for `choices`, whose validation error lists the allowed values."""
     known = ", ".join(choices.values)
     return ChoiceFilter(
         choices=choices.choices, error_messages={"invalid_choice": f"Must be one of {known}."}, **options
@@ -62,13 +62,13 @@ def choices_filter(choices: type[TextChoices], **options: Any) -> ChoiceFilter:
 
 
 class WholeNumberFilter(NumberFilter):
-    """A filter by a whole number; its parent takes fractions too."""
+    """An integer filter. Its base class also accepts fractions."""
 
     field_class = forms.IntegerField
 
 
 class Flag(TypedChoiceFilter):
-    """`true` or `false`, also as `1` and `0`; anything else is a validation error."""
+    """A boolean filter that accepts only `true`, `false`, `1` and `0`."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(

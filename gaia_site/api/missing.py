@@ -1,4 +1,4 @@
-"""The answer at addresses of the API that do not exist, the same with and without debug pages."""
+"""The response for unknown API paths, which is the same whether or not DEBUG is on."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ from gaia_site import problems
 
 @csrf_exempt
 def nothing_here(request: HttpRequest) -> HttpResponse:
-    """404 as a problem, whatever the method."""
+    """Return a 404 problem for any method."""
     return problems.response(problems.nothing_here(), request.path)

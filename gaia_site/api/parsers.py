@@ -1,4 +1,4 @@
-"""The one JSON parser and the one JSON renderer of the API."""
+"""The API's JSON parser, JSON renderer and content negotiation."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from gaia_site.throttling import Portion
 
 
 class StrictJSONParser(BaseParser):
-    """`application/json`, gzip or not, within the limits of :mod:`gaia_site.bodies`.
+    """A parser for `application/json`, optionally gzipped, within the limits of :mod:`gaia_site.bodies`.
 
-    Leaves the bytes as they were before compression in `request.json_bytes`: idempotency compares them.
+    It leaves the decompressed bytes in `request.json_bytes`, for the idempotency check to compare.
     """
 
     media_type = "application/json"
@@ -28,7 +28,7 @@ class StrictJSONParser(BaseParser):
     def parse(
         self, stream: IO[bytes], media_type: str | None, parser_context: Mapping[str, Any] | None
     ) -> Any:
-        """The decoded value."""
+        """Read and decode the body, charging it to a student's `Portion` if one sent it."""
         request = (parser_context or {})["request"]
         body = read(stream, request)
         if pupil := _pupil_of(request):
@@ -38,7 +38,7 @@ class StrictJSONParser(BaseParser):
 
 
 def read(stream: IO[bytes], request: Request) -> bytes:
-    """The inflated body; never reads more than the limit and one byte."""
+    """Return the decompressed body, reading at most one byte more than the limit."""
     check_declared_size(request.META.get("CONTENT_LENGTH"))
     raw = stream.read(LIMIT_BYTES + 1)
     body = inflate(raw, request.META.get("HTTP_CONTENT_ENCODING", ""))
@@ -58,7 +58,7 @@ def _plain(value: Any) -> Any:
 
 
 class FastJSONRenderer(BaseRenderer):
-    """Compact UTF-8 JSON; times as RFC 3339 with Z."""
+    """A renderer for compact UTF-8 JSON, with times in RFC 3339 and `Z` for UTC."""
 
     media_type = "application/json"
     format = "json"
@@ -70,22 +70,22 @@ class FastJSONRenderer(BaseRenderer):
         accepted_media_type: str | None = None,
         renderer_context: Mapping[str, Any] | None = None,
     ) -> bytes:
-        """The bytes; an empty body where there is nothing to say."""
+        """Encode `data`, or return an empty body for a 204."""
         if data is None and (renderer_context or {})["response"].status_code == 204:
             return b""
         return msgspec.json.encode(data, enc_hook=_plain)
 
 
 class JSONWhateverIsAccepted(BaseContentNegotiation):
-    """Answers are JSON; a client that asks for something else gets JSON rather than a riddle."""
+    """Content negotiation that ignores Accept and always responds with JSON, instead of a puzzling 406."""
 
     def select_parser(self, request: Request, parsers: list[BaseParser]) -> BaseParser | None:
-        """The parser of the body's media type; a body without one is JSON."""
+        """Return the parser for the body's media type, assuming JSON if none is declared."""
         declared = (request.content_type or "application/json").partition(";")[0].strip().lower()
         return next((parser for parser in parsers if parser.media_type == declared), None)
 
     def select_renderer(
         self, request: Request, renderers: list[BaseRenderer], format_suffix: str | None = None
     ) -> tuple[BaseRenderer, str]:
-        """The first renderer."""
+        """Return the first renderer."""
         return renderers[0], renderers[0].media_type

@@ -1,4 +1,4 @@
-"""Which calls are answered in front of Django; a part that is switched off has none."""
+"""The registry of fast-path routes (see `gaia_site.hot`)."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ from usability.api import hot as usability
 
 
 def hot_routes() -> tuple[Route, ...]:
-    """All of them."""
+    """Return the routes of both halves. A disabled part has none."""
     return (*coordination.routes(), *usability.routes())

@@ -1,4 +1,4 @@
-"""Rows in the API's answers."""
+"""Fast serialization of model rows for API responses."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ _PLAIN = (
 
 
 class RowSerializer(serializers.ModelSerializer):
-    """Shows a row, and leaves plain columns to the renderer: it writes the same JSON as their fields, which take
-    many times as long. So `data` holds times and UUIDs, not their texts.
+    """A ModelSerializer that passes plain columns straight to the renderer.
+
+    The JSON is the same as from DRF's fields, which are many times slower. As a result, `data` holds
+    datetimes and UUIDs rather than strings.
     """
 
     def to_representation(self, row: Model) -> dict[str, Any]:
-        """All fields in their order; none is left out. All requests share them, so none knows of a context."""
+        """Return every field, in order. All requests share the field objects, so they have no context."""
         layout = _layout_of(type(self))
         shown = layout.blank.copy()
         shown.update(zip(layout.columns, layout.read(row), strict=True))
@@ -45,8 +47,12 @@ class RowSerializer(serializers.ModelSerializer):
 
 
 class _Layout(NamedTuple):
-    """`columns`: the fields that stand for one column, which `read` takes from a row at once; of a relation it is the key.
-    `others`: those that are not plain, and have to be asked unless their column is null.
+    """The precomputed plan for serializing a row.
+
+    - `columns`: the fields that map to a single column (for a relation, its key). `read` gets them all at
+      once.
+    - `moments`: the plain datetime fields, which are converted to UTC.
+    - `others`: the fields that are not plain, and go through DRF unless their column is null.
     """
 
     blank: dict[str, Any]

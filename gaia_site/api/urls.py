@@ -1,4 +1,4 @@
-"""Everything under /api/: the calls of version 1, the schema and the page that explains it."""
+"""The URLs under /api/: version 1, the schema and the reference page."""
 
 from __future__ import annotations
 
