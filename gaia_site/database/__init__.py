@@ -1,1 +1,1 @@
-"""Django's backend for PostgreSQL, with connections that do not wait for ever."""
+"""Django's PostgreSQL backend, extended so that connections never wait forever for an unresponsive server."""

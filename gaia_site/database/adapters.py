@@ -1,4 +1,4 @@
-"""Quicker ways for two kinds of values that psycopg and Django convert by regular expressions. The values are the same."""
+"""Faster, equivalent adapters for two types that psycopg and Django convert with regular expressions."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from psycopg.types.array import ListBinaryDumper, ListDumper
 
 
 class MomentLoader(BaseTzLoader):
-    """Reads a `timestamptz` in C: most of our rows have several."""
+    """A `timestamptz` loader that uses Python's C parser. Most of our rows have several such columns."""
 
     timezone = dt.UTC
 
     def load(self, data: Buffer) -> dt.datetime:
-        """What is not ISO 8601, such as `infinity`, is left to Django's and has its error."""
+        """Parse ISO 8601, and leave anything else, such as `infinity`, to Django's loader and its error."""
         try:
             return dt.datetime.fromisoformat(str(data, "ascii")).astimezone(dt.UTC)
         except ValueError:
@@ -26,13 +26,14 @@ class MomentLoader(BaseTzLoader):
 
 
 class ArrayDumper(ListDumper):
-    """Sends an array of jsonb in binary, as `bulk_create` makes one of each such column.
+    """A list dumper that sends jsonb arrays in binary. `bulk_create` sends one for each jsonb column.
 
-    In text each quotation mark is escaped by a call of its own, which takes five times as long as to write the JSON.
+    The text format escapes each quotation mark in a separate call, which takes five times as long as encoding
+    the JSON.
     """
 
     def upgrade(self, obj: list[Any], format: PyFormat) -> Dumper:  # noqa: A002  psycopg's name
-        """The dumper for a list of such items."""
+        """Return the dumper for the items of `obj`, switching to binary for jsonb."""
         dumper = super().upgrade(obj, format)
         if format is PyFormat.AUTO and dumper.oid == types["jsonb"].array_oid:
             return ListBinaryDumper(self.cls, self.connection).upgrade(obj, PyFormat.BINARY)
@@ -40,6 +41,6 @@ class ArrayDumper(ListDumper):
 
 
 def register(adapters: AdaptersMap) -> None:
-    """Have a connection use them."""
+    """Register both adapters with a connection."""
     adapters.register_loader("timestamptz", MomentLoader)
     adapters.register_dumper(list, ArrayDumper)

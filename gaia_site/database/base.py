@@ -1,4 +1,4 @@
-"""The backend itself, in the module where Django looks for it."""
+"""The backend's `DatabaseWrapper`, in the module where Django looks for it."""
 
 from __future__ import annotations
 
@@ -16,34 +16,35 @@ from gaia_site.database.watched import Silence
 from gaia_site.env import WrongSetting
 
 PARAMETERS_MOST = 65_535
-"""Of one statement: PostgreSQL's protocol counts them in 16 bits."""
+"""Maximum parameters per statement. PostgreSQL's protocol counts them in 16 bits."""
 
 
 class Cursor(base.ServerBindingCursor):
-    """Takes any number of parameters, as Django's does by default: `__in` makes one of each value."""
+    """A server-side binding cursor without a parameter limit, like Django's default. `__in` uses one per value."""
 
     def execute(self, query: Any, params: Any = None, **options: Any) -> Any:
-        """Too many are written into the statement. libpq would refuse it with the error of an outage."""
+        """Execute `query`, inlining the parameters if there are too many. libpq's error would look like an outage."""
         if params is not None and len(params) > PARAMETERS_MOST:
             query, params = psycopg.ClientCursor(self.connection).mogrify(query, params), None
         return super().execute(query, params, **options)
 
 
 class DatabaseWrapper(base.DatabaseWrapper):
-    """Django's own, but nobody waits for the pool while PostgreSQL is known to be away.
+    """Django's wrapper, except that it fails fast instead of waiting for the pool while PostgreSQL is down.
 
-    A request asks several times, and sockets and hot calls queue for a few threads: their waits would add up.
+    Those waits would add up: a request connects several times, and sockets and the fast path queue for a few
+    threads.
     """
 
     def get_connection_params(self) -> dict[str, Any]:
-        """Django's, with our cursor."""
+        """Return Django's parameters, with our cursor class."""
         return super().get_connection_params() | {"cursor_factory": Cursor}
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
-        """One of the pool. Raises psycopg.OperationalError."""
+        """Borrow a connection from the pool. Raises psycopg.OperationalError."""
         lookout = lookout_of(conn_params)
         if lookout.sight.away_since_s is not None:
-            lookout.look()  # it does so still, unless its thread has failed
+            lookout.look()  # it is already probing, unless its thread has died
             raise Silence("PostgreSQL does not answer")
         try:
             return self._working(conn_params) if self.pool else super().get_new_connection(conn_params)
@@ -52,9 +53,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
             raise
 
     def _working(self, conn_params: dict[str, Any]) -> Any:
-        """The first of the pool that answers: a restart, or a limit on idle sessions, ends all of them at once.
+        """Return the first pooled connection that works. A restart or idle timeout kills all of them at once.
 
-        The pool's own check sleeps 1, 2 and 4 s between them, and gives up at the fourth.
+        The pool's own check would sleep 1, 2 and 4 s between connections, and give up at the fourth.
         """
         until_s = time.monotonic() + self.pool.timeout
         while True:
@@ -69,7 +70,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
                 return connection
 
     def prepare_database(self) -> None:
-        """What `migrate` begins with. Raises WrongSetting where some names and texts could not be stored."""
+        """Raise WrongSetting unless the database's encoding is UTF-8. `migrate` calls this first."""
         self.ensure_connection()
         encoding = self.connection.info.parameter_status("server_encoding")
         if encoding != "UTF8":
@@ -79,19 +80,19 @@ class DatabaseWrapper(base.DatabaseWrapper):
             )
 
     def chunked_cursor(self) -> Any:
-        """The cursor of `iterator()`, and so of every form's choices: at the server only within a transaction.
+        """Return the cursor for `iterator()`, which form choices use too. It is server-side only in a transaction.
 
-        Behind a pooler the next transaction has another connection, which does not know it.
+        Behind a pooler, the next transaction may get another connection, where the cursor does not exist.
         """
         if not self.in_atomic_block:
             return self.cursor()
         cursor = super().chunked_cursor()
-        # Its end is a statement too, and the one whose errors Django leaves psycopg's: nobody would know them for an outage.
+        # Closing is a statement too, but Django does not wrap its errors, so an outage would go unrecognized.
         cursor.close = self.wrap_database_errors(cursor.close)
         return cursor
 
     def _configure_connection(self, connection: Any) -> bool:
-        """Once for each new connection; whether there is something to commit."""
+        """Set up a new connection, and return whether there is something to commit."""
         super()._configure_connection(connection)
         adapters.register(connection.adapters)
         connection.execute(SET_UP, prepare=False)

@@ -1,4 +1,7 @@
-"""Whether PostgreSQL answers at all, and for whom it works: asked by a new connection where the others are silent."""
+"""A probe that opens a fresh connection to see whether PostgreSQL is up and which of its backends are busy.
+
+It runs when pooled connections go silent, to tell a slow statement from a dead server or a lost connection.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,11 @@ from psycopg.abc import RV, PQGen
 log = logging.getLogger("gaia.database")
 
 LOOK_TIMEOUT_S = 5
-"""To connect, and again for the answer."""
+"""The timeout for connecting, and again for the query."""
 PAUSE_S = 0.1
-"""Between two looks at a server that is away: so long after it is back it is still taken for away."""
+"""The pause between probes of a server that is down, and so the delay in noticing that it is back."""
 
-# Who has just finished still counts: that answer is on its way.
+# A backend that has only just gone idle still counts as busy, because its reply may be in transit.
 _AT_WORK = (
     "SELECT pg_backend_pid(), ARRAY(SELECT pid FROM pg_stat_activity"
     " WHERE (state LIKE 'idle%' AND state_change < now() - interval '2 s') IS NOT TRUE)"
@@ -32,9 +35,10 @@ _AT_WORK = (
 
 @dataclass(frozen=True, slots=True)
 class Sight:
-    """What one look found; times are monotonic.
+    """The result of one probe. Times are monotonic.
 
-    `away_since_s` None: the server answered. `at_work`: its processes that have a statement, None where it did not tell.
+    `away_since_s` is None if the server responded. `at_work` holds the pids of the backends that are running
+    a statement, or None if that is unknown.
     """
 
     began_s: float
@@ -43,7 +47,7 @@ class Sight:
 
 
 class Lookout:
-    """Of one server. It looks when it is asked to, and then until the server answers; `sight` is the last look's."""
+    """The prober of one server. It probes on request, then until the server responds. `sight` is the last result."""
 
     def __init__(self, parameters: Mapping[str, Any]) -> None:
         self.sight = Sight(-math.inf)
@@ -51,7 +55,7 @@ class Lookout:
         self._looking = threading.Lock()
 
     def look(self) -> None:
-        """Begin to, unless a look is under way. It does not block: the event loop asks too."""
+        """Start probing, unless that is under way. It never blocks, because the event loop calls it too."""
         if not self._looking.locked():
             threading.Thread(target=self._look_until_answered, name="gaia-lookout", daemon=True).start()
 
@@ -70,7 +74,8 @@ class Lookout:
         began_s = time.monotonic()
         parameters = {**self._parameters, "connect_timeout": LOOK_TIMEOUT_S}
         try:
-            socket.socket().close()  # libpq would not say that we have no file to spare
+            # Detects running out of file descriptors, which libpq would not report as such.
+            socket.socket().close()
             connection = _Brief.connect(autocommit=True, **parameters)
         except (psycopg.Error, OSError) as error:
             if _is_ours(error):
@@ -89,29 +94,31 @@ def _at_work(connection: _Brief) -> frozenset[int] | None:
     try:
         ((own_pid, pids),) = connection.execute(_AT_WORK)
     except psycopg.Error:
-        # A full pooler lets it wait. Each statement given up for that would leave a process behind, waiting for its lock.
+        # Report "unknown", not "down": a full pooler makes this query wait. Abandoning statements for that
+        # would leave a backend behind for each, still waiting for its lock.
         return None
-    # A pooler tells its clients numbers of its own making.
+    # A pooler gives its clients made-up pids, which cannot be compared with the server's.
     return frozenset(pids) if own_pid == connection.info.backend_pid else None
 
 
 def _is_ours(error: Exception) -> bool:
-    """Whether the server was not even asked, for want of its address or of a socket: connections that are there work."""
+    """Return whether the failure was local (name resolution, no socket), so existing connections still work."""
     if not isinstance(error, psycopg.Error):
         return True
     return error.pgconn is None and not isinstance(error, psycopg.errors.ConnectionTimeout)
 
 
 def _is_refusal(error: Exception) -> bool:
-    """Whether it is the server's own word, such as "too many clients": then it is there.
+    """Return whether the server itself sent the error, such as "too many clients", which proves that it is up.
 
-    A connection that failed has no SQLSTATE. But libpq puts two blanks after a server's severity, in any language.
+    A failed connection has no SQLSTATE, but libpq puts two spaces after a server's severity in every
+    language.
     """
     return ":  " in str(error)
 
 
 def lookout_of(parameters: Mapping[str, Any]) -> Lookout:
-    """This process's one for the server that Django connects to with these; libpq's own among them are text."""
+    """Return this process's lookout for a server. Of Django's `parameters`, only the strings are libpq's."""
     return _lookout_of(frozenset(one for one in parameters.items() if isinstance(one[1], str)))
 
 

@@ -1,4 +1,4 @@
-"""For the few statements for which PostgreSQL, left to itself, may choose a bad plan."""
+"""Planner controls for the few statements for which PostgreSQL may choose a bad plan."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -8,7 +8,7 @@ from django.db import connection, transaction
 
 @contextmanager
 def planned_anew() -> Iterator[None]:
-    """Within it no statement of this thread is prepared, so each is planned for its values."""
+    """Disable prepared statements on this thread's connection, so each statement is planned for its values."""
     connection.ensure_connection()
     own = connection.connection
     threshold, own.prepare_threshold = own.prepare_threshold, None
@@ -20,7 +20,7 @@ def planned_anew() -> Iterator[None]:
 
 @contextmanager
 def along_btrees() -> Iterator[None]:
-    """A transaction in which rows are read in the order of an index wherever there is one, whatever the statistics say."""
+    """Open a transaction with sequential and bitmap scans disabled, so rows are read in index order if possible."""
     allow = "SELECT set_config('enable_seqscan', %(so)s, true), set_config('enable_bitmapscan', %(so)s, true)"
     goes_on = connection.in_atomic_block
     with transaction.atomic(savepoint=False), connection.cursor() as cursor:

@@ -1,7 +1,8 @@
-"""A connection that waits as long as PostgreSQL works on its statement, and no longer.
+"""A connection that waits for as long as PostgreSQL is working on its statement, and no longer.
 
-No deadline tells a migration from a server that stands still; `statement_timeout` is kept by that very server, and TCP's
-keepalives are answered by its host or a proxy. So a connection that hears nothing has the lookout ask.
+No fixed timeout can tell a long migration from a stalled server. `statement_timeout` is enforced by that same
+server, and TCP keepalives are answered by its host or a proxy. So a connection that receives nothing has the
+`Lookout` probe the server.
 """
 
 from __future__ import annotations
@@ -23,32 +24,33 @@ log = logging.getLogger("gaia.database")
 DISK_FULL = Counter("gaia_database_disk_full_total", "Statements for which PostgreSQL had no room")
 
 SILENT_S = 2.0
-"""After so long without a byte the server is looked at, and as often from then on."""
+"""How long a connection may receive nothing before the server is probed, and the interval between probes."""
 LOST_S = 5.0
-"""A statement that the server does not have after so long will not arrive, nor will the answer to one that it had."""
+"""If the backend is not busy after this much silence, the statement or its reply is presumed lost."""
 
 
 class Silence(psycopg.OperationalError):
-    """PostgreSQL does not answer. What was sent to it may have been done, or may still be."""
+    """PostgreSQL is not responding. What was sent may have been executed, or may still be."""
 
 
 class WatchedConnection(psycopg.Connection):
-    """The connections of Django's pool."""
+    """The connection class of Django's pool, which detects an unresponsive server."""
 
     patience_s: ClassVar[float] = 25.0
-    """How long the server may be away before a statement is given up: as long as TCP waits for a host that vanished."""
+    """How long the server may be down before a statement is abandoned. Equal to our TCP timeout for a vanished host.
+    """
 
     _lookout: Lookout
 
     @classmethod
     def connect(cls, conninfo: str = "", **parameters: Any) -> Self:
-        """As psycopg's."""
+        """Connect, and attach the server's lookout."""
         connection = super().connect(conninfo, **parameters)
-        connection._lookout = lookout_of(parameters)  # noqa: SLF001  of this very class
+        connection._lookout = lookout_of(parameters)  # noqa: SLF001  our own class
         return connection
 
     def wait(self, gen: PQGen[RV], *args: Any, **kwargs: Any) -> RV:
-        """Where psycopg waits, for whatever it is. Raises Silence, and the connection is then broken."""
+        """Run any blocking psycopg operation under watch. Raises Silence, which leaves the connection closed."""
         try:
             with self.left_if_unfit():
                 return super().wait(self.watched(gen), *args, **kwargs)
@@ -58,28 +60,30 @@ class WatchedConnection(psycopg.Connection):
 
     @contextmanager
     def left_if_unfit(self) -> Iterator[None]:
-        """A refusal that this connection would get again and again, and the next one may not, is as good as an outage.
+        """Close the connection and report an outage for errors that only a new connection can get past.
 
-        After a failover the next may find a server that takes writes; after a migration it prepares its statements anew.
+        After a failover, a new connection may reach a writable server. After a migration, it prepares its
+        statements afresh.
         """
         try:
             yield
         except psycopg.errors.DiskFull:
-            DISK_FULL.inc()  # here, for every statement passes; the connection is as good as any
+            # Counted here because every statement passes through. The connection itself is fine.
+            DISK_FULL.inc()
             raise
         except psycopg.errors.ReadOnlySqlTransaction as error:
-            log.error("database_read_only")  # noqa: TRY400  whoever gets the error has its traceback
+            log.error("database_read_only")  # noqa: TRY400  the caller gets the traceback
             self.pgconn.finish()
             raise psycopg.OperationalError("PostgreSQL is read-only") from error
         except psycopg.errors.FeatureNotSupported as error:
-            if error.diag.source_function != "RevalidateCachedQuery":  # its words depend on the language
+            if error.diag.source_function != "RevalidateCachedQuery":  # the message is localized
                 raise
             log.warning("database_plan_outdated")
             self.pgconn.finish()
             raise psycopg.OperationalError("the type of a column has changed") from error
 
     def watched(self, exchange: PQGen[RV]) -> PQGen[RV]:
-        """The same exchange, which raises Silence. Whoever waits for it wakes it now and then with nothing ready."""
+        """Wrap `exchange` to raise Silence. The caller must resume it periodically, even when nothing is ready."""
         try:
             wanted = next(exchange)
             heard_s = time.monotonic()
