@@ -1,7 +1,7 @@
-"""Traces of web's requests, by OpenTelemetry. Nothing of this is loaded or in any call's way unless they are wanted.
+"""Optional OpenTelemetry tracing of web requests. Unless it is enabled, none of it is imported or called.
 
-A span says only what stands in our code (a route, a table, a command's name) and numbers. No text of a caller's gets
-into one, nor an exception's message, which may quote it.
+Spans contain only numbers and names from our code (a route, a table, a command). They never contain a
+caller's text, or an exception's message, which might quote it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from gaia_site.hot import Application
 
 
 def traced(application: Application) -> Application:
-    """The same HTTP application, whose requests are spans. Raises WrongSetting where the packages are missing."""
+    """Wrap an HTTP application to trace its requests. Raises WrongSetting if the packages are not installed."""
     try:
         from gaia_site.tracing import export, server, waits  # noqa: PLC0415
     except ModuleNotFoundError as error:

@@ -1,4 +1,4 @@
-"""How spans leave: in batches, by a thread of the SDK, which reads the standard OTEL_* variables itself."""
+"""Span export, batched by a thread of the SDK, which reads the standard OTEL_* variables itself."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import Tracer
 
 LAST_SPANS_S = 1.0
-"""How long a process that ends waits for its collector. The SDK would for half a minute."""
+"""How long an exiting process waits for the collector. The SDK would wait for half a minute."""
 
 
 def start() -> Tracer:
-    """Our tracer. Its provider is not the global one: libraries would add spans of their own, with whatever they like."""
+    """Start exporting and return our tracer.
+
+    The provider is not made global, because libraries would then add spans with arbitrary content.
+    """
     resource = Resource.create()
     if str(resource.attributes[SERVICE_NAME]).startswith("unknown_service"):
         resource = resource.merge(Resource({SERVICE_NAME: "gaia-web"}))
@@ -27,7 +30,10 @@ def start() -> Tracer:
 
 
 def _shut_down_at_exit(provider: TracerProvider) -> None:
-    """By a thread that can be left behind. It begins now: Python 3.12 begins none at its end."""
+    """Shut the provider down at exit, in a daemon thread that can be abandoned.
+
+    The thread starts now, because Python 3.12 cannot start one during shutdown.
+    """
     ending = threading.Event()
 
     def shut_down() -> None:

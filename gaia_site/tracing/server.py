@@ -1,6 +1,7 @@
-"""One span a request, hot or not, named by its route.
+"""One span per request, on the fast path or not, named after its route.
 
-Not OpenTelemetry's ASGI middleware, which notes the whole address, the client and exceptions' messages.
+OpenTelemetry's ASGI middleware is not used, because it records the full URL, the client and exception
+messages.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ _VARIABLE = re.compile(r"\(\?P<(\w+)>[^)]*\)|<(?:\w+:)?(\w+)>")
 
 
 class Traced:
-    """ASGI application in front of another, for HTTP; behind `Drain`, whose request id it notes."""
+    """ASGI middleware that traces HTTP requests. It must run inside `Drain`, whose request id it records."""
 
     def __init__(self, application: Application, tracer: Tracer) -> None:
         self._application = application
         self._tracer = tracer
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serves one request."""
+        """Serve one request."""
         method = scope["method"] if scope["method"] in HTTPMethod.__members__ else "_OTHER"
         span = self._tracer.start_span(method, _parent(scope), SpanKind.SERVER)
         _request.set((self._tracer, span))
@@ -62,7 +63,7 @@ class Traced:
 
 
 def begin_child(name: str) -> Span | None:
-    """A span within the running request; None where there is none, or it is over or not sampled."""
+    """Start a child span of the current request. Return None if there is none, or it has ended or is unsampled."""
     request = _request.get()
     if request is None or not request[1].is_recording():
         return None
@@ -71,7 +72,7 @@ def begin_child(name: str) -> Span | None:
 
 
 def end(span: Span, failure: BaseException | None) -> None:
-    """Of a failure it tells the class alone."""
+    """End `span`, recording only the class of any `failure`."""
     if failure is not None:
         span.set_attribute("error.type", type(failure).__name__)
         span.set_status(StatusCode.ERROR)
@@ -79,13 +80,13 @@ def end(span: Span, failure: BaseException | None) -> None:
 
 
 def _parent(scope: Scope) -> Context:
-    """By `traceparent` alone: `tracestate` is free text, and would be exported."""
+    """Extract the parent from `traceparent` only. `tracestate` is free text, and would be exported."""
     said = dict(scope["headers"]).get(b"traceparent", b"").decode("latin-1")
     return TraceContextTextMapPropagator().extract({"traceparent": said})
 
 
 def _route_of(path: str) -> str | None:
-    """Such as `/api/v1/tasks/{task_id}`. Django knows the hot addresses too, so both ways have one name."""
+    """Return the route, such as `/api/v1/tasks/{task_id}`. Fast-path calls have Django URLs too, and use those."""
     try:
         route = resolve(path).route
     except Resolver404:

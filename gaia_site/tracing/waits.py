@@ -1,7 +1,7 @@
-"""Spans for what a request waits for: statements, folded work, a node.
+"""Child spans for what a request waits for: SQL statements, batched (`Folded`) work, and Raft nodes.
 
-They are put round the calls from outside, as OpenTelemetry's instrumentations are, so that those have no line for them.
-What many requests share is one span in each of them, as long as that one waited.
+They are patched in from outside, like OpenTelemetry's own instrumentation, so the traced code needs no
+changes. Work that several requests share gets a span in each, lasting as long as that request waited.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _WORD = re.compile(r"\w+")
 
 
 def instrument() -> None:
-    """Once a process."""
+    """Patch the traced methods. Call this once per process."""
     CursorWrapper.execute = _statement(CursorWrapper.execute)
     CursorWrapper.executemany = _statement(CursorWrapper.executemany)
     Folded.__call__ = _folded(Folded.__call__)
@@ -59,7 +59,7 @@ def _statement(execute: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _summary(sql: str) -> str:
-    """Its verb and the first table it names. Never its text, into which a value may have been written."""
+    """Return the statement's verb and first table, but never its text, which may contain inlined values."""
     words = (found[0] for found in _WORD.finditer(sql))
     verb = next(words, "").upper()
     table = next((word for word in words if word in _tables()), "")
@@ -106,7 +106,7 @@ def _name_of(commands: Sequence[Any]) -> str:
 
 
 def _noted(span: Span, outcomes: Outcomes) -> Outcomes:
-    """With the number that X-Raft-Index tells the client."""
+    """Record the number of commands, and the revision that the client gets as X-Raft-Index."""
     newest = max((outcome.revision for outcome in outcomes), default=0)
     span.set_attributes({"gaia.commands": len(outcomes), "gaia.raft_index": newest})
     return outcomes
