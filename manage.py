@@ -1,5 +1,5 @@
 #!/usr/bin/env python
-"""The command line of the site."""
+"""The entry point for management commands."""
 
 import os
 import signal
@@ -15,5 +15,5 @@ if __name__ == "__main__":
         execute_from_command_line(sys.argv)
     except WrongSetting as error:
         sys.exit(str(error))
-    except KeyboardInterrupt:  # the way to end a replay or a back-test, and no defect
+    except KeyboardInterrupt:  # the normal way to stop a replay or a back-test, so no traceback
         sys.exit(128 + signal.SIGINT)

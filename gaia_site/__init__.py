@@ -1,1 +1,1 @@
-"""The site: settings, addresses, errors, keys, health, and the commands that run it all."""
+"""The Django project: settings, URLs, errors, API keys, health checks and the commands that run it all."""

@@ -1,4 +1,4 @@
-"""API keys in the admin: made here, shown once, revoked here."""
+"""The admin pages that create and revoke API keys, and site-wide admin settings."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from gaia_site.row_page import RowPage
 admin.site.site_title = "GAIA admin"
 apps.get_app_config("axes").verbose_name = "Sign-in attempts"
 admin.site.index_title = "What needs you now"
-# The index and the tabs lead everywhere; a list needs the width for its columns.
+# The index and the tabs already link to everything, and lists need the width for their columns.
 admin.site.enable_nav_sidebar = False
 admin.site.empty_value_display = "–"
 admin.site.unregister(User)
@@ -31,7 +31,7 @@ admin.site.register(User, PersonAdmin)
 
 
 class NamedDateTime(AdminSplitDateTime):
-    """Django's field in two parts, with a name for each."""
+    """Django's split date and time widget, with an accessible label for each part."""
 
     def __init__(self, attrs: dict[str, Any] | None = None) -> None:
         super().__init__(attrs)
@@ -40,7 +40,7 @@ class NamedDateTime(AdminSplitDateTime):
 
 
 class NewKeyForm(forms.ModelForm):
-    """The fields of a new key."""
+    """The form for a new key."""
 
     scopes = forms.MultipleChoiceField(
         choices=[(scope, f"{label} ({scope})") for scope, label in Scope.choices],
@@ -58,15 +58,15 @@ class NewKeyForm(forms.ModelForm):
         widgets: ClassVar = {"expires_at": NamedDateTime}
 
     def clean_owner(self) -> User:
-        """One whose keys open."""
+        """Require an active owner."""
         return active_owner(self.cleaned_data["owner"])
 
     def clean_allowed_origins(self) -> list[str]:
-        """The lines."""
+        """Parse and normalize the origins, one per line."""
         return origins_of(self.cleaned_data["allowed_origins"].split())
 
     def clean_expires_at(self) -> Any:
-        """Not in the past."""
+        """Reject an expiry in the past."""
         expires_at = self.cleaned_data["expires_at"]
         if expires_at is not None and expires_at <= timezone.now():
             raise forms.ValidationError("This is in the past.")
@@ -75,7 +75,7 @@ class NewKeyForm(forms.ModelForm):
 
 @admin.register(ApiKey)
 class ApiKeyAdmin(RowPage):
-    """Who may call the API, and whether they do."""
+    """The API keys, with their owners, scopes and last use."""
 
     form = NewKeyForm
     list_display = (
@@ -98,37 +98,37 @@ class ApiKeyAdmin(RowPage):
     show_full_result_count = False
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """A key is what it was made as: make another, revoke this."""
+        """Forbid editing. To change a key, create a new one and revoke the old."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Revoked keys stay, so that the history can name them."""
+        """Forbid deleting. Revoked keys stay, so that the history can refer to them."""
         return False
 
     def has_revoke_permission(self, request: HttpRequest) -> bool:
-        """Who may make keys may end them."""
+        """Let users who may create keys revoke them."""
         return self.has_add_permission(request)
 
     def get_readonly_fields(self, request: HttpRequest, obj: ApiKey | None = None) -> tuple[str, ...]:
-        """Of one that is there, what has become of it."""
+        """Show the status fields for an existing key."""
         return ("is_alive", "last_used_at", "revoked_at") if obj else ()
 
     def actions_for(self, request: HttpRequest, key: ApiKey) -> list[str]:
-        """It is revoked once."""
+        """Offer to revoke a key that is not revoked yet."""
         return [] if key.revoked_at else ["revoke"]
 
     @admin.display(description="scopes")
     def scope_list(self, key: ApiKey) -> str:
-        """The scopes in a line."""
+        """Return the scopes, separated by commas."""
         return ", ".join(key.scopes)
 
     @admin.display(description="alive", boolean=True)
     def is_alive(self, key: ApiKey) -> bool:
-        """Neither revoked nor expired, and its owner is active."""
+        """Return whether the key is neither revoked nor expired, and its owner is active."""
         return key.is_usable() and key.owner.is_active
 
     def save_model(self, request: HttpRequest, obj: ApiKey, form: Any, change: Any) -> None:
-        """Issues the key; the secret stays in memory until the answer is written."""
+        """Issue the key, and keep its secret on the request for `response_add`."""
         with still_signed_in(request):
             made, secret = issue_key(
                 name=obj.name,
@@ -142,7 +142,7 @@ class ApiKeyAdmin(RowPage):
         request.issued_secret = secret
 
     def response_add(self, request: HttpRequest, obj: ApiKey, post_url_continue: Any = None) -> HttpResponse:
-        """The one page that shows the secret; it goes into no message, cookie or log."""
+        """Render the only page that shows the secret, which never goes into a message, cookie or log."""
         answer = self.page(
             request, "admin/gaia_site/key.html", "The new key", key=obj, secret=request.issued_secret
         )
@@ -151,7 +151,7 @@ class ApiKeyAdmin(RowPage):
 
     @admin.action(description="Revoke: refused everywhere within a second", permissions=["revoke"])
     def revoke(self, request: HttpRequest, keys: QuerySet[ApiKey]) -> HttpResponse | None:
-        """Revoke each that is ticked. The button on a key's page asks first: one slip of the hand would stop a fleet."""
+        """Revoke the selected keys. The button on a key's page asks first, since one misclick could stop a fleet."""
         alive = [key for key in keys if key.revoked_at is None]
         is_on_its_page = "object_id" in request.resolver_match.kwargs
         if alive and is_on_its_page and not request.POST.get("confirmed"):

@@ -1,4 +1,4 @@
-"""Django's admin site, which looks at what an action is asked for before any list does, also Django's own and axes'."""
+"""An admin site that validates input before any admin view sees it, including Django's and django-axes'."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from django.http import HttpRequest, QueryDict
 
 
 def can_hold(field: Field[Any, Any], text: str) -> bool:
-    """Whether rows can be looked for by this text in that field; Django's filters raise where they cannot."""
+    """Return whether `text` is a valid lookup value for `field`. Django's filters raise for an invalid one."""
     try:
         field.to_python(text)
-    except (ValidationError, ValueError):  # the second of a composite key
+    except (ValidationError, ValueError):  # a composite key raises ValueError
         return False
     return "\0" not in text
 
 
 def _check_selection(form: QueryDict, key: Field[Any, Any]) -> None:
-    """To Django a `select_across` of white space, as of nearly any text, means all rows."""
+    """Validate an action's selection. Django reads almost any `select_across`, even a space, as "all rows"."""
     if form.get("select_across", "") not in ("", "0", "1"):
         raise BadRequest("select_across must be 0 or 1")
     if not all(can_hold(key, text) for text in form.getlist(ACTION_CHECKBOX_NAME)):
@@ -31,15 +31,15 @@ def _check_selection(form: QueryDict, key: Field[Any, Any]) -> None:
 
 
 def _without_nul(query: QueryDict) -> QueryDict:
-    """PostgreSQL cannot be asked for NUL. Left out it would widen a filter, so U+FFFD stands for it."""
+    """Replace NUL, which PostgreSQL cannot be queried for, with U+FFFD. Dropping it would widen a filter."""
     return QueryDict(query.urlencode().replace("%00", "%EF%BF%BD"))
 
 
 class AdminSite(admin.AdminSite):
-    """Refuses (400) a selection of rows that none of its pages sends. A search or filter with NUL finds nothing."""
+    """An admin site that answers 400 to a malformed selection, and finds nothing for a search or filter with NUL."""
 
     def admin_view(self, view: Callable[..., Any], cacheable: bool = False) -> Any:  # noqa: FBT001, FBT002
-        """The view for those who may enter; that of a model after a look at the selection."""
+        """Wrap `view` with Django's access check, NUL replacement and, for a ModelAdmin, the selection check."""
         owner = getattr(view, "__self__", None)
 
         @functools.wraps(view)

@@ -1,8 +1,9 @@
-"""Admission control in front of Django: asked for more than it can answer, a web process still answers all that it can.
+"""Admission control in front of Django, which keeps a web process at full throughput under overload.
 
-In Django each request takes a thread. Thousands of them take the interpreter from each other and from the event loop, until
-not even a heartbeat is read. So a few requests have a *seat*, and the others wait without a thread, each *flow* in its turn.
-The terms are those of Kubernetes' API Priority and Fairness (KEP-1040).
+Django uses a thread per request. Thousands of threads would compete with the event loop for the GIL until not
+even a heartbeat is read. So only a few requests run at a time, each holding a *seat*. The rest queue at a
+*gate* without a thread, using up *places*, and are admitted round-robin by *flow* (roughly, by caller). Seats
+and flows are as in Kubernetes' API Priority and Fairness (KEP-1040).
 """
 
 from __future__ import annotations
@@ -26,28 +27,42 @@ from gaia_site.problems import Problem
 from gaia_site.telemetry import REQUESTS_SHED, REQUESTS_WAITING
 
 AREAS = ("api", "xapi", "admin", "sign-in", "static", "healthz", "readyz", "metrics")
-"""By how an address begins; all others are the portal's. Each has its own gate: no teacher waits behind agents, and no
-dashboard behind passwords."""
+"""First path segments that get their own gates. Every other path belongs to the area "portal".
+
+This keeps teachers from queueing behind agents, and dashboards from queueing behind password hashing.
+"""
 AREAS_OF_KEYS = ("api", "xapi")
-"""Elsewhere a key or a pupil's token opens nothing."""
+"""The areas that accept an API key or a student's session token."""
 WAIT_MOST_S = 10.0
 REFUSED_AFTER_S = 5.0
-"""Where there is no room. A client that asks again as soon as it is refused would keep the event loop busy with refusing."""
+"""How long a rejection is delayed when the queue is full.
+
+Without the delay, a client that retries immediately would keep the event loop busy rejecting it.
+"""
 SEATED_MOST_S = 2.0
-"""A request that takes longer goes on without its seat: it may be waiting for a lock in the database."""
+"""How long a request may hold a seat. It then continues without one, as it may be blocked on a database lock."""
 FLOWS_OF_ADDRESS = 8
-"""At one time; further callers there share one. Credentials are not checked yet, and may be made up for each request."""
+"""Maximum concurrent flows per client address. Further callers at that address share one flow.
+
+Credentials are not yet verified, so a client could invent new ones for each request.
+"""
 PLACES = 4_000
 SHARE_OF_FLOW = 1 / 4
-"""Of the places that the other flows leave. So long queues stop growing while there is room for a newcomer, and nobody has to be
-pushed out (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998)."""
+"""The fraction that one flow may take of the places not used by other flows.
+
+Long queues thus stop growing while there is still room for a new flow, and nothing has to be evicted
+(Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998).
+"""
 PLACE_BYTES = 64 * 1024
-"""A request that waits takes one place, and one more for each so many bytes of its body."""
+"""A queued request takes one place, plus one for every this many bytes of its body."""
 
 
 @dataclass(slots=True)
 class _Room:
-    """What is free, of a gate or of one flow's share of it. `threads` also counts requests that have left their seat."""
+    """Capacity: what a gate or flow has free, or what a ticket holds.
+
+    A request that has given up its seat still counts against `threads`.
+    """
 
     seats: int
     threads: int
@@ -60,7 +75,7 @@ _room_of_flow = partial(_Room, seats=3, threads=32, places=PLACES)
 
 @dataclass(slots=True)
 class _Flow:
-    """The requests of one caller."""
+    """The queued requests and remaining capacity of one caller."""
 
     room: _Room = field(default_factory=_room_of_flow)
     waiting: dict[Ticket, None] = field(default_factory=dict)
@@ -68,24 +83,27 @@ class _Flow:
 
 @dataclass(slots=True, eq=False)
 class Ticket:
-    """One request at a gate, and what it holds."""
+    """One request at a gate, and the capacity it holds."""
 
-    flow: tuple[str, Hashable]  # the address, and who there
+    flow: tuple[str, Hashable]  # (client address, caller)
     admitted: asyncio.Future[None]
     held: _Room = field(default_factory=partial(_Room, 0, 0, 0))
 
 
 class Gate:
-    """Seats, given to flows in turn and within each in order of arrival. For the event loop's thread alone."""
+    """A fair queue that grants seats round-robin across flows, and in arrival order within a flow.
+
+    Not thread-safe: use it only from the event loop.
+    """
 
     def __init__(self) -> None:
         self._room = _room_of_gate()
         self._flows: dict[Hashable, _Flow] = {}
-        self._turns: dict[Hashable, _Flow] = {}  # those that wait, the next first
+        self._turns: dict[Hashable, _Flow] = {}  # flows with queued requests, in round-robin order
         self._flows_at: Counter[str] = Counter()
 
     def enter(self, ticket: Ticket, places: int) -> bool:
-        """Seat it, now or later; False where there is no room to wait."""
+        """Queue `ticket`, to be seated now or later. Return False if the queue has no room for it."""
         address = ticket.flow[0]
         if ticket.flow not in self._flows and self._flows_at[address] >= FLOWS_OF_ADDRESS:
             ticket.flow = address, None
@@ -101,13 +119,13 @@ class Gate:
         return True
 
     def stand(self, ticket: Ticket) -> None:
-        """Its seat is free, if it has one; it goes on."""
+        """Release the ticket's seat, if it has one. The request keeps running in its thread."""
         if ticket.held.seats:
             self._hold(ticket, threads=1)
             self._admit()
 
     def leave(self, ticket: Ticket) -> None:
-        """All that it holds is free, if anything."""
+        """Release everything that the ticket holds. Idempotent."""
         if not (ticket.held.places or ticket.held.threads):
             return
         flow = self._flows[ticket.flow]
@@ -135,7 +153,7 @@ class Gate:
             ticket.admitted.set_result(None)
 
     def _hold(self, ticket: Ticket, *, seats: int = 0, threads: int = 0, places: int = 0) -> None:
-        """This, instead of what it held."""
+        """Replace what the ticket holds with these amounts, and adjust the free capacity of gate and flow."""
         for room in (self._room, self._flows[ticket.flow].room):
             room.seats += ticket.held.seats - seats
             room.threads += ticket.held.threads - threads
@@ -144,22 +162,25 @@ class Gate:
 
 
 class _NoRoom(Exception):
-    """A request has found no place to wait."""
+    """The gate's queue has no room for a request."""
 
 
 class Admission:
-    """The ASGI application in front of `django`. Raises the Problem `overloaded` for a request that was not begun."""
+    """ASGI middleware that queues requests for `django`. Raises the Problem `overloaded` to shed one unstarted."""
 
     def __init__(self, django: Application) -> None:
         self._django = django
         self._gates: dict[tuple[str, str], Gate] = defaultdict(Gate)
         for area in (*AREAS, "portal"):
-            # Of a series that begins with its first burst Prometheus sees no increase.
+            # Create each series at zero. Prometheus sees no increase in a series that starts with its first
+            # burst.
             REQUESTS_SHED.labels(area)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """A request counts from the end of its body, before which Django takes no thread, to the head of its answer: a
-        slow client holds nothing.
+        """Serve one request.
+
+        It holds capacity from the end of its body (Django takes no thread earlier) until its response starts,
+        so a slow client holds none.
         """
         loop, area = asyncio.get_running_loop(), _area_of(scope["path"])
         gate = self._gates[area, _proof_of(scope, area)]
@@ -191,7 +212,8 @@ class Admission:
         finally:
             gate.leave(ticket)
             BEFORE_WAITING.reset(before)
-        # Not before Django has let go of the body, and no longer than the client stays: its connection is the only bound.
+        # Delay the rejection. Do it here, after Django has released the body, and stop if the client
+        # disconnects: only the number of open connections bounds how many requests wait here.
         with suppress(TimeoutError):
             async with asyncio.timeout(REFUSED_AFTER_S):
                 await receive()
@@ -199,7 +221,7 @@ class Admission:
 
 
 async def _hangs_up_waiting(ticket: Ticket, receive: Receive, area: str) -> bool:
-    """Wait for its seat; whether the client left before. Raises overloaded."""
+    """Wait for a seat, and return whether the client disconnected first. Raises `overloaded` on timeout."""
     leaving = asyncio.ensure_future(receive())
     try:
         with REQUESTS_WAITING.labels(area).track_inprogress():
@@ -216,7 +238,8 @@ async def _hangs_up_waiting(ticket: Ticket, receive: Receive, area: str) -> bool
 def _shed(area: str) -> Problem:
     REQUESTS_SHED.labels(area).inc()
     detail = "Too many requests are waiting. Nothing of this one was done; ask again."
-    # Thousands who came back each second would leave no time for anything but refusing them.
+    # Use a long Retry-After: thousands of clients retrying every second would leave time only for rejecting
+    # them.
     return Problem("overloaded", detail, retry_after_s=WAIT_MOST_S)
 
 
@@ -226,8 +249,10 @@ def _area_of(path: str) -> str:
 
 
 def _proof_of(scope: Scope, area: str) -> str:
-    """What kind of credentials it bears that are known to be good; empty for none. Each kind has a gate of its own in
-    an area, which who makes them up cannot fill. No query is made, and nothing is opened by this.
+    """Return the kind of known-good credential in the request ("key", "token" or "login"), or "" for none.
+
+    Each kind has its own gate per area, which requests with invented credentials cannot fill. This makes no
+    query and grants no access.
     """
     headers = dict(scope["headers"])
     if area in AREAS_OF_KEYS and (authorization := headers.get(b"authorization", b"").decode("latin-1")):
@@ -240,7 +265,10 @@ def _proof_of(scope: Scope, area: str) -> str:
 
 
 def _flow_of(scope: Scope) -> tuple[str, Hashable]:
-    """Who the caller says it is. Its reads are a flow of their own: they go on while its writes wait for a leader."""
+    """Return the request's flow, based on its unverified credentials.
+
+    A caller's reads are a separate flow, so that they proceed while its writes wait for a leader.
+    """
     headers = dict(scope["headers"])
     caller = headers.get(b"authorization") or headers.get(b"cookie")
     return (scope.get("client") or ("",))[0], (caller, scope["method"] == "GET")

@@ -1,4 +1,4 @@
-"""The site itself as an application: API keys, second factors, idempotency records, the API's documentation page."""
+"""The site's own Django app: API keys, second factors, idempotency records and the API documentation page."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from django.contrib.admin import apps as admin_apps
 
 
 class SiteConfig(AppConfig):
-    """No work at start-up; models and templates only."""
+    """The site's app, which provides models, templates and system checks."""
 
     name = "gaia_site"
     label = "gaia_site"
@@ -16,11 +16,11 @@ class SiteConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the system checks."""
-        from gaia_site import checks  # noqa: F401, PLC0415  registration is the import's effect
+        from gaia_site import checks  # noqa: F401, PLC0415  importing registers them
 
 
 class AdminConfig(admin_apps.SimpleAdminConfig):
-    """Django's admin with our site."""
+    """Django's admin, using our `AdminSite`."""
 
-    default = False  # this module's own application is the one above
+    default = False  # `SiteConfig` is this module's default
     default_site = "gaia_site.admin_site.AdminSite"

@@ -1,4 +1,8 @@
-"""The ASGI application of the web process: hot routes and Django for HTTP, consumers for sockets."""
+"""The ASGI application of the web process.
+
+An HTTP request passes through `Drain` (graceful shutdown, metrics), `Hot` (the fast path), `Admission` (load
+shedding) and `Handler` (Django). A WebSocket passes host and origin checks on the way to its consumer.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +38,11 @@ from gaia_site.runtime import spare_the_collector
 from usability import consumers as usability_consumers
 
 settings.GAIA.require("SECRET_KEY", "DATABASE_URL", "CLUSTER_SECRET")
-WatchedConnection.patience_s = 0.0  # here somebody waits for each answer, and can ask again
+WatchedConnection.patience_s = 0.0  # fail fast in an outage: a client is waiting, and can retry
 
 
 def _checked_address(application: Callable[..., Any]) -> Callable[..., Any]:
-    """Refuse sockets that were opened under a name that is not ours, or in the clear where only HTTPS will do."""
+    """Wrap `application` to reject WebSockets with an unknown Host, or without TLS if HTTPS is required."""
 
     async def route(scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]) -> None:
         headers = hot.headers_of(scope)
@@ -50,17 +54,17 @@ def _checked_address(application: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _checked_origin(application: Callable[..., Any]) -> Callable[..., Any]:
-    """Refuse sockets that another origin's page opens, as Django refuses what such a page posts.
+    """Wrap `application` to reject cross-origin WebSockets, as Django's CSRF check rejects cross-origin posts.
 
-    A browser sends its cookies to every port of a host and, from within a site, to each of its hosts: the names we
-    answer to say nothing about the page. A browser always says its origin; a client that says none is not a browser,
-    holds no cookie of ours by accident, and is left to the consumer's authentication.
+    Checking the origin against ALLOWED_HOSTS is not enough, because browsers also attach cookies to requests
+    from other ports of a host and from other hosts of the same site. A browser always sends Origin. A client
+    that does not has no ambient cookies of ours, and is left to the consumer's authentication.
     """
     trusted = OriginValidator(application, settings.CSRF_TRUSTED_ORIGINS)
     schemes = (b"https",) if settings.GAIA.https_only else (b"http", b"https")
 
     def is_trusted(origin: bytes) -> bool:
-        """The validator is only asked: its own refusal is a consumer, which first subscribes at the broker."""
+        """Use only the validator's predicate: it rejects through a consumer, which subscribes to Redis first."""
         try:
             return bool(trusted.valid_origin(urlparse(origin.decode("latin-1"))))
         except ValueError:
@@ -78,12 +82,12 @@ def _checked_origin(application: Callable[..., Any]) -> Callable[..., Any]:
 async def _no_such_socket(
     scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]
 ) -> None:
-    """Refuse before the handshake; the router itself would fail with a traceback and a 500."""
+    """Reject before the handshake. For an unknown path the router would raise, causing a 500."""
     await send({"type": "websocket.close"})
 
 
 def _in_both_families(networks: tuple[str, ...]) -> list[str]:
-    """Who comes by IPv4 to a listener at `::` has an address of IPv6 there (RFC 4291, 2.5.5.2)."""
+    """Add the IPv4-mapped form of each IPv4 network, as seen by a listener on `::` (RFC 4291, 2.5.5.2)."""
     of_ipv4 = [network for network in map(ip_network, networks) if network.version == 4]
     return [*networks, *(f"::ffff:{one.network_address}/{96 + one.prefixlen}" for one in of_ipv4)]
 

@@ -1,8 +1,9 @@
-"""Database work for code that runs in the event loop outside Django's request handler.
+"""Database access for code that runs in the event loop, outside Django's request handler.
 
-There, `database_sync_to_async` gives one thread to the whole process, so one slow query stops every
-socket. These threads are few, shared by all, and hand their connection back after each call: a thread
-that kept one would starve the pool.
+In that setting `database_sync_to_async` uses a single thread for the whole process, so one slow query would
+stall every socket. This module uses a few shared threads instead. They release their connection after each
+call, since holding on to it would starve the pool. `Readings` refreshes caches ahead of time, and `Folded`
+batches concurrent calls.
 """
 
 from __future__ import annotations
@@ -28,8 +29,10 @@ from gaia_site.database.watched import Silence
 
 THREADS = 4
 HOLD_S = 0.5
-"""How long folded work keeps its connection after the last call: handing it back and taking one that has to be
-checked again costs more than a small query."""
+"""How long a batching thread keeps its connection after its last call.
+
+Releasing it and borrowing another, which needs a health check, costs more than a small query.
+"""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -39,14 +42,14 @@ _AHEAD = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-ahead")
 _ASIDE = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-aside")
 
 BEFORE_WAITING: ContextVar[Callable[[], object]] = ContextVar("before_waiting", default=lambda: None)
-"""How the request of this thread gives up its seat (`admission`)."""
+"""The callback with which the current request gives up its seat (see `admission`)."""
 
 
 def hand_back_connection() -> None:
-    """For a request's thread that is going to wait, for anything but the database; its next question takes another.
+    """Release this request's database connection and admission seat, before waiting for something else.
 
-    Django keeps the connection until the answer: ten requests that wait would have all of the pool, and nobody else
-    an answer. For the same reason its seat goes to the next request.
+    Django holds the connection until the response is ready, so ten waiting requests would exhaust the pool.
+    The next query borrows a new connection. Does nothing inside a transaction.
     """
     if not connection.in_atomic_block:
         connection.close()
@@ -54,7 +57,7 @@ def hand_back_connection() -> None:
 
 
 def returning_connection(work: Callable[[], R]) -> R:
-    """The result of `work`, for a thread of an executor: its connection goes back to the pool afterwards."""
+    """Call `work` in an executor's thread, then release the thread's connection to the pool."""
     try:
         return work()
     finally:
@@ -66,28 +69,30 @@ async def _in_thread_of(pool: ThreadPoolExecutor, work: Callable[[], R]) -> R:
 
 
 async def in_database(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-    """The result of `function`, run in one of a few threads that may use the ORM."""
+    """Run `function` in one of a few shared threads that may use the ORM, and return its result."""
     return await _in_thread_of(_POOL, lambda: function(*args, **kwargs))
 
 
 async def in_database_ahead(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-    """:func:`in_database` for short questions that many hot calls wait for.
+    """Like :func:`in_database`, for short queries that many fast-path calls wait for.
 
-    They do not queue behind the pages of a school where all teachers open theirs at once.
+    They use separate threads, so they are not delayed when all of a school's teachers open their pages at
+    once.
     """
     return await _in_thread_of(_AHEAD, lambda: function(*args, **kwargs))
 
 
 async def in_database_aside(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
-    """:func:`in_database` for writes that may take long or wait for a lock: no socket queues behind them."""
+    """Like :func:`in_database`, for writes that may be slow or wait for a lock and must not delay sockets."""
     return await _in_thread_of(_ASIDE, lambda: function(*args, **kwargs))
 
 
 class Readings:
-    """What is remembered of the database, read anew beside those who use it.
+    """Refresh-ahead for values that the caller caches from the database.
 
-    A memory may be `most_s` old. From half of that on the next caller has it read again, and goes on with what is known;
-    only where that is too old does a caller wait. However many need it, it is read once.
+    A value may be up to `most_s` old. From half that age on, a caller starts a background refresh and
+    continues with the cached value. Callers wait only if the value is too old, and concurrent callers share
+    one read.
     """
 
     def __init__(self) -> None:
@@ -98,7 +103,10 @@ class Readings:
     async def fresher(
         self, what: Hashable, age_s: float, most_s: float, read: Callable[[], Coroutine[Any, Any, R]]
     ) -> R | None:
-        """What `read` found, which remembers it as well, where `what` was too old; None: go on with what is known."""
+        """Refresh `what` if due. Return the result of `read` if the cached value was too old to use, else None.
+
+        `read` must update the cache itself.
+        """
         if age_s < most_s / 2:
             return None
         running = self._running.setdefault(asyncio.get_running_loop(), {})
@@ -106,18 +114,18 @@ class Readings:
         if reading is None:
             reading = running[what] = asyncio.create_task(read())
             reading.add_done_callback(lambda done: self._end(running, what, done))
-        # It is not only this caller's to cancel.
+        # Shield the read, because other callers share it.
         return await asyncio.shield(reading) if age_s >= most_s else None
 
     @staticmethod
     def _end(running: dict[Hashable, asyncio.Task[Any]], what: Hashable, reading: asyncio.Task[Any]) -> None:
         del running[what]
         if not reading.cancelled():
-            reading.exception()  # heard by those who wait; without any it is tried again
+            reading.exception()  # Mark it as retrieved. Any waiters get it, and the next caller retries.
 
 
 class _HoldingThread:
-    """One thread, started at its first work, that hands its connection back when nothing came for HOLD_S."""
+    """A lazily started thread that keeps its database connection until it has been idle for HOLD_S."""
 
     def __init__(self) -> None:
         self._jobs: SimpleQueue[Callable[[], None]] = SimpleQueue()
@@ -125,18 +133,18 @@ class _HoldingThread:
         self._thread: threading.Thread | None = None
 
     async def result_of(self, function: Callable[..., R], *args: object) -> R:
-        """What `function` returns or raises in the thread; a failure costs it the connection."""
+        """Run `function` in the thread, and return its result or raise its error. An error releases the connection."""
         loop = asyncio.get_running_loop()
         promise: asyncio.Future[R] = loop.create_future()
 
         def tell(settle: Callable[[Any], None], value: object) -> None:
-            with suppress(RuntimeError):  # the loop was closed meanwhile: nobody waits any more
+            with suppress(RuntimeError):  # the loop has closed, so nobody is waiting
                 loop.call_soon_threadsafe(_settle_open, promise, settle, value)
 
         def job() -> None:
             try:
                 result = function(*args)
-            except BaseException as error:  # noqa: BLE001  the edge of the thread: whoever waits gets it
+            except BaseException as error:  # noqa: BLE001  passed on to the waiting caller
                 connections.close_all()
                 tell(promise.set_exception, error)
             else:
@@ -167,20 +175,21 @@ class _HoldingThread:
 
 
 def share_connection() -> None:
-    """For a thread that keeps its connection, between two pieces of work: it goes back where it may be broken, or another
-    waits for it. A pool may have fewer than there are such threads.
+    """Release this thread's connection if it may be broken, or if another thread is waiting for the pool.
+
+    Threads that keep a connection call this between jobs, because they may outnumber the pool's connections.
     """
     if connection.connection is not None and (connection.errors_occurred or is_wanted(connection.pool)):
         connections.close_all()
 
 
 def is_wanted(pool: ConnectionPool) -> bool:
-    """Whether somebody waits for one of its connections."""
+    """Return whether a thread is waiting for one of the pool's connections."""
     return bool(pool.get_stats()["requests_waiting"])
 
 
 def is_away(error: Exception) -> bool:
-    """Whether the database was waited for in vain, and would be again."""
+    """Return whether `error` means that the database did not respond in time, so a retry would wait in vain too."""
     return isinstance(error.__cause__, PoolTimeout | Silence | TimeoutError)
 
 
@@ -194,11 +203,12 @@ Result = TypeVar("Result")
 
 
 class Folded(Generic[Item, Result]):
-    """One call of `function` for all that waits, as a group commit: while one call runs, the next gathers.
+    """Group commit for the event loop: items submitted while one call of `function` runs form the next batch.
 
-    `function` takes a list of items and returns as many results in order. If it raises for several items
-    together, each is tried alone, so that one bad item is refused alone. Unless it is a coroutine function it has a
-    thread of its own, which keeps its database connection while calls follow one another within HOLD_S.
+    `function` takes a list of items and returns one result per item, in order. If it raises for a batch, each
+    item is retried alone, so that a bad item fails only its own caller. Unless `function` is a coroutine
+    function, it runs in a dedicated thread that keeps its database connection until it has been idle for
+    HOLD_S.
     """
 
     def __init__(
@@ -209,14 +219,14 @@ class Folded(Generic[Item, Result]):
         self._call: Callable[[list[Item]], Any] = (
             function if iscoroutinefunction(function) else partial(_HoldingThread().result_of, function)
         )
-        self.name: str = getattr(function, "func", function).__name__.lstrip("_")  # a partial has none
+        self.name: str = getattr(function, "func", function).__name__.lstrip("_")  # a partial has no name
         self._limit = limit
         self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _Gathering[Item, Result]] = (
             WeakKeyDictionary()
         )
 
     def __call__(self, item: Item) -> asyncio.Future[Result]:
-        """The result for `item`, which is left out if that is cancelled before its call."""
+        """Submit `item`, and return a future for its result. Cancelling it before its batch runs drops the item."""
         loop = asyncio.get_running_loop()
         gathering = self._loops.get(loop)
         if gathering is None:
@@ -238,11 +248,11 @@ class Folded(Generic[Item, Result]):
     async def _settle(self, group: list[tuple[Item, asyncio.Future[Result]]]) -> None:
         parts = deque([group])
         while parts:
-            part = [one for one in parts.popleft() if not one[1].done()]  # the others gave up
+            part = [one for one in parts.popleft() if not one[1].done()]  # skip cancelled items
             try:
                 results = await self._call([item for item, _ in part]) if part else []
-            except Exception as error:  # noqa: BLE001  the edge: whoever waits gets the error
-                # Where the database is away each would wait for it, one after the other.
+            except Exception as error:  # noqa: BLE001  passed on to the waiting callers
+                # In an outage fail the whole group, since each single retry would wait for its own timeout.
                 if is_away(error) or len(part) == 1:
                     for _, promise in group if is_away(error) else part:
                         _settle_open(promise, promise.set_exception, error)
@@ -255,7 +265,7 @@ class Folded(Generic[Item, Result]):
 
 @dataclass(slots=True)
 class _Gathering(Generic[Item, Result]):
-    """What waits in one event loop, and the task that works on it."""
+    """One event loop's queued items, and the task that processes them."""
 
     waiting: deque[tuple[Item, asyncio.Future[Result]]] = field(default_factory=deque)
     running: asyncio.Task[None] | None = None

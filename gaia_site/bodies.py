@@ -1,6 +1,6 @@
-"""Request bodies: size, compression and JSON, judged in one place for every way into the API, and the forms of pages.
+"""Size limits, decompression and JSON decoding for request bodies, shared by all API entry points and forms.
 
-Refusals are :class:`~gaia_site.problems.Problem`.
+A body is rejected by raising :class:`~gaia_site.problems.Problem`.
 """
 
 from __future__ import annotations
@@ -23,25 +23,32 @@ from django.utils.deprecation import MiddlewareMixin
 from gaia_site.problems import Problem, invalid, is_api, response
 
 LIMIT_BYTES = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
-"""Largest body, as sent and after inflating."""
+"""Maximum body size, both as sent and after decompression."""
 
 PUPIL_LIMIT_BYTES = 64 * 1024
-"""Largest body of a pupil's browser after inflating: as much as browsers send when a page is left."""
+"""Maximum decompressed body from a student's browser. Browsers send no more than this when a page unloads."""
 
 BATCH_LIMIT = 5_000
-"""Most items of one batch."""
+"""Maximum number of items in a batch."""
 
 DEPTH_LIMIT = 64
-"""Deepest nesting of arrays and objects. Deeper JSON is legal and useless, and every later
-reader (PostgreSQL, a browser, a recursive encoder) has a limit of its own."""
+"""Maximum nesting of arrays and objects.
+
+Deeper JSON is legal but useless, and every later reader (PostgreSQL, a browser, a recursive encoder) has its
+own limit.
+"""
 
 VALUES_LIMIT = 500_000
-"""Most values of one JSON body. Packed, millions of them are some kilobytes, and each takes up to a hundred bytes of
-memory."""
+"""Maximum number of values in a JSON body.
+
+Millions of values compress to a few kilobytes, yet each takes up to a hundred bytes of memory once decoded.
+"""
 
 ESCAPES_LIMIT = 200_000
-"""Most escapes and bytes beyond ASCII of a page's form; a thousand names in Chinese have 30,000. Django reads them one by
-one: five million take a gigabyte."""
+"""Maximum number of percent-escapes and non-ASCII bytes in an HTML form. A thousand Chinese names have 30,000.
+
+Django decodes them one by one, and five million take a gigabyte of memory.
+"""
 
 _NO_ESCAPE = bytes(range(128)).replace(b"%", b"")
 _ESCAPED_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
@@ -54,28 +61,28 @@ _GZIP_WBITS = 31
 
 
 def too_large(what: str = "The body", limit: str = "5 MiB") -> Problem:
-    """The 413 of a body or a batch beyond its bound."""
+    """Return the 413 problem for a body or batch that is over its limit."""
     return Problem("payload-too-large", f"{what} is larger than {limit}; send less at a time.")
 
 
 def check_batch(items: Sized) -> None:
-    """Refuses a batch beyond its bound."""
+    """Raise `payload-too-large` if the batch has more than BATCH_LIMIT items."""
     if len(items) > BATCH_LIMIT:
         raise too_large("The batch", f"{BATCH_LIMIT:,} items")
 
 
 def check_declared_size(content_length: str | None, limit_bytes: int = LIMIT_BYTES) -> None:
-    """Refuses by the Content-Length alone, before a byte is read."""
+    """Reject a body whose Content-Length is invalid or too large, before reading any of it."""
     if not content_length:
         return
     if not content_length.isascii() or not content_length.isdigit():
         raise invalid(("header", "content-length"), "Must be a number of bytes.")
-    if float(content_length) > limit_bytes:  # `int` raises for thousands of digits, also for zeros
+    if float(content_length) > limit_bytes:  # `int` raises on thousands of digits, even zeros
         raise too_large()
 
 
 def inflate(raw: bytes, content_encoding: str, limit_bytes: int = LIMIT_BYTES) -> bytes:
-    """The body as it was before compression; at most `limit_bytes`, whatever it would inflate to."""
+    """Return the decompressed body. Raises as soon as it exceeds `limit_bytes`, which defuses gzip bombs."""
     if len(raw) > limit_bytes:
         raise too_large()
     encoding = content_encoding.strip().lower()
@@ -100,22 +107,23 @@ def inflate(raw: bytes, content_encoding: str, limit_bytes: int = LIMIT_BYTES) -
 
 
 def check_pupils(body: bytes) -> None:
-    """Refuses more than a pupil's browser has to say."""
+    """Raise `payload-too-large` if the body is over the limit for a student's browser."""
     if len(body) > PUPIL_LIMIT_BYTES:
         raise too_large(limit=f"{PUPIL_LIMIT_BYTES // 1024} KiB")
 
 
 class PlainRequest(ASGIRequest):
-    """A request of web. Only its `headers` have the parameters of the Content-Type; Django is told the media type alone.
+    """A request that hides the parameters of its Content-Type from Django. They remain available in `headers`.
 
-    It would read them in the event loop, for a second where they are odd, keep the name of each charset for ever, and
-    take any codec for one: hex fails, punycode takes minutes. So forms are UTF-8. And one in parts, which no page sends,
-    is refused for want of its boundary: each part has such headers. Django's test client knows none of this.
+    Django would parse them in the event loop (a second for crafted ones), cache every charset name forever,
+    and accept any codec as a charset: hex fails, and punycode takes minutes. As a result, forms are always
+    UTF-8. Multipart forms are rejected for lack of a boundary, which is intended: no page sends one, and each
+    part has such headers too. Django's test client does not use this class.
     """
 
     def __init__(self, scope: Mapping[str, Any], body_file: IO[bytes]) -> None:
         super().__init__(scope, body_file)
-        # A body that came in chunks declares no length, and DRF would take it for none.
+        # A chunked body has no Content-Length, and DRF would treat it as empty.
         self.META["CONTENT_LENGTH"] = str(body_file.seek(0, os.SEEK_END))
         body_file.seek(0)
 
@@ -127,10 +135,10 @@ class PlainRequest(ASGIRequest):
 
 
 class BoundedForms(MiddlewareMixin):
-    """Stands before the check against forgery, which reads a form before anybody asks who sends it."""
+    """Middleware that limits forms. It must precede the CSRF check, which parses a form before authentication."""
 
     def process_view(self, request: HttpRequest, view: Callable[..., Any], *_: Any) -> HttpResponse | None:
-        """The refusal of a form that no page sends, and that Django would take long to read."""
+        """Return a 413 for a form with too many escapes, which Django would be slow to parse."""
         if is_api(request) and getattr(view, "csrf_exempt", False):
             return None
         is_form = request.content_type == "application/x-www-form-urlencoded"
@@ -140,13 +148,16 @@ class BoundedForms(MiddlewareMixin):
 
 
 def stored_bytes(encoded: bytes) -> int:
-    """About how long JSON of our own encoders is when PostgreSQL gives it back: it writes 1e308 out, and 1e-308."""
+    """Estimate the size of JSON that we encoded when PostgreSQL returns it, with 1e308 or 1e-308 written out."""
     exponents = _TEXT_OR_EXPONENT.findall(_without_escaped_quotes(encoded))
     return len(encoded) + sum(map(int, filter(None, exponents)))
 
 
 def _without_escaped_quotes(encoded: bytes) -> bytes:
-    """JSON in which each quote begins or ends a text. A pattern that steps over escapes keeps 120 bytes for each."""
+    """Remove escaped quotes and backslashes from JSON, so that every remaining quote delimits a string.
+
+    A regular expression that skipped escapes instead would use 120 bytes of memory for each.
+    """
     return encoded.replace(b"\\\\", b"").replace(b'\\"', b"")
 
 
@@ -158,21 +169,22 @@ def _float(text: str) -> float:
 
 
 def decoder_of(wanted: Any) -> msgspec.json.Decoder:
-    """A decoder for what strangers send. A `float` in `wanted` needs bounds.
+    """Return a decoder for untrusted JSON. Any `float` in the type `wanted` must have bounds.
 
-    msgspec takes 35 µs for each number from 1e289 on, and lets no other thread run: 17 s for one body. Python takes 1 µs.
+    msgspec takes 35 µs to parse a number of 1e289 or more and holds the GIL meanwhile, up to 17 s for one
+    body. Python's `float` takes 1 µs.
     """
     return msgspec.json.Decoder(wanted, float_hook=_float)
 
 
 any_json = decoder_of(Any).decode
-"""The value of any JSON, without a look at it. Raises what msgspec raises."""
+"""Decode any JSON without further checks. Raises msgspec's errors."""
 
 
 def decode_json(raw: bytes) -> Any:
-    """The value of a JSON body: strict UTF-8, no NaN, no lone surrogates, no NUL, bounded depth.
+    """Decode a JSON body, requiring strict UTF-8, bounded depth, and no NaN, lone surrogate or NUL.
 
-    Of two equal keys in one object the last counts.
+    If an object repeats a key, the last value wins.
     """
     check_values(raw)
     try:
@@ -186,22 +198,23 @@ def decode_json(raw: bytes) -> Any:
 
 
 def values_in(raw: bytes) -> int:
-    """How many values JSON has at most: as many as commas and opening brackets, of which those in texts count as well."""
+    """Estimate from above the number of values in JSON: count commas and opening brackets, even in strings."""
     return len(raw) - len(raw.translate(None, b",[{"))
 
 
 def check_values(raw: bytes) -> None:
-    """Refuses a JSON body of too many values, before any is made."""
+    """Reject a JSON body with too many values, before decoding any."""
     if len(raw) > VALUES_LIMIT and values_in(raw) > VALUES_LIMIT:
         raise too_large("The body", f"{VALUES_LIMIT:,} values")
 
 
 def unreadable(raw: bytes, error: Exception) -> Problem:
-    """The refusal of a body that is no JSON; half of a surrogate pair, which no text can hold, is named by its place.
+    """Return the problem for a body that msgspec could not decode, with the location of any lone surrogate.
 
-    Only the standard library's decoder gets past one, and only a body that may hold one is given to it.
+    Only the standard library's decoder accepts lone surrogates, so it is used to find one, but only if the
+    body contains a surrogate escape.
     """
-    if raw.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # which no editor shows
+    if raw.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # invisible in editors
         return invalid(("body",), "Not valid JSON: it begins with a byte order mark. Send UTF-8 without one.")
     if _ESCAPED_SURROGATE.search(raw):
         try:
@@ -214,29 +227,29 @@ def unreadable(raw: bytes, error: Exception) -> Problem:
 
 
 def check_text(raw: bytes, value: Any) -> None:
-    """Refuses NUL characters and deep nesting; walks the value only where the bytes can hold either."""
+    """Reject NUL characters and deep nesting. `value` is walked only if `raw` may contain either."""
     if needs_a_look(raw):
         _walk(value)
 
 
 def needs_a_look(raw: bytes) -> bool:
-    """Whether this JSON can hold what `check_text` refuses."""
+    """Return whether this JSON may contain something that `check_text` rejects."""
     return b"\\u0000" in raw or (raw.count(b"[") + raw.count(b"{") > DEPTH_LIMIT and _is_too_deep(raw))
 
 
 def _is_too_deep(raw: bytes) -> bool:
-    """By the brackets of valid JSON, in a fifth of the time that a walk through its values takes."""
+    """Check the depth of valid JSON from its brackets alone, five times faster than walking the decoded value."""
     marks = _without_escaped_quotes(raw).translate(_ONE_BRACKET, _NO_MARK)
-    brackets = _TEXT.sub(b"", marks.replace(b'""', b""))  # few texts have brackets
+    brackets = _TEXT.sub(b"", marks.replace(b'""', b""))  # few strings contain brackets
     for _ in range(DEPTH_LIMIT):
-        brackets = brackets.replace(b"[]", b"")  # the innermost level
+        brackets = brackets.replace(b"[]", b"")  # removes the innermost level
     return bool(brackets)
 
 
 def _walk(value: Any) -> None:
-    """Looks at every part of a decoded value with a stack of our own, not the interpreter's.
+    """Validate every part of a decoded value, using an explicit stack instead of recursion.
 
-    Where a part lies is put together only for a refusal: there may be many parts.
+    There may be many parts, so a part's location is built only when it is rejected.
     """
     place: list[str | int] = []
     levels: list[Iterator[tuple[str | int, Any]]] = [iter([("body", value)])]
@@ -255,7 +268,7 @@ def _walk(value: Any) -> None:
 
 
 def _parts_of(part: dict[str, Any] | list[Any], place: list[str | int]) -> Iterator[tuple[str | int, Any]]:
-    """The parts of an object or a list with their names, which are looked at here, and so is how deep it lies."""
+    """Return the (key or index, value) pairs of an object or list, after validating its depth and keys."""
     if len(place) > DEPTH_LIMIT:
         raise invalid(("body",), f"Nested deeper than {DEPTH_LIMIT} levels.")
     if isinstance(part, list):
@@ -267,7 +280,7 @@ def _parts_of(part: dict[str, Any] | list[Any], place: list[str | int]) -> Itera
 
 
 def _unstorable(text: str) -> str:
-    """What in a text no database can hold, in words; empty where there is nothing of the kind."""
+    """Describe what PostgreSQL could not store in `text`, or return "" if there is nothing."""
     if "\0" in text:
         return "the NUL character"
     return "half of a surrogate pair" if _SURROGATE.search(text) else ""

@@ -1,4 +1,4 @@
-"""What the clients of Redis share."""
+"""Retry policy, parser and helpers shared by the Redis clients."""
 
 import asyncio
 import logging
@@ -15,23 +15,25 @@ log = logging.getLogger("gaia.push")
 JOIN_AGAIN_S = 3.0
 
 ONCE_MORE = Retry(NoBackoff(), 1, supported_errors=(Ended,))
-"""For clients in an event loop, which learn only by using a connection that Redis ended it while it was idle.
+"""One retry for asyncio clients, which only discover on use that Redis has closed an idle connection.
 
-Not after a timeout: a Redis that hangs would be waited for twice.
+Timeouts are not retried, as that would double the wait for a hung Redis.
 """
 
 
 class ListeningParser(DefaultParser):  # type: ignore[misc, valid-type]
-    """For who waits for messages in an event loop: a connection that the kernel has given up has ended.
+    """A parser for asyncio subscribers that treats a dead connection as closed.
 
-    redis-py takes that TimeoutError for its own, and says at once that no message came. The channel layer then asks again
-    for ever, and nothing else in the loop runs any more.
+    When the kernel times out a connection, redis-py mistakes the TimeoutError for its own read timeout and
+    immediately reports that there is no message. The channel layer then polls in a tight loop that starves
+    the event loop.
 
-    So has one on which Redis refused a subscription, being full or busy: only a new connection asks for it again.
+    The connection is also dropped if Redis rejects a subscription because it is full or busy, since only a
+    reconnect subscribes again.
     """
 
     async def read_response(self, *args: Any, **kwargs: Any) -> Any:
-        """A time limit of the caller's comes here as a cancellation."""
+        """Read one response. The caller's timeout arrives as a cancellation, so a TimeoutError is the kernel's."""
         try:
             response = await super().read_response(*args, **kwargs)
         except TimeoutError as error:
@@ -42,20 +44,22 @@ class ListeningParser(DefaultParser):  # type: ignore[misc, valid-type]
 
 
 def must_take_writes(client: Redis) -> None:
-    """Raises RedisError. A replica answers PING, and so does a server that is full."""
+    """Raise RedisError unless Redis accepts writes. PING also succeeds on a replica or a full server."""
     client.set("gaia:ready", "", ex=1)
 
 
 async def new_channel_in(layer: Any, group: str) -> str:
-    """A new channel of the channel layer that hears the group. A broker that is away is waited for."""
+    """Return a new channel that is subscribed to `group`, retrying for as long as Redis is down."""
     channel, is_told = "", False
     while True:
         try:
-            # Whether it is there: the layer keeps a queue of each subscription that fails, 3 KB for ever.
-            await layer.send("gaia.nobody", {})  # it adds no prefix, and our user may have only `gaia*`
+            # Check first that Redis is up, because the layer leaks a 3 KB queue for every failed
+            # subscription.
+            # `send` adds no prefix, and our Redis user may be limited to `gaia*` channels.
+            await layer.send("gaia.nobody", {})
             channel = channel or await layer.new_channel()
             await layer.group_add(group, channel)
-        except Exception as error:  # noqa: BLE001  redis-py mixes up answers where the layer's reader connects anew too
+        except Exception as error:  # noqa: BLE001  redis-py mixes up replies if the layer's reader also reconnects
             if not is_told:
                 log.warning("hints_not_heard", extra={"error": type(error).__name__})
             is_told = True

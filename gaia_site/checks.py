@@ -8,7 +8,7 @@ from django.core.checks import CheckMessage, Tags, Warning, register  # noqa: A0
 
 @register(Tags.security, deploy=True)
 def check_second_factor(app_configs: Any, **kwargs: Any) -> list[CheckMessage]:
-    """A password alone should not open every pupil's data."""
+    """Warn if staff can reach every student's data with a password alone."""
     if settings.GAIA.staff_second_factor:
         return []
     hint = "Set STAFF_SECOND_FACTOR=true."

@@ -1,6 +1,7 @@
-"""Whether the time of day may be gone by in what cannot be taken back, such as deleting what is old.
+"""A sanity check of the wall clock before irreversible actions, such as deleting old data.
 
-A clock that is wrongly a year ahead looks like a system that was off for a year, but it does not stay so.
+A clock that is wrongly a year ahead looks like a system that was off for a year, except that a wrong clock
+gets corrected. So a large jump is trusted only after it has persisted for a day.
 """
 
 import datetime as dt
@@ -10,13 +11,13 @@ from gaia_site.models import BelievedTime
 
 log = logging.getLogger("gaia.clock")
 
-# More than this from the last time believed is a leap, and so long it must hold.
+# A larger difference from the last trusted time counts as a jump, which must then persist for this long.
 LEAP = dt.timedelta(days=1)
 NOTED_EVERY = dt.timedelta(minutes=10)
 
 
 def is_believed(now: dt.datetime) -> bool:
-    """Whether `now` is within a day of the last time believed, or the clock leapt to it a day ago or more."""
+    """Return whether `now` is within a day of the last trusted time, or the clock jumped at least a day ago."""
     known, _ = BelievedTime.objects.get_or_create(defaults={"at": now})
     apart = abs(now - known.at)
     if apart > LEAP:

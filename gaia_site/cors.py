@@ -1,7 +1,7 @@
-"""Browsers of other origins: which pages may call with which key.
+"""CORS: which origins may call the API with which key.
 
-A key lists the origins it is meant for. A question without credentials (preflight) is answered for any
-origin that some living key lists; the call itself is then judged by its own key.
+Each key lists its allowed origins. A preflight request has no credentials, so it succeeds for any origin that
+some usable key lists. The actual request is then checked against its own key.
 """
 
 from __future__ import annotations
@@ -27,39 +27,39 @@ _readings = Readings()
 
 
 def check(principal: Principal, origin: str | None) -> None:
-    """Refuses a key used from a page it is not meant for. Our own pages come with a login, not a key."""
+    """Reject a key that is used from an origin it does not list. Our own pages use a login, not a key."""
     if origin is None or principal.kind == "browser" or _is_allowed(principal.origins, origin):
         return
     raise Problem("permission-denied", f"This key is not meant for pages of {origin[:200]}.")
 
 
 def headers(principal: Principal, origin: str | None) -> dict[str, str]:
-    """What lets the calling page read the answer; nothing for a page the key does not list."""
+    """Return the headers that let the calling page read the response, or none if the key does not list `origin`."""
     if origin is None or principal.kind == "browser" or not _is_allowed(principal.origins, origin):
         return {}
     return readable(origin)
 
 
 def refusal_headers(origin: str | None) -> dict[str, str]:
-    """What lets a page read a 401: nobody is known, so it is any page that some living key lists.
+    """Return the CORS headers for a 401. The key is unknown, so any origin that a usable key lists is allowed.
 
-    Without them a browser tells its page of a network error, and the page cannot ask for a new token.
+    Without them the browser reports a network error, and the page cannot tell that it needs a new token.
     """
     return _refusal(origin, _origins())
 
 
 async def refusal_headers_async(origin: str | None) -> dict[str, str]:
-    """:func:`refusal_headers` for the event loop."""
+    """Like :func:`refusal_headers`, for the event loop."""
     return _refusal(origin, await _origins_async())
 
 
 def preflight_headers(origin: str | None, methods: Iterable[str]) -> dict[str, str]:
-    """The answer to a preflight; what it knows of the keys is up to a second old."""
+    """Return the headers of a preflight response, based on key data that is up to a second old."""
     return _preflight(origin, methods, _origins())
 
 
 async def preflight_headers_async(origin: str | None, methods: Iterable[str]) -> dict[str, str]:
-    """:func:`preflight_headers` for the event loop."""
+    """Like :func:`preflight_headers`, for the event loop."""
     return _preflight(origin, methods, await _origins_async())
 
 
@@ -70,7 +70,7 @@ def _refusal(origin: str | None, known: frozenset[str]) -> dict[str, str]:
 
 
 def readable(origin: str) -> dict[str, str]:
-    """What lets pages of this origin read an answer; `*` for all."""
+    """Return the headers that let pages of `origin` read a response. `*` allows every origin."""
     return {
         "Access-Control-Allow-Origin": origin,
         "Access-Control-Expose-Headers": EXPOSED_HEADERS,
@@ -112,7 +112,7 @@ def _is_fresh() -> bool:
 
 
 def _read_origins() -> frozenset[str]:
-    """What living keys list; while the database is away, what was last known."""
+    """Return the origins that usable keys list, or the last known set while the database is down."""
     alive = ApiKey.objects.usable()
     try:
         lists = list(alive.exclude(allowed_origins=[]).values_list("allowed_origins", flat=True))
@@ -122,6 +122,6 @@ def _read_origins() -> frozenset[str]:
 
 
 def _remember(origins: frozenset[str]) -> frozenset[str]:
-    global _known  # noqa: PLW0603  one memory a process
+    global _known  # noqa: PLW0603  per-process state
     _known = (time.monotonic(), origins)
     return origins

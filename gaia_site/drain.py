@@ -1,9 +1,9 @@
-"""A web process that ends without cutting anybody off, and tells how long its answers took.
+"""Graceful shutdown for the web process, and the ids and metrics of HTTP requests.
 
-daphne stops at once on SIGTERM: whoever is being answered gets an empty reply. Here the signal first sets
-`ending`, then waits until no request is open or has come for a moment, then stops daphne. With `ending` `/readyz`
-answers 503 and our server lets nobody new in; every request's scope has it, for those who hold requests open until
-something happens.
+daphne stops immediately on SIGTERM, so requests in flight get an empty reply. Here the signal first sets the
+event `ending`, then waits until no request has been open for a moment, and only then stops daphne. Once
+`ending` is set, `/readyz` returns 503 and our server accepts no new connections. The event is in every
+request's scope, so that long polls and streams can finish early.
 """
 
 from __future__ import annotations
@@ -36,23 +36,23 @@ if TYPE_CHECKING:
 
 DRAIN_MOST_S = 10.0
 EXIT_MOST_S = 3.0
-"""From the stop of the server to the end of the process; the last spans take one second of it."""
+"""Time allowed between stopping the server and exiting. Exporting the last spans takes up to a second of it."""
 QUIET_S = 0.25
-"""A proxy that has just been answered may be about to ask again by the same connection."""
+"""How long no request must be open before stopping. A proxy may be about to reuse the connection it just used."""
 POLL_S = 0.05
 PROBE = "/readyz"
-"""Who asks it several times a second is told what is missing; the log need not say it too."""
+"""The readiness probe. Its failures are not logged: it is polled often, and the response says what is missing."""
 
 log = structlog.get_logger("gaia.web")
 
 _METHODS = frozenset(HTTPMethod.__members__)
-# To find a series by its labels takes longer than to count in it.
+# Looking up a series by its labels takes longer than updating it.
 _requests = cache(REQUESTS.labels)
 _seconds = cache(REQUEST_SECONDS.labels)
 
 
 class Drain:
-    """ASGI application in front of another: counts and names HTTP requests, and ends the process politely."""
+    """ASGI middleware that gives HTTP requests an id, measures them, and drains them on shutdown."""
 
     def __init__(self, application: Application, ending: asyncio.Event) -> None:
         self._application = application
@@ -62,7 +62,7 @@ class Drain:
         REQUESTS_OPEN.set_function(lambda: self._open)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Pass on one connection."""
+        """Serve one request or WebSocket."""
         if scope["type"] != "http":
             await self._application(scope, receive, send)
         elif self._ending.is_set() and scope["path"] == PROBE:
@@ -73,7 +73,7 @@ class Drain:
 
     async def _counted(self, scope: Scope, receive: Receive, send: Send) -> None:
         began, status = time.perf_counter(), 0
-        # Ours, never the caller's: nothing that a client wrote reaches the log.
+        # Never take the id from the client, so that no client text reaches the log.
         request_id = uuid4().hex
         OF_REQUEST.set(of_request := {"request_id": request_id})
 
@@ -91,18 +91,18 @@ class Drain:
             self._open -= 1
             self._quiet_since_s = time.perf_counter()
             took_s = self._quiet_since_s - began
-            # daphne's own HTTP takes any word for a method, and each would be measured for ever.
+            # Plain daphne accepts any word as a method, and each would create a permanent series.
             method = scope["method"] if scope["method"] in _METHODS else "other"
             _requests(method, status).inc()
             _seconds(method).observe(took_s)
             if status >= 500 and scope["path"] != PROBE:
-                # Not the whole address: what follows names a pupil, a session or a lock.
+                # Log only the start of the path. The rest may name a student, a session or a lock.
                 place = "/".join(scope["path"].split("/")[:4])
                 log.warning("request_failed", method=scope["method"], path=place, status=status)
             of_request.clear()
 
     def end_on_signals(self) -> None:
-        """Replace the reactor's own signal handlers, once it runs: it puts them in place while it starts."""
+        """Replace the reactor's signal handlers. This waits until it runs, because it installs them at startup."""
         reactor.callWhenRunning(reactor.callLater, 0, self._take_signals)
 
     def _take_signals(self) -> None:
@@ -111,10 +111,10 @@ class Drain:
 
     def _begin(self) -> None:
         if self._ending.is_set():
-            self._stop()  # asked twice: at once
+            self._stop()  # a second signal stops at once
             return
         self._ending.set()
-        self._quiet_since_s = time.perf_counter()  # somebody may have been let in and not read yet
+        self._quiet_since_s = time.perf_counter()  # a connection may be accepted but not yet read
         log.info("draining", open_requests=self._open)
         self._stop_when_empty(time.monotonic() + DRAIN_MOST_S)
 
@@ -127,10 +127,11 @@ class Drain:
 
     def _stop(self) -> None:
         if self._open:
-            # Their threads wait for the event loop, and Python at its end would wait for them for ever.
+            # Force the exit. The threads of these requests wait for the event loop, and Python would wait
+            # forever to join them.
             log.warning("cut_off", open_requests=self._open)
             reactor.addSystemEventTrigger("after", "shutdown", _leave)
-        # So would that of a request which comes after the count, or of a socket.
+        # The thread of a WebSocket, or of a request that arrives after this check, could block the exit too.
         leaving = threading.Timer(EXIT_MOST_S, _leave)
         leaving.daemon = True
         leaving.start()

@@ -1,8 +1,9 @@
-"""Every setting that comes from outside, declared once: name, type, default, what is allowed, what it is for.
+"""All settings that come from the environment, each declared once with its type, default and purpose.
 
-`load()` reads, in this order: the process's environment, `.env` beside manage.py, the files a running
-`manage.py up` leaves in its data folder (`run.json`, `secrets.json`), the default. A wrong value raises
-`WrongSetting`, which names the variable, the value and what is allowed. Nothing of ours is imported here.
+`load()` takes each value from the first of: the process environment, `.env` next to manage.py, the files that
+a running `manage.py up` keeps in its data folder (`run.json`, `secrets.json`), and the default. An invalid
+value raises `WrongSetting`, naming the variable, the value and what is allowed. This module imports nothing
+else from the project.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class WrongSetting(Exception):
 
 
 class Demo(StrEnum):
-    """How much of the demonstration `up` brings: data and load, data alone, nothing."""
+    """How much of the demo `up` provides: data and load, data only, or nothing."""
 
     ON = "1"
     QUIET = "quiet"
@@ -55,9 +56,9 @@ class LogFormat(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """How the text of a variable becomes a value, and what is allowed in words.
+    """The type of a variable: a parser, and a description of the allowed values for error messages.
 
-    `parse` raises ValueError where the text is not allowed.
+    `parse` raises ValueError for text that is not allowed.
     """
 
     parse: Callable[[str], Any]
@@ -66,7 +67,7 @@ class Kind:
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """One environment variable: `default` is text like the variable's own, None = must be asked for with `require`."""
+    """One environment variable. `default` is unparsed text, or None if there is none (see `Environment.require`)."""
 
     name: str
     kind: Kind
@@ -109,7 +110,7 @@ _MILLISECONDS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_0
 
 
 def _duration(least: str, most: str) -> Kind:
-    """A duration with its unit, as a whole number of milliseconds."""
+    """Return the kind for a duration with a unit, parsed to whole milliseconds."""
 
     def in_ms(text: str) -> int:
         match = re.fullmatch(r"(\d{1,9})(ms|s|m|h|d)", text)
@@ -127,7 +128,7 @@ def _duration(least: str, most: str) -> Kind:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port of HOST:PORT; an IPv6 host comes without its brackets, as sockets take it. Raises ValueError."""
+    """Split HOST:PORT, removing the brackets of an IPv6 host as sockets expect. Raises ValueError."""
     host, _, port = address.rpartition(":")
     if not (_is_host(host) and re.fullmatch(r"[0-9]{1,5}", port) and 0 < int(port) < 65_536):
         raise ValueError(f"expected HOST:PORT, found {address!r}")
@@ -135,9 +136,9 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def _is_host(host: str) -> bool:
-    """A name of labels that a resolver takes (RFC 1123), an IPv4 address, or an IPv6 address.
+    """Return whether `host` is a host name (RFC 1123), an IPv4 address or an IPv6 address.
 
-    That may lack its brackets: a unit of systemd writes `${HOST}:7611`.
+    An IPv6 address may lack its brackets, because a systemd unit writes `${HOST}:7611`.
     """
     if ":" not in host:
         labels = re.fullmatch(r"[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?", host)
@@ -192,12 +193,16 @@ def _url_with_scheme(*schemes: str) -> Callable[[str], str]:
 
 
 def _database_url(text: str) -> str:
-    """A password that is not encoded ends up in the host or the port, which errors quote."""
+    """Validate a PostgreSQL URL.
+
+    An unencoded password is rejected, because part of it would be parsed as the host or port and then be
+    quoted in error messages.
+    """
     try:
         parts = conninfo_to_dict(_url_with_scheme("postgresql", "postgres")(text))
     except ProgrammingError as error:
         raise ValueError(text) from error
-    # For libpq the password ends at the first @, and there is none where a / comes before that.
+    # libpq ends the password at the first @, and sees no password if a / comes before that.
     hosts_and_name = re.sub(r"^[^:]*://([^/@]*@)?", "", text).partition("?")[0]
     if "@" in hosts_and_name or re.search(r"[^0-9,]", str(parts.get("port", ""))):
         raise ValueError(text)
@@ -206,7 +211,7 @@ def _database_url(text: str) -> str:
 
 def _broker_url(text: str) -> str:
     parts = urlsplit(text)
-    _ = parts.port  # raises where it is a part of the password
+    _ = parts.port  # raises if part of an unencoded password was parsed as the port
     if parts.scheme != "unix" and "@" in parts.path + parts.fragment:
         raise ValueError(text)
     return _url_with_scheme("redis", "rediss", "unix")(text)
@@ -230,13 +235,13 @@ BROKER = Kind(_broker_url, "redis://HOST:PORT/0, rediss://… or unix:///SOCKET?
 
 
 def _variable(name: str, kind: Kind, default: str | None, purpose: str, *, secret: bool = False) -> Any:
-    """A field of `Environment`; like dataclasses.field() it is typed as whatever the field is."""
+    """Declare a field of `Environment`. Like `dataclasses.field()`, it type-checks as any field type."""
     return field(metadata={"variable": Variable(name, kind, default, purpose, secret)})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Environment:
-    """The settings of one process, checked. Durations are whole milliseconds (`_ms`)."""
+    """The validated settings of one process. Durations are in whole milliseconds (`_ms`)."""
 
     # The site
     secret_key: str | None = _variable(
@@ -451,7 +456,7 @@ class Environment:
         "How long finished tasks, with attempts and results, sessions that left, and coordination events are kept.",
     )
 
-    # Parts of usability
+    # Optional parts of usability
     usability_metrics_enabled: bool = _variable(
         "USABILITY_METRICS_ENABLED", BOOLEAN, "true", "Take metrics in. Off: the ingest calls do not exist."
     )
@@ -478,7 +483,7 @@ class Environment:
     )
 
     def require(self, *names: str) -> None:
-        """Raise WrongSetting for the first of the named variables that is not set: call it where a server starts."""
+        """Raise WrongSetting if one of the named variables is not set. Servers call this at startup."""
         for declared in fields(self):
             variable = declared.metadata["variable"]
             if variable.name in names and getattr(self, declared.name) is None:
@@ -487,15 +492,15 @@ class Environment:
 
 
 def variables() -> tuple[Variable, ...]:
-    """Every declared variable, in the order of declaration: the source of the table in the documentation."""
+    """Return all variables in declaration order. The table in the documentation is generated from this."""
     return tuple(declared.metadata["variable"] for declared in fields(Environment))
 
 
 def load(folder: Path, *, after_up: bool = True) -> Environment:
-    """The settings of this process; `folder` is where manage.py lies and relative paths begin.
+    """Load this process's settings. `folder` contains manage.py and is the base for relative paths.
 
-    `after_up=False` leaves out what an `up` wrote down: for `up` itself, which an earlier one's addresses would
-    mislead. Raises WrongSetting.
+    `after_up=False` ignores the files written by `up`. `up` itself uses this to avoid the stale addresses of
+    an earlier run. Raises WrongSetting.
     """
     _load_file(folder / ".env")
     data_dir = folder / (os.environ.get("GAIA_DATA_DIR") or ".gaia")
@@ -509,9 +514,10 @@ def load(folder: Path, *, after_up: bool = True) -> Environment:
 
 
 def forget_other_postgres() -> None:
-    """Without a DATABASE_URL, take PGPORT, PGSERVICE and their like out of this process's environment.
+    """Remove PGPORT, PGSERVICE and similar variables from the environment, unless DATABASE_URL is set.
 
-    They are meant for some other server, and libpq would fill in from them what the embedded one's address leaves open.
+    They are meant for another server, and libpq would use them for whatever the embedded server's URL leaves
+    unspecified.
     """
     if not os.environ.get("DATABASE_URL"):
         for name in [name for name in os.environ if re.fullmatch(r"PG[A-Z_]+", name)]:
@@ -519,13 +525,13 @@ def forget_other_postgres() -> None:
 
 
 def _load_file(path: Path) -> None:
-    """A line that dotenv would pass over stops the start: it may be the one that turns on HTTPS_ONLY."""
-    if not path.exists() or path.is_dir():  # some call their virtual environment so
+    """Load a `.env` file, failing on any line that dotenv would skip: it might be the one that sets HTTPS_ONLY."""
+    if not path.exists() or path.is_dir():  # a virtual environment is sometimes named .env
         return
     try:
         text = path.read_text(encoding="utf-8-sig")
     except UnicodeDecodeError:
-        raise WrongSetting(f"{path} is not UTF-8.") from None  # the cause holds the secrets
+        raise WrongSetting(f"{path} is not UTF-8.") from None  # the cause contains the file's secrets
     except OSError as error:
         raise WrongSetting(f"{path} cannot be read ({error.strerror}).") from error
     for said in parse_stream(io.StringIO(text)):
@@ -546,7 +552,7 @@ def _parsed(variable: Variable, text: str) -> Any:
 
 
 def _completed(environment: Environment, folder: Path) -> Environment:
-    """The same settings, with the defaults that depend on other settings, and rules between two of them checked."""
+    """Fill in the defaults that depend on other settings, and check the constraints between settings."""
     data_dir = folder / environment.data_dir
     cluster_data_dir = environment.cluster_data_dir or data_dir / "nodes" / environment.cluster_node_id
     if environment.raft_election_timeout_ms < 2 * environment.raft_heartbeat_timeout_ms:
@@ -571,7 +577,7 @@ def _completed(environment: Environment, folder: Path) -> Environment:
 
 
 def _left_by_up(data_dir: Path) -> Mapping[str, str]:
-    """What a running `up` wrote down for other processes of this checkout; empty where there is none."""
+    """Return the settings that `up` has saved for other processes of this checkout, if any."""
     secrets, run = _json_object(data_dir / "secrets.json"), _json_object(data_dir / "run.json")
     if is_copied(run, data_dir):
         run = {}
@@ -586,7 +592,7 @@ def _left_by_up(data_dir: Path) -> Mapping[str, str]:
 
 
 def is_copied(run: Mapping[str, Any], data_dir: Path) -> bool:
-    """Whether this `run.json` was written in another folder: the servers and processes it names are the original's."""
+    """Return whether `run.json` was copied from another folder, and so names that folder's servers and processes."""
     return run.get("folder") not in {None, str(data_dir.resolve())}
 
 

@@ -1,7 +1,7 @@
-"""Django under ASGI, for a site whose views and middleware are all synchronous.
+"""An ASGI handler for a Django site whose views and middleware are all synchronous.
 
-Its own handler starts a thread for each request, and goes there and back for every signal, hook and view: that costs more than
-most views. Here a request goes once, as under WSGI, to a thread that has answered others before.
+Django's own handler starts a thread per request and switches to it and back for every signal, hook and view,
+which costs more than most views. This one hands each request to a pooled thread once, as under WSGI.
 """
 
 from __future__ import annotations
@@ -26,29 +26,30 @@ from gaia_site.hot import Receive, Scope, Send
 
 
 class Handler(ASGIHandler):
-    """The ASGI application of everything that has a view."""
+    """The ASGI application for every request that a Django view serves."""
 
     request_class = PlainRequest
 
     def __init__(self) -> None:
         self.load_middleware(is_async=False)
-        # `admission` bounds them. Who has a seat must not queue again, behind those who wait without one.
+        # The pool is unbounded because `admission` limits concurrency. A request with a seat must not queue
+        # again behind blocked requests that gave up theirs.
         threads = ThreadPoolExecutor(sys.maxsize, thread_name_prefix="gaia-request")
         self._respond_in_thread = sync_to_async(self._respond, thread_sensitive=False, executor=threads)
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """One request. A view that has begun comes to its end, whatever the client does."""
+        """Serve one request. Once started, the view runs to completion even if the client disconnects."""
         with suppress(RequestAborted), await self.read_body(receive) as body:
             response = await self._respond_in_thread(scope, body)
             if response.streaming:
-                if scope["method"] == "HEAD":  # an endless one would hold up the connection's next request
+                if scope["method"] == "HEAD":  # an endless stream would block the connection's next request
                     response.streaming_content = _nothing()
                 await self._stream(response, receive, send)
             else:
                 await self.send_response(response, send)
 
     def _respond(self, scope: Scope, body: IO[bytes]) -> HttpResponseBase:
-        """An answer leaves without the connection it was made with: its client may read it as slowly as it likes."""
+        """Run the view, and release its database connection before the response goes to a possibly slow client."""
         set_script_prefix(get_script_prefix(scope))
         request_started.send(sender=type(self), scope=scope)
         try:
@@ -62,7 +63,10 @@ class Handler(ASGIHandler):
         return response
 
     async def _stream(self, response: HttpResponseBase, receive: Receive, send: Send) -> None:
-        """Until its end or the client's leaving. One that calls `sync_to_async` gets a thread of its own."""
+        """Send a streaming response until it ends or the client disconnects.
+
+        A stream that calls `sync_to_async` gets a thread of its own.
+        """
         sending = asyncio.create_task(self.send_response(response, send))
         leaving = asyncio.ensure_future(receive())
         leaving.add_done_callback(lambda _: sending.cancel())

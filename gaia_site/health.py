@@ -1,4 +1,4 @@
-"""Is this process up, and does it have what it needs? For load balancers, `up` and Prometheus."""
+"""Liveness, readiness and metrics endpoints, for load balancers, `up` and Prometheus."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from gaia_site.background import hand_back_connection
 
 PROBE_TIMEOUT_S = 2.0
 
-# It fails where a write would, but locks no table: behind a migration the probes of all web processes would wait at once.
+# This fails when a write would, but locks no table. Otherwise a migration would block the probes of all web
+# processes at once.
 _WOULD_WRITE = """DO $$ BEGIN
     PERFORM 'django_session'::regclass;
     IF current_setting('transaction_read_only')::bool THEN RAISE read_only_sql_transaction; END IF;
@@ -26,13 +27,13 @@ END $$"""
 
 @require_safe
 def healthz(request: HttpRequest) -> JsonResponse:
-    """200 as long as this process answers at all."""
+    """Return 200 as long as this process responds at all."""
     return JsonResponse({"status": "ok"})
 
 
 @require_safe
 def readyz(request: HttpRequest) -> JsonResponse:
-    """200, or 503 naming what is missing: `database`, `broker`, `leader`."""
+    """Return 200, or 503 with the missing dependencies: `database`, `broker`, `leader`."""
     probes = {"database": database_takes_writes, "broker": _broker_answers, "leader": _leader_is_known}
     missing = [name for name, probe in probes.items() if not probe()]
     if missing:
@@ -43,7 +44,7 @@ def readyz(request: HttpRequest) -> JsonResponse:
 
 @require_safe
 def metrics(request: HttpRequest) -> HttpResponse:
-    """This process's metrics for Prometheus. Where it has a private address for them, not through a proxy."""
+    """Return this process's Prometheus metrics. If METRICS_ADDR is set, they are not served through a proxy."""
     if settings.GAIA.metrics_addr and "X-Forwarded-Proto" in request.headers:
         raise Http404
     content, content_type = telemetry.exposition()
@@ -51,45 +52,46 @@ def metrics(request: HttpRequest) -> HttpResponse:
 
 
 def database_takes_writes() -> bool:
-    """Whether it answers, has our tables, and is no standby. Of a full disk only a write that needs room learns."""
+    """Return whether the database responds, has our tables and is writable. A full disk goes undetected."""
     try:
         with connection.cursor() as cursor:
             cursor.execute(_WOULD_WRITE)
     except DatabaseError:
         return False
     finally:
-        hand_back_connection()  # a node that hangs is waited for, and anybody may ask
+        hand_back_connection()  # a later probe may wait for a hung node, and this endpoint is public
     return True
 
 
 def _broker_answers() -> bool:
-    """A missing broker is no fault where none is configured: pushing then stays inside the process."""
+    """Return whether Redis is usable. True if none is configured, since pushes then stay within the process."""
     if settings.GAIA.redis_url is None:
         return True
     client = _client_of(settings.GAIA.redis_url)
     try:
         broker.must_take_writes(client)
-        client.publish("gaia:ready", "")  # from Redis 7 on a new user has no channels
+        client.publish("gaia:ready", "")  # since Redis 7, a new user has no channel permissions
     except RedisError:
-        client.connection_pool.disconnect(inuse_connections=False)  # the address may lead elsewhere by now
+        # The address may point to another server by now.
+        client.connection_pool.disconnect(inuse_connections=False)
         return False
     return True
 
 
 @cache
 def _client_of(url: str) -> Redis:
-    """Kept: for a new connection by TLS all the system's certificates are read, and anybody may ask."""
+    """Return a cached client. A new TLS connection loads all system certificates, and this endpoint is public."""
     return Redis.from_url(url, socket_timeout=PROBE_TIMEOUT_S, socket_connect_timeout=PROBE_TIMEOUT_S)
 
 
-# Each probe beyond `maxsize` at one time costs a warning in the log.
+# urllib3 logs a warning for each concurrent probe beyond `maxsize`.
 _nodes = urllib3.PoolManager(
     timeout=urllib3.Timeout(total=PROBE_TIMEOUT_S), retries=False, maxsize=32, block=False
 )
 
 
 def _leader_is_known() -> bool:
-    """Does any node say that it is ready, that is, it knows a leader?"""
+    """Return whether any node reports that it is ready, which means that it knows a leader."""
     return any(_is_ready(url) for url in settings.GAIA.cluster_node_urls)
 
 

@@ -1,9 +1,9 @@
-"""The few calls that come thousands of times a second, answered in front of Django.
+"""The fast path: the few "hot" API calls that arrive thousands of times a second, served ahead of Django.
 
-The way to a thread and through Django's middleware costs more than these calls themselves. Here an
-exact method and address leads to a coroutine; authentication, limits, errors and page origins are the same
-functions that the rest of the API uses. Everything else goes on to Django, with the size of its body
-checked on the way: Django writes a long one to the disk before it asks who sends it.
+A thread switch and Django's middleware would cost more than these calls themselves. Here a method and path
+map straight to a coroutine, with the same authentication, limits, errors and CORS functions as the rest of
+the API. Every other request is passed to Django with its body size checked on the way, because Django would
+spool a large body to disk before authenticating the sender.
 """
 
 from __future__ import annotations
@@ -71,11 +71,13 @@ Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 
 class HotRequest(msgspec.Struct, frozen=True):
-    """One request, authenticated, its body read and inflated.
+    """An authenticated fast-path request, with its body read and decompressed.
 
-    `headers` have lower-case names; `query` keeps the last of repeated parameters; `path_values` are the
-    parts of the address the route names. `site` answers other requests of the same caller. `attempt` is what its
-    Idempotency-Key stands for, where the route keeps answers.
+    - `headers` has lower-case names.
+    - `query` keeps the last value of a repeated parameter.
+    - `site` is the ASGI application, for making further requests on behalf of the same caller.
+    - `path_values` holds the parameters of the route's path template.
+    - `attempt` is set if the request has an Idempotency-Key and the route stores responses.
     """
 
     method: str
@@ -90,11 +92,11 @@ class HotRequest(msgspec.Struct, frozen=True):
 
     @property
     def content_type(self) -> str:
-        """The media type without its parameters, lower case; empty where none is given."""
+        """The lower-case media type without its parameters, or "" if none was sent."""
         return _media_type(self.headers)
 
     def only(self, *parameters: str) -> None:
-        """Refuses query parameters other than these."""
+        """Reject any query parameter that is not in `parameters`."""
         if self.query and (unknown := sorted(self.query.keys() - set(parameters))):
             known = ", ".join(parameters) or "none"
             raise validation(
@@ -102,17 +104,17 @@ class HotRequest(msgspec.Struct, frozen=True):
             )
 
     def validated(self, serializer: type[Serializer]) -> Any:
-        """The body as the serializer of Django's view judges it. Raises its ValidationError."""
+        """Validate the body with the serializer of the equivalent Django view. Raises DRF's ValidationError."""
         return the_one(serializer).run_validation(decode_json(self.body))
 
     @property
     def command_id(self) -> bytes:
-        """The id of the command this request stands for in the replicated log (16 bytes)."""
+        """The 16-byte id of this request's command in the replicated log."""
         return self.attempt.request_id if self.attempt else idempotency.new_request_id()
 
 
 class HotResponse(msgspec.Struct, frozen=True):
-    """An answer: `body` is bytes ready to send, or a value to encode as JSON."""
+    """A fast-path response. `body` is either bytes to send or a value to encode as JSON."""
 
     status: int
     body: Any = b""
@@ -124,17 +126,22 @@ Handler = Callable[[HotRequest], Awaitable[HotResponse]]
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One hot call.
+    """One fast-path call.
 
-    `path` is a template with at most one `{name}`, and `{id}` is a UUID as Django's addresses take it; `policy` the rate
-    limit; `is_open_to_pages`: browsers of other origins may call it, and it takes its key as `?key=` as well
-    (sendBeacon cannot set headers).
-    `yields_to_django`: a browser's login goes to Django's view of the same address, which checks CSRF.
-    `keeps_answers`: the first answer to an Idempotency-Key is kept, as Django's views keep it; False where the
-    handler knows repetitions itself. `waits`: whether the call with this body can take long; it is then given up when the
-    client hangs up, its key ends or the process does. `grants`: whether it hands out what somebody who has left must not
-    get; it is then given up when the client hangs up.
-    `only_short`: it takes one JSON object of up to SHORT_BYTES; Django's view takes the rest.
+    - `path`: a template with at most one `{name}`. `{id}` matches a UUID, as in the Django URLs.
+    - `policy`: the name of the rate limit.
+    - `is_open_to_pages`: cross-origin pages may call it, and may pass the key as `?key=` because sendBeacon
+      cannot set headers.
+    - `yields_to_django`: a request without Authorization goes to the Django view at the same path, which
+      handles browser logins and CSRF.
+    - `keeps_answers`: the first response to an Idempotency-Key is stored, as in Django views. False if the
+      handler deduplicates retries itself.
+    - `waits`: whether a request with this body may be a long poll. If so, it is cancelled when the client
+      disconnects, its key expires or is revoked, or the process shuts down.
+    - `grants`: whether a request with this body hands out something that must not go to a disconnected
+      client. If so, it is cancelled when the client disconnects.
+    - `only_short`: it handles only a single JSON object of up to SHORT_BYTES, and the Django view handles
+      other bodies.
     """
 
     method: str
@@ -151,13 +158,13 @@ class Route:
 
     @property
     def pattern(self) -> re.Pattern[str]:
-        """The address, with or without a slash at its end."""
+        """The regular expression for `path`, with an optional trailing slash."""
         with_id = re.escape(self.path).replace(r"\{id\}", f"(?P<id>(?i:{UUIDConverter.regex}))")
         return re.compile(re.sub(r"\\{(\w+)\\}", r"(?P<\1>.+?)", with_id) + "/?")
 
 
 class Hot:
-    """The ASGI application in front of `django`. Who waits is told so when `ending` is set."""
+    """ASGI middleware that serves `routes` and passes the rest to `django`. Setting `ending` aborts long polls."""
 
     def __init__(self, django: Application, routes: tuple[Route, ...], ending: asyncio.Event) -> None:
         self._django = django
@@ -168,7 +175,7 @@ class Hot:
         self._exact = {(route.method, route.path): route for route in routes if "{" not in route.path}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serves one HTTP request."""
+        """Serve one HTTP request."""
         path = scope["path"]
         headers = headers_of(scope)
         send_of_django, is_in_clear = send, self._is_https_only and not is_secure(scope, headers)
@@ -181,7 +188,7 @@ class Hot:
         if route is not None and _yields(route, headers):
             route = None
         if is_in_clear:
-            route = None  # Django redirects it
+            route = None  # Django redirects it to HTTPS
         body = None
         try:
             if route is not None and route.only_short:
@@ -251,19 +258,21 @@ class Hot:
             answer = await self._answer(route, request, receive)
         except ClientGone:
             return
-        except Exception as error:  # noqa: BLE001  the edge of the request: whatever it is becomes an answer
+        except Exception as error:  # noqa: BLE001  any error must become a response
             problem = from_exception(error)
             if problem.status == 401 and route.is_open_to_pages:
                 extra |= await cors.refusal_headers_async(headers.get("origin"))
             await _send_problem(send, problem, scope["path"], extra)
-            del problem  # its traceback holds this frame, and so the body, until the collector comes
+            # Break the cycle through its traceback, which would keep the body alive until the next GC.
+            del problem
             return
         await _send(send, answer, extra)
 
     def _answer(self, route: Route, request: HotRequest, receive: Receive) -> Awaitable[HotResponse]:
         waits = route.waits(request.body)
         if waits and self._ending.is_set():
-            raise _ending()  # at once: a fleet that asks again and again would leave no moment to end in
+            # Reject at once, or a fleet that keeps polling would never let the process drain.
+            raise _ending()
         work = _once(route, request) if request.attempt else route.handler(request)
         if waits:
             return _unless(work, lambda: _end_of_waiting(receive, self._ending, request.principal.key_id))
@@ -271,7 +280,7 @@ class Hot:
 
 
 def headers_of(scope: Scope) -> dict[str, str]:
-    """The lines of one name are one list (RFC 9110, 5.3), as they are to Django."""
+    """Return the headers by lower-case name, joining repeated ones with commas as Django does (RFC 9110, 5.3)."""
     headers: dict[str, str] = {}
     for raw_name, raw_value in scope["headers"]:
         name, value = raw_name.decode("latin-1").lower(), raw_value.decode("latin-1")
@@ -289,7 +298,7 @@ def _attempt(
 
 
 async def _once(route: Route, request: HotRequest) -> HotResponse:
-    """The first answer to this request's Idempotency-Key, made now or before."""
+    """Replay the stored response for the request's Idempotency-Key, or run the handler and store its response."""
     assert request.attempt is not None
     begun = await idempotency.begin_async(request.attempt)
     if isinstance(begun, HttpResponse):
@@ -297,10 +306,11 @@ async def _once(route: Route, request: HotRequest) -> HotResponse:
     try:
         answer = await route.handler(request)
     except asyncio.CancelledError:
-        # Nobody hears the answer: the key is free, and its commands keep their ids in the log.
+        # The response will not be delivered, so release the key. A retry's commands get the same ids in the
+        # log.
         await idempotency.finish_async(begun, None)
         raise
-    except Exception as error:  # noqa: BLE001  the answer may be a refusal, which is kept as well
+    except Exception as error:  # noqa: BLE001  a rejection is stored too
         rendered = render(from_exception(error), request.path)
         answer = HotResponse(rendered.status, rendered.body, rendered.headers)
     body = _encoded(answer.body)
@@ -311,13 +321,13 @@ async def _once(route: Route, request: HotRequest) -> HotResponse:
 
 
 class ClientGone(Exception):
-    """The client hung up: nobody waits for the answer."""
+    """The client disconnected, so no response is needed."""
 
 
 async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exception]]) -> HotResponse:
-    """The result of `work`; where `over` ends first, the work is cancelled and what that returned is raised.
+    """Await `work`. If `over()` finishes first, cancel `work` and raise the exception that `over()` returned.
 
-    Quick work pays for a timer, and for no task.
+    `over()` starts only after WATCHED_AFTER_S, so quick work costs a timer but no task.
     """
     loop = asyncio.get_running_loop()
     reason: Exception | None = None
@@ -326,7 +336,7 @@ async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exc
         nonlocal reason
         reason = await over()
         wanted.reschedule(0)
-        # So long to free its Idempotency-Key before the client asks again.
+        # Give the cancelled work this long to release its Idempotency-Key before the client retries.
         patience.reschedule(loop.time() + GIVING_UP_S)
 
     def begin_to_watch() -> None:
@@ -343,11 +353,12 @@ async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exc
         raise reason from None
     finally:
         watching.cancel()
-        reason = None  # its traceback holds this frame, and so the request, until the collector comes
+        # Break the cycle through its traceback, which would keep the request alive until the next GC.
+        reason = None
 
 
 async def _end_of_waiting(receive: Receive, ending: asyncio.Event, key_id: str) -> Exception:
-    """Whichever comes first: the client hangs up, its key is revoked or over, this process is going to end."""
+    """Wait for a disconnect, the key's revocation or expiry, or shutdown, and return the matching exception."""
     leaving, refused = asyncio.ensure_future(_hanging_up(receive)), end_of_key(key_id)
     ends: list[asyncio.Future[Any]] = [leaving, refused, asyncio.ensure_future(ending.wait())]
     try:
@@ -375,7 +386,7 @@ async def _hanging_up(receive: Receive) -> ClientGone:
 async def _authenticate(
     route: Route, headers: Mapping[str, str], query: Mapping[str, str], scope: Scope
 ) -> tuple[Principal, bool]:
-    """The caller, and whether their secret came in the address."""
+    """Return the caller, and whether the credential came in the URL. Failures are rate-limited by address."""
     try:
         secret, is_in_address = _credential(route, headers, query)
         return await principal_of_async(secret), is_in_address
@@ -389,13 +400,13 @@ async def _authenticate(
 
 
 def _check_fit_for_address(principal: Principal) -> None:
-    """Addresses are kept in histories and logs of proxies: what is in them may give nothing away."""
+    """Allow only write-only keys in a URL, because URLs end up in browser histories and proxy logs."""
     if principal.scopes != {KeyScope.METRICS_WRITE}:
         raise Problem("permission-denied", "?key= takes a key with the scope metrics:write alone.")
 
 
 def _credential(route: Route, headers: Mapping[str, str], query: Mapping[str, str]) -> tuple[str, bool]:
-    """The secret, and whether it came in the address."""
+    """Return the credential, and whether it came in the URL."""
     secret = bearer(headers.get("authorization", ""))
     if secret is not None:
         return secret, False
@@ -405,9 +416,9 @@ def _credential(route: Route, headers: Mapping[str, str], query: Mapping[str, st
 
 
 async def read_body(scope: Scope, receive: Receive, headers: Mapping[str, str]) -> bytes:
-    """The whole inflated body. Raises payload-too-large, request-timeout; ClientGone if it never ends."""
+    """Read and decompress the whole body. Raises `payload-too-large`, `request-timeout` or ClientGone."""
     check_declared_size(headers.get("content-length"))
-    # Of one that is here the length is known, and there is no time to be bounded.
+    # A body that has fully arrived has a known length and needs no timeout.
     bounded = receive if scope.get("has_arrived") else _bounded(receive)
     chunks: list[bytes] = []
     more = True
@@ -421,7 +432,7 @@ async def read_body(scope: Scope, receive: Receive, headers: Mapping[str, str]) 
 
 
 def decode(body: bytes, decoder: msgspec.json.Decoder) -> Any:
-    """A typed body; the error says where and what, as everywhere in the API."""
+    """Decode `body` with a typed decoder, reporting errors with their location like the rest of the API."""
     check_values(body)
     try:
         value = _typed(body, decoder)
@@ -446,9 +457,10 @@ def _typed(body: bytes, decoder: msgspec.json.Decoder) -> Any:
 
 
 def _with_whole_numbers(value: Any) -> Any:
-    """`value` with 17 for 17.0: to JSON they are one number, to msgspec two types.
+    """Return `value` with whole floats converted to ints: JSON treats 17.0 as 17, but msgspec does not.
 
-    No field takes one beyond 64 bits, and 1e23 as a whole number is 99999999999999991611392.
+    Numbers beyond 64 bits stay floats. No field accepts such an integer, and 1e23 would become
+    99999999999999991611392.
     """
     match value:
         case float():
@@ -460,7 +472,7 @@ def _with_whole_numbers(value: Any) -> Any:
     return value
 
 
-# Bounded: the name of an unknown field stands there too, and may look like a path of megabytes.
+# The length is bounded because the message also quotes unknown field names, which could imitate a huge path.
 _PATH_END = re.compile(r" - at `\$(?P<path>[^`]{0,200})`\Z")
 _PATH_PART = re.compile(r"\.([^.\[\]]+)|\[(\d{1,9})\]|\[\.\.\.\]")
 _FIELD = re.compile(r"^Object (?P<what>missing required|contains unknown) field `(?P<name>.*)`$", re.DOTALL)
@@ -471,8 +483,9 @@ _SHAPE = re.compile(
 
 
 def _located(text: str, wanted: Any) -> FieldError:
-    """The "… - at `$.completions[3].id`" as a place in the body; a field that is missing or unknown is the place.
-    `wanted` is the type of the whole body.
+    """Convert a msgspec message such as "… - at `$.completions[3].id`" to a FieldError.
+
+    A missing or unknown field becomes part of the location. `wanted` is the type of the whole body.
     """
     match = _PATH_END.search(text)
     msg, path = (text[: match.start()], match["path"]) if match else (text, "")
@@ -487,7 +500,7 @@ def _located(text: str, wanted: Any) -> FieldError:
 
 
 def _in_words(msg: str) -> str:
-    """A regular expression says little to a person."""
+    """Reword a msgspec message that quotes a regular expression, so that a person can read it."""
     shape = _SHAPE.match(msg)
     if shape is None:
         return msg + "."
@@ -497,9 +510,7 @@ def _in_words(msg: str) -> str:
 
 
 def _bounded(receive: Receive) -> Receive:
-    """`receive` that refuses a body which is longer than the limit, whatever its Content-Length said, or takes
-    longer than BODY_TIMEOUT_S to arrive.
-    """
+    """Wrap `receive` to enforce the body size limit, whatever Content-Length says, and BODY_TIMEOUT_S."""
     size_bytes = 0
     ends_s = asyncio.get_running_loop().time() + BODY_TIMEOUT_S
     is_whole = False
@@ -507,7 +518,7 @@ def _bounded(receive: Receive) -> Receive:
     async def bounded() -> dict[str, Any]:
         nonlocal size_bytes, is_whole
         if is_whole:
-            return await receive()  # only the client's leaving can follow, and that has no deadline
+            return await receive()  # only a disconnect can follow, and that has no deadline
         try:
             async with asyncio.timeout_at(ends_s):
                 message = await receive()
@@ -525,7 +536,7 @@ def _bounded(receive: Receive) -> Receive:
 
 @functools.lru_cache(HOSTS_REMEMBERED)
 def is_our_host(host: str) -> bool:
-    """Whether a Host header names this site, by the rule that Django's own requests are held to."""
+    """Return whether a Host header passes Django's ALLOWED_HOSTS check."""
     domain, _ = split_domain_port(host)
     return bool(domain) and validate_host(domain, settings.ALLOWED_HOSTS)
 
@@ -537,7 +548,10 @@ def _yields(route: Route, headers: Mapping[str, str]) -> bool:
 
 
 def is_secure(scope: Scope, headers: Mapping[str, str]) -> bool:
-    """Whether it came by TLS, by Django's rule: what the first proxy says. Of a socket Traefik says `wss`."""
+    """Return whether the request came over TLS, trusting the first X-Forwarded-Proto value as Django does.
+
+    Traefik sends `wss` for a WebSocket.
+    """
     scheme = headers.get("x-forwarded-proto", scope.get("scheme", "")).partition(",")[0].strip()
     return scheme == "https" or (scheme == "wss" and scope["type"] == "websocket")
 
@@ -567,7 +581,7 @@ def _is_object(body: bytes) -> bool:
 
 
 def _again(body: bytes, receive: Receive) -> Receive:
-    """`receive` as it was before its body was read."""
+    """Return a `receive` that replays the already consumed `body` first."""
     unread = [{"type": "http.request", "body": body}]
 
     async def again() -> dict[str, Any]:
@@ -582,7 +596,10 @@ async def _preflight(route: Route, headers: Mapping[str, str]) -> HotResponse:
 
 
 async def _turn_away(send: Send, problem: Problem, path: str, headers: Mapping[str, str]) -> None:
-    """Before anybody has asked who calls. That the site is busy is no secret: any page may read it, and a person is shown it."""
+    """Send a problem that was raised before authentication.
+
+    Overload is no secret, so any origin may read that response, and a browser gets an HTML page for it.
+    """
     is_busy = problem.slug == "overloaded"
     if is_busy and not path.startswith(API_PREFIXES) and "text/html" in headers.get("accept", ""):
         of_page = {"Content-Type": "text/html; charset=utf-8"}

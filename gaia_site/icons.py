@@ -1,4 +1,4 @@
-"""Icons of the sprite that all pages share."""
+"""Icons from the SVG sprite that all pages share."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from django.utils.safestring import SafeString
 
 @cache
 def icon(name: str) -> SafeString:
-    """One of them; always decorative, the word stands beside it."""
+    """Return the markup for an icon. It is hidden from screen readers, because a label always accompanies it."""
     return format_html(
         '<svg class="icon" aria-hidden="true"><use href="{}#i-{}"/></svg>', static("look/icons.svg"), name
     )

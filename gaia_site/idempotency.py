@@ -1,15 +1,15 @@
-"""Idempotency-Key: the first answer to a key is the answer, whichever process, node or day hears it again.
+"""Idempotency-Key support: a retry gets the first response, whichever process or node it reaches.
 
-The record is made before the work starts, so of two equal requests at once one works and the other waits.
-What a process had done before it died is not done again: the id of a command in the replicated log is derived from the
-same key, so the log answers the retry with the first outcome; and rows that no command stands for are written in one
-transaction with the answer (`answer_with_rows`).
+A record is inserted before the work starts, so of two concurrent requests with the same key one does the work
+and the other waits. Work that a process did before it crashed is not repeated. Command ids are derived from
+the key, so the replicated log answers a retry with the first outcome, and rows that are written without a
+command are committed in the same transaction as the response (`answer_with_rows`).
 
-While a request runs, its process counts up the pulse of its record once a second. Who waits for the answer and sees
-the pulse stand still takes over: a process that was killed holds no key for longer than `SILENT_S`. The pulse is a
-count, not a time, so no two clocks are compared.
+While a request runs, its process increments the record's `pulse` once a second. A waiting request that sees
+the pulse stop takes over, so a killed process blocks a key for at most `SILENT_S`. The pulse is a counter
+rather than a time, so no clocks are compared.
 
-What became of a request while PostgreSQL was away is remembered by its process and written down when it is back.
+If PostgreSQL is down when a request finishes, the process keeps the outcome in memory and stores it later.
 """
 
 from __future__ import annotations
@@ -46,18 +46,23 @@ HEADER = "Idempotency-Key"
 KEPT = timedelta(hours=24)
 PULSE_EVERY_S = 1.0
 SILENT_S = 7.0
-"""A request whose pulse stood still for so long has died with its process; whoever waits for it takes over. Longer than
-a pulse may have to wait for a connection of the pool."""
+"""How long a pulse must stand still before its process is presumed dead and a waiting request takes over.
+
+This must be longer than a pulse may have to wait for a pooled connection.
+"""
 RUNNING_MOST_S = 60.0
-"""No request runs for so long: one that never said how it ended loses its pulse."""
+"""No request runs this long, so one that has still not reported an outcome stops getting pulses."""
 LOOKS_APART_S = 2.0
-"""Who looked no oftener was held up, by PostgreSQL perhaps, and then the pulse was too: that is no silence."""
+"""A longer gap between two polls restarts the SILENT_S timer.
+
+Whatever stalled the poller, such as PostgreSQL, may have stalled the pulse too.
+"""
 WAIT_S = 10.0
 POLL_S = 0.05
 POLL_MOST_S = 0.5
 UNWRITTEN_MOST = 1_000
 SHARED_BYTES_MOST = 300_000
-"""A longer answer, which may have a hundred payloads, shares no commit: the others would wait for it."""
+"""A larger response (it may hold a hundred payloads) is committed alone, so that it does not delay a batch."""
 TIDY_EVERY_S = 600.0
 TIDY_MOST = 10_000
 KEPT_HEADERS = (
@@ -68,16 +73,16 @@ KEPT_HEADERS = (
     "X-Experience-API-Version",
     "X-Gaia-Metrics",
 )
-FAILED = 503  # written down of a request that may have been done and has no answer to keep; never replayed
+FAILED = 503  # Stored for a request that may have taken effect but has no response to store. Never replayed.
 _FAILURE = render(Problem("overloaded", f"The last request with this {HEADER} failed. Ask again."))
-"""Written with it for an earlier version beside us, which replays whatever it finds."""
+"""The response stored with FAILED, for an older version running alongside that replays whatever it finds."""
 UNKEPT_STATUSES = frozenset({401, 403, 408, 413, 415, 429})
 _KEY = re.compile(r"[\x21-\x7e]{1,255}")
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One keyed request, and the identity its commands carry in the log."""
+    """A request with an Idempotency-Key."""
 
     caller: str
     method: str
@@ -87,25 +92,25 @@ class Attempt:
 
     @property
     def request_id(self) -> bytes:
-        """The id of the command that stands for this key of this caller at this address (16 bytes)."""
+        """The 16-byte command id for the replicated log, derived from the caller, method, path and key."""
         told = f"{self.caller}\0{self.method}\0{self.path}\0{self.key}"
         return hashlib.sha256(told.encode()).digest()[:16]
 
     @property
     def kept_key(self) -> str:
-        """The key as it is stored: digested, for a header may say anything."""
+        """The key as stored. It is hashed, because a client may put anything in it."""
         return hashlib.sha256(self.key.encode()).hexdigest()
 
     @property
     def name(self) -> tuple[str, str, str, str]:
-        """What its record is known by."""
+        """The unique key of this attempt's record."""
         return self.caller, self.method, self.path, self.kept_key
 
 
 class Started(NamedTuple):
-    """This process shall do the work and then call :func:`finish` or :func:`abandon`.
+    """Ownership of a key: the holder must do the work, then call :func:`finish` or :func:`abandon`.
 
-    `is_successor`: an earlier request had the key, and may have been done.
+    `is_successor` means that the key was taken over from an earlier request, which may have taken effect.
     """
 
     record_id: int
@@ -114,13 +119,13 @@ class Started(NamedTuple):
 
 
 def new_request_id() -> bytes:
-    """The id of a command whose caller gave no key: never equal to another."""
-    return uuid4().bytes  # as secret as `secrets`, and keeps the interpreter
+    """Return a unique command id for a request without an Idempotency-Key."""
+    return uuid4().bytes  # as unguessable as `secrets`, but does not release the GIL
 
 
 def read_key(headers: Mapping[str, str]) -> str | None:
-    """The Idempotency-Key of a request. A quoted string (as in the draft) and a bare word mean the same."""
-    text = headers.get("idempotency-key")  # as hot calls have their names; Django's headers take any case
+    """Return the request's Idempotency-Key, if any. It may be bare, or quoted as in the IETF draft."""
+    text = headers.get("idempotency-key")  # fast-path headers are lower-case, and Django's ignore case
     if text is None:
         return None
     key = text[1:-1] if len(text) > 1 and text[0] == text[-1] == '"' else text
@@ -132,10 +137,10 @@ def read_key(headers: Mapping[str, str]) -> str | None:
 
 
 def begin(attempt: Attempt) -> Started | HttpResponse:
-    """Starts the work of a key, or the first answer where it is known.
+    """Acquire the attempt's key, or return the stored response if there is one.
 
-    Waits while another process answers the same key. Raises idempotency-mismatch for another body and
-    overloaded where the other does not finish in time.
+    Waits while another request holds the key. Raises `idempotency-mismatch` if the key was used with a
+    different body, and `overloaded` if the other request does not finish in time.
     """
     if _is_tidying_due():
         _tidy()
@@ -148,7 +153,7 @@ def begin(attempt: Attempt) -> Started | HttpResponse:
 
 
 async def begin_async(attempt: Attempt) -> Started | HttpResponse:
-    """As `begin`, from an event loop: requests that come together share a commit."""
+    """Like `begin`, for the event loop. Concurrent requests share a commit."""
     if _is_tidying_due():
         await in_database_aside(_tidy)
     waiting = _Patience()
@@ -160,7 +165,7 @@ async def begin_async(attempt: Attempt) -> Started | HttpResponse:
 
 
 async def _unless_left(trying: asyncio.Future[Started | None]) -> Started | None:
-    """What came of it. Who is cancelled meanwhile gives a start back: it would hold its key for SILENT_S."""
+    """Await an attempt to acquire a key. If cancelled, release the key, or it would be blocked for SILENT_S."""
     try:
         return await asyncio.shield(trying)
     except asyncio.CancelledError:
@@ -171,7 +176,7 @@ async def _unless_left(trying: asyncio.Future[Started | None]) -> Started | None
 
 
 class _Patience:
-    """How long to wait for another request with the same key, a little longer each time, and for its pulse."""
+    """The state of waiting for another request with the same key: backoff, deadline and last seen pulse."""
 
     def __init__(self) -> None:
         self._give_up_at_s = time.monotonic() + WAIT_S
@@ -186,7 +191,7 @@ class _Patience:
         return self._pause_s
 
     def finds_silent(self, record: IdempotencyRecord) -> bool:
-        """Whether we have watched its pulse stand still for SILENT_S."""
+        """Note the record's pulse, and return whether we have seen it stand still for SILENT_S."""
         heard, now_s = (record.started_at, record.pulse), time.monotonic()
         if heard != self._heard or now_s - self._looked_at_s > LOOKS_APART_S:
             self._heard, self._heard_at_s = heard, now_s
@@ -195,7 +200,7 @@ class _Patience:
 
 
 def _look(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None:
-    """Of a key that had a record: the first answer, our start in its place, or None while another request runs."""
+    """Poll an existing record: return its response, acquire the key if it is free, or return None to keep waiting."""
     (record,) = _records([attempt])
     if record is None:
         return _start(attempt)
@@ -207,7 +212,7 @@ def _look(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None
 
 
 async def _look_async(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None:
-    """As `_look`, together with others: after the death of a process all whose long polls it held look at once."""
+    """Like `_look`, but batched: when a process dies, all the long polls that it held retry at once."""
     record = await _records_together(attempt)
     if record is None:
         return await _unless_left(_start_together(attempt))
@@ -217,20 +222,21 @@ async def _look_async(attempt: Attempt, waiting: _Patience) -> Started | HttpRes
 
 
 def _is_free(record: IdempotencyRecord, attempt: Attempt, waiting: _Patience) -> bool:
-    """Whether it is no longer kept, or its request has failed or died. Raises idempotency-mismatch."""
+    """Return whether the record has expired, or its request has failed or died. Raises `idempotency-mismatch`."""
     if record.started_at < timezone.now() - KEPT:
         return True
-    # Such a one may have been done, and the log would answer another body with its outcome.
+    # Compare bodies even if the request failed or died. It may have taken effect, and the log would then
+    # answer a different body with the first outcome.
     if bytes(record.body_digest) != attempt.body_digest:
         raise Problem("idempotency-mismatch", f"{HEADER} {attempt.key!r} came before with another body.")
     return waiting.finds_silent(record) if record.answered_at is None else record.status == FAILED
 
 
 def answer_with_rows(started: Started, work: Callable[[], HttpResponse]) -> HttpResponse:
-    """The answer of `work`, kept in one transaction with the rows it writes: a process that dies leaves both or none.
+    """Run `work`, and store its response in the same transaction as its rows, so a crash leaves both or neither.
 
-    Where `work` raises, its rows are taken back, and what became of the request is still to be said by `finish`.
-    Raises overloaded where the request was silent for so long that another one has taken over.
+    If `work` raises, its rows are rolled back and the caller must still call `finish`. Raises `overloaded` if
+    the pulse stalled for so long that another request took over the key.
     """
     with transaction.atomic():
         response = work()
@@ -241,20 +247,20 @@ def answer_with_rows(started: Started, work: Callable[[], HttpResponse]) -> Http
 
 
 def finish(started: Started, response: HttpResponse) -> None:
-    """Keeps the answer. Failures of ours and refusals before the work are not kept: a retry tries anew.
+    """Store the response, unless it is a 5xx or in UNKEPT_STATUSES, in which case a retry runs again.
 
-    Never fails: the work is done, and its answer must reach the client.
+    Never raises a database error: the work is done, and its response must reach the client.
     """
     _settle(_ended(started, _rendered(response)))
 
 
 def abandon(started: Started) -> None:
-    """Frees the key for a retry with the same body. Never fails, as `finish`."""
+    """Release the key for a retry with the same body. Like `finish`, it never raises a database error."""
     _settle(_ended(started, None))
 
 
 async def finish_async(started: Started, answer: Rendered | None) -> None:
-    """`finish` from an event loop, or `abandon` without an answer. It is done also where the caller is cancelled."""
+    """Like `finish`, for the event loop, or like `abandon` if `answer` is None. Cancellation does not stop it."""
     outcome = _ended(started, answer)
     writing = _write_soon(outcome)
     writing.add_done_callback(partial(_note_written, outcome))
@@ -263,7 +269,7 @@ async def finish_async(started: Started, answer: Rendered | None) -> None:
 
 
 class _Outcome(NamedTuple):
-    """What became of a started request: its answer, FAILED, or a `status` of None where it is as if never asked."""
+    """How a started request ended: with a response, as FAILED, or with `status` None to delete its record."""
 
     started: Started
     status: int | None
@@ -289,7 +295,7 @@ def _answered(started: Started, answer: Rendered) -> _Outcome:
 
 
 class _Running:
-    """What this process works on, shown once a second by its thread, and outcomes PostgreSQL was not there to take."""
+    """This process's running requests and unwritten outcomes, which a thread attends to once a second."""
 
     def __init__(self) -> None:
         self._guard = threading.Lock()
@@ -299,7 +305,7 @@ class _Running:
         self._unwritten: OrderedDict[Started, _Outcome] = OrderedDict()
 
     def with_pulse(self, begun: Started | HttpResponse) -> Started | HttpResponse:
-        """`begun`, which has a pulse from now on where it is a start of ours."""
+        """Return `begun`, after starting its pulse if it is a `Started`."""
         if isinstance(begun, Started):
             with self._guard:
                 self._since_s[begun] = time.monotonic()
@@ -308,8 +314,9 @@ class _Running:
 
     @contextmanager
     def settling(self, outcome: _Outcome) -> Iterator[None]:
-        """Around the writing of an outcome. Where that fails it is written as soon as PostgreSQL is back; beyond
-        UNWRITTEN_MOST the oldest is forgotten.
+        """Wrap the writing of `outcome`, and queue it for a retry if the database fails.
+
+        Beyond UNWRITTEN_MOST queued outcomes, the oldest is dropped.
         """
         try:
             yield
@@ -325,7 +332,7 @@ class _Running:
             self.forget(outcome.started)
 
     def show(self, now_s: float) -> None:
-        """Writes what waits, then counts up the pulse of whatever has run for a while."""
+        """Retry the unwritten outcomes, then increment the pulse of requests older than PULSE_EVERY_S."""
         with self._guard:
             waiting = list(self._unwritten.values())
             for started in [
@@ -342,7 +349,7 @@ class _Running:
             _PULSE.run(running)
 
     def forget(self, started: Started) -> None:
-        """Its outcome is written: it needs no pulse any more."""
+        """Stop tracking a request whose outcome has been written."""
         with self._guard:
             self._since_s.pop(started, None)
             self._unwritten.pop(started, None)
@@ -363,7 +370,7 @@ class _Running:
             self._changed.clear()
             try:
                 self.show(time.monotonic())
-            except Exception as error:  # noqa: BLE001  the edge of the thread: without it no request has a pulse
+            except Exception as error:  # noqa: BLE001  this thread must survive, or all pulses stop
                 log.warning("idempotency_pulse_failed", extra={"reason": type(error).__name__})
             finally:
                 connection.close()
@@ -388,7 +395,7 @@ def _write_soon(outcome: _Outcome) -> asyncio.Future[object]:
 
 
 def _note_written(outcome: _Outcome, writing: asyncio.Future[object]) -> None:
-    if not writing.cancelled():  # else the event loop is at its end
+    if not writing.cancelled():  # it is cancelled only when the event loop shuts down
         with _running.settling(outcome):
             writing.result()
 
@@ -399,12 +406,12 @@ _PULSE = Statement(
     " WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND answered_at IS NULL"
     " FOR UPDATE OF record SKIP LOCKED)"
 )
-"""Not of those whose answers are being written: the two statements could wait for each other."""
+"""Increments pulses. It skips records whose response is being written, to avoid a deadlock with that statement."""
 
 
 _IF_STILL_OURS = " WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND answered_at IS NULL RETURNING id::text"
 _ANSWER = Statement(
-    "UPDATE gaia_site_idempotencyrecord"  # noqa: S608  constants alone
+    "UPDATE gaia_site_idempotencyrecord"  # noqa: S608  only constants
     " SET answered_at = now(), status = (one->>2)::int, headers = one->3, body = decode(one->>4, 'base64')"
     f" FROM given {_IF_STILL_OURS}"
 )
@@ -418,7 +425,7 @@ def _given(outcomes: Sequence[_Outcome]) -> list[tuple[object, ...]]:
 
 
 def _write(outcome: _Outcome) -> bool:
-    """Into the record, if that is still this request's; whether it was."""
+    """Write `outcome` if the record still belongs to its request, and return whether it did."""
     return bool((_FREE if outcome.status is None else _ANSWER).run(_given([outcome])))
 
 
@@ -432,10 +439,10 @@ _free_together = Folded(partial(_write_all, _FREE))
 
 
 def delete_old(now: datetime) -> int:
-    """Deletes records that are no longer kept, so many at a time; how many."""
+    """Delete up to TIDY_MOST expired records, and return how many were deleted."""
     old = IdempotencyRecord.objects.filter(started_at__lt=now - KEPT)
     some = old.order_by("started_at")[:TIDY_MOST].values("pk")
-    # `old` asks again of the row itself: one that is taken over meanwhile is not old any more.
+    # Filtering on `old` again rechecks each row, so a record that was taken over meanwhile is spared.
     return old.filter(pk__in=some).delete()[0]
 
 
@@ -443,8 +450,8 @@ _tidy_at_s = float("-inf")
 
 
 def _is_tidying_due() -> bool:
-    """Now and then, for one who comes with a key."""
-    global _tidy_at_s  # noqa: PLW0603  one memory a process
+    """Return True once every TIDY_EVERY_S. The request that gets it deletes expired records."""
+    global _tidy_at_s  # noqa: PLW0603  per-process state
     is_due = time.monotonic() >= _tidy_at_s
     if is_due:
         _tidy_at_s = time.monotonic() + TIDY_EVERY_S
@@ -452,37 +459,39 @@ def _is_tidying_due() -> bool:
 
 
 def _tidy() -> None:
-    global _tidy_at_s  # noqa: PLW0603  one memory a process
+    global _tidy_at_s  # noqa: PLW0603  per-process state
     if delete_old(timezone.now()) == TIDY_MOST:
-        _tidy_at_s = time.monotonic()  # there may be more, and more come than go in TIDY_EVERY_S
+        # Run again at once: more may be left, and records can expire faster than one batch per TIDY_EVERY_S.
+        _tidy_at_s = time.monotonic()
 
 
 _START = Statement(
     "INSERT INTO gaia_site_idempotencyrecord (caller, method, path, key, body_digest, started_at, headers, body)"
     " SELECT one->>0, one->>1, one->>2, one->>3, decode(one->>4, 'base64'), (one->>5)::timestamptz, '{}', '' FROM given"
-    # ON CONFLICT would wait for who is writing that record's answer, and all of these with it.
+    # Skip existing records first. ON CONFLICT would make the whole batch wait for a transaction that is
+    # writing one of their responses.
     " WHERE (SELECT id FROM gaia_site_idempotencyrecord"
     "   WHERE (caller, method, path, key) = (one->>0, one->>1, one->>2, one->>3)) IS NULL"
     " ON CONFLICT DO NOTHING RETURNING id::text, caller, method, path, key"
 )
-"""A key that has a record is no error, so that repetitions fill no log of PostgreSQL."""
+"""Inserts the missing records. An existing one is not an error, so retries do not fill PostgreSQL's log."""
 
 
 def _start(attempt: Attempt) -> Started | None:
-    """Our record of it; None where there is one."""
+    """Insert the attempt's record, or return None if it already exists."""
     now = timezone.now()
     new = _START.run([(*attempt.name, attempt.body_digest, now)])
     return Started(int(new[0][0]), now) if new else None
 
 
 async def _start_all(attempts: list[Attempt]) -> list[Started | None]:
-    """`_start` of each, by one statement."""
+    """Like `_start` for several attempts, in one statement."""
     now = timezone.now()
     names = [one.name for one in attempts]
     digests: dict[Row, bytes] = {}
     for name, attempt in zip(names, attempts, strict=True):
         digests.setdefault(name, attempt.body_digest)
-    # In one order everywhere, or two processes could wait for each other.
+    # Insert in sorted order, or two processes could deadlock.
     rows = await _START.run_async([(*name, digests[name], now) for name in sorted(digests)])
     new = {row[1:]: Started(int(row[0]), now) for row in rows}
     return [new.pop(name, None) for name in names]
@@ -511,7 +520,7 @@ _TAKE_OVER = Statement(
     " WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND pulse = (one->>2)::bigint"
     " AND answered_at IS NOT DISTINCT FROM (one->>3)::timestamptz RETURNING one->>6"
 )
-"""Makes records ours that are still as they were seen, and tells their places: at the others somebody was faster."""
+"""Takes over the records that are unchanged since they were read, and returns their positions in the input."""
 
 _Overdue = tuple[IdempotencyRecord, Attempt]
 

@@ -1,9 +1,9 @@
-"""Who is calling: API keys, signed session tokens and browser logins, all seen as a `Principal`.
+"""Authentication: API keys, signed session tokens and browser logins, each resolved to a `Principal`.
 
-A key is looked up by its public prefix and compared by SHA-256: the secret part is 256 random bits, so
-a slow hash would protect nothing. Every process remembers a key for less than a second, so that
-revoking one takes effect within a second everywhere. While the database cannot be asked, what was last
-known stands: nobody can revoke a key then either.
+A key is looked up by its public prefix and verified by its SHA-256. The secret part is 256 random bits, so a
+slow hash would add nothing. Each process caches a key for less than a second, so a revocation takes effect
+everywhere within a second. While the database is down, the cached state stays valid for up to
+`STALE_LIMIT_S`, as nobody can revoke a key then either.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from gaia_site.models import ApiKey, Scope
 from gaia_site.problems import Problem
 
 KEY_MARK = "gaia"
-TOKEN_MARK = "gaiat"  # noqa: S105  how a token begins
+TOKEN_MARK = "gaiat"  # noqa: S105  a prefix, not a secret
 CACHE_S = 0.8
 CACHE_SIZE = 10_000
 WATCH_EVERY_S = 0.5
@@ -60,7 +60,7 @@ USED_RESOLUTION_S = 60
 TOKEN_TTL_LIMIT_S = 86_400
 
 _PREFIX = re.compile(r"[0-9a-f]{12}")
-# Pages inside apps have schemes of their own.
+# Any scheme is allowed, because pages embedded in native apps use their own.
 _ORIGIN = re.compile(r"\*|[a-z][a-z0-9+.-]*://([a-z0-9._-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?")
 _USUAL_PORT = re.compile(r"\A(?:(https://.+):443|(http://.+):80)\Z")
 
@@ -71,12 +71,13 @@ _IMPLIED: dict[str, frozenset[str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """The caller of one request.
+    """The authenticated caller of a request.
 
-    `kind` is "key", "browser" or "student" (a signed session token: that student and app only).
-    `subject` names the caller uniquely and for ever: idempotency and rate limits count by it.
-    `app_name` empty: not bound to an app. `origins`: pages that may call with it from a browser.
-    `issuer`: the key that a session token was made with, as it is now.
+    - `kind`: "key", "browser", or "student" for a session token, which is limited to one student and app.
+    - `subject`: a unique, permanent id. Idempotency keys and rate limits are scoped to it.
+    - `app_name`: the app that the caller is bound to, or "" for none.
+    - `origins`: the origins whose pages may use this credential.
+    - `issuer`: for a session token, the current state of the key that issued it.
     """
 
     kind: str
@@ -92,7 +93,7 @@ class Principal:
 
     @property
     def actor(self) -> str:
-        """How the audit log names the caller."""
+        """The caller's name in the audit log."""
         return f"{self.kind}:{self.name}"
 
     @property
@@ -102,27 +103,27 @@ class Principal:
 
     @property
     def is_pupil(self) -> bool:
-        """Whether it is a pupil's browser, which sends little: whoever holds a token can try more."""
+        """Whether the caller is a student's browser, which gets tight limits because any token holder can abuse it."""
         return self.kind == "student"
 
     def has_any(self, *scopes: str) -> bool:
-        """Whether one of `scopes` is held, directly or by what `admin` includes."""
+        """Return whether the caller has one of `scopes`, directly or implied by `admin`."""
         return not self.scopes.isdisjoint(scopes)
 
     def demand_no_pupil(self) -> None:
-        """Raises permission-denied for a session token, which has the scope of its key and opens less."""
+        """Raise `permission-denied` for a session token, which has its key's scope but may use fewer endpoints."""
         if self.is_pupil:
             raise Problem("permission-denied", "A session token only writes its own student's metrics.")
 
     def demand(self, *scopes: str) -> None:
-        """Raises permission-denied unless one of `scopes` is held."""
+        """Raise `permission-denied` unless the caller has one of `scopes`."""
         if not self.has_any(*scopes):
             raise Problem("permission-denied", f"This needs the scope {' or '.join(map(str, scopes))}.")
 
 
 @dataclass(frozen=True, slots=True)
 class _Known:
-    """What was read about one prefix: the digest and the principal it opens, or nothing."""
+    """The cache entry for one key prefix. `principal` is None if no usable key has that prefix."""
 
     digest: bytes
     expires_at: datetime | None
@@ -132,12 +133,12 @@ class _Known:
 
 _cache: OrderedDict[str, _Known] = OrderedDict()
 _refused: OrderedDict[str, _Known] = OrderedDict()
-"""Prefixes that open nothing are kept apart: anybody can make up enough of them to push all others out."""
+"""The negative cache. It is separate so that invented prefixes cannot evict real keys."""
 _readings = Readings()
 
 
 def forget_keys() -> None:
-    """Empties this process's memory of keys, for tests."""
+    """Clear this process's key caches, for tests."""
     _cache.clear()
     _refused.clear()
 
@@ -154,7 +155,7 @@ def issue_key(
     allowed_origins: Iterable[str] = (),
     expires_at: datetime | None = None,
 ) -> tuple[ApiKey, str]:
-    """A new key and its secret, which cannot be shown again. Raises ValidationError for wrong fields."""
+    """Create a key, and return it with its secret, which is not stored. Raises ValidationError for bad fields."""
     prefix = secrets.token_hex(6)
     secret = f"{KEY_MARK}_{prefix}_{secrets.token_urlsafe(32)}"
     key = ApiKey(
@@ -173,14 +174,14 @@ def issue_key(
 
 
 def active_owner(user: AbstractBaseUser) -> AbstractBaseUser:
-    """That user. Raises ValidationError for one whose keys would not open."""
+    """Return `user`, or raise ValidationError if they are inactive, since their keys would not work."""
     if not user.is_active:
         raise ValidationError(f"The user {user.get_username()!r} is not active, so no key of theirs opens.")
     return user
 
 
 def origins_of(given: Iterable[str]) -> list[str]:
-    """The origins as browsers say them, without the usual port or a slash. Raises ValidationError for what is none."""
+    """Normalize origins as browsers send them, without default port or slash. Raises ValidationError."""
     origins = [_USUAL_PORT.sub(r"\1\2", origin.lower().rstrip("/")) for origin in given]
     for origin in origins:
         if not _ORIGIN.fullmatch(origin):
@@ -189,7 +190,7 @@ def origins_of(given: Iterable[str]) -> list[str]:
 
 
 def revoke_key(key: ApiKey) -> None:
-    """Ends a key for good; every process refuses it within a second."""
+    """Revoke a key permanently. Every process rejects it within a second."""
     ApiKey.objects.filter(pk=key.pk, revoked_at=None).update(
         revoked_at=timezone.now(), updated_at=timezone.now()
     )
@@ -204,7 +205,7 @@ def _digest(secret: str) -> bytes:
 
 
 def principal_of(secret: str) -> Principal:
-    """The caller a bearer credential names. Raises not-authenticated. Asks the database when due."""
+    """Return the caller for a key or session token, querying on a cache miss. Raises `not-authenticated`."""
     prefix = _prefix(secret)
     known = _recall(prefix)
     if known is None or time.monotonic() - known.read_at_s >= CACHE_S:
@@ -217,7 +218,7 @@ def principal_of(secret: str) -> Principal:
 
 
 async def principal_of_async(secret: str) -> Principal:
-    """:func:`principal_of` for code in the event loop; the common case touches no thread."""
+    """Like :func:`principal_of`, for the event loop. A cache hit involves no thread."""
     prefix = _prefix(secret)
     known = _recall(prefix)
     age_s = math.inf if known is None else time.monotonic() - known.read_at_s
@@ -226,9 +227,10 @@ async def principal_of_async(secret: str) -> Principal:
 
 
 def has_known_key(authorization: str) -> bool:
-    """Whether an Authorization header bears an API key that was good when this process last looked, however long ago.
+    """Return whether the header carries an API key that was valid when last cached, however long ago.
 
-    Asks nobody, and so opens nothing. A session token is none: any pupil holds one.
+    This makes no query, so it must not be used to grant access. Session tokens do not count, since every
+    student has one.
     """
     try:
         secret = basic_or_bearer(authorization)
@@ -239,7 +241,10 @@ def has_known_key(authorization: str) -> bool:
 
 
 def has_good_token(authorization: str) -> bool:
-    """Whether it bears a session token that we signed and that is not over. Its key may be: this opens nothing either."""
+    """Return whether the header carries an unexpired session token with our signature.
+
+    The issuing key is not checked, so this must not be used to grant access.
+    """
     try:
         return _signed_claims(basic_or_bearer(authorization), settings.SECRET_KEY).expires_at_s > time.time()
     except Problem:
@@ -247,7 +252,7 @@ def has_good_token(authorization: str) -> bool:
 
 
 async def _read_in_time(prefix: str) -> _Known:
-    """What the database says; one that does not answer is as good as one that is away."""
+    """Refresh the cache entry for `prefix`, treating a timeout like a database outage."""
     try:
         async with asyncio.timeout(READ_TIMEOUT_S):
             known = await _read_together(prefix)
@@ -257,7 +262,7 @@ async def _read_in_time(prefix: str) -> _Known:
 
 
 def _prefix(secret: str) -> str:
-    """The key prefix inside a key or a session token; raises not-authenticated for anything else."""
+    """Return the key prefix in a key or session token. Raises `not-authenticated` for anything else."""
     mark, _, rest = secret.partition("_")
     prefix, _, tail = rest.partition("_")
     if mark not in (KEY_MARK, TOKEN_MARK) or not _PREFIX.fullmatch(prefix) or not tail or len(secret) > 2_000:
@@ -287,7 +292,7 @@ def _stale(prefix: str, error: Exception) -> _Known:
 
 
 def _read_all(prefixes: Sequence[str]) -> list[_Known]:
-    """What the database says about each prefix; also notes, at most once a minute, that a key is in use."""
+    """Read the key for each prefix, and update its `last_used_at` at most once a minute."""
     read_at_s, now = time.monotonic(), timezone.now()
     found = _keys_with_owners(prefixes)
     keys = {key.prefix: key for key in found if key.is_usable(now) and key.owner.is_active}
@@ -296,17 +301,21 @@ def _read_all(prefixes: Sequence[str]) -> list[_Known]:
         key.pk for key in keys.values() if key.last_used_at is None or now - key.last_used_at > resolution
     ]
     if used:
-        with suppress(DatabaseError), transaction.atomic():  # keys open also where it takes no writes
+        with suppress(DatabaseError), transaction.atomic():  # keys must also work on a read-only database
             _note_use(used, now)
     return [_known_of(keys.get(prefix), read_at_s) for prefix in prefixes]
 
 
 _read_together = Folded(_read_all)
-"""From the event loop: every hot call waits for its key, so it does not queue behind other work."""
+"""Batched key lookup for the event loop. It has its own thread, because every fast-path call waits for it."""
 
 
 def _keys_with_owners(prefixes: Sequence[str]) -> list[ApiKey]:
-    """An agent with a key of its own has it read for most calls, and to build the query is most of what that costs."""
+    """Fetch keys and their owners with cached SQL.
+
+    An agent with its own key misses the cache on most calls, and building the query would be most of the
+    cost.
+    """
     with connection.cursor() as cursor:
         cursor.execute(f"{_select_keys()} WHERE prefix IN ({', '.join(['%s'] * len(prefixes))})", prefixes)
         return [_key_of(row) for row in cursor.fetchall()]
@@ -314,19 +323,19 @@ def _keys_with_owners(prefixes: Sequence[str]) -> list[ApiKey]:
 
 @cache
 def _select_keys() -> str:
-    """All columns of a key, then all of its owner, each in the order of its model."""
+    """Return a SELECT of all columns of a key followed by all of its owner, each in model order."""
     return str(ApiKey.objects.select_related("owner").order_by().query)
 
 
 def _key_of(row: tuple[Any, ...]) -> ApiKey:
     width = len(ApiKey._meta.concrete_fields)  # noqa: SLF001  Django documents it
-    key = ApiKey.from_db(connection.alias, (), row[:width])  # a whole row needs no names
+    key = ApiKey.from_db(connection.alias, (), row[:width])  # a complete row needs no field names
     key.owner = get_user_model().from_db(connection.alias, (), row[width:])
     return key
 
 
 def _note_use(key_ids: list[UUID], now: datetime) -> None:
-    """A row that somebody works on waits for its next minute: here all keys would wait for it."""
+    """Set `last_used_at`, skipping locked rows: waiting for one would block the lookup of all keys."""
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE gaia_site_apikey SET last_used_at = %s"
@@ -366,19 +375,19 @@ def _judge(secret: str, known: _Known) -> Principal:
 # --- watching ------------------------------------------------------------------------------------
 
 _Ends = dict[asyncio.Future[None], str]
-"""Who waits for the end of a key, and its id."""
+"""Maps each future returned by `end_of_key` to the id of its key."""
 
 _watches: dict[asyncio.AbstractEventLoop, tuple[asyncio.Task[None], _Ends]] = {}
 
 
 def end_of_key(key_id: str) -> asyncio.Future[None]:
-    """Done once the key is revoked or over; who need not know any more cancels it.
+    """Return a future that completes when the key is revoked or expires. Cancel it to stop watching.
 
-    One query asks for all who wait: that may be a whole fleet, each with a key of its own.
+    One query polls for all watchers, which may be a whole fleet with a key each.
     """
     loop = asyncio.get_running_loop()
     if loop not in _watches:
-        # In no request's context: the trace of the first would get the queries for all.
+        # Use an empty context, or the queries for all watchers would appear in the first request's trace.
         _watches[loop] = loop.create_task(_watch(), context=Context()), {}
     end, (_, ends) = loop.create_future(), _watches[loop]
     ends[end] = key_id
@@ -391,7 +400,7 @@ async def _watch() -> None:
     _, ends = _watches[loop]
     try:
         while ends:
-            with suppress(DatabaseError):  # keys hold while the database is away
+            with suppress(DatabaseError):  # keys stay valid while the database is down
                 over = await in_database_ahead(_over_among, set(ends.values()))
                 for end, key_id in ends.items():
                     if key_id in over and not end.done():
@@ -402,7 +411,8 @@ async def _watch() -> None:
 
 
 def _over_among(key_ids: set[str]) -> set[str]:
-    # As text both ways: else each id is made a UUID twice, and each number of them is another statement.
+    # Pass ids as text in both directions. Otherwise each is converted to a UUID twice, and each number of ids
+    # is a different statement.
     asked = RawSQL("SELECT unnest(string_to_array(%s, ',')::uuid[])", [",".join(key_ids)])
     holding = ApiKey.objects.usable().filter(pk__in=asked, owner__is_active=True).order_by()
     return key_ids - set(holding.values_list(Cast("pk", TextField()), flat=True))
@@ -412,7 +422,7 @@ def _over_among(key_ids: set[str]) -> set[str]:
 
 
 class _Claims(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """What a session token says: whose, for which app, until when (unix seconds)."""
+    """The payload of a session token. `expires_at_s` is in Unix seconds."""
 
     student_id: str
     app_name: str
@@ -422,8 +432,10 @@ class _Claims(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 def issue_session_token(
     principal: Principal, *, student_id: str, app_name: str, ttl_s: int, now: datetime | None = None
 ) -> tuple[str, datetime]:
-    """A token a pupil's browser may hold, and when it ends: it writes that student's metrics and ratings
-    in that app, and is that student in the app's record store. It dies with the key it was made with.
+    """Return a token for a student's browser, and its expiry.
+
+    The token writes that student's metrics and ratings in that app, and acts as the student in the app's xAPI
+    record store. It stops working when the issuing key does.
     """
     if not 1 <= ttl_s <= TOKEN_TTL_LIMIT_S:
         raise ValueError(f"ttl_s must be 1..{TOKEN_TTL_LIMIT_S}, not {ttl_s}")
@@ -435,13 +447,13 @@ def issue_session_token(
 
 
 def _student(token: str, issuer: Principal, now: datetime) -> Principal:
-    """The principal of a session token whose issuing key is alive and may write metrics."""
+    """Return the principal for a session token, if it is valid and its live `issuer` may write metrics."""
     said = _signed_claims(token, settings.SECRET_KEY)
     if said.expires_at_s <= now.timestamp() or not issuer.has_any(Scope.METRICS_WRITE):
         raise _token_refused()
     return Principal(
         kind="student",
-        subject=f"student:{said.app_name} {said.student_id}",  # ids may hold colons, and no blank
+        subject=f"student:{said.app_name} {said.student_id}",  # ids may contain colons, but no spaces
         name=f"{said.app_name}/{said.student_id}",
         scopes=frozenset({Scope.METRICS_WRITE}),
         user=None,
@@ -455,7 +467,10 @@ def _student(token: str, issuer: Principal, now: datetime) -> Principal:
 
 @lru_cache(TOKENS_REMEMBERED)
 def _signed_claims(token: str, secret_key: str) -> _Claims:
-    """What a token of ours says; a page shows the same one every two seconds. Those refused are not remembered."""
+    """Verify a token's signature and return its claims.
+
+    Valid tokens are cached, because a page sends the same one every two seconds.
+    """
     prefix = _prefix(token)
     claims, _, signature = token.split("_", 2)[2].rpartition(".")
     if not hmac.compare_digest(signature.encode(), _signature(prefix, claims, secret_key).encode()):
@@ -472,7 +487,7 @@ def _token_refused() -> Problem:
 
 def _signature(prefix: str, claims: str, secret_key: str) -> str:
     secret = hashlib.sha256(b"gaia session token\0" + secret_key.encode()).digest()
-    # `hmac.digest` lets go of the interpreter, and the event loop would have to wait for it at every request.
+    # Not `hmac.digest`: it releases the GIL, which the event loop would have to win back on every request.
     return _base64(hmac.new(secret, f"{prefix}.{claims}".encode(), "sha256").digest())
 
 
@@ -484,15 +499,15 @@ def _base64(raw: bytes) -> str:
 
 
 def principal_of_user(user: Any) -> Principal:
-    """The caller behind a signed-in browser: everybody has their own classrooms, staff who may operate the system.
+    """Return the principal for a signed-in user: a teacher, or an operator if they are staff with `operate`.
 
-    Asks the database for staff who are no superusers.
+    Queries the database for staff who are not superusers.
     """
     return _signed_in(user, operates=user.is_staff and user.has_perm("gaia_site.operate"))
 
 
 def principal_in_admin(user: Any) -> Principal:
-    """The caller behind a page or action of the admin, which has checked their permission for it."""
+    """Return an operator principal for an admin page or action, whose permission the admin has already checked."""
     return _signed_in(user, operates=True)
 
 
@@ -510,9 +525,10 @@ def _signed_in(user: Any, *, operates: bool) -> Principal:
 
 
 def principal_of_login(session_key: str | None) -> Principal:
-    """The caller behind a browser's login as it is now, for what outlives a request.
+    """Load the current principal for a browser login, for connections that outlive a request.
 
-    Raises not-authenticated once they signed out, were locked or changed their password. Asks the database.
+    Raises `not-authenticated` once the user has signed out, been locked out or changed their password.
+    Queries the database.
     """
     request = HttpRequest()
     request.session = import_module(settings.SESSION_ENGINE).SessionStore(session_key)
@@ -531,8 +547,9 @@ def _principal_of_browser(user: Any, session: Any) -> Principal:
 
 
 async def principal_now(secret: str | None, session_key: str | None) -> Principal:
-    """The caller as they are now, by their key or else by their browser's login: asked again and again by what
-    outlives a request. Raises not-authenticated.
+    """Authenticate by `secret`, or else by browser login. Raises `not-authenticated`.
+
+    Long-lived connections call this repeatedly, to notice when their access ends.
     """
     if secret is not None:
         return await principal_of_async(secret)
@@ -540,7 +557,7 @@ async def principal_now(secret: str | None, session_key: str | None) -> Principa
 
 
 def bearer(authorization: str) -> str | None:
-    """The credential of an Authorization header, None where there is none; another scheme is refused."""
+    """Return the Bearer credential of an Authorization header, or None if it is empty. Rejects other schemes."""
     if not authorization:
         return None
     scheme, _, credential = authorization.partition(" ")
@@ -550,10 +567,14 @@ def bearer(authorization: str) -> str | None:
 
 
 def basic_or_bearer(authorization: str) -> str:
-    """As `bearer`, or the password of HTTP Basic (RFC 7617), which the record store takes too. Raises Problem for none."""
+    """Return the Bearer credential, or the HTTP Basic password (RFC 7617) that the xAPI record store also accepts.
+
+    Raises `not-authenticated` if there is neither.
+    """
     scheme, _, rest = authorization.partition(" ")
     if scheme.lower() == "basic":
-        # cmi5 content puts its auth-token behind the word as it got it. Base64 has no underscore.
+        # cmi5 content sends its auth-token after "Basic" unencoded. This is unambiguous: Base64 has no
+        # underscore.
         if rest.strip().startswith(f"{TOKEN_MARK}_"):
             return rest.strip()
         try:
@@ -575,10 +596,10 @@ def basic_or_bearer(authorization: str) -> str:
 
 
 class KeyAuthentication(authentication.BaseAuthentication):
-    """`Authorization: Bearer`: sets `request.user` to the owner and `request.auth` to the principal."""
+    """Authentication by `Authorization: Bearer`. `request.user` is the key's owner, `request.auth` the principal."""
 
     def authenticate(self, request: Request) -> tuple[Any, Principal] | None:
-        """DRF's hook; None lets the browser's login speak."""
+        """Return the user and principal, or None to fall back to the browser login."""
         secret = bearer(request.META.get("HTTP_AUTHORIZATION", ""))
         if secret is None:
             return None
@@ -586,14 +607,14 @@ class KeyAuthentication(authentication.BaseAuthentication):
         return principal.user, principal
 
     def authenticate_header(self, request: Request) -> str:
-        """Makes DRF answer 401 rather than 403 where nobody is known."""
+        """Return the challenge, which makes DRF answer 401 rather than 403 to an unauthenticated request."""
         return 'Bearer realm="gaia"'
 
 
 class BrowserAuthentication(authentication.SessionAuthentication):
-    """The signed-in browser, with CSRF enforced by DRF's own session class."""
+    """Authentication by browser login. DRF's base class enforces CSRF."""
 
     def authenticate(self, request: Request) -> tuple[Any, Principal] | None:
-        """DRF's hook."""
+        """Return the user and principal, or None if the browser is not signed in."""
         found = super().authenticate(request)
         return None if found is None else (found[0], _principal_of_browser(found[0], request.session))

@@ -1,4 +1,4 @@
-"""Django's sessions in the database (`SESSION_ENGINE`), with an outage told as one."""
+"""Django's database session backend (`SESSION_ENGINE`), changed to report a database outage as such."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ _guard = threading.Lock()
 
 
 def is_known_login(session_key: str) -> bool:
-    """Whether somebody was signed in under it when this process last looked, however long ago. Opens nothing."""
+    """Return whether this session was signed in when last loaded, however long ago. Never use it to grant access."""
     return session_key in _known
 
 
 class SessionStore(db.SessionStore):
-    """Its name is part of what signs the rows: under another, everybody would be signed out."""
+    """The session store. Do not rename it: the class name salts the signature, so everyone would be signed out."""
 
     def _validate_session_key(self, key: str | None) -> bool:
-        """A cookie can spell NUL, for which PostgreSQL cannot be asked."""
+        """Also reject a key containing NUL, which a cookie can encode but PostgreSQL cannot be queried for."""
         return bool(super()._validate_session_key(key)) and "\0" not in str(key)
 
     def load(self) -> dict[str, Any]:
-        """Also notes whether somebody is signed in."""
-        session_key = self.session_key  # Django drops one that has no row
+        """Load the session, and record for `is_known_login` whether it is signed in."""
+        session_key = self.session_key  # Django clears the key if it has no row
         data: dict[str, Any] = super().load()
         with _guard:
             if SESSION_KEY in data:
@@ -44,7 +44,10 @@ class SessionStore(db.SessionStore):
         return data
 
     def save(self, must_create: bool = False) -> None:  # noqa: FBT001, FBT002  as Django calls it
-        """Django takes any failure for a row that was deleted: a 400, after the page has done its work."""
+        """Save the session, re-raising a database outage.
+
+        Django would treat any failure as a deleted session, and return 400 after the view has done its work.
+        """
         try:
             super().save(must_create)
         except UpdateError as error:

@@ -1,4 +1,4 @@
-"""Rows the site itself needs: keys and second factors that open it, and the first answers the API has given."""
+"""The site's own models: API keys, second factors, idempotency records and the last trusted time."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ class Scope(models.TextChoices):
 
 
 def new_id() -> uuid.UUID:
-    """A UUIDv7: sorts by the time it was made."""
+    """Return a UUIDv7, which sorts by creation time."""
     return uuid.UUID(bytes=uuid_utils.uuid7().bytes)
 
 
 class ApiKeyQuerySet(models.QuerySet["ApiKey"]):
-    """Keys."""
+    """Queries on API keys."""
 
     def usable(self) -> Self:
-        """Neither revoked nor expired."""
+        """Return the keys that are neither revoked nor expired."""
         return self.filter(Q(expires_at=None) | Q(expires_at__gt=timezone.now()), revoked_at=None)
 
 
 class ApiKey(models.Model):
-    """A key to the API. The secret is shown once and kept only as the SHA-256 of its 256 random bits."""
+    """An API key. Its secret has 256 random bits, is shown once, and is stored only as a SHA-256 digest."""
 
     id = models.UUIDField(primary_key=True, default=new_id, editable=False)
     name = models.CharField(max_length=100, help_text="What or who uses it.")
@@ -96,16 +96,16 @@ class ApiKey(models.Model):
         return f"{self.name} ({self.prefix})"
 
     def is_usable(self, now: datetime | None = None) -> bool:
-        """Neither revoked nor expired at `now`."""
+        """Return whether the key is neither revoked nor expired at `now`."""
         now = now or timezone.now()
         return self.revoked_at is None and (self.expires_at is None or self.expires_at > now)
 
 
 class SecondFactor(ThrottlingMixin, Device):
-    """A person's authenticator app and recovery codes. django-otp's own rows would keep both in the clear."""
+    """A user's authenticator app and recovery codes. django-otp's own models would store both in plain text."""
 
     user = models.OneToOneField(settings.AUTH_USER_MODEL, models.CASCADE, related_name="second_factor")
-    name = confirmed = None  # a person has one, and it is a row only once it is confirmed
+    name = confirmed = None  # a user has at most one, and it is saved only once confirmed
     sealed_secret = models.CharField(max_length=200)
     last_step = models.BigIntegerField(help_text="Of the last code that opened: none up to it opens again.")
     recovery_salt = models.CharField(max_length=32)
@@ -119,15 +119,15 @@ class SecondFactor(ThrottlingMixin, Device):
         return f"of {self.user}"
 
     def get_throttle_factor(self) -> int:
-        """Seconds to wait after the first wrong code; doubled each time, it allows 25 guesses a year."""
+        """Return the seconds to wait after the first wrong code. It doubles each time, allowing 25 guesses a year."""
         return 1
 
 
 class IdempotencyRecord(models.Model):
-    """The first answer to one Idempotency-Key of one caller at one address, kept for 24 hours.
+    """The first response to an Idempotency-Key, per caller, method and path, kept for 24 hours.
 
-    `answered_at` is null while the first request still runs; its process counts `pulse` up meanwhile. A `status` of 503
-    says that it failed: the next request with the same body does the work.
+    `answered_at` is null while the first request is running, and its process increments `pulse` meanwhile. A
+    `status` of 503 means that it failed, and that the next request with the same body does the work.
     """
 
     id = models.BigAutoField(primary_key=True)
@@ -159,7 +159,7 @@ class IdempotencyRecord(models.Model):
 
 
 class BelievedTime(models.Model):
-    """The last time of day that was believed, and where the clock has leapt from there: `gaia_site.clock`."""
+    """A single row with the last trusted wall-clock time and any jump away from it. See `gaia_site.clock`."""
 
     id = models.SmallIntegerField(primary_key=True, default=1)
     at = models.DateTimeField()

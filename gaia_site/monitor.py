@@ -1,6 +1,7 @@
-"""A process's private address, `METRICS_ADDR`: its own metrics, and whether its loops still turn.
+"""A small HTTP server on the private `METRICS_ADDR`, for a process's metrics and the liveness of its loops.
 
-It is served by a thread, so that it answers while they hang. A node needs none: `CLUSTER_HTTP_ADDR` has both paths.
+It runs in its own thread, so that it responds even while the loops hang. Raft nodes do not need it, because
+they serve both paths on `CLUSTER_HTTP_ADDR`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 HANGS_AFTER_S = 60.0
-"""Longer than a loop waits for a server that has vanished (25 s): a restart would not bring that back."""
+"""Longer than the 25 s that a loop may wait for a vanished server, which restarting this process would not fix."""
 
 CLIENT_TIMEOUT_S = 5.0
 
@@ -31,7 +32,7 @@ HANGS = Gauge("gaia_loop_hangs", "1 while a loop of this process has not turned 
 
 
 class Pulse:
-    """Of one loop, which calls `beat` at each turn."""
+    """A watchdog for one loop, which calls `beat` on every iteration."""
 
     def __init__(
         self,
@@ -47,18 +48,19 @@ class Pulse:
         HANGS.labels(loop).set_function(self.has_stopped)
 
     def beat(self) -> None:
-        """The loop has come round."""
+        """Record an iteration of the loop."""
         self._beaten_s = self._monotonic_s()
 
     def has_stopped(self) -> bool:
-        """Whether the last turn is too long ago."""
+        """Return whether the last iteration was more than `hangs_after_s` ago."""
         return self._monotonic_s() - self._beaten_s > self._hangs_after_s
 
 
 def serve(address: str | None, *pulses: Pulse) -> ThreadingTCPServer | None:
-    """Answer `/metrics` and `/healthz` at HOST:PORT for as long as the process lives; nothing without an address.
+    """Serve `/metrics` and `/healthz` on HOST:PORT for the life of the process. Do nothing if `address` is None.
 
-    `/healthz` is 200, or 503 with the names of the loops that hang. Raises WrongSetting where it cannot listen.
+    `/healthz` returns 200, or 503 with the names of the hanging loops. Raises WrongSetting if the address
+    cannot be bound.
     """
     if address is None:
         return None
@@ -88,7 +90,7 @@ class _Request(BaseHTTPRequestHandler):
     timeout = CLIENT_TIMEOUT_S
 
     def handle(self) -> None:
-        with suppress(ConnectionError):  # a probe that has given up
+        with suppress(ConnectionError):  # the prober has disconnected
             super().handle()
 
     def do_GET(self) -> None:
@@ -110,4 +112,4 @@ class _Request(BaseHTTPRequestHandler):
         self.wfile.write(content)
 
     def log_message(self, *args: object) -> None:
-        """Nothing: it is asked every few seconds."""
+        """Log nothing, since probes arrive every few seconds."""

@@ -1,4 +1,4 @@
-"""What needs an operator now, over both halves: the first thing on the admin's index."""
+"""The summary at the top of the admin index: what needs an operator's attention in either half of GAIA."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from usability.models import Student, TeacherDashboardAlert
 
 ADDRESS = "admin:{}_changelist"
 OLDEST_TASK_FIRST = f"o={TaskAdmin.list_display.index('created_at') + 1}"
-# A key is told of for so long before its end, and after it.
+# A key is listed for this long before and after it expires.
 KEY_NOTICE = timedelta(days=14)
 
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """One counter, which leads to the rows it counts; `is_bad` once somebody should look."""
+    """A counter that links to the rows it counts. `is_bad` means that someone should take a look."""
 
     number: int
     word: str
@@ -38,9 +38,9 @@ class Need:
 
 
 def picture(user: Any) -> dict[str, Any]:
-    """The state of the cluster in a sentence and the counters of what this person may see."""
+    """Return the template context: a sentence about the cluster, and the counters that `user` may see."""
     cluster = None
-    with suppress(NotAvailable):  # the sentence says that nobody answers
+    with suppress(NotAvailable):  # the sentence then says that no node responds
         cluster = services.cluster_status()
     return {
         "sentence": sentence_of(cluster),
@@ -52,7 +52,7 @@ def picture(user: Any) -> dict[str, Any]:
 
 
 def fragment(request: HttpRequest) -> HttpResponse:
-    """The same alone, for refreshing it."""
+    """Render the summary alone, so that the page can refresh it."""
     return TemplateResponse(request, "admin/_needs_now.html", picture(request.user))
 
 
@@ -69,7 +69,7 @@ def _coordination(user: Any) -> list[Need]:
             _need(tasks.get("failed", 0), "tasks failed for good", "coordination_distributedtask", "failed")
         )
         found.append(_waiting(fleet))
-        # Without any session the counter before has said it.
+        # With no active session, the previous counter already shows the problem.
         if fleet.sessions_active and (unsuited := DistributedTask.objects.suiting_no_session().count()):
             address = _address("coordination_distributedtask", f"waiting=unsuited&{OLDEST_TASK_FIRST}")
             found.append(Need(unsuited, "tasks suit no session", address, is_bad=True))
@@ -81,7 +81,7 @@ def _coordination(user: Any) -> list[Need]:
 
 
 def _waiting(fleet: selectors.Fleet) -> Need:
-    """A queue before a fleet that is at work is no trouble."""
+    """Return the counter of waiting tasks. A backlog is a problem only if no session is free or working."""
     waiting = fleet.tasks_due
     address = _address("coordination_distributedtask", f"waiting=due&{OLDEST_TASK_FIRST}")
     if not waiting or fleet.sessions_available:
@@ -112,7 +112,7 @@ def _usability(user: Any) -> list[Need]:
 
 
 def _keys(user: Any) -> list[Need]:
-    """Only where there are any. Who has replaced a key revokes it."""
+    """Return the counter of expiring keys, if there are any. Revoking a replaced key removes it from the count."""
     if not user.has_perm("gaia_site.view_apikey"):
         return []
     now = timezone.now()

@@ -1,7 +1,7 @@
-"""Lists of the API: a cursor that stays right while rows come and go, strict filters, whitelisted order.
+"""API list endpoints: keyset pagination, strict filters and a fixed set of orderings.
 
-A cursor is the sort key of the last row of a page, not a count of rows: nothing is skipped or seen twice
-when rows are added meanwhile. It is opaque to clients but not secret, and is checked like any input.
+A cursor holds the sort key of a page's last row rather than an offset, so concurrent inserts cause no skipped
+or repeated rows. Cursors are opaque to clients but not secret, and are validated like any other input.
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ from gaia_site.problems import FieldError, invalid, validation
 LIMIT_DEFAULT = 100
 LIMIT_MOST = 500
 PAGE_CHARACTERS = 8 * 1024 * 1024
-"""Where rows may be large, a page ends when they reach this together; a single one may be larger."""
+"""Size limit for the large columns of a page's rows together. A page of a single row may exceed it."""
 LIST_PARAMETERS = frozenset({"limit", "cursor", "ordering"})
 READ_PARAMETERS = frozenset({"consistency", "min_index"})
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """One page of rows with the addresses of its neighbours."""
+    """One page of rows, with the URLs of the adjacent pages."""
 
     rows: list[Any]
     next: str | None
     previous: str | None
 
     def as_json(self, results: Any) -> dict[str, Any]:
-        """The answer with `results` in place of the rows."""
+        """Return the response body, given the serialized rows in `results`."""
         return {"next": self.next, "previous": self.previous, "results": results}
 
 
 class _Cursor(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """Where a page starts: after (or, `is_backward`, before) the row with this sort value and key."""
+    """The start of a page: after the row with this sort value and primary key, or before it if `is_backward`."""
 
     ordering: str
     is_backward: bool
@@ -56,7 +56,7 @@ class _Cursor(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
 
 def check_parameters(query: QueryDict, allowed: Iterable[str]) -> None:
-    """Refuses query parameters that mean nothing here, naming each, and one given twice."""
+    """Reject query parameters that are unknown, repeated or contain NUL, naming each."""
     known = set(allowed)
     errors = [
         FieldError(("query", name), f"Unknown parameter. Known here: {', '.join(sorted(known)) or 'none'}.")
@@ -80,10 +80,10 @@ def check_parameters(query: QueryDict, allowed: Iterable[str]) -> None:
 def filtered(
     filterset: type[FilterSet], query: QueryDict, rows: QuerySet[Any], *, extra: Iterable[str] = ()
 ) -> QuerySet[Any]:
-    """`rows` narrowed by the query's filters; unknown ones and bad values are validation errors.
+    """Return `rows` narrowed by the query's filters. Unknown filters and bad values are validation errors.
 
-    django-filter takes a blank value for no filter, and a time without an offset for UTC: both would answer what
-    was not asked for. Times go on in UTC: PostgreSQL knows no offset of 16 hours or more.
+    So are blank values and times without an offset, which django-filter would silently treat as no filter and
+    as UTC. Times are converted to UTC, because PostgreSQL rejects offsets of 16 hours or more.
     """
     check_parameters(query, {*filterset.base_filters, *LIST_PARAMETERS, *extra})
     asked = query.dict()
@@ -111,11 +111,11 @@ def page(
     orderings: Sequence[str],
     large: Sequence[str] = (),
 ) -> Page:
-    """One page of `rows` as `limit`, `ordering` and `cursor` of the query ask.
+    """Return the page of `rows` that the query's `limit`, `ordering` and `cursor` select.
 
-    `orderings` are the allowed fields (without sign), none of them nullable; the first entry, which may
-    carry a minus, is the default. Ties are broken by the primary key. `large` are JSON columns that may hold much: a page has
-    as many rows as it holds of them.
+    `orderings` lists the allowed sort fields, none of which may be nullable. The first is the default, and
+    may have a minus sign. The primary key breaks ties. `large` names JSON columns that may be large: the page
+    is cut short to keep them within PAGE_CHARACTERS.
     """
     limit = _limit(request.query_params)
     ordering = _ordering(request.query_params, orderings)
@@ -142,9 +142,10 @@ def page(
 
 
 def _fitting(rows: QuerySet[Any], limit: int, large: Sequence[str]) -> int:
-    """How many of the first rows a page holds, from one to `limit`.
+    """Return how many of the first rows fit within PAGE_CHARACTERS, from 1 to `limit`.
 
-    Measured outside their query, which would measure all that it sorts, and only until the page is full.
+    Sizes are measured in an outer query, which stops once the page is full. The inner query would measure
+    every row that it sorts.
     """
     try:
         first, parameters = rows.values(*large)[:limit].query.sql_with_params()
@@ -153,7 +154,7 @@ def _fitting(rows: QuerySet[Any], limit: int, large: Sequence[str]) -> int:
     length = " + ".join(f'coalesce(length("{name}"::text), 0)' for name in large)
     with connection.cursor() as cursor:
         cursor.execute(
-            f"SELECT place FROM (SELECT count(*) OVER so_far AS place, sum({length}) OVER so_far AS total"  # noqa: S608  names of ours
+            f"SELECT place FROM (SELECT count(*) OVER so_far AS place, sum({length}) OVER so_far AS total"  # noqa: S608  our own names
             f" FROM ({first}) AS listed WINDOW so_far AS (ROWS UNBOUNDED PRECEDING)) AS measured"
             " WHERE total > %s LIMIT 1",
             [*parameters, PAGE_CHARACTERS],
@@ -208,7 +209,7 @@ def _read_cursor(text: str | None, ordering: str) -> _Cursor | None:
 
 
 def _beyond(model: type[models.Model], field: str, cursor: _Cursor, *, is_downward: bool) -> Q:
-    """The rows past the cursor in reading direction."""
+    """Return the condition for rows past the cursor in the direction of paging."""
     side = "lt" if is_downward else "gt"
     try:
         value = _typed(model, field, cursor.value)
@@ -218,7 +219,8 @@ def _beyond(model: type[models.Model], field: str, cursor: _Cursor, *, is_downwa
     if field in ("pk", model._meta.pk.name):  # noqa: SLF001  Django documents it
         return Q(**{f"{field}__{side}": value})
     past = Q(**{f"{field}__{side}": value}) | Q(**{f"pk__{side}": key_value})
-    # Not an "or" alone: an index of the order would be read from its beginning.
+    # The inclusive bound lets an index scan start at the cursor. With only an OR, it would start at the
+    # beginning.
     return Q(**{f"{field}__{side}e": value}) & past
 
 
@@ -244,25 +246,25 @@ def _link(request: Request, cursor: _Cursor) -> str:
 
 
 def moment(query: Mapping[str, str], name: str) -> datetime | None:
-    """A moment of the query in UTC, None where it is not given; a time without an offset is refused, not guessed."""
+    """Return the time parameter `name` in UTC, or None if it is absent. A time without an offset is rejected."""
     text = query.get(name)
     if text is None:
         return None
     wrong = invalid(("query", name), "Must be RFC 3339 with an offset, such as 2026-01-31T12:00:00Z.")
     try:
-        found = datetime.fromisoformat(text.upper())  # RFC 3339, 5.6: also t and z
+        found = datetime.fromisoformat(text.upper())  # RFC 3339, 5.6 also allows lower-case t and z
     except ValueError:
         raise wrong from None
     if found.tzinfo is None:
         raise wrong
-    # The bounds keep every later reader, and the change of zone, within what it can hold.
+    # These bounds keep the conversion to UTC, and all later uses, from overflowing.
     if not 1970 <= found.year <= 2999:
         raise invalid(("query", name), "Must lie between the years 1970 and 2999.")
     return found.astimezone(UTC)
 
 
 def whole_number(query: Mapping[str, str], name: str, *, least: int = 0, most: int = 2**63 - 1) -> int | None:
-    """A whole number of the query, None where it is not given."""
+    """Return the integer parameter `name`, or None if it is absent."""
     text = query.get(name)
     if text is None:
         return None

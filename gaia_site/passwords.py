@@ -1,7 +1,7 @@
-"""Passwords are hashed in turns, and whoever waits for one holds no connection of the database.
+"""Password hashing with limited concurrency, and without holding a database connection.
 
-A hash takes much of a core and of memory, on purpose. When a staff room signs in together, or somebody tries
-passwords, requests with a hash to make would else keep every connection of the pool and every core from all others.
+A hash deliberately takes a lot of CPU and memory. Without these limits, a whole staff room signing in at
+once, or someone guessing passwords, would take every pooled connection and every core.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ def _in_turn() -> Iterator[None]:
 
 
 class Hasher(Argon2PasswordHasher):
-    """Argon2id (RFC 9106) with the first parameters of OWASP's Password Storage Cheat Sheet.
+    """Argon2id (RFC 9106) with the first parameter set in OWASP's Password Storage Cheat Sheet.
 
-    It costs an attacker memory, and so a teacher less time than PBKDF2 would for the same.
+    It is memory-hard, so a sign-in is faster than with PBKDF2 at the same cost to an attacker.
     """
 
     memory_cost = 46 * 1024  # KiB
@@ -50,30 +50,30 @@ class Hasher(Argon2PasswordHasher):
 
 
 class EarlierHasher(PBKDF2PasswordHasher):
-    """Reads the hashes of earlier versions, each of which is replaced at its next sign-in."""
+    """The hasher for existing PBKDF2 hashes, each of which is upgraded at its user's next sign-in."""
 
     encode = _in_turn()(PBKDF2PasswordHasher.encode)
 
 
 class Backend(ModelBackend):
-    """Django's own, which would write a hash that it has made anew over a lock-out or another password of that moment."""
+    """Django's `ModelBackend`, except that upgrading a hash cannot undo a concurrent lock-out or password change."""
 
     def authenticate(
         self, request: HttpRequest | None, username: str = "", password: str = "", **_more: Any
     ) -> User | None:
-        """Whose name and password these are, if they are active."""
+        """Return the active user with this username and password, or None."""
         user = User.objects.filter(username=username).first()
         if user is None:
-            make_password(password)  # or the time would tell which names there are
+            make_password(password)  # hash anyway, or the timing would reveal which usernames exist
             return None
         is_right = check_password(password, user.password, partial(_hash_anew, user))
         return user if is_right and self.user_can_authenticate(user) else None
 
-    aauthenticate = BaseBackend.aauthenticate  # calls the above; ModelBackend's does the work itself
+    aauthenticate = BaseBackend.aauthenticate  # this delegates to `authenticate`, unlike ModelBackend's
 
 
 def _hash_anew(user: User, password: str) -> None:
-    """Unless it is another by now. Then the login that begins with the old one ends at its first use."""
+    """Upgrade the stored hash, unless it has changed meanwhile. If it has, the new login ends on first use."""
     anew = make_password(password)
     if User.objects.filter(pk=user.pk, password=user.password).update(password=anew):
         user.password = anew

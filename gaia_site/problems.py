@@ -1,8 +1,8 @@
-"""Errors of the API as RFC 9457 problems: every kind by name, and the one place that renders them.
+"""API errors as RFC 9457 problem details: all their kinds, and the one place that renders them.
 
-A view or a handler raises :class:`Problem`. DRF's exception handler, Django's own error pages under
-``/api/`` and the routes in front of Django all turn it into the same bytes through :func:`render`.
-The slugs are a contract with clients: add, never rename.
+A view or handler raises :class:`Problem`. DRF's exception handler, Django's error views under ``/api/`` and
+the fast path all turn it into the same bytes through :func:`render`. The slugs are a contract with clients:
+add new ones, but never rename one.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from gaia_site.database.watched import Silence
 log = logging.getLogger("gaia.api")
 
 MEDIA_TYPE = "application/problem+json"
-LOAD_ANEW = {"HX-Refresh": "true"}  # to htmx, which would put a whole page where a part belongs
+LOAD_ANEW = {"HX-Refresh": "true"}  # makes htmx reload, instead of swapping a whole page into a fragment
 API_PREFIXES = ("/api/", "/xapi/")
 PATH_SAFE = "/:@!$&'()*+,;="  # RFC 3986, section 3.3
 
@@ -38,7 +38,7 @@ Location = tuple[str | int, ...]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """One kind of problem: its stable slug, its HTTP status, a title that never varies."""
+    """A kind of problem, with its stable slug, HTTP status and fixed title."""
 
     slug: str
     status: int
@@ -72,21 +72,21 @@ KINDS: dict[str, Kind] = {
 
 @dataclass(frozen=True, slots=True)
 class FieldError:
-    """One thing wrong at one place of the request; `loc` starts with body, query, path or header."""
+    """An error at one location in the request. `loc` starts with body, query, path or header."""
 
     loc: Location
     msg: str
 
     def as_json(self) -> dict[str, Any]:
-        """The entry of the problem's `errors` list."""
+        """Return this error as an entry of the problem's `errors` list."""
         return {"loc": list(self.loc), "msg": self.msg}
 
 
 class Problem(Exception):
-    """A refusal the client shall see.
+    """An error to report to the client.
 
-    `slug` is one of :data:`KINDS`; `errors` name places in the request; `extra` members stand beside
-    the standard ones in the body (a held lock's `owner_id`); `headers` go into the answer.
+    `slug` is a key of :data:`KINDS`, and `errors` points to locations in the request. `extra` adds members to
+    the body, such as a held lock's `owner_id`, and `headers` adds response headers.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class Problem(Exception):
         return self.kind.status
 
     def as_json(self, instance: str = "") -> dict[str, Any]:
-        """The body, as RFC 9457 section 3 lays it out."""
+        """Return the response body, as defined in RFC 9457 section 3."""
         body: dict[str, Any] = {
             "type": self.slug,
             "title": self.kind.title,
@@ -133,13 +133,13 @@ class Problem(Exception):
 
 
 def invalid(loc: Location, msg: str) -> Problem:
-    """The validation problem of a single place."""
+    """Return a validation problem with a single error."""
     return Problem("validation-error", f"{'.'.join(map(str, loc))}: {msg}", errors=[FieldError(loc, msg)])
 
 
 @dataclass(frozen=True, slots=True)
 class Rendered:
-    """An answer ready to send: status, headers (latin-1 text), body bytes."""
+    """A response that is ready to send. Header values must be Latin-1."""
 
     status: int
     headers: dict[str, str]
@@ -147,7 +147,7 @@ class Rendered:
 
 
 def render(problem: Problem, instance: str = "") -> Rendered:
-    """The bytes of a problem; 429 and 503 always carry Retry-After (whole seconds, at least 1)."""
+    """Render a problem. A 429 or 503 always has Retry-After, in whole seconds and at least 1."""
     body = msgspec.json.encode(problem.as_json(quote(instance, safe=PATH_SAFE)))
     headers = {"Content-Type": MEDIA_TYPE, "Content-Length": str(len(body)), "Cache-Control": "no-store"}
     if problem.retry_after_s is not None:
@@ -158,15 +158,15 @@ def render(problem: Problem, instance: str = "") -> Rendered:
 
 
 def response(problem: Problem, instance: str = "") -> HttpResponse:
-    """The Django response of a problem."""
+    """Render a problem as a Django response."""
     rendered = render(problem, instance)
     return HttpResponse(rendered.body, status=rendered.status, headers=rendered.headers)
 
 
 def field_errors(detail: Any, loc: Location) -> Iterator[FieldError]:
-    """Each leaf of DRF's nested error detail with the path that leads to it.
+    """Yield each leaf of DRF's nested error detail, with its location.
 
-    DRF keys the errors of a whole object `non_field_errors`; that name is no place in the body.
+    DRF files errors about a whole object under `non_field_errors`, which is left out of the location.
     """
     if isinstance(detail, Mapping):
         for name, inner in detail.items():
@@ -180,24 +180,27 @@ def field_errors(detail: Any, loc: Location) -> Iterator[FieldError]:
 
 
 def nothing_here() -> Problem:
-    """The problem of an address that is none."""
+    """Return the problem for an unknown URL."""
     return Problem("not-found", "There is nothing at this address. What there is stands at /api/docs.")
 
 
 def _no_database() -> Problem:
-    """Not "nothing was changed": a server that stood still does what it was sent when it goes on."""
+    """Return the problem for a database outage.
+
+    It must not claim that nothing was changed: a stalled server executes what it was sent when it resumes.
+    """
     return Problem("overloaded", "The database is not available. Ask again.")
 
 
 def validation(errors: Sequence[FieldError]) -> Problem:
-    """The validation problem that lists `errors`."""
+    """Return a validation problem that lists `errors`."""
     first = errors[0]
     more = f" (and {len(errors) - 1} more)" if len(errors) > 1 else ""
     return Problem("validation-error", f"{'.'.join(map(str, first.loc))}: {first.msg}{more}", errors=errors)
 
 
 def from_exception(error: Exception) -> Problem:
-    """The problem an exception means to a client; what is not foreseen is an internal error, logged."""
+    """Map an exception to the problem that the client sees. An unexpected one is logged and becomes a 500."""
     match error:
         case Problem():
             return error
@@ -227,9 +230,10 @@ def from_exception(error: Exception) -> Problem:
             log.warning("value_refused_by_database", exc_info=error)
             return invalid(("body",), "A value cannot be stored.")
         case OperationalError() | InterfaceError():
-            if isinstance(error.__cause__, PoolTimeout):  # all who wait get it, wherever they are
+            # It hits every waiter, so its traceback says nothing.
+            if isinstance(error.__cause__, PoolTimeout):
                 log.error("database_unavailable", extra={"reason": str(error)})
-            elif not isinstance(error.__cause__, Silence):  # which is logged where it is found
+            elif not isinstance(error.__cause__, Silence):  # Silence is logged where it is detected
                 log.error("database_unavailable", exc_info=error)
             return _no_database()
         case _:
@@ -238,7 +242,7 @@ def from_exception(error: Exception) -> Problem:
 
 
 def exception_handler(error: Exception, context: Mapping[str, Any]) -> HttpResponse:
-    """DRF's `EXCEPTION_HANDLER`: every exception of a view becomes a problem."""
+    """Turn any exception from a view into a problem response. This is DRF's `EXCEPTION_HANDLER`."""
     request = context["request"]
     problem = from_exception(error)
     if isinstance(error, drf.MethodNotAllowed):
@@ -250,37 +254,37 @@ def exception_handler(error: Exception, context: Mapping[str, Any]) -> HttpRespo
 
 
 def is_api(request: HttpRequest) -> bool:
-    """Whether errors of this request are problems rather than pages."""
+    """Return whether this request's errors are rendered as problems rather than HTML pages."""
     return request.path.startswith(API_PREFIXES)
 
 
 def bad_request(request: HttpRequest, exception: Exception) -> HttpResponse:
-    """`handler400`."""
+    """Render a 400 as a problem or a page (`handler400`)."""
     if is_api(request):
         return response(from_exception(exception), request.path)
     return defaults.bad_request(request, exception)
 
 
 def permission_denied(request: HttpRequest, exception: Exception) -> HttpResponse:
-    """`handler403`."""
+    """Render a 403 as a problem or a page (`handler403`)."""
     if is_api(request):
         return response(Problem("permission-denied"), request.path)
     return defaults.permission_denied(request, exception)
 
 
 def page_not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
-    """`handler404`. Who typed a page's address without its last slash is led there."""
+    """Render a 404 as a problem or a page (`handler404`), or redirect if a page's trailing slash is missing."""
     if is_api(request):
         return response(nothing_here(), request.path)
     path, tried = request.path_info, request.resolver_match
     meant = request.method in ("GET", "HEAD") and not path.endswith("/") and is_valid_path(f"{path}/")
-    if meant and (tried is None or meant.route != tried.route):  # the same one would only refuse again
+    if meant and (tried is None or meant.route != tried.route):  # the same route would fail again
         return HttpResponseRedirect(request.get_full_path(force_append_slash=True))
     return defaults.page_not_found(request, exception)
 
 
 def server_error(request: HttpRequest) -> HttpResponse:
-    """`handler500`; Django logs the exception. Without the database a page is a 503, as a call is."""
+    """Render a 500, or a 503 in a database outage, as a problem or a page (`handler500`). Django logs the error."""
     is_passing = isinstance(sys.exception(), OperationalError | InterfaceError)
     problem = _no_database() if is_passing else Problem("internal-error")
     if is_api(request):
@@ -293,10 +297,10 @@ def server_error(request: HttpRequest) -> HttpResponse:
 
 
 def csrf_failure(request: HttpRequest, reason: str = "") -> HttpResponse:
-    """`CSRF_FAILURE_VIEW`."""
+    """Render a CSRF failure as a problem or a page (`CSRF_FAILURE_VIEW`)."""
     if is_api(request):
         return response(Problem("permission-denied", f"CSRF check failed: {reason}"), request.path)
     answer = csrf.csrf_failure(request, reason=reason)
     if request.headers.get("HX-Request"):
-        answer["HX-Refresh"] = "true"  # a part of a page shows no page; loaded anew it has a form that counts
+        answer["HX-Refresh"] = "true"  # htmx cannot show the error page, and a reload gets a valid token
     return answer

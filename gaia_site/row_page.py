@@ -1,4 +1,4 @@
-"""The admin's page of one row, with the actions of its list as buttons: `templates/admin/change_form.html`."""
+"""An admin change page that shows the list's actions as buttons. See `templates/admin/change_form.html`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from django.urls import reverse
 
 @dataclass(frozen=True, slots=True)
 class Verb:
-    """An action as a button. Its description is "word: effect", or the word alone."""
+    """A button for an admin action, parsed from a description of the form "word: effect" or just "word"."""
 
     action: str
     word: str
@@ -29,7 +29,7 @@ class Verb:
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """A link beside the buttons."""
+    """A link shown next to the buttons."""
 
     words: str
     address: str
@@ -41,31 +41,31 @@ def _verb(action: str, description: str) -> Verb:
 
 
 class RowPage(admin.ModelAdmin):
-    """A button calls the action as the list does, with this row alone and by the same permissions."""
+    """A ModelAdmin whose change page has a button per action, run on that row with the list's permissions."""
 
     def actions_for(self, request: HttpRequest, row: Any) -> list[str]:
-        """The actions that fit the row as it is shown. Whether one is allowed, its service decides."""
+        """Return the actions to offer for `row`. The service behind an action decides whether it is allowed."""
         return list(self.actions or ())
 
     def ways_from(self, request: HttpRequest, row: Any) -> list[Way]:
-        """To the pages that go on from the row, as far as they open to this person."""
+        """Return links to the pages related to `row` that this user may open."""
         return []
 
     def page(self, request: HttpRequest, template: str, title: str, **more: object) -> HttpResponse:
-        """One of our own in the admin's frame."""
+        """Render a custom page within the admin's layout."""
         context = {**self.admin_site.each_context(request), "opts": self.opts, "title": title, **more}
         return TemplateResponse(request, template, context)
 
     def question(
         self, request: HttpRequest, template: str, title: str, rows: Sequence[Any], **more: object
     ) -> HttpResponse:
-        """The page that asks before an action, and whose form posts these rows back."""
+        """Render an action's confirmation page, whose form posts `rows` back."""
         return self.page(request, template, title, rows=rows, checkbox_name=ACTION_CHECKBOX_NAME, **more)
 
     def render_change_form(
         self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any
     ) -> HttpResponse:
-        """The page of a row, under its buttons."""
+        """Render the change page, adding the row's buttons and links."""
         if (row := kwargs.get("obj")) is not None:
             fitting = self.actions_for(request, row)
             context["verbs"] = [
@@ -77,17 +77,17 @@ class RowPage(admin.ModelAdmin):
         return super().render_change_form(request, context, *args, **kwargs)
 
     def response_action(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
-        """Rows that were ticked in a list are meant also where they have left its filter since, as a task that was claimed."""
+        """Run an action on the selected rows, even those that no longer match the filter, like a claimed task."""
         is_from_list = "object_id" not in request.resolver_match.kwargs
         if is_from_list and request.POST.get("select_across", "") in ("", "0"):
-            queryset = self.get_queryset(request)  # Django narrows it to them
+            queryset = self.get_queryset(request)  # Django narrows this to the selected rows
         return super().response_action(request, queryset)
 
     def change_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> HttpResponse:
-        """The page of a row, or what one of its buttons does; then that page again, or the list if the row is gone."""
+        """Show the change page, or run a button's action and return to the page, or to the list if the row is gone."""
         if "action" not in request.POST:
             return super().change_view(request, object_id, *args, **kwargs)
-        by_field = request.GET.get(TO_FIELD_VAR)  # Django's own links name a pupil by the pseudonym
+        by_field = request.GET.get(TO_FIELD_VAR)  # Django's own links identify a student by pseudonym
         if (
             not self.has_view_or_change_permission(request)
             or request.POST["action"] not in self.get_actions(request)

@@ -1,21 +1,25 @@
-"""What a process that serves for long asks of the system and of Python before it begins."""
+"""Startup tuning of the operating system and Python for long-running server processes."""
 
 import gc
 import resource
 
 
 def allow_all_files() -> None:
-    """As many open files as this process may have. Most systems give it 1,024 until it asks: as many sockets as a school
-    has teachers, or as a fleet has agents that wait for a task, at web and again at a node.
+    """Raise the limit on open files to the hard limit.
+
+    The usual soft limit is 1,024. That is too few for a socket per teacher, or for a long poll per agent,
+    which needs a socket in the web process and another in a node.
     """
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 def spare_the_collector() -> None:
-    """Call it when all is loaded, which then stays for good: each full collection would walk it for tens of milliseconds.
+    """Make garbage collection cheaper. Call this once everything is loaded.
 
-    What a request, a command or a step makes is gone with it, mostly without a cycle: a look every 700 objects finds nothing.
+    Freezing the loaded objects saves each full collection tens of milliseconds. The threshold is raised
+    because the objects of a request, command or step rarely form cycles, so collecting every 700 allocations
+    finds nothing.
     """
     gc.collect()
     gc.freeze()

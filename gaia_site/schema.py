@@ -1,7 +1,7 @@
-"""How the API describes itself: what every operation shares in the OpenAPI document.
+"""The shared parts of the OpenAPI document.
 
-The document is generated from the endpoints; here stand the parts that no single endpoint owns: how to
-authenticate, the problem body, the parameters and headers of lists, reads and repetitions.
+The document is generated from the endpoints. This module holds what no single endpoint owns: authentication,
+the problem body, and the parameters and headers for lists, consistent reads and retries.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ ENUMS = {
     "Tier": "The session's tier, which a task can require.",
     "TypeEnum": "The stable code of the error. Branch on this, not on `title` or `detail`.",
 }
-"""What the values of each enumeration mean, by its name in the document: said once for all fields that have it."""
+"""The description of each enumeration by its name in the document, shared by all fields that use it."""
 
 PATH_PARAMETERS = {
     "affinity_id": "The id of the affinity.",
@@ -256,10 +256,10 @@ def describes(
     reads_coordination: bool = False,
     **more: Any,
 ) -> Any:
-    """The decorator of one method of an endpoint: what it takes and answers, errors included.
+    """Return a decorator that documents an endpoint method's request, responses and errors.
 
-    400, 401, 403, 429 and 503 are added to all; `EndpointSchema` adds those of writes. `errors` adds others, or says
-    more about these: by status, the cause and what a client should do about it.
+    Every operation gets 400, 401, 403, 429 and 503, and `EndpointSchema` adds the errors of writes. `errors`
+    adds or replaces descriptions by status. Each should give the cause and what the client should do.
     """
     meanings = {status: MEANINGS[status] for status in (400, 401, 403, 429, 503)} | dict(errors or {})
     responses: dict[Any, Any] = {
@@ -284,7 +284,7 @@ def describes(
 
 
 def filter_parameters(filterset: type[FilterSet]) -> list[OpenApiParameter]:
-    """The query parameters a filter set understands."""
+    """Return the query parameters of a filter set."""
     return [
         OpenApiParameter(
             name, _filter_type(one), description=str(one.extra.get("help_text", "")), enum=_filter_values(one)
@@ -294,12 +294,12 @@ def filter_parameters(filterset: type[FilterSet]) -> list[OpenApiParameter]:
 
 
 def list_parameters(filterset: type[FilterSet], orderings: Sequence[str]) -> list[OpenApiParameter]:
-    """Filters, order and page of a list."""
+    """Return the filter, ordering and paging parameters of a list."""
     return [*filter_parameters(filterset), *page_parameters(orderings)]
 
 
 def page_parameters(orderings: Sequence[str]) -> list[OpenApiParameter]:
-    """What `pagination.page` reads; the first of `orderings` is its default."""
+    """Return the parameters that `pagination.page` reads. The first of `orderings` is the default."""
     names = sorted({name.lstrip("-") for name in orderings})
     ordering = OpenApiParameter(
         "ordering",
@@ -314,19 +314,19 @@ def page_parameters(orderings: Sequence[str]) -> list[OpenApiParameter]:
 
 
 def answer_header(name: str, about: str, *statuses: int) -> OpenApiParameter:
-    """A header that the answers with these statuses may have, to be listed among an operation's parameters."""
+    """Describe a response header for `statuses`. List the result among the operation's parameters."""
     return OpenApiParameter(
         name, OpenApiTypes.STR, OpenApiParameter.HEADER, description=about, response=list(statuses)
     )
 
 
 def help_texts(**texts: str) -> dict[str, dict[str, str]]:
-    """The `extra_kwargs` of a serializer of rows that describe the fields it takes from its model."""
+    """Return `extra_kwargs` that set the help text of a ModelSerializer's fields."""
     return {name: {"help_text": text} for name, text in texts.items()}
 
 
 def page_of(serializer: type[serializers.Serializer]) -> Any:
-    """The serializer of a page of those rows, for the document."""
+    """Return a serializer that documents a page of `serializer` rows."""
     name = serializer.__name__.removesuffix("Serializer")
     return inline_serializer(
         f"{name}Page",
@@ -339,7 +339,7 @@ def page_of(serializer: type[serializers.Serializer]) -> Any:
 
 
 def one_or_many(serializer: type[serializers.Serializer], *others: type[serializers.Serializer]) -> Any:
-    """A body that is one object, a list of such objects, or one of `others`."""
+    """Document a body that is one object, a list of such objects, or one of `others`."""
     name = serializer.__name__.removesuffix("Serializer")
     return PolymorphicProxySerializer(
         component_name=f"{name}OrList",
@@ -350,7 +350,7 @@ def one_or_many(serializer: type[serializers.Serializer], *others: type[serializ
 
 
 def lines_of(answer: type[serializers.Serializer]) -> serializers.BaseSerializer:
-    """The lines of a batch whose items alone get `answer`, or a problem."""
+    """Document a batch response, in which each line is either an `answer` or a problem."""
 
     def get_fields(self: serializers.Serializer) -> dict[str, serializers.Field]:
         fields = (
@@ -372,7 +372,7 @@ def lines_of(answer: type[serializers.Serializer]) -> serializers.BaseSerializer
 
 
 def one_or_lines(serializer: type[serializers.Serializer]) -> Any:
-    """An answer that is one object, or the lines of a batch."""
+    """Document a response that is either one object or the lines of a batch."""
     name = serializer.__name__.removesuffix("Serializer")
     return PolymorphicProxySerializer(
         component_name=f"{name}OrLines",
@@ -395,7 +395,7 @@ def _filter_type(one: django_filters.Filter) -> Any:
 
 
 def _renamed(one: django_filters.Filter, **names: str) -> dict[str, Any]:
-    """The bounds of a filter under the names JSON Schema has for them."""
+    """Return a filter's bounds under their JSON Schema names."""
     return {theirs: one.extra[ours] for ours, theirs in names.items() if ours in one.extra}
 
 
@@ -405,28 +405,29 @@ def _filter_values(one: django_filters.Filter) -> list[str] | None:
 
 
 class EndpointSchema(AutoSchema):
-    """Adds what an endpoint's class says of its calls."""
+    """The schema generator that adds what an `Endpoint` class declares: scopes and idempotency."""
 
     def get_operation(self, *args: Any, **kwargs: Any) -> dict[str, Any] | None:
-        """The operation, with the scopes that the endpoint enforces and the errors of a write."""
+        """Return the operation, adding the required scopes and the errors common to writes."""
         operation = super().get_operation(*args, **kwargs)
         if operation is None:
             return None
         scopes = " or ".join(f"`{scope}`" for scope in self.view.scopes[self.method])
         operation["description"] += f"\n\nRequires the scope {scopes}."
-        if self.method in UNSAFE:  # also one that takes no body: an Idempotency-Key has it read and compared
+        # Even without a body: with an Idempotency-Key, any body is read and compared.
+        if self.method in UNSAFE:
             answers = operation["responses"]
             for status in (413, 415, 422):
                 answers.setdefault(str(status), answers["400"] | {"description": MEANINGS[status]})
         return operation
 
     def get_override_parameters(self) -> list[OpenApiParameter]:
-        """The Idempotency-Key of what creates, changes or deletes."""
+        """Add the Idempotency-Key header to writes that support it."""
         is_keyed = self.method in UNSAFE and getattr(self.view, "is_idempotent", False)
         return [IDEMPOTENCY_KEY] if is_keyed else []
 
     def _get_request_body(self, direction: Direction = "request") -> dict[str, Any] | None:
-        """Also that of a DELETE, which OpenAPI 3.1 allows and drf-spectacular leaves out."""
+        """Also document the body of a DELETE, which OpenAPI 3.1 allows but drf-spectacular omits."""
         if self.method != "DELETE":
             return super()._get_request_body(direction)
         self.method = "POST"
@@ -437,46 +438,46 @@ class EndpointSchema(AutoSchema):
 
 
 class StrictBody(OpenApiSerializerExtension):
-    """Bodies whose unknown fields are refused say so."""
+    """The extension which documents that a `StrictSerializer` rejects unknown fields."""
 
     target_class = "gaia_site.api.endpoint.StrictSerializer"
     match_subclasses = True
 
     def map_serializer(self, auto_schema: AutoSchema, direction: Direction) -> dict[str, Any]:
-        """As without this class, and closed where it comes from a client."""
+        """Return the default schema, with `additionalProperties: false` for requests."""
         shape = auto_schema._map_serializer(self.target, direction, bypass_extensions=True)  # noqa: SLF001  as documented
         return shape | {"additionalProperties": False} if direction == "request" else shape
 
 
 class KeyScheme(OpenApiAuthenticationExtension):
-    """Bearer keys."""
+    """The security scheme for API keys and session tokens."""
 
     target_class = "gaia_site.keys.KeyAuthentication"
     name = "key"
 
     def get_security_definition(self, auto_schema: AutoSchema) -> dict[str, Any]:
-        """An API key, or a session token where the call says so."""
+        """Describe Bearer authentication."""
         return {"type": "http", "scheme": "bearer", "bearerFormat": "API key"}
 
 
 class BrowserScheme(OpenApiAuthenticationExtension):
-    """The browser's login."""
+    """The security scheme for browser logins."""
 
     target_class = "gaia_site.keys.BrowserAuthentication"
     name = "browser"
 
     def get_security_definition(self, auto_schema: AutoSchema) -> dict[str, Any]:
-        """Django's session cookie; writes need the CSRF token too."""
+        """Describe Django's session cookie. Writes also need the CSRF token."""
         return {"type": "apiKey", "in": "cookie", "name": settings.SESSION_COOKIE_NAME}
 
 
 def complete(result: dict[str, Any], generator: Any, request: Any, public: Any) -> dict[str, Any]:
-    """drf-spectacular's last hook: headers, texts of enumerations and path parameters, and fields of any value."""
+    """Finish the document: add headers, describe enumerations and path parameters, and fix any-value fields."""
     for name, shape in result.get("components", {}).get("schemas", {}).items():
         if name in ENUMS:
             shape["description"] = ENUMS[name]
         for said in shape.get("properties", {}).values():
-            # Null is a value like any other, and matches both of these: a validator refuses it as ambiguous.
+            # Null matches both alternatives, so a validator would reject it under `oneOf`.
             if said.get("oneOf") == [{}, {"type": "null"}]:
                 del said["oneOf"]
     for path, item in result.get("paths", {}).items():
@@ -489,7 +490,7 @@ def complete(result: dict[str, Any], generator: Any, request: Any, public: Any) 
 
 
 def _require_body(operation: dict[str, Any]) -> None:
-    """A body of alternatives may not be left out, which drf-spectacular cannot tell."""
+    """Mark a `one_or_many` body as required, which drf-spectacular cannot infer."""
     body = operation.get("requestBody", {})
     shape = body.get("content", {}).get("application/json", {}).get("schema", {})
     if shape.get("$ref", "").endswith("OrListRequest"):
@@ -514,7 +515,8 @@ def _add_headers(path: str, verb: str, operation: dict[str, Any]) -> None:
         if status not in ("401", "413", "415"):
             for name, about in RATE_HEADERS.items():
                 headers[name] = {"description": about, "schema": {"type": "string"}}
-        # A write's refusal is kept for its Idempotency-Key, and has a revision where the log refused it.
+        # A write's rejection is also stored for its Idempotency-Key, and has a revision if it came from the
+        # log.
         is_outcome = status.startswith("2") or (is_write and status in ("400", "404", "409", "412"))
         if is_write and is_outcome:
             headers["Idempotent-Replayed"] = {

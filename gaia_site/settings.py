@@ -1,4 +1,4 @@
-"""Django's settings, from the checked environment in `env.py`. Nothing here reads os.environ itself."""
+"""Django's settings, built from the validated environment in `env.py`. Nothing here reads os.environ."""
 
 from datetime import timedelta
 from pathlib import Path
@@ -11,16 +11,17 @@ from gaia_site.database.watched import WatchedConnection
 
 BASE_DIR = Path(__file__).resolve().parent.parent
 GAIA = env.load(BASE_DIR)
-"""Every setting that came from outside, typed: `settings.GAIA.session_lease_timeout_ms`."""
+"""The typed settings that came from the environment, such as `settings.GAIA.session_lease_timeout_ms`."""
 env.forget_other_postgres()
 
-SECRET_KEY = GAIA.secret_key or ""  # an empty one is refused by Django where a key is needed
+SECRET_KEY = GAIA.secret_key or ""  # Django raises if an empty key is ever used
 DEBUG = GAIA.debug
 ALLOWED_HOSTS = list(GAIA.allowed_hosts)
 CSRF_TRUSTED_ORIGINS = list(GAIA.trusted_origins)
 
-# The admin's pages are looked for by urls.py, which only web reads: nodes, workers and commands start without them.
-# daphne is run by name; as an installed app it would only replace `runserver`, and load its engine into every command.
+# Admin modules are discovered by urls.py, which only the web process imports, so nodes, workers and commands
+# start without them.
+# daphne is not an installed app: that would only replace `runserver`, and load Twisted into every command.
 INSTALLED_APPS = [
     "gaia_site.apps.AdminConfig",
     "django.contrib.auth",
@@ -54,12 +55,12 @@ MIDDLEWARE = [
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
     "django_htmx.middleware.HtmxMiddleware",
     "gaia_site.account.required.confine",
-    "axes.middleware.AxesMiddleware",  # after all that act: it sees the sign-in's outcome
+    "axes.middleware.AxesMiddleware",  # last, so that it sees the outcome of a sign-in
 ]
 
 ROOT_URLCONF = "gaia_site.urls"
 ASGI_APPLICATION = "gaia_site.asgi.application"
-APPEND_SLASH = False  # the API answers with and without; a redirect would lose a POST's body
+APPEND_SLASH = False  # the API accepts both forms, and a redirect would lose a POST's body
 
 TEMPLATES = [
     {
@@ -77,11 +78,11 @@ TEMPLATES = [
     }
 ]
 
-# Storage. There may be hundreds of threads, so none keeps a connection: psycopg's pool does, with CONN_MAX_AGE 0.
-# Our backend checks each, and so notices a restarted PostgreSQL.
+# Storage. There may be hundreds of threads, so they borrow connections from psycopg's pool instead of keeping
+# their own (CONN_MAX_AGE 0). Our backend checks each borrowed connection, which detects a PostgreSQL restart.
 
-# A PostgreSQL whose host has vanished says nothing any more. TCP alone waits for it for 15 minutes where something was
-# sent, for two hours where an answer is awaited; each of these can be set in DATABASE_URL.
+# Detect a vanished database host quickly. With default TCP settings that takes 15 minutes if sent data is
+# unacknowledged, and two hours while waiting for a reply. DATABASE_URL can override each option.
 _NOTICES_SILENCE = {
     "connect_timeout": "5",
     "keepalives_idle": "10",
@@ -89,25 +90,27 @@ _NOTICES_SILENCE = {
     "keepalives_count": "3",
     "tcp_user_timeout": "25000",
 }
-# After each failure the pool waits twice as long before it connects again, until it gives up and whoever needs a
-# connection begins anew. With its own five minutes an outage would last twice as long here as there.
+# The pool reconnects with exponential backoff until `reconnect_timeout`, after which the next request for a
+# connection starts over. With the default of five minutes, the backoff could double the length of an outage.
 _POOL = {
     "connection_class": WatchedConnection,
     "min_size": 1,
     "max_size": GAIA.database_pool_max,
-    # So often one that nobody needed is ended. Where connections are few, ingest finds none while others lie idle.
+    # Close one unused connection every 10 s. If the server allows few connections, idle ones here would
+    # starve ingest.
     "max_idle": 10,
     "timeout": 5,
     "reconnect_timeout": 5,
 }
-# Planning a query of the hot calls takes longer than running it: from its fifth time on a connection has its plan.
+# Planning a fast-path query takes longer than running it, so a connection prepares a query after five uses.
 _PREPARED = {"server_side_binding": True, "prepare_threshold": 5 if GAIA.database_prepare else None}
-# PgBouncer leaves a client without a name that of the one before it, and ingest ends old transactions of its own name.
+# Always set an application name. PgBouncer gives an unnamed client the previous client's name, and ingest
+# terminates old transactions that carry its own name.
 _NAMED = {"fallback_application_name": "gaia"}
 
 
 def _database(url: str) -> dict[str, object]:
-    """Django's description of a libpq URL, with the options of our own pool."""
+    """Convert a libpq URL to a `DATABASES` entry that uses our backend and pool."""
     parts = conninfo_to_dict(url)
     named = {"dbname": "NAME", "user": "USER", "password": "PASSWORD", "host": "HOST", "port": "PORT"}
     return {
@@ -122,7 +125,7 @@ DATABASES = {"default": _database(GAIA.database_url)} if GAIA.database_url else 
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
 if GAIA.redis_url:
-    # The pub/sub layer survives a restart of Redis without a consumer noticing; it carries hints only.
+    # The pub/sub layer survives a Redis restart without consumers noticing. It carries only hints.
     CHANNEL_LAYERS = {
         "default": {
             "BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer",
@@ -150,7 +153,7 @@ else:
     CHANNEL_LAYERS = {"default": {"BACKEND": "channels.layers.InMemoryChannelLayer"}}
     CACHES = {"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}
 
-# (quota, window_s) by policy, in place of those of gaia_site.throttling.
+# Overrides for the rate limits in gaia_site.throttling: policy name -> (quota, window_s).
 RATE_LIMITS: dict[str, tuple[int, int]] = {}
 
 # Sign-in
@@ -159,7 +162,7 @@ AUTHENTICATION_BACKENDS = [
     "gaia_site.passwords.Backend",
 ]
 PASSWORD_HASHERS = ["gaia_site.passwords.Hasher", "gaia_site.passwords.EarlierHasher"]
-PASSWORD_RESET_TIMEOUT = 7 * 86_400  # of an invitation: some teachers are at school once a week
+PASSWORD_RESET_TIMEOUT = 7 * 86_400  # for invitations: some teachers are at school only once a week
 AUTH_PASSWORD_VALIDATORS = [
     {"NAME": "django.contrib.auth.password_validation.UserAttributeSimilarityValidator"},
     {"NAME": "django.contrib.auth.password_validation.MinimumLengthValidator", "OPTIONS": {"min_length": 12}},
@@ -193,24 +196,25 @@ CONTENT_SECURITY_POLICY = {
 X_FRAME_OPTIONS = "DENY"
 SECURE_REFERRER_POLICY = "same-origin"
 SESSION_ENGINE = "gaia_site.logins"
-SESSION_COOKIE_AGE = 8 * 3600  # a school day, whichever page one signed in on
+SESSION_COOKIE_AGE = 8 * 3600  # one school day, for every sign-in page
 SESSION_COOKIE_HTTPONLY = True
 SESSION_COOKIE_SAMESITE = "Lax"
 CSRF_COOKIE_SAMESITE = "Lax"
 if GAIA.https_only:
     SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
     SECURE_SSL_REDIRECT = True
-    SECURE_REDIRECT_EXEMPT = ["^healthz$", "^readyz$", "^metrics$"]  # probes come from inside
+    SECURE_REDIRECT_EXEMPT = ["^healthz$", "^readyz$", "^metrics$"]  # probes come from the internal network
     SECURE_HSTS_SECONDS = 31_536_000
     SESSION_COOKIE_SECURE = True
-    # By this name no other host of the school's domain can plant a login of its own choice.
+    # The `__Host-` prefix stops other hosts in the school's domain from planting a session cookie.
     SESSION_COOKIE_NAME = "__Host-sessionid"
     CSRF_COOKIE_SECURE = True
 
 DATA_UPLOAD_MAX_MEMORY_SIZE = 5 * 1024 * 1024
-# As much: nothing that is taken in touches the disk on its way.
+# The same limit, so that an accepted body is never spooled to disk.
 FILE_UPLOAD_MAX_MEMORY_SIZE = DATA_UPLOAD_MAX_MEMORY_SIZE
-DATA_UPLOAD_MAX_NUMBER_FIELDS = 7_500  # the admin's form of a class posts seven for each of a thousand places
+# The admin's classroom form posts seven fields for each of up to a thousand students.
+DATA_UPLOAD_MAX_NUMBER_FIELDS = 7_500
 
 # Static files
 STATIC_URL = "/static/"
@@ -224,11 +228,12 @@ STORAGES = {
         else "django.contrib.staticfiles.storage.StaticFilesStorage"
     },
 }
-# Straight from the sources each is looked for when it is asked for, instead of all of them at every start.
+# When serving from the source folders, look up each file on request instead of scanning them all at startup.
 WHITENOISE_USE_FINDERS = WHITENOISE_AUTOREFRESH = not GAIA.static_hashed
 
-# Language and time. Days are UTC days in storage; a school's own zone comes in where a page is made.
-# Only languages that our pages have all of: in others Django's own words and months would stand among English ones.
+# Language and time. Storage uses UTC days, and a school's time zone is applied when a page is rendered.
+# List only languages that our pages fully support. In any other, Django's own strings and month names would
+# appear amid English text.
 LANGUAGE_CODE = "en"
 LANGUAGES = [("en", "English"), ("en-gb", "British English")]
 USE_I18N = True

@@ -1,13 +1,15 @@
-"""The two sign-in pages, the teachers' and the admin's, and those who try passwords there.
+"""The password step of the teachers' and the admin's sign-in pages, and its defences against guessing.
 
-Ten wrong passwords for a name from one address shut it there for a while (django-axes). One counts as wrong once it is
-hashed: whoever sent a thousand at once had all of them tried before that. So each waits until the one before it has
-been judged. And a school has one address, or a proxy has it for all: a pupil would shut a teacher out. So a browser in
-which somebody has signed in before is a place of its own for that name, until the password is another: it may be
-a thief's.
+After ten wrong passwords for a username from one address, django-axes locks that pair out for a while. It
+counts a failure only after hashing, so a thousand concurrent guesses would all be checked. Attempts for the
+same pair are therefore serialized.
 
-To hash keeps a core, also once the sender has hung up. So only some from browsers that are not known wait for it at a
-time, and they leave a core to the others.
+A whole school may share one address, so a student could lock a teacher out. To prevent that, a browser in
+which a user has signed in before is counted separately for that username. This lasts until the password
+changes, since the browser might be a thief's.
+
+Hashing occupies a core even after the client has disconnected. So only a limited number of attempts from
+unknown browsers ("strangers") may wait at a time, and they leave one core free.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ _strangers_cores = threading.BoundedSemaphore(max(1, (os.cpu_count() or 1) - 1))
 
 
 def remember_browser(answer: HttpResponse, request: HttpRequest, user: User) -> None:
-    """Let the browser show at the next sign-in that they have signed in there, with the password they have now."""
+    """Set a cookie which proves that `user` has signed in from this browser with their current password."""
     answer.set_signed_cookie(
         BROWSER_COOKIE,
         f"{secrets.token_hex(8)}.{_digest(user.get_username())}.{_password_mark(user)}",
@@ -61,12 +63,15 @@ def remember_browser(answer: HttpResponse, request: HttpRequest, user: User) -> 
 
 
 def place_of(request: HttpRequest) -> str:
-    """Where tries are counted (`AXES_CLIENT_IP_CALLABLE`): a known browser's place, or the client's address."""
+    """Return the address that failures are counted under: a known browser's pseudo-address, or the client's.
+
+    This is the `AXES_CLIENT_IP_CALLABLE`.
+    """
     return _known_place(request) or _network_of(request)
 
 
 def _network_of(request: HttpRequest) -> str:
-    """Whoever has one IPv6 address has all of its /64 (RFC 6177): the first stands for them."""
+    """Return the client's address, reducing IPv6 to its /64, all of which one client controls (RFC 6177)."""
     address = request.META.get("REMOTE_ADDR", "")
     try:
         parsed = IPv6Address(address)
@@ -76,14 +81,14 @@ def _network_of(request: HttpRequest) -> str:
 
 
 def _known_place(request: HttpRequest) -> str:
-    """An address that stands for the browser, where this name has signed in there; else empty."""
+    """Return a pseudo-address for this browser if the posted username has signed in from it before, else ""."""
     shown = request.get_signed_cookie(BROWSER_COOKIE, default="", max_age=KNOWN_FOR)
     name, marks = request.POST.get("username", "").strip(), shown.split(".")[1:]
-    # The name first: a stranger has nobody looked up.
+    # Compare the username first, so that an unknown browser causes no query.
     user = User.objects.filter(username=name).first() if marks[:1] == [_digest(name)] else None
     if user is None or marks[1:] != [_password_mark(user)]:
         return ""
-    return str(IPv6Address(b"\xfd" + hashlib.sha256(shown.encode()).digest()[:15]))  # RFC 4193: no one's
+    return str(IPv6Address(b"\xfd" + hashlib.sha256(shown.encode()).digest()[:15]))  # RFC 4193 private range
 
 
 def _password_mark(user: User) -> str:
@@ -96,21 +101,21 @@ def _digest(text: str) -> str:
 
 @receiver(pre_save, sender=AccessAttempt)
 def _keep_no_form(instance: AccessAttempt, **_signal: Any) -> None:
-    """django-axes would add each try's form and query to the row, which each try writes anew: a stranger's, without end."""
+    """Keep django-axes from appending each attempt's form and query to its row, which an attacker could bloat."""
     instance.get_data = instance.post_data = ""
 
 
 def _turn_of(name: str, place: str) -> threading.Lock:
-    """The lock of who tries from one place."""
+    """Return the lock that serializes attempts for one username from one address."""
     with _guard:
         return _turns.setdefault((name, place), threading.Lock())
 
 
 class SignInForm(AuthenticationForm):
-    """Django's own, for one password of a name at a time."""
+    """Django's sign-in form, checking one password at a time per username and address."""
 
     def clean(self) -> dict[str, Any]:
-        """Signs in, or says that it did not."""
+        """Authenticate the user, or raise ValidationError."""
         known = _known_place(self.request)
         hand_back_connection()
         turn = _turn_of(self.cleaned_data.get("username", ""), known or _network_of(self.request))
@@ -127,14 +132,14 @@ class SignInForm(AuthenticationForm):
 
 
 class AdminSignInForm(SignInForm, AdminAuthenticationForm):
-    """The same for the admin."""
+    """The sign-in form of the admin."""
 
 
 class PasswordStep(LoginView):
-    """What both pages do with the right password."""
+    """The base of both sign-in views, which handles a correct password."""
 
     def form_valid(self, form: SignInForm) -> HttpResponse:
-        """Sign in, and know the browser from now on; or, for somebody with a second factor, neither yet."""
+        """Sign the user in and remember the browser, or redirect to the code page if they have a second factor."""
         user = form.get_user()
         if not halfway.begin(self.request, user):
             return redirect_to_login(self.get_success_url(), "account:code")
@@ -144,14 +149,14 @@ class PasswordStep(LoginView):
 
 
 class AdminSignIn(PasswordStep):
-    """The admin's page, in place of Django's, which would sign in by the password alone."""
+    """The admin's sign-in page. It replaces Django's, which would skip the second factor."""
 
     template_name = "admin/login.html"
     authentication_form = AdminSignInForm
     next_page = "admin:index"
 
     def get(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
-        """Staff who have signed in go on."""
+        """Show the form, or redirect staff who are already signed in."""
         if admin.site.has_permission(request):
             return redirect("admin:index")
         if request.htmx:
@@ -159,7 +164,7 @@ class AdminSignIn(PasswordStep):
         return super().get(request, *args, **kwargs)
 
     def get_context_data(self, **kwargs: Any) -> dict[str, Any]:
-        """What Django's template asks for."""
+        """Add the context that Django's admin template expects."""
         own = {
             "title": _("Log in"),
             "subtitle": None,

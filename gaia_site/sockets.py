@@ -1,4 +1,4 @@
-"""What the sockets of both halves share: who is at the other end, where they go on, and why a socket closes."""
+"""The base of all WebSocket consumers: authentication, resume cursors, sending and close codes."""
 
 from __future__ import annotations
 
@@ -21,47 +21,47 @@ TRY_AGAIN_LATER = 1013
 
 
 def close_code(problem: Problem) -> int:
-    """The code that tells a client of the problem."""
+    """Return the WebSocket close code for a problem."""
     return {401: NOT_AUTHENTICATED, 503: TRY_AGAIN_LATER}.get(problem.status, BAD_REQUEST)
 
 
 class Socket(AsyncWebsocketConsumer):
-    """One socket, opened with a key or by a signed-in browser."""
+    """A WebSocket that is authenticated by an API key or a browser login."""
 
-    channel_layer_alias = ""  # with a channel of its own it would not open while the broker is away
+    channel_layer_alias = ""  # no channel layer, so that it can open while Redis is down
     _is_closed = False
 
     async def __call__(self, *connection: Any) -> None:
-        """Serve it. `disconnect` is also called where this ends without hearing of one, perhaps for a second time."""
+        """Serve the socket. `disconnect` is also called after an error or cancellation, so it may run twice."""
         try:
             await super().__call__(*connection)
-        except BaseException:  # cancelled, because the client left long ago, or a defect
+        except BaseException:  # a bug, or cancellation because the client left long ago
             await self.disconnect(INTERNAL_ERROR)
             raise
 
     async def websocket_connect(self, message: dict[str, Any]) -> None:
-        """Who cannot be greeted without the database is told to come again."""
+        """Handle the connection, closing it with "try again later" if the database is unavailable."""
         try:
             await super().websocket_connect(message)
         except DatabaseError:
             await self.close(TRY_AGAIN_LATER)
 
     async def who(self) -> Principal:
-        """Who is at the other end, as they are now. Raises not-authenticated."""
+        """Authenticate the client again, and return its current principal. Raises `not-authenticated`."""
         return await principal_now(self.secret(), self.session_key())
 
     def secret(self) -> str | None:
-        """The key, of the header or of the address."""
+        """Return the API key from the Authorization header or from `?key=`, if any."""
         headers = dict(self.scope["headers"])
         return bearer(headers.get(b"authorization", b"").decode("latin-1")) or self.query("key")
 
     def session_key(self) -> str | None:
-        """The browser's login."""
+        """Return the session key of the browser login, if any."""
         session = self.scope.get("session")
         return session.session_key if session is not None else None
 
     def cursor_given(self, *names: str) -> int | None:
-        """The cursor that the client knows everything up to, by the first of these names that is given."""
+        """Return the cursor to resume after, from the first query parameter in `names` that is present."""
         text = next(filter(None, map(self.query, names)), None)
         if text is None:
             return None
@@ -70,16 +70,16 @@ class Socket(AsyncWebsocketConsumer):
         return int(text)
 
     def query(self, name: str) -> str | None:
-        """A parameter of the address."""
+        """Return the last value of a query parameter, or None."""
         return parse_qs(self.scope["query_string"].decode("latin-1")).get(name, [None])[-1]
 
     async def say(self, message: dict[str, Any] | msgspec.Raw) -> None:
-        """Send one message; none after the socket was closed."""
+        """Send one JSON message, unless the socket has been closed."""
         if not self._is_closed:
             await self.send(text_data=msgspec.json.encode(message).decode())
 
     async def say_all(self, messages: tuple[bytes, ...]) -> None:
-        """Send messages that are JSON already: in one write, or under daphne by itself with other work between them."""
+        """Send encoded JSON messages in one write, or one by one under plain daphne, yielding between them."""
         if "send_texts" in self.scope:
             self.scope["send_texts"](messages)
             return
@@ -88,12 +88,12 @@ class Socket(AsyncWebsocketConsumer):
             await asyncio.sleep(0)
 
     async def wait_for_room(self) -> None:
-        """Until the client has read most of what was said, or has gone. daphne by itself does not tell."""
+        """Wait until the client has caught up or disconnected. Plain daphne has no backpressure, so never waits."""
         if "has_room" in self.scope:
             await self.scope["has_room"].wait()
 
     async def close(self, code: int | None = None, reason: str | None = None) -> None:
-        """Once, whichever of those who tell it news comes first."""
+        """Close the socket. Idempotent, because several senders may each try to."""
         if not self._is_closed:
             self._is_closed = True
             await super().close(code, reason)

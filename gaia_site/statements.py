@@ -1,7 +1,8 @@
-"""Statements that hot calls wait for, sent from the event loop itself.
+"""SQL statements that the fast path sends directly from the event loop.
 
-The way to a thread, through Django's cursor and back costs several times what libpq does. The connection is still one of
-Django's pool, so its bounds and its health check hold. PostgreSQL's manual: "Asynchronous Command Processing".
+Switching to a thread and going through Django's cursor costs several times as much as the libpq call itself.
+The connection is still borrowed from Django's pool, so the pool's limits and health check apply. See
+"Asynchronous Command Processing" in PostgreSQL's manual.
 """
 
 from __future__ import annotations
@@ -27,35 +28,38 @@ from gaia_site.background import HOLD_S, is_wanted
 from gaia_site.database.watched import WatchedConnection
 
 TIMEOUT_S = 30.0
-"""Of a statement that PostgreSQL works on. One that stands still is noticed sooner."""
+"""Timeout for a statement that PostgreSQL is working on. A stalled server is detected sooner."""
 WAKE_EVERY_S = 0.5
 LOOK_EVERY_S = 0.025
-"""How long somebody may have to wait for a connection that is lent and not in use."""
+"""How often an idle loan checks whether someone else is waiting for its connection."""
 USES_MOST = 1_000
-"""Of one plan, which may have been made for a table of a few rows."""
+"""Maximum executions of one prepared plan, which may have been made when the table had only a few rows."""
 _NAME = b"gaia_statement"
-# Through an array, so that the planner expects ten whatever is sent. Of a JSON array it expects a hundred, and reads
-# whole tables for them; for an array that it can count it plans anew each time.
+# Going through ARRAY(...) makes the planner always estimate ten rows. For a JSON array it estimates a hundred
+# and chooses sequential scans, and for an array of known length it replans every time.
 _GIVEN = "WITH given AS (SELECT one FROM unnest(ARRAY(SELECT jsonb_array_elements({}::jsonb))) AS one) "
 
 Row = tuple[str, ...]
 
 
 class Statement:
-    """SQL over `given`, whose column `one` has each of some values as jsonb. What it returns is text, and never NULL."""
+    """SQL that reads a batch of values from the CTE `given`, one per row in the jsonb column `one`.
+
+    Any columns that it returns must be text and never NULL.
+    """
 
     def __init__(self, sql: str) -> None:
         self._sql = sql
         self._loan: _Loan | None = None
 
     def run(self, given: Sequence[Any]) -> list[Row]:
-        """Its rows, by this thread's connection and within its transaction. Raises django.db.Error."""
+        """Run the statement on this thread's connection, in its current transaction. Raises django.db.Error."""
         with connection.cursor() as cursor:
             cursor.execute(_GIVEN.format("%s") + self._sql, [msgspec.json.encode(given).decode()])
             return cursor.fetchall() if cursor.description else []
 
     async def run_async(self, given: Sequence[Any]) -> list[Row]:
-        """As `run`, in a transaction of its own. Calls that follow one another within HOLD_S have one connection."""
+        """Like `run`, but in its own transaction. Calls less than HOLD_S apart reuse the same connection."""
         parameter = msgspec.json.encode(given)
         loan = self._loan
         if loan is None or not loan.take():
@@ -76,7 +80,10 @@ class Statement:
 
 
 class _Loan:
-    """A connection for one statement; taken by whoever makes it. A thread fetches it and hands it back: both may block."""
+    """A pooled connection on loan to the event loop for one `Statement`. It starts out taken by its creator.
+
+    A helper thread borrows and releases the connection, because both may block.
+    """
 
     def __init__(self, sql: bytes) -> None:
         self._sql = sql
@@ -87,15 +94,15 @@ class _Loan:
         self._taken.acquire()
         self._over = threading.Event()
         self._lent: Future[tuple[WatchedConnection, ConnectionPool]] = Future()
-        self._lent.set_running_or_notify_cancel()  # who gives up waiting does not cancel it
+        self._lent.set_running_or_notify_cancel()  # so that a waiter's cancellation cannot cancel it
         threading.Thread(target=self._lend, name="gaia-loan", daemon=True).start()
 
     def take(self) -> bool:
-        """Whether the caller has it for one `execute`; not while another has, nor once it is over."""
+        """Try to reserve the loan for one `execute`. Return False if it is in use or has ended."""
         return self._taken.acquire(blocking=False)
 
     async def execute(self, parameter: bytes) -> PGresult:
-        """After any failure the loan is over, and so it is when somebody waits for the pool."""
+        """Run the statement. The loan ends on any failure, after USES_MOST uses, or if someone waits for the pool."""
         try:
             lent, pool = self._lent.result() if self._uses else await asyncio.wrap_future(self._lent)
             if self._uses == lent.prepare_threshold:
@@ -120,7 +127,7 @@ class _Loan:
     def _lend(self) -> None:
         try:
             connection.ensure_connection()
-        except Exception as error:  # noqa: BLE001  the edge of the thread: whoever waits gets it
+        except Exception as error:  # noqa: BLE001  passed on to the waiting caller
             self._lent.set_exception(error)
             connection.close()
             return
@@ -130,7 +137,7 @@ class _Loan:
             if (time.monotonic() - self._used_s >= HOLD_S or is_wanted(pool)) and self.take():
                 break
         if lent.pgconn.transaction_status != TransactionStatus.IDLE:
-            lent.close()  # in the middle of an answer; the pool makes another
+            lent.close()  # abandoned mid-statement; the pool replaces it
         elif self._is_prepared:
             try:
                 lent.pgconn.send_close_prepared(_NAME)
@@ -141,7 +148,7 @@ class _Loan:
 
 
 async def _result_of(lent: WatchedConnection) -> PGresult:
-    """Of what was sent. A commit that fails is a second result, after the statement's own."""
+    """Await the result of what was sent. A failed commit arrives as a second result, so all are checked."""
     results = await wait_async(lent.watched(execute(lent.pgconn)), lent.pgconn.socket, interval=WAKE_EVERY_S)
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:

@@ -1,4 +1,4 @@
-"""How the processes tell what they do: structured log lines and Prometheus metrics."""
+"""Structured logging and Prometheus metrics for all processes."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ REQUESTS_SHED = Counter("gaia_http_requests_shed_total", "HTTP requests that fou
 
 
 def exposition() -> tuple[bytes, str]:
-    """All metrics of this process in Prometheus' text format, and its content type."""
+    """Return this process's metrics in Prometheus' text format, and the content type."""
     return generate_latest(REGISTRY), CONTENT_TYPE_LATEST
 
 
 @contextmanager
 def timed(histogram: Histogram) -> Iterator[None]:
-    """Observe in seconds how long the block takes."""
+    """Record the duration of the block in `histogram`, in seconds."""
     began = time.perf_counter()
     try:
         yield
@@ -49,7 +49,7 @@ def timed(histogram: Histogram) -> Iterator[None]:
 
 
 OF_REQUEST: ContextVar[dict[str, str]] = ContextVar("of_request")
-"""What each log line of a request says. Emptied at its end: a task that it began may go on to serve others."""
+"""Fields added to every log line of a request. Cleared at its end, as a task it started may go on to serve others."""
 
 
 def _add_request_id(_logger: object, _level: str, line: dict[str, Any]) -> dict[str, Any]:
@@ -65,20 +65,21 @@ _SHARED = [
 ]
 
 
-# How Django's reasons begin. A wrong TRUSTED_ORIGINS is told from a page that was open for too long by them alone.
+# Prefixes of Django's CSRF failure reasons. They stay in the log, because nothing else distinguishes a wrong
+# TRUSTED_ORIGINS from a page that was left open too long.
 _CSRF_REASONS = ("Origin checking failed", "Referer checking failed", "CSRF cookie", "CSRF token")
 
 
 class WithoutAddress(logging.Filter):
-    """Takes out of Django's own lines what the caller wrote: address, query, host, origin.
+    """A filter that removes client-supplied text (path, query, host, origin) from Django's own log records.
 
-    A pseudonym, a key for a beacon or worse may stand in an address. The route says as much to an operator.
+    A URL may contain a pseudonym, a beacon's API key or worse. The route tells an operator just as much.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Every line passes, some of them changed; but for a 5xx without an exception, which `Drain` tells of."""
+        """Redact the record. Drop only a 5xx without an exception, which `Drain` already logs."""
         if record.name.startswith("django.security"):
-            # The message and the end of the traceback both quote what was refused.
+            # Both the message and the end of the traceback quote the rejected input.
             said = record.getMessage().removeprefix("Forbidden (")
             reason = next((f": {words}" for words in _CSRF_REASONS if said.startswith(words)), "")
             record.msg, record.args, record.exc_info = record.name.rpartition(".")[2] + reason, (), None
@@ -90,18 +91,18 @@ class WithoutAddress(logging.Filter):
             said = responses.get(getattr(record, "status_code", 0), "request")
             record.msg, record.args = "%s: %s", (said, match.route if match else "no such address")
             if record.levelno < logging.ERROR or (error and isinstance(error.__cause__, Silence)):
-                record.exc_info = None  # no failure of ours: its place in the code helps nobody
+                record.exc_info = None  # not a bug of ours, so the traceback would not help
         record.__dict__.pop("request", None)
         return True
 
 
 class BrokerAway(logging.Filter):
-    """While Redis is away, channels_redis logs a traceback a second as an error. This leaves a warning a minute."""
+    """A filter that reduces channels_redis's traceback per second during a Redis outage to a warning per minute."""
 
     _quiet_until_s = float("-inf")
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Whatever else goes wrong there passes as it is."""
+        """Suppress Redis and socket errors, and pass all other records unchanged."""
         error = record.exc_info[1] if record.exc_info else None
         if not isinstance(error, RedisError | OSError):
             return True
@@ -112,11 +113,12 @@ class BrokerAway(logging.Filter):
 
 
 def logging_config(*, level: str, log_format: LogFormat) -> dict[str, Any]:
-    """The `logging` configuration of every process: an event name and fields, one line each, on stderr."""
+    """Return the `logging` configuration of every process: one line per event, with fields, on stderr."""
     if log_format is LogFormat.JSON:
         rendering = [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
     else:
-        # The pretty traceback shows every local variable: keys and bodies among them, and it takes seconds to draw.
+        # Use plain tracebacks. Rich ones take seconds to render and show all locals, including keys and
+        # bodies.
         rendering = [
             structlog.dev.ConsoleRenderer(
                 colors=False, pad_event_to=28, exception_formatter=structlog.dev.plain_traceback
@@ -146,9 +148,9 @@ def logging_config(*, level: str, log_format: LogFormat) -> dict[str, Any]:
             "django.channels.server": {"level": "WARNING"},
             "channels_redis.pubsub": {"filters": ["broker_away"]},
             "daphne": {"level": "WARNING"},
-            "uvicorn": {"level": "ERROR"},  # a client's broken request is the client's affair
+            "uvicorn": {"level": "ERROR"},  # it warns of malformed requests, which are the client's problem
             "axes": {"level": "WARNING"},
-            "mcp": {"level": "ERROR"},  # below it are refusals, with what the caller sent
+            "mcp": {"level": "ERROR"},  # lower levels log rejections along with the caller's input
         },
     }
 

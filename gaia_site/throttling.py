@@ -1,8 +1,9 @@
-"""Rate limits by caller, shared by all web processes through Redis.
+"""Rate limits per caller, shared by all web processes through Redis.
 
-A fixed window: one counter a caller, policy and window. A process takes its share of a large quota in small
-blocks, so that most requests ask nobody; what is left of a block when its window ends is lost. Where Redis is absent or does not answer, each
-process counts for itself, so that a lost broker loosens the limit and never closes the API.
+There is one fixed-window counter per caller, policy and window. A process reserves a large quota in small
+blocks, so that most requests need no round trip to Redis. The unused part of a block is lost when its window
+ends. If Redis is not configured or not responding, each process counts on its own, so an outage loosens the
+limits but never blocks the API.
 """
 
 from __future__ import annotations
@@ -34,22 +35,25 @@ REDIS_TIMEOUT_S = 0.25
 REDIS_PAUSE_S = 2.0
 LOCAL_SIZE = 50_000
 BLOCKS_A_WINDOW = 1_000
-"""A block is this part of the quota, at least one request. Who opens one waits for Redis: of hot calls one in 1,200, so
-that it is not what their slowest hundredth waits for.
+"""A block is the quota divided by this, and at least one request.
+
+The request that reserves a block waits for Redis. On the fast path that is one in 1,200, too few to affect
+p99 latency.
 """
 ITEMS_A_REQUEST = 50
-"""The largest batch of gaia.js: its pages never have more than a `Portion`."""
+"""The size of gaia.js's largest batch, so that pages which use it never exhaust a `Portion`."""
 VALUES_AN_ITEM = 20
-"""Its largest metric has fewer."""
+"""How many JSON values count as one item. The largest metric that gaia.js sends has fewer."""
 TURN_WAIT_S = 20.0
-"""As long as gaia.js waits for an answer. So the threads that wait are the requests of about two windows."""
+"""Equal to gaia.js's request timeout. It limits the waiting threads to about two windows' worth of requests."""
 
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """`quota` requests in each window of `window_s` seconds; `name` stands in the headers.
+    """A limit of `quota` requests per `window_s` seconds. `name` appears in the response headers.
 
-    Each process lets the first `unasked` pass without Redis, so each further process loosens the limit by as many.
+    Each process allows the first `unasked` requests without consulting Redis, so each additional process
+    loosens the limit by that many.
     """
 
     name: str
@@ -62,20 +66,21 @@ DEFAULTS = {
     "default": Policy("default", 60_000, 60),
     "hot": Policy("hot", 1_200_000, 60),
     "anonymous": Policy("anonymous", 6_000, 60),
-    # A page that was long without a network sends all it has kept, and a request for help may wait as long as a window.
-    # One at work sends five, and to ask Redis about each would cost more than to store it.
+    # The quota must cover the backlog of a page that was offline, and the window is short because a help
+    # request may have to wait for its end. An active page sends five requests per window, and asking Redis
+    # about each would cost more than storing it.
     "pupil": Policy("pupil", 100, 10, unasked=10),
 }
 
 
 def policy(name: str) -> Policy:
-    """The policy of that name; `settings.RATE_LIMITS = {name: (quota, window_s)}` overrides the defaults."""
+    """Return the policy `name`. `settings.RATE_LIMITS = {name: (quota, window_s)}` overrides the defaults."""
     override = settings.RATE_LIMITS.get(name)
     return Policy(name, *override) if override else DEFAULTS[name]
 
 
 class Allowance(msgspec.Struct, frozen=True):
-    """What a caller has left in the present window."""
+    """What a caller has left in the current window."""
 
     policy: Policy
     remaining: int
@@ -92,7 +97,7 @@ class Allowance(msgspec.Struct, frozen=True):
         }
 
     def check(self) -> None:
-        """Raises rate-limited with the time to wait where the quota is spent."""
+        """Raise `rate-limited`, with the time to wait, if the quota is exceeded."""
         if self.is_over:
             raise Problem(
                 "rate-limited",
@@ -103,19 +108,19 @@ class Allowance(msgspec.Struct, frozen=True):
 
 
 def allowance(policy: Policy, count: int, now_s: float) -> Allowance:
-    """The allowance after `count` requests in the window around `now_s` (unix seconds)."""
+    """Return the allowance after `count` requests in the window that contains `now_s` (Unix seconds)."""
     reset_s = max(1, policy.window_s - int(now_s) % policy.window_s)
     return Allowance(policy, max(0, policy.quota - count), reset_s, count > policy.quota)
 
 
 @dataclass(slots=True)
 class LocalCounters:
-    """Counts of this process alone, bounded."""
+    """In-process counters, of which the LOCAL_SIZE most recently used are kept."""
 
     counts: OrderedDict[str, int] = field(default_factory=OrderedDict)
 
     def add(self, name: str, more: int = 1) -> int:
-        """So many more for `name`; the count now."""
+        """Add `more` to the counter `name`, and return its new value."""
         with _counting:
             count = self.counts.pop(name, 0) + more
             self.counts[name] = count
@@ -125,13 +130,13 @@ class LocalCounters:
 
 
 class Block(msgspec.Struct, frozen=True):
-    """Requests of one counter that this process may still let pass; `count` is the last of them."""
+    """Quota reserved by this process: `left` more requests, the last of which is number `count` in the window."""
 
     left: int
     count: int
 
 
-_counting = threading.Lock()  # views count in their threads, hot calls in the event loop
+_counting = threading.Lock()  # views count in their threads, the fast path in the event loop
 _local = LocalCounters()
 _blocks: OrderedDict[str, Block] = OrderedDict()
 _asking: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -141,7 +146,7 @@ _redis_rests_until_s = 0.0
 
 
 def take(name: str, subject: str) -> Allowance:
-    """Counts one request of `subject` under the policy `name`."""
+    """Count one request by `subject` under the policy `name`, and return what is left."""
     rule, now_s = policy(name), time.time()
     counter = _counter(rule, subject, now_s)
     known = _from_block(counter, rule)
@@ -157,14 +162,14 @@ def take(name: str, subject: str) -> Allowance:
 
 
 async def take_async(name: str, subject: str) -> Allowance:
-    """:func:`take` for the event loop."""
+    """Like :func:`take`, for the event loop."""
     rule, now_s = policy(name), time.time()
     counter = _counter(rule, subject, now_s)
     known = _from_block(counter, rule)
     if known is not None:
         return allowance(rule, known, now_s)
     async with _asking.setdefault(counter, asyncio.Lock()):
-        known = _from_block(counter, rule)  # who asked before has opened one
+        known = _from_block(counter, rule)  # the lock's previous holder may have reserved one
         if known is not None:
             return allowance(rule, known, now_s)
         if _has_redis():
@@ -177,9 +182,10 @@ async def take_async(name: str, subject: str) -> Allowance:
 
 
 class Portion:
-    """What a pupil's requests to `door` may hold in one window, at this process; raises rate-limited where it is spent.
+    """A student's per-process budget of metrics and JSON values for one window at the entry point `door`.
 
-    To count requests is not enough: 64 KiB hold 700 metrics to store, or 5,000 to refuse in 0.2 s of the event loop.
+    Creating it raises `rate-limited` if the budget is spent. Counting requests is not enough: 64 KiB can hold
+    700 metrics to store, or 5,000 invalid ones that take the event loop 0.2 s to reject.
     """
 
     def __init__(self, door: str, *, app_name: str, student_id: str) -> None:
@@ -194,15 +200,16 @@ class Portion:
             )
 
     def spend(self, *, values: int, items: int = 0) -> None:
-        """Count one body, by its items or by its values, whichever weigh more."""
+        """Charge one body by its items or by its values, whichever costs more."""
         _local.add(self._counter, max(items, values // VALUES_AN_ITEM))
 
 
 @contextmanager
 def turn_of(subject: str) -> Iterator[None]:
-    """One request of a pupil at a time, at this process; raises overloaded after `TURN_WAIT_S`.
+    """Serialize a student's requests within this process. Raises `overloaded` after `TURN_WAIT_S`.
 
-    In the database they wait for each other as well, but each with a connection: ten would have all of the pool.
+    They would wait for each other in the database anyway, but holding a connection each, so ten would exhaust
+    the pool.
     """
     with _finding_a_turn:
         turn = _turns.setdefault(subject, threading.Lock())
@@ -217,7 +224,7 @@ def turn_of(subject: str) -> Iterator[None]:
 
 
 def _counting_a_block(client: redis.Redis | redis.asyncio.Redis, counter: str, rule: Policy) -> Any:
-    """A pipeline of that client, yet to be executed; its first result is the count."""
+    """Return an unexecuted pipeline that reserves a block. Its first result is the counter's new value."""
     pipeline = client.pipeline(transaction=False)
     pipeline.incrby(counter, _block_size(rule))
     pipeline.expire(counter, rule.window_s + 1)
@@ -229,16 +236,16 @@ def _block_size(rule: Policy) -> int:
 
 
 def _from_block(counter: str, rule: Policy) -> int | None:
-    """The number of this request where the block at hand covers it."""
+    """Take a request from the reserved block and return its number, or None if the block is used up."""
     with _counting:
         block = _blocks.get(counter) or Block(rule.unasked, rule.unasked)
         return _take_one(counter, block) if block.left else None
 
 
 def _open_block(counter: str, rule: Policy, count: int) -> int:
-    """The number of the first request in the block that ends where Redis has counted to.
+    """Store the block just reserved, which ends at Redis's `count`, and take the first request from it.
 
-    What is left of one that another thread opened meanwhile is part of it: Redis has counted that too.
+    The rest of a block that another thread reserved meanwhile is merged in, since Redis has counted that too.
     """
     with _counting:
         block, other = Block(_block_size(rule), rule.unasked + count), _blocks.get(counter)
@@ -248,7 +255,7 @@ def _open_block(counter: str, rule: Policy, count: int) -> int:
 
 
 def _take_one(counter: str, block: Block) -> int:
-    """The number of the block's next request; the rest is kept."""
+    """Return the number of the block's next request, and store the rest of the block."""
     _blocks[counter] = Block(block.left - 1, block.count)
     _blocks.move_to_end(counter)
     if len(_blocks) > LOCAL_SIZE:
@@ -265,8 +272,8 @@ def _has_redis() -> bool:
 
 
 def _rest(error: Exception) -> None:
-    """After a failure, does without Redis for a moment instead of waiting for it at every request."""
-    global _redis_rests_until_s  # noqa: PLW0603  one memory a process
+    """Bypass Redis for REDIS_PAUSE_S after a failure, instead of waiting for it on every request."""
+    global _redis_rests_until_s  # noqa: PLW0603  per-process state
     _redis_rests_until_s = time.monotonic() + REDIS_PAUSE_S
     log.warning("rate_limit_counts_locally", extra={"reason": type(error).__name__})
 
@@ -286,5 +293,5 @@ def _redis() -> redis.Redis:
 
 @cache
 def _redis_async() -> redis.asyncio.Redis:
-    """One client for the process: daphne runs a single event loop."""
+    """Return the process-wide asyncio client. One is enough, because daphne runs a single event loop."""
     return redis.asyncio.Redis.from_url(settings.GAIA.redis_url, retry=broker.ONCE_MORE, **_options())

@@ -1,7 +1,8 @@
-"""Group commit for the threads of requests; `background.Folded` is that of the event loop.
+"""Group commit for request threads. `background.Folded` is the equivalent for the event loop.
 
-A transaction costs about as much for one row as for thirty. So who comes while one runs waits for its end, and the first of
-those then writes for all of them: the writers' queue of LevelDB. Who comes alone waits for nobody.
+A transaction costs about as much for one row as for thirty. So requests that arrive during a write wait for
+it to end, and the first of them then writes for the whole group, as in LevelDB's writer queue. A lone request
+does not wait.
 """
 
 from __future__ import annotations
@@ -21,27 +22,30 @@ from gaia_site.background import hand_back_connection
 
 GROUP_MOST = 100
 SHORT_BYTES = 32 * 1024
-"""What is longer is worth a transaction of its own, and would keep the others waiting."""
+"""A larger item gets its own transaction, so that it does not delay a group."""
 LOCK_WAIT_MS = 250
-"""Of a group. Then each writes alone, and only who needs that lock waits for it."""
+"""A group's lock timeout. After it each item is written alone, so only those that need the lock wait for it."""
 PATIENCE_S = 0.5
-"""Then the next group begins beside the one before."""
+"""How long a group waits for the previous one before it starts writing concurrently."""
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
 class _Refused(Exception):
-    """Nothing of a group was stored, because of some of its items."""
+    """A group's transaction was rolled back because of some of its items."""
 
 
 class _Blocked(Exception):
-    """Nothing of a group was stored, for want of a lock."""
+    """A group's transaction was rolled back because of a lock timeout or deadlock."""
 
 
 @contextmanager
 def transaction_of(items: Sized) -> Iterator[None]:
-    """The transaction in which the `write` of a `Together` stores these."""
+    """Open the transaction in which the `write` function of a `Together` must store `items`.
+
+    For several items, a rollback is reported as `_Blocked` or `_Refused`, so that the group can be split.
+    """
     may_part = len(items) > 1
 
     def committed() -> None:
@@ -51,7 +55,7 @@ def transaction_of(items: Sized) -> Iterator[None]:
     try:
         with transaction.atomic():
             if may_part:
-                transaction.on_commit(committed)  # first: a later hook may raise
+                transaction.on_commit(committed)  # must be the first hook: a later one may raise
                 with connection.cursor() as cursor:
                     cursor.execute(f"SET LOCAL lock_timeout = {LOCK_WAIT_MS}")
             yield
@@ -65,22 +69,23 @@ def transaction_of(items: Sized) -> Iterator[None]:
 
 @dataclass
 class _Group(Generic[Item, Result]):
-    """Who has neither a result nor a failure when it has ended writes alone."""
+    """Items that are written together. One left with neither result nor failure is written by its own thread."""
 
     common: tuple[Hashable, ...]
     items: list[Item] = field(default_factory=list)
     is_open: bool = True
-    results: dict[int, Result] = field(default_factory=dict)  # by place
+    results: dict[int, Result] = field(default_factory=dict)  # by index in `items`
     failure: Exception | None = None
     ended: threading.Event = field(default_factory=threading.Event)
 
 
 class Together(Generic[Item, Result]):
-    """One call of `write` for all items that wait with equal further arguments.
+    """A callable that batches concurrent items with equal extra arguments into one call of `write`.
 
-    `write` takes a list of them and those arguments, stores them in `transaction_of`, and returns as many results in order.
-    Where that is rolled back, each half is tried by itself, so that a bad item is refused alone. An outage is everybody's,
-    and nothing is tried again: the commit may have arrived.
+    `write` takes a list of items and the extra arguments, stores the items inside `transaction_of`, and
+    returns one result per item, in order. After a rollback the batch is bisected, so that a bad item fails
+    only its own caller. An outage fails the whole batch without a retry, because the commit may have
+    succeeded.
     """
 
     def __init__(self, write: Callable[..., Sequence[Result]]) -> None:
@@ -89,18 +94,18 @@ class Together(Generic[Item, Result]):
         self._latest: WeakValueDictionary[Hashable, _Group[Item, Result]] = WeakValueDictionary()
 
     def __call__(self, item: Item, *common: Hashable, size_bytes: int) -> Result:
-        """The result for `item`. Within a transaction it is written alone, and in that one."""
+        """Write `item` and return its result. If the caller has a transaction open, it is written alone, in that."""
         if size_bytes <= SHORT_BYTES and not connection.in_atomic_block:
             group, place = self._take_part(item, common)
             if place in group.results:
                 return group.results[place]
             if group.failure is not None:
-                # A copy, or each would add its frames to the traceback that all of them log.
+                # Raise a copy, or every thread would add its frames to one shared traceback.
                 raise copy(group.failure) from group.failure.__cause__ or group.failure
         return self._write([item], *common)[0]
 
     def _take_part(self, item: Item, common: tuple[Hashable, ...]) -> tuple[_Group[Item, Result], int]:
-        """The item's group once it has ended, and its place there."""
+        """Join or lead a group, wait for it to finish, and return it with the item's index in it."""
         with self._guard:
             group = before = self._latest.get(common)
             if group is None or not group.is_open or len(group.items) >= GROUP_MOST:

@@ -1,4 +1,4 @@
-"""The addresses of the site. Each part brings its own."""
+"""The root URLconf, which includes the URLs of each part."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ urlpatterns = [
     re_path(r"^metrics/?$", health.metrics),
     path("admin/needs-now/", admin.site.admin_view(needs_now.fragment), name="needs-now"),
     path("admin/login/", sign_in.AdminSignIn.as_view()),
-    # Django's own page lets whoever finds a browser open guess at the old password without end.
+    # Django's own page would let anyone at an unattended browser guess the old password without limit.
     path("admin/password_change/", RedirectView.as_view(pattern_name="account:password")),
     path("admin/", admin.site.urls),
     path("account/", include("gaia_site.account.urls")),

@@ -1,8 +1,8 @@
-"""What speaks to clients: uvicorn's HTTP and daphne's WebSockets at one address, in one event loop.
+"""The web server: uvicorn's HTTP and daphne's WebSockets on one port, in one event loop.
 
-Twisted's HTTP costs three times what a hot call costs; uvicorn's parser is in C. WebSockets stay daphne's, behind
-a transport that Twisted's protocols accept. Both call the same ASGI application, which
-`daphne gaia_site.asgi:application` serves as well.
+Twisted's HTTP handling costs three times as much as a fast-path call, whereas uvicorn's parser is written in
+C. WebSockets are still handled by daphne, through an adapter from asyncio to Twisted transports. Both call
+the same ASGI application, which also runs under plain `daphne gaia_site.asgi:application`.
 """
 
 from __future__ import annotations
@@ -31,56 +31,72 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 HEAD_BYTES_MAX = 32 * 1024
-"""Request line and headers; a header counts for its name, its value and 32 bytes of keeping it (RFC 9113, 6.5.2)."""
+"""Limit for the request line and headers. A header counts as name + value + 32 bytes (RFC 9113, 6.5.2)."""
 
 CHUNKS_MOST = 20_000
-"""Of one body, the empty last one included: four for each line of a full batch of metrics. One of a single byte keeps the
-event loop as long as one of a thousand."""
+"""Maximum chunks per body, including the empty last one: four for each line of a full metrics batch.
+
+A one-byte chunk costs the event loop as much time as a thousand-byte chunk.
+"""
 
 REQUEST_TIMEOUT_S = 60.0
-"""For a whole request to arrive, and for the first one of a connection to begin."""
+"""Time allowed for a request to arrive completely, and for a new connection to start its first request."""
 
 KEEP_ALIVE_S = 130
-"""How long a connection is kept between two requests. A request that meets its end is lost, so a proxy shall end it first:
-unless told otherwise nginx does after 60 s, Traefik after 90, Caddy after 120."""
+"""How long an idle connection stays open between requests.
+
+A request that races with the close is lost, so the proxy should close first. By default nginx does after 60
+s, Traefik after 90 s and Caddy after 120 s.
+"""
 
 LAST_LOOK_S = 0.05
 
 SPARE_FOR_S = 3.0
 SPARE_KEPT = 16
-"""A proxy that keeps hundreds of connections would go on asking a process that ends, until that cuts somebody off. It takes the
-latest first: so long after the signal all idle ones but so many are closed, which a request seldom meets."""
+"""SPARE_FOR_S after the shutdown signal, all but this many idle connections are closed.
+
+Otherwise a proxy with hundreds of pooled connections would keep using the draining process until a request is
+cut off. Proxies reuse the most recent connection first, so closing the older ones rarely races with a
+request.
+"""
 
 UNREAD_TIMEOUT_S = 60.0
-"""How long a connection is kept while nothing of an answer is read."""
+"""How long a connection stays open while the client reads none of a pending response."""
 
 LINGER_S = 5.0
-"""How long the rest of a body nobody wants is read, so that the client reads the refusal before the end."""
+"""How long the rest of an unwanted body is read, so that the client sees the rejection before the close."""
 
 QUEUED_MOST = 100
-"""Requests of one connection that wait behind the one being answered; it ends with the answer to the last of these.
-uvicorn reads on after each answer, and keeps a hundred times the bytes of a short request."""
+"""Maximum pipelined requests queued on a connection. Beyond it, the connection closes once they are answered.
+
+uvicorn resumes reading after each response, and a queued short request takes a hundred times its size in
+memory.
+"""
 
 FRAMES_MOST = 500
-"""That a socket's client may send in a second; ours only answer pings. Six bytes of one keep the event loop for 40 µs."""
+"""Maximum frames per second from a WebSocket client. Our clients only answer pings.
+
+Even a six-byte frame costs the event loop 40 µs.
+"""
 
 UNSENT_BYTES_MOST = 32 * 1024
-"""Of frames that are gathered: only what the transport has been given tells it that a client reads too slowly."""
+"""Flush threshold for buffered frames. The transport can only apply backpressure to data that it was given."""
 
 FRAMED_REMEMBERED = 16
-"""Runs of messages whose frames are kept: many sockets are sent the same, one after the other."""
+"""How many message batches have their frames cached. The same batch is sent to many sockets in a row."""
 
 BACKLOG = 1024
 
 ACCEPTS_A_TURN = 16
-"""libuv accepts one connection of a listener in a turn of the event loop (since 1.45), and a busy loop has fewer turns
-than pupils come when a lesson begins. So it is given the listener so many times."""
+"""How many times the listening socket is registered with the event loop.
+
+Since 1.45, libuv accepts one connection per listener and loop iteration. A busy loop iterates less often than
+students connect at the start of a lesson.
+"""
 
 
 class Http(HttpToolsProtocol):
-    """uvicorn's protocol with a bound on the size of a head, on the time a request takes to arrive, and on how long an
-    answer waits to be read.
-    """
+    """uvicorn's HTTP protocol, with limits on header size, request arrival time and stalled responses."""
 
     _head_bytes = 0
     _unparsed_bytes = 0
@@ -94,31 +110,36 @@ class Http(HttpToolsProtocol):
     _running: RequestResponseCycle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """The first request has to come."""
+        """Start the deadline for the first request."""
         super().connection_made(transport)
         self._end_in(REQUEST_TIMEOUT_S)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """No deadline outlives its connection. uvicorn tells the newest request, which may wait behind the one that runs."""
+        """Cancel all timers, and tell the running request of the disconnect.
+
+        uvicorn tells only the newest request, which may be pipelined behind the running one.
+        """
         self._no_end()
         self._expect_nothing()
-        self._unset_keepalive_if_required()  # after a reset uvicorn does not, and the timer keeps the last request
+        # Uvicorn skips this after a reset, and the timer would keep the last request alive.
+        self._unset_keepalive_if_required()
         if self._running is not None and not self._running.response_complete:
             self._running.disconnected = True
             self._running.message_event.set()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Parse; what has begun by then has to be whole in time."""
+        """Parse `data`, and keep a deadline running while a request is incomplete."""
         self._unset_keepalive_if_required()
         self._unparsed_bytes += len(data)
         self._parse(data)
-        # The parser keeps a field until its end comes, also one behind a body, and passes over empty lines for ever.
+        # The parser buffers a header or trailer field until it ends, and skips blank lines without limit.
         if self._unparsed_bytes > 2 * HEAD_BYTES_MAX and not self.transport.is_closing():
             self.send_400_response("The head of the request is too large.")
         elif self._is_whole:
             self._no_end()
-            # What came after its answer has stopped uvicorn's timer. A WebSocket has left `connections`.
+            # Restart uvicorn's keep-alive timer, which data arriving after the response has cancelled. A
+            # connection that became a WebSocket is no longer in `connections`.
             if self in self.connections and self.cycle is not None and self.cycle.response_complete:
                 self.timeout_keep_alive_task = self.loop.call_later(
                     self.timeout_keep_alive, self.timeout_keep_alive_handler
@@ -127,26 +148,26 @@ class Http(HttpToolsProtocol):
             self._end_in(REQUEST_TIMEOUT_S)
 
     def on_message_begin(self) -> None:
-        """A new request."""
+        """Reset the counters for a new request, unless too many are pipelined."""
         if len(self.pipeline) >= QUEUED_MOST:
-            raise ValueError("too many requests wait")  # to the parser it is a bad one
+            raise ValueError("too many requests wait")  # the parser treats it as a bad request
         super().on_message_begin()
         self._head_bytes = self._unparsed_bytes = self._chunks = 0
         self._has_head = self._is_whole = False
 
     def on_url(self, url: bytes) -> None:
-        """A part of the address."""
+        """Count a piece of the URL against the header limit."""
         self._count_head(len(url))
         super().on_url(url)
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """One header; what follows a body is none (RFC 9110, 6.5.1), or it would pass what a proxy takes out."""
+        """Count a header against the limit. Drop trailers (RFC 9110, 6.5.1), which could bypass a proxy's filter."""
         self._count_head(len(name) + len(value) + 32)
         if not self._has_head:
             super().on_header(name, value)
 
     def on_headers_complete(self) -> None:
-        """The application begins."""
+        """Start the application."""
         if self._offers_another_protocol():
             return
         self._has_head = True
@@ -154,23 +175,24 @@ class Http(HttpToolsProtocol):
         super().on_headers_complete()
         if self.cycle is not earlier:
             if self.expect_100_continue:
-                # Who is answered before its body may send that or its next request: nobody can tell which (RFC 9110, 10.1.1).
+                # Disable keep-alive until the body has arrived. A client that gets an early response may send
+                # either the body or its next request, and we could not tell which (RFC 9110, 10.1.1).
                 self._is_kept_when_whole, self.cycle.keep_alive = self.cycle.keep_alive, False
             self.cycle.transport = _Answer(self)  # type: ignore[assignment]
 
     def on_chunk_header(self) -> None:
-        """A chunk begins."""
+        """Count a chunk against CHUNKS_MOST."""
         self._chunks += 1
         if self._chunks > CHUNKS_MOST:
-            raise ValueError("the body has too many chunks")  # the parser makes a 400 of it
+            raise ValueError("the body has too many chunks")  # the parser turns this into a 400
 
     def on_body(self, body: bytes) -> None:
-        """A part of the body, whose size the application bounds."""
+        """Pass on a piece of the body. The application limits its size."""
         self._unparsed_bytes = 0
         super().on_body(body)
 
     def on_message_complete(self) -> None:
-        """Nothing is missing any more."""
+        """Note that the request has fully arrived, and close the connection if `end` was waiting for that."""
         if self._offers_another_protocol():
             return
         self._is_whole = self.scope["has_arrived"] = True  # type: ignore[typeddict-unknown-key]
@@ -181,45 +203,48 @@ class Http(HttpToolsProtocol):
             self.transport.close()
 
     def on_response_complete(self) -> None:
-        """Answered; where the body still comes, it is not read for ever."""
+        """If the response finished before the request body arrived, read the rest for at most LINGER_S."""
         if not self._is_whole:
             self._no_end()
             self._end_in(LINGER_S)
         super().on_response_complete()
 
     def timeout_keep_alive_handler(self) -> None:
-        """No request was seen in time. One may have come while the process stood still: the sockets are read once more."""
+        """Poll the socket once more before closing it: a request may have arrived while the process was stalled."""
         self.timeout_keep_alive_task = self.loop.call_later(LAST_LOOK_S, super().timeout_keep_alive_handler)
 
     def pause_writing(self) -> None:
-        """More of an answer waits than the client reads at once. Whoever makes it waits too, with a thread and a
-        connection of the database perhaps: for one that reads slowly, but not for one that reads nothing.
+        """Start a timer that aborts the connection if the client stops reading.
+
+        Backpressure blocks the response's producer, which may hold a thread and a database connection. That
+        is acceptable for a slow client, but not for one that reads nothing.
         """
         super().pause_writing()
         self._expect_reading(self.transport.get_write_buffer_size())
 
     def resume_writing(self) -> None:
-        """Most of it was read."""
+        """Cancel the timer of `pause_writing`: the client has caught up."""
         super().resume_writing()
         self._expect_nothing()
 
     def end(self) -> None:
-        """The last answer is given. What still comes of the request is read first: else the client, which is still
-        sending, sees a broken connection and no answer.
+        """Close the connection after its last response, once the request has fully arrived.
+
+        Closing earlier would show a client that is still sending a connection reset instead of the response.
         """
         self._ends_when_whole = True
         if self._is_whole:
             self.transport.close()
 
     def send_400_response(self, msg: str) -> None:
-        """Refuse what came; where an earlier request is not answered yet, give that answer and end instead."""
+        """Send a 400, or, if an earlier request is still unanswered, close after its response instead."""
         if self._is_answer_owed():
             self._end_after_answers()
         else:
             super().send_400_response(msg)
 
     def handle_websocket_upgrade(self) -> None:
-        """Hand the connection over, unless the answer to an earlier request would come among the frames."""
+        """Hand the connection to daphne, unless an earlier request's response would end up among the frames."""
         if self._is_answer_owed():
             self._end_after_answers()
         else:
@@ -242,13 +267,15 @@ class Http(HttpToolsProtocol):
         return self.parser.should_upgrade() and not self._should_upgrade()
 
     def _parse_without_offer(self, rest: bytes) -> None:
-        """The request once more, as if it had no `Upgrade` (RFC 9110, 7.8). The parser ends one that has with its head:
-        the body would be lost, or be taken for a request that no proxy has seen.
+        """Parse the request again without its `Upgrade` header, ignoring the offer (RFC 9110, 7.8).
+
+        The parser ends an upgrade request after its headers. Its body would be lost, or be parsed as a
+        smuggled request that no proxy has seen.
         """
         method, version = self.parser.get_method(), self.parser.get_http_version().encode()
         fields = b"".join(b"%b: %b\r\n" % field for field in self.headers if field[0] != b"upgrade")
-        self.parser = HttpRequestParser(self)  # after `Connection: close` the old one hears nothing
-        self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn's own
+        self.parser = HttpRequestParser(self)  # the old one ignores data after `Connection: close`
+        self.parser.set_dangerous_leniencies(lenient_data_after_close=True)  # as uvicorn does
         self._parse(b"%b %b HTTP/%b\r\n%b\r\n%b" % (method, self.url, version, fields, rest))
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
@@ -262,7 +289,7 @@ class Http(HttpToolsProtocol):
         return is_earlier or bool(self.pipeline) or self.cycle.response_started
 
     def _end_after_answers(self) -> None:
-        if self.cycle.response_started:  # it may be an endless one
+        if self.cycle.response_started:  # the response may be endless
             self.transport.close()
         self.cycle.keep_alive = False
         self.flow.pause_reading()
@@ -270,7 +297,7 @@ class Http(HttpToolsProtocol):
     def _count_head(self, more: int) -> None:
         self._head_bytes += more
         if self._head_bytes > HEAD_BYTES_MAX:
-            raise ValueError("the head of the request is too large")  # the parser makes a 400 of it
+            raise ValueError("the head of the request is too large")  # the parser turns this into a 400
 
     def _end_in(self, seconds: float) -> None:
         self._deadline = self.loop.call_later(seconds, self.transport.close)
@@ -281,7 +308,7 @@ class Http(HttpToolsProtocol):
             if left_bytes < unread_bytes:
                 self._expect_reading(left_bytes)
             else:
-                self.transport.abort()  # to close it would wait for the client as well
+                self.transport.abort()  # close() would also wait for the client to read
 
         self._reading = self.loop.call_later(UNREAD_TIMEOUT_S, look)
 
@@ -297,15 +324,17 @@ class Http(HttpToolsProtocol):
 
 
 class _Answer:
-    """The transport as uvicorn sees it during one answer.
+    """The transport that uvicorn writes one response to.
 
-    The head leaves with the body, where that follows in the same turn of the loop: one packet, and the client wakes once.
+    It holds back the headers and sends them with the body if that follows in the same loop iteration, so the
+    client gets one packet and wakes once.
     """
 
     def __init__(self, protocol: Http) -> None:
         self._transport, self._loop = protocol.transport, protocol.loop
         self._end = protocol.transport.close if protocol.cycle.keep_alive else protocol.end
-        self._head: bytes | None = b"" if protocol.scope["method"] == "HEAD" else None  # empty: hold nothing
+        # None: hold back the next write. Empty: write through.
+        self._head: bytes | None = b"" if protocol.scope["method"] == "HEAD" else None
         self.is_closing = protocol.transport.is_closing
 
     def write(self, data: bytes) -> None:
@@ -327,7 +356,7 @@ class _Answer:
 
 @implementer(ITransport)
 class SocketTransport(asyncio.Protocol):
-    """One connection that became a WebSocket: asyncio's protocol on one side, Twisted's transport on the other."""
+    """An adapter for one WebSocket connection: a protocol to asyncio, and a transport to Twisted."""
 
     def __init__(self, factory: server.WebSocketFactory) -> None:
         self._factory = factory
@@ -338,14 +367,14 @@ class SocketTransport(asyncio.Protocol):
         self.has_room = asyncio.Event()
         self.has_room.set()
 
-    # what asyncio calls
+    # Called by asyncio
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Take the connection over from HTTP."""
+        """Take over the connection from the HTTP protocol."""
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
-        """The head of the request first, then frames."""
+        """Feed daphne's protocol, creating it on the first call, which carries the upgrade request."""
         if self._protocol is None:
             self._protocol = self._factory.buildProtocol(self.getPeer())
             target = data.split(b" ", 2)[1]
@@ -354,7 +383,7 @@ class SocketTransport(asyncio.Protocol):
         self._protocol.dataReceived(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell the protocol how it ended."""
+        """Tell daphne's protocol how the connection ended."""
         self._is_lost = True
         self.has_room.set()
         if self._protocol is not None:
@@ -363,19 +392,19 @@ class SocketTransport(asyncio.Protocol):
             )
 
     def pause_writing(self) -> None:
-        """More waits than the client reads at once. It is not heard meanwhile: who reads nothing misses a ping, and ends."""
+        """Apply backpressure. Reading pauses too, so a client that never reads fails a ping and is dropped."""
         self.has_room.clear()
         self._transport.pause_reading()
 
     def resume_writing(self) -> None:
-        """Most of it was read."""
+        """Lift the backpressure: the client has caught up."""
         self.has_room.set()
         self._transport.resume_reading()
 
-    # what Twisted calls
+    # Called by Twisted
 
     def write(self, data: bytes) -> None:
-        """Send at the end of this turn of the loop, with the frames that follow: a system call costs more than a frame."""
+        """Buffer `data` until the end of this loop iteration, since a system call costs more than a frame."""
         if not self._unsent:
             asyncio.get_running_loop().call_soon(self._send)
         self._unsent += data
@@ -388,32 +417,32 @@ class SocketTransport(asyncio.Protocol):
             self._transport.write(data)
 
     def writeSequence(self, data: list[bytes]) -> None:  # noqa: N802  Twisted's name
-        """Send all of it."""
+        """Write all the pieces."""
         self.write(b"".join(data))
 
     def loseConnection(self) -> None:  # noqa: N802
-        """End when all is sent."""
+        """Flush, then close."""
         self._send()
         self._transport.close()
 
     def abortConnection(self) -> None:  # noqa: N802
-        """End now."""
+        """Close without waiting for the client."""
         self._send()
         self._transport.abort()
 
     def getPeer(self) -> IAddress:  # noqa: N802
-        """The client's address."""
+        """Return the client's address."""
         return _address(self._transport.get_extra_info("peername"))
 
     def getHost(self) -> IAddress:  # noqa: N802
-        """Our address."""
+        """Return the server's address."""
         return _address(self._transport.get_extra_info("sockname"))
 
     def unregisterProducer(self) -> None:  # noqa: N802
-        """Called before an end in any case; nothing here registers one."""
+        """Do nothing. This is always called before closing, but no producer is ever registered."""
 
     def setTcpNoDelay(self, enabled: bool) -> None:  # noqa: N802, FBT001
-        """Both event loops send at once as it is."""
+        """Do nothing. Both asyncio and uvloop already set TCP_NODELAY."""
 
 
 def _address(name: Any) -> IAddress:
@@ -423,9 +452,9 @@ def _address(name: Any) -> IAddress:
 
 
 class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
-    """daphne without its own HTTP: `listener` is served by `Http`, and by daphne from an upgrade on.
+    """daphne's server without its HTTP: `Http` serves `listener`, and daphne takes over after an upgrade.
 
-    Once `ending` is set nobody new is let in, and each connection ends with its next answer.
+    Once `ending` is set, no new connection is accepted and each open one closes after its next response.
     """
 
     def __init__(
@@ -434,18 +463,21 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
         super().__init__(
             application, endpoints=["none"], signal_handlers=False, ready_callable=self._arrange, verbosity=0
         )
-        self.endpoints = []  # it refuses to be made without one
+        self.endpoints = []  # daphne's constructor insists on an endpoint
         self._listener = listener
         self._ending = ending
         self._state = ServerState()
 
     def create_application(self, protocol: Any, scope: dict[str, Any]) -> Any:
-        """That of a socket. daphne's `send` never waits, so who has much to send is told when to, and how."""
+        """Start a WebSocket's application, adding `has_room` and `send_texts` to its scope.
+
+        daphne's `send` never blocks, so these give a consumer backpressure and batched sending.
+        """
         ours = {"has_room": protocol.transport.has_room, "send_texts": protocol.send_texts}
         return super().create_application(protocol, scope | ours)
 
     def _arrange(self) -> None:
-        # A client that breaks the protocol is told by a close code (RFC 6455, 7.1.7) before its connection ends.
+        # On a protocol violation, send a close code before dropping the connection (RFC 6455, 7.1.7).
         self.ws_factory.setProtocolOptions(failByDrop=False)
         reactor.callWhenRunning(lambda: asyncio.ensure_future(self._listen()))
         reactor.addSystemEventTrigger("before", "shutdown", self._close)
@@ -472,7 +504,8 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
                 for _ in range(ACCEPTS_A_TURN)
             ]
         await self._ending.wait()
-        # A proxy takes a request elsewhere whose connection is refused, but no write whose connection breaks.
+        # Stop accepting. A proxy retries a refused connection elsewhere, but not a write whose connection
+        # breaks.
         for one in accepting:
             one.close()
         self._state.default_headers.append((b"connection", b"close"))
@@ -485,7 +518,7 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
             connection.transport.close()
 
     def _tell_date(self) -> None:
-        """Each answer says the time (RFC 9110, 6.6.1); it is written down once a second."""
+        """Refresh the cached Date header (RFC 9110, 6.6.1), once a second."""
         self._state.default_headers[:1] = [(b"date", formatdate(time.time(), usegmt=True).encode())]
         reactor.callLater(1, self._tell_date)
 
@@ -495,47 +528,51 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
 
 
 class _Request(http_protocol.WebRequest):  # type: ignore[misc]
-    """A request of daphne's own HTTP whose body is left alone: Django parses forms where one is wanted."""
+    """A request under plain daphne that leaves form parsing to Django."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs, parsePOSTFormSubmission=False)
 
 
 class _Factory(http_protocol.HTTPFactory):  # type: ignore[misc]
-    """Connections whose requests are such, without an access log, which would show keys in `?key=`."""
+    """daphne's HTTP factory with `_Request`, and without an access log, which would expose keys in `?key=`."""
 
     def buildProtocol(self, addr: Any) -> Any:  # noqa: N802  Twisted's name
-        """One connection."""
+        """Build the protocol for one connection."""
         protocol = super().buildProtocol(addr)
         protocol.requestFactory = _Request
         return protocol
 
     def log(self, request: Any) -> None:
-        """Nothing: our own log says what failed, and metrics what was answered."""
+        """Do nothing. Our own log records failures, and metrics count responses."""
 
 
 class _Socket(ws_protocol.WebSocketProtocol):  # type: ignore[misc]
-    """A socket that bears no flood, and can close with 1013. autobahn's `sendClose` raises for it, and the socket stays
-    open and deaf.
+    """daphne's WebSocket protocol, with flood protection and support for the close code 1013.
+
+    autobahn's `sendClose` raises for 1013, which would leave the socket open but unresponsive.
     """
 
     _frames = 0
     _counted_until_s = 0.0
 
     def onConnect(self, request: Any) -> Any:  # noqa: N802  autobahn's name
-        """The handshake, without what would be answered with 500: subprotocols beyond ASCII, a root of the client's."""
+        """Drop headers that would cause a 500 in the handshake: non-ASCII subprotocols and a client's root path."""
         if not request.headers.get("sec-websocket-protocol", "").isascii():
             del request.headers["sec-websocket-protocol"]
         request.headers.pop("daphne-root-path", None)
         return super().onConnect(request)
 
     def onClose(self, *how: Any) -> None:  # noqa: N802
-        """Of a handshake that autobahn has refused daphne knows nothing, and one that it has refused it soon forgets."""
+        """Notify daphne only of sockets that it tracks.
+
+        It never sees a handshake that autobahn rejects, and soon forgets one that it rejected itself.
+        """
         if hasattr(self, "server") and self in self.server.connections:
             super().onClose(*how)
 
     def onFrameBegin(self) -> None:  # noqa: N802
-        """A frame of any kind. A flood is cut off: during a closing handshake it would still be read."""
+        """Count a frame of any kind. Abort on a flood, since a closing handshake would keep reading it."""
         if (now_s := time.monotonic()) >= self._counted_until_s:
             self._frames, self._counted_until_s = 0, now_s + 1
         self._frames += 1
@@ -544,13 +581,14 @@ class _Socket(ws_protocol.WebSocketProtocol):  # type: ignore[misc]
             self.dropConnection(abort=True)
 
     def send_texts(self, texts: tuple[bytes, ...]) -> None:
-        """A message for each, while the socket is open. One by one, through channels, daphne and autobahn, they cost far more."""
+        """Send `texts` as messages in one write if the socket is open. Sending each through Channels costs far more."""
         if texts and self.state == self.STATE_OPEN:
             self.sendData(_text_frames(texts))
 
     def handle_reply(self, message: dict[str, Any]) -> None:
-        """Nothing once the closing has begun, of which the application hears only when it is over. autobahn would raise
-        for a message, and an acceptance would open the socket again.
+        """Ignore the application's messages once closing has begun, which it only learns when closing is complete.
+
+        autobahn would raise on a send, and an accept would reopen the socket.
         """
         if self.state in (self.STATE_CONNECTING, self.STATE_OPEN):
             super().handle_reply(message)
@@ -566,7 +604,7 @@ def _text_frames(texts: tuple[bytes, ...]) -> bytes:
 
 
 def _text_frame(text: bytes) -> bytes:
-    """A whole message of UTF-8 from a server, its length in the shortest of three forms (RFC 6455, 5.2)."""
+    """Build an unfragmented server text frame, with the shortest length encoding (RFC 6455, 5.2)."""
     if len(text) < 126:
         return struct.pack("!BB", 0x81, len(text)) + text
     if len(text) < 2**16:
@@ -575,6 +613,6 @@ def _text_frame(text: bytes) -> bytes:
 
 
 def arrange() -> None:
-    """Let daphne use these, also one that is started by itself."""
+    """Patch daphne to use our HTTP factory and WebSocket protocol, even when it is run on its own."""
     server.HTTPFactory = _Factory
     ws_protocol.WebSocketFactory.protocol = _Socket

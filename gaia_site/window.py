@@ -1,4 +1,4 @@
-"""A list of the admin that can be read and acted on, and not written by hand."""
+"""`Window`, the base of read-only admin lists that offer actions, and its helpers."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from django.utils.safestring import SafeString
 from gaia_site.row_page import RowPage
 
 MATCHES_MOST = 1_000
-"""Related rows, such as pupils or sessions, in which a search looks on."""
+"""Maximum number of matching related rows, such as students or sessions, that a search follows."""
 CHOICES_MOST = 200
-"""Values that a filter offers: of free text there may be as many as rows."""
+"""Maximum number of values that a filter offers. A free-text column may have as many values as rows."""
 INDENTED_MOST = 64_000
-"""Characters of JSON. A longer one stays in one line: deeply nested, it would grow sixty-fold."""
+"""JSON with more characters than this is not indented. If deeply nested, it would grow sixty-fold."""
 
 
 def as_text(stored: Any) -> SafeString | str:
-    """Stored JSON, one value a line; a dash where there is nothing."""
+    """Render stored JSON as indented HTML, or as a dash if it is empty."""
     if stored in (None, {}, []):
         return "–"
     indent = 2 if len(json.dumps(stored)) <= INDENTED_MOST else None
@@ -32,7 +32,7 @@ def as_text(stored: Any) -> SafeString | str:
 
 
 class StepFilter(admin.AllValuesFieldListFilter):
-    """The values there are, by a step from one to the next in the index that begins with the field."""
+    """A filter that finds a field's distinct values by a skip scan. It needs an index that starts with the field."""
 
     def __init__(self, field: Any, *args: Any, **kwargs: Any) -> None:
         super().__init__(field, *args, **kwargs)
@@ -43,7 +43,7 @@ class StepFilter(admin.AllValuesFieldListFilter):
 
 
 def _values_of(table: str, column: str, most: int) -> list[Any]:
-    least = f'SELECT min("{column}") AS value FROM "{table}"'  # noqa: S608 - names of ours, here and below
+    least = f'SELECT min("{column}") AS value FROM "{table}"'  # noqa: S608 - our own names, here and below
     with connection.cursor() as cursor:
         cursor.execute(
             f'WITH RECURSIVE steps AS ({least} UNION ALL SELECT ({least} WHERE "{column}" > steps.value) FROM steps'  # noqa: S608
@@ -54,33 +54,33 @@ def _values_of(table: str, column: str, most: int) -> list[Any]:
 
 
 class Window(RowPage):
-    """Rows come from the system; a change by hand would contradict it. Actions go through the services."""
+    """A read-only admin for rows that the system maintains. Changes go through actions, which call the services."""
 
     show_full_result_count = False
     list_per_page = 50
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        """Nobody adds by hand."""
+        """Forbid adding rows by hand."""
         return False
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Nobody changes by hand."""
+        """Forbid editing rows by hand."""
         return False
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Nobody deletes by hand."""
+        """Forbid deleting rows by hand."""
         return False
 
     def has_act_permission(self, request: HttpRequest) -> bool:
-        """Whether the actions of this page are for this person."""
+        """Return whether the user may run this page's actions, which takes the model's change permission."""
         return request.user.has_perm(f"{self.opts.app_label}.change_{self.opts.model_name}")
 
     def get_search_results(
         self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """The rows that one of `search_fields`, each with its lookup, finds the term in.
+        """Return the rows in which any of `search_fields`, each with its own lookup, matches the term.
 
-        Related rows are looked for first: an "or" across tables makes PostgreSQL read all of both.
+        Related rows are looked up first, because an OR across tables makes PostgreSQL scan both in full.
         """
         term = search_term.strip()
         if not term:
@@ -95,6 +95,6 @@ class Window(RowPage):
                 continue
             try:
                 found |= Q(**{name: field.to_python(term)})
-            except ValidationError:  # a word is no UUID
+            except ValidationError:  # for example, the term is not a UUID
                 continue
         return queryset.filter(found), False

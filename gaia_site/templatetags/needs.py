@@ -1,4 +1,4 @@
-"""`{% needs_now %}`: what needs an operator now."""
+"""The `{% needs_now %}` tag, which shows what needs an operator's attention."""
 
 from __future__ import annotations
 
@@ -13,5 +13,5 @@ register = template.Library()
 
 @register.inclusion_tag("admin/_needs_now.html", takes_context=True)
 def needs_now(context: dict[str, Any]) -> dict[str, Any]:
-    """The sentence about the cluster and the counters, as they are at this moment."""
+    """Render the current cluster summary and counters."""
     return picture(context["request"].user)

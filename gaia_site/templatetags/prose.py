@@ -1,4 +1,4 @@
-"""Text of the API's document as a page shows it: lines wrapped in the source run on, `names` stand in code."""
+"""Filters that render OpenAPI descriptions as HTML, joining wrapped lines and setting `names` as code."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ _NAME = re.compile(r"`([^`]+)`")
 
 @register.filter
 def words(text: str) -> SafeString:
-    """One run of text, escaped."""
+    """Render `text` as escaped inline HTML."""
     run = _NAME.sub(r'<code class="mono">\1</code>', str(escape(" ".join(text.split()))))
     return mark_safe(run)  # noqa: S308 - escaped above; what is added is ours
 
 
 @register.filter
 def prose(text: str) -> SafeString:
-    """Paragraphs, divided by blank lines."""
+    """Render `text` as paragraphs, split at blank lines."""
     found = [words(part) for part in _BLANK_LINE.split(text.strip()) if part]
     return mark_safe("".join(f"<p>{part}</p>" for part in found))  # noqa: S308 - of escaped parts
