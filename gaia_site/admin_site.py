@@ -27,7 +27,7 @@ def _check_selection(form: QueryDict, key: Field[Any, Any]) -> None:
     if form.get("select_across", "") not in ("", "0", "1"):
         raise BadRequest("select_across must be 0 or 1")
     if not all(can_hold(key, text) for text in form.getlist(ACTION_CHECKBOX_NAME)):
-        raise BadRequest("what was selected is no row")
+        raise BadRequest("the selection contains an invalid primary key")
 
 
 def _without_nul(query: QueryDict) -> QueryDict:

@@ -237,7 +237,7 @@ async def _hangs_up_waiting(ticket: Ticket, receive: Receive, area: str) -> bool
 
 def _shed(area: str) -> Problem:
     REQUESTS_SHED.labels(area).inc()
-    detail = "Too many requests are waiting. Nothing of this one was done; ask again."
+    detail = "Too many requests are waiting. This one was not processed. Try again."
     # Use a long Retry-After: thousands of clients retrying every second would leave time only for rejecting
     # them.
     return Problem("overloaded", detail, retry_after_s=WAIT_MOST_S)

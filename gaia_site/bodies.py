@@ -100,9 +100,9 @@ def inflate(raw: bytes, content_encoding: str, limit_bytes: int = LIMIT_BYTES) -
     except zlib.error as error:
         raise invalid(("body",), f"Not valid gzip: {error}.") from error
     if len(body) > limit_bytes or stream.unconsumed_tail:
-        raise too_large("The inflated body")
+        raise too_large("The decompressed body")
     if not stream.eof or stream.unused_data:
-        raise invalid(("body",), "Not valid gzip: cut off, or bytes after its end.")
+        raise invalid(("body",), "Not valid gzip: it is truncated or has trailing bytes.")
     return body
 
 

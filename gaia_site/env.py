@@ -248,7 +248,7 @@ class Environment:
         "SECRET_KEY",
         SECRET,
         None,
-        "Signs cookies and tokens, seals second factors; the same on every web process.",
+        "Signs cookies and tokens, encrypts second factors; the same on every web process.",
         secret=True,
     )
     debug: bool = _variable("DEBUG", BOOLEAN, "false", "Django's debug pages. Never in production.")
@@ -441,13 +441,16 @@ class Environment:
         "SESSION_HEARTBEAT_INTERVAL",
         _duration("100ms", "1h"),
         "10s",
-        "How often a session is asked to be heard.",
+        "How often a session is asked to send a heartbeat.",
     )
     task_max_retries: int = _variable(
         "TASK_MAX_RETRIES", _whole_number(0, 100), "3", "Retries of a task that does not say otherwise."
     )
     task_claim_timeout_ms: int = _variable(
-        "TASK_CLAIM_TIMEOUT", _duration("1s", "7d"), "10m", "A claim that is not renewed this long is over."
+        "TASK_CLAIM_TIMEOUT",
+        _duration("1s", "7d"),
+        "10m",
+        "A claim expires if it is not renewed for this long.",
     )
     coordination_kept_ms: int = _variable(
         "COORDINATION_KEPT",

@@ -199,7 +199,7 @@ class Hot:
                 await _send(send, await _preflight(asked, headers))
             elif route is not None:
                 if not is_our_host(headers.get("host", "")):
-                    raise invalid(("header", "host"), "Is none of this site's names (ALLOWED_HOSTS).")
+                    raise invalid(("header", "host"), "Must be one of this site's names (ALLOWED_HOSTS).")
                 await self._serve(route, values, scope, headers, body, receive, send)
             else:
                 check_declared_size(headers.get("content-length"))
@@ -374,7 +374,7 @@ async def _end_of_waiting(receive: Receive, ending: asyncio.Event, key_id: str) 
 
 
 def _ending() -> Problem:
-    return Problem("overloaded", "This process is ending. Ask again.")
+    return Problem("overloaded", "This server process is shutting down. Try again.")
 
 
 async def _hanging_up(receive: Receive) -> ClientGone:
@@ -402,7 +402,7 @@ async def _authenticate(
 def _check_fit_for_address(principal: Principal) -> None:
     """Allow only write-only keys in a URL, because URLs end up in browser histories and proxy logs."""
     if principal.scopes != {KeyScope.METRICS_WRITE}:
-        raise Problem("permission-denied", "?key= takes a key with the scope metrics:write alone.")
+        raise Problem("permission-denied", "?key= only accepts a key whose only scope is metrics:write.")
 
 
 def _credential(route: Route, headers: Mapping[str, str], query: Mapping[str, str]) -> tuple[str, bool]:

@@ -74,7 +74,7 @@ KEPT_HEADERS = (
     "X-Gaia-Metrics",
 )
 FAILED = 503  # Stored for a request that may have taken effect but has no response to store. Never replayed.
-_FAILURE = render(Problem("overloaded", f"The last request with this {HEADER} failed. Ask again."))
+_FAILURE = render(Problem("overloaded", f"The last request with this {HEADER} failed. Try again."))
 """The response stored with FAILED, for an older version running alongside that replays whatever it finds."""
 UNKEPT_STATUSES = frozenset({401, 403, 408, 413, 415, 429})
 _KEY = re.compile(r"[\x21-\x7e]{1,255}")
@@ -228,7 +228,9 @@ def _is_free(record: IdempotencyRecord, attempt: Attempt, waiting: _Patience) ->
     # Compare bodies even if the request failed or died. It may have taken effect, and the log would then
     # answer a different body with the first outcome.
     if bytes(record.body_digest) != attempt.body_digest:
-        raise Problem("idempotency-mismatch", f"{HEADER} {attempt.key!r} came before with another body.")
+        raise Problem(
+            "idempotency-mismatch", f"{HEADER} {attempt.key!r} was already used with a different body."
+        )
     return waiting.finds_silent(record) if record.answered_at is None else record.status == FAILED
 
 

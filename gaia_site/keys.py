@@ -176,7 +176,9 @@ def issue_key(
 def active_owner(user: AbstractBaseUser) -> AbstractBaseUser:
     """Return `user`, or raise ValidationError if they are inactive, since their keys would not work."""
     if not user.is_active:
-        raise ValidationError(f"The user {user.get_username()!r} is not active, so no key of theirs opens.")
+        raise ValidationError(
+            f"The user {user.get_username()!r} is not active, so their keys would not work."
+        )
     return user
 
 
@@ -185,7 +187,9 @@ def origins_of(given: Iterable[str]) -> list[str]:
     origins = [_USUAL_PORT.sub(r"\1\2", origin.lower().rstrip("/")) for origin in given]
     for origin in origins:
         if not _ORIGIN.fullmatch(origin):
-            raise ValidationError(f"{origin!r} is no origin such as https://app.example; * alone allows all.")
+            raise ValidationError(
+                f"{origin!r} is not an origin. Expected a value such as https://app.example, or * for all."
+            )
     return origins
 
 
@@ -482,7 +486,7 @@ def _signed_claims(token: str, secret_key: str) -> _Claims:
 
 
 def _token_refused() -> Problem:
-    return Problem("not-authenticated", "The session token is not valid or is over.")
+    return Problem("not-authenticated", "The session token is not valid or has expired.")
 
 
 def _signature(prefix: str, claims: str, secret_key: str) -> str:
@@ -534,7 +538,7 @@ def principal_of_login(session_key: str | None) -> Principal:
     request.session = import_module(settings.SESSION_ENGINE).SessionStore(session_key)
     user = get_user(request)
     if not user.is_authenticated:
-        raise Problem("not-authenticated", "The browser is not signed in, or no longer.")
+        raise Problem("not-authenticated", "The browser is not signed in, or its login has ended.")
     return _principal_of_browser(user, request.session)
 
 
@@ -580,7 +584,9 @@ def basic_or_bearer(authorization: str) -> str:
         try:
             _, colon, password = base64.b64decode(rest.strip(), validate=True).decode().partition(":")
         except ValueError as error:
-            raise Problem("not-authenticated", "Not the credentials of HTTP Basic.") from error
+            raise Problem(
+                "not-authenticated", "The HTTP Basic credentials are not valid Base64 of UTF-8 text."
+            ) from error
         if not colon:
             raise Problem("not-authenticated", "HTTP Basic needs a user name, a colon and an API key.")
         return password

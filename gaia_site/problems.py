@@ -181,7 +181,7 @@ def field_errors(detail: Any, loc: Location) -> Iterator[FieldError]:
 
 def nothing_here() -> Problem:
     """Return the problem for an unknown URL."""
-    return Problem("not-found", "There is nothing at this address. What there is stands at /api/docs.")
+    return Problem("not-found", "There is nothing at this address. See /api/docs for the endpoints.")
 
 
 def _no_database() -> Problem:
@@ -189,7 +189,7 @@ def _no_database() -> Problem:
 
     It must not claim that nothing was changed: a stalled server executes what it was sent when it resumes.
     """
-    return Problem("overloaded", "The database is not available. Ask again.")
+    return Problem("overloaded", "The database is not available. Try again.")
 
 
 def validation(errors: Sequence[FieldError]) -> Problem:

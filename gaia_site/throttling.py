@@ -195,7 +195,7 @@ class Portion:
         if _local.add(self._counter, 0) >= most:
             raise Problem(
                 "rate-limited",
-                f"A pupil sends {most:,} metrics or {most * VALUES_AN_ITEM:,} values per {rule.window_s} s.",
+                f"A pupil may send at most {most:,} metrics or {most * VALUES_AN_ITEM:,} values per {rule.window_s} s.",
                 retry_after_s=allowance(rule, 0, now_s).reset_s,
             )
 
@@ -216,7 +216,7 @@ def turn_of(subject: str) -> Iterator[None]:
     if not turn.acquire(blocking=False):
         hand_back_connection()
         if not turn.acquire(timeout=TURN_WAIT_S):
-            raise Problem("overloaded", "Earlier requests of this pupil are not answered yet; send again.")
+            raise Problem("overloaded", "This pupil's earlier requests are still running. Try again.")
     try:
         yield
     finally:

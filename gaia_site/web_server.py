@@ -259,7 +259,7 @@ class Http(HttpToolsProtocol):
             if not self._offers_another_protocol():
                 self.handle_websocket_upgrade()
             elif self.parser.get_method() == b"CONNECT":
-                self.send_400_response("This is no proxy.")
+                self.send_400_response("CONNECT is not supported: this server is not a proxy.")
             else:
                 self._parse_without_offer(data[upgrade.args[0] :])
 

@@ -41,7 +41,7 @@ class PersonForm(UserChangeForm):
         """Reject the form if the user has changed since the page was opened."""
         if self.cleaned_data.get("opened") not in ("", self.initial["opened"]):
             raise forms.ValidationError(
-                "Nothing was saved: this person has been changed since. Open the page anew."
+                "Nothing was saved: this person has been changed since you opened the page. Reload it."
             )
         return super().clean()
 
@@ -103,7 +103,10 @@ class PersonAdmin(RowPage, UserAdmin):
         wanted = users if is_one else plain
         rows = list(wanted.filter(is_active=True).exclude(pk=request.user.pk))
         if not rows:
-            words = "Nobody to invite: staff and who has a password are invited alone, who is not active never, nor are you."
+            words = (
+                "Nobody to invite. Staff and users with a password must be invited one at a time. "
+                "You cannot invite yourself or an inactive user."
+            )
             self.message_user(request, words, messages.WARNING)
             return None
         page = request.build_absolute_uri(reverse("account:invitation"))

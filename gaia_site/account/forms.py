@@ -132,7 +132,7 @@ class NewPasswordForm(NewPasswordFields, PasswordAgainForm):
     def __init__(self, request: HttpRequest) -> None:
         super().__init__(request)
         self.owner = request.user
-        self.fields["password"].label = _("Present password")
+        self.fields["password"].label = _("Current password")
 
 
 INVITATION_IS_OVER = gettext_lazy(

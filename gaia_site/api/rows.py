@@ -76,7 +76,7 @@ def _layout_of(serializer: type[RowSerializer]) -> _Layout:
         for name, column in columns.items()
         if fields[name].source == column and type(fields[name]) in _PLAIN
     ]
-    assert len(columns) > 1, "of one name attrgetter makes no tuple"
+    assert len(columns) > 1, "attrgetter returns a tuple only for two or more names"
     return _Layout(
         blank=dict.fromkeys(fields),
         columns=columns,

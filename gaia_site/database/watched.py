@@ -106,6 +106,6 @@ class WatchedConnection(psycopg.Connection):
         is_told = sight.at_work is not None and sight.began_s - heard_s >= LOST_S
         if is_told and self.pgconn.backend_pid not in sight.at_work:
             log.error("database_connection_lost")
-            raise Silence("PostgreSQL answers, but no longer by this connection")
+            raise Silence("PostgreSQL is up, but this connection to it was lost")
         if now_s - sight.began_s >= SILENT_S:
             self._lookout.look()

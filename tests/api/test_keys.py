@@ -357,7 +357,7 @@ def test_an_origin_loses_the_port_that_browsers_leave_out(owner):
     ],
 )
 def test_what_no_browser_says_is_refused_as_an_origin(owner, origin):
-    with pytest.raises(ValidationError, match="no origin"):
+    with pytest.raises(ValidationError, match="is not an origin"):
         issue_key(name="web", owner=owner, scopes=["metrics:write"], allowed_origins=[origin])
 
 

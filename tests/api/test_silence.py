@@ -94,7 +94,7 @@ def test_a_connection_that_leads_nowhere_is_given_up_though_new_ones_work(relay,
     with connect() as connection:
         relay.lose_connections()
 
-        with pytest.raises(Silence, match="no longer by this connection"):
+        with pytest.raises(Silence, match="this connection to it was lost"):
             connection.execute("SELECT 1")
 
         assert connection.broken
