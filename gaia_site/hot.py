@@ -207,7 +207,7 @@ class Hot:
         except ClientGone:
             return
         except Problem as problem:
-            await _turn_away(send, problem, path, headers)
+            await _reject_early(send, problem, path, headers)
 
     def _route(self, method: str, path: str) -> tuple[Route | None, dict[str, str]]:
         exact = self._exact.get((method, path.removesuffix("/")))
@@ -496,10 +496,10 @@ def _located(text: str, wanted: Any) -> FieldError:
         is_of_the_whole = known and not loc and field["what"] == "contains unknown"
         hint = f" Known here: {', '.join(known)}." if is_of_the_whole else ""
         return FieldError(("body", *loc, field["name"]), _FIELD_MSG[field["what"]] + hint)
-    return FieldError(("body", *loc), _in_words(msg))
+    return FieldError(("body", *loc), _readable(msg))
 
 
-def _in_words(msg: str) -> str:
+def _readable(msg: str) -> str:
     """Reword a msgspec message that quotes a regular expression, so that a person can read it."""
     shape = _SHAPE.match(msg)
     if shape is None:
@@ -595,7 +595,7 @@ async def _preflight(route: Route, headers: Mapping[str, str]) -> HotResponse:
     return HotResponse(204, headers={"Allow": f"{route.method}, OPTIONS"} | allowed)
 
 
-async def _turn_away(send: Send, problem: Problem, path: str, headers: Mapping[str, str]) -> None:
+async def _reject_early(send: Send, problem: Problem, path: str, headers: Mapping[str, str]) -> None:
     """Send a problem that was raised before authentication.
 
     Overload is no secret, so any origin may read that response, and a browser gets an HTML page for it.

@@ -157,14 +157,14 @@ async def begin_async(attempt: Attempt) -> Started | HttpResponse:
     if _is_tidying_due():
         await in_database_aside(_tidy)
     waiting = _Patience()
-    begun = await _unless_left(_start_together(attempt))
+    begun = await _released_if_cancelled(_start_together(attempt))
     while begun is None:
         if (begun := await _look_async(attempt, waiting)) is None:
             await asyncio.sleep(waiting.next_pause_s())
     return _running.with_pulse(begun)
 
 
-async def _unless_left(trying: asyncio.Future[Started | None]) -> Started | None:
+async def _released_if_cancelled(trying: asyncio.Future[Started | None]) -> Started | None:
     """Await an attempt to acquire a key. If cancelled, release the key, or it would be blocked for SILENT_S."""
     try:
         return await asyncio.shield(trying)
@@ -215,9 +215,9 @@ async def _look_async(attempt: Attempt, waiting: _Patience) -> Started | HttpRes
     """Like `_look`, but batched: when a process dies, all the long polls that it held retry at once."""
     record = await _records_together(attempt)
     if record is None:
-        return await _unless_left(_start_together(attempt))
+        return await _released_if_cancelled(_start_together(attempt))
     if _is_free(record, attempt, waiting):
-        return await _unless_left(_take_over_together((record, attempt)))
+        return await _released_if_cancelled(_take_over_together((record, attempt)))
     return None if record.answered_at is None else _replay(record)
 
 

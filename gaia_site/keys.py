@@ -218,7 +218,7 @@ def principal_of(secret: str) -> Principal:
         except DatabaseError as error:
             known = _stale(prefix, error)
         _remember(prefix, known)
-    return _judge(secret, known)
+    return _verify(secret, known)
 
 
 async def principal_of_async(secret: str) -> Principal:
@@ -227,7 +227,7 @@ async def principal_of_async(secret: str) -> Principal:
     known = _recall(prefix)
     age_s = math.inf if known is None else time.monotonic() - known.read_at_s
     found = await _readings.fresher(prefix, age_s, CACHE_S, lambda: _read_in_time(prefix))
-    return _judge(secret, found or known)
+    return _verify(secret, found or known)
 
 
 def has_known_key(authorization: str) -> bool:
@@ -365,7 +365,7 @@ def _known_of(key: ApiKey | None, read_at_s: float) -> _Known:
     return _Known(bytes(key.digest), key.expires_at, principal, read_at_s)
 
 
-def _judge(secret: str, known: _Known) -> Principal:
+def _verify(secret: str, known: _Known) -> Principal:
     now = timezone.now()
     if known.principal is None or (known.expires_at is not None and known.expires_at <= now):
         raise Problem("not-authenticated", "The key is unknown, expired or revoked.")

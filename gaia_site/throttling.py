@@ -157,7 +157,7 @@ def take(name: str, subject: str) -> Allowance:
             pipeline = _counting_a_block(_redis(), counter, rule)
             return allowance(rule, _open_block(counter, rule, pipeline.execute()[0]), now_s)
         except (redis.RedisError, OSError) as error:
-            _rest(error)
+            _pause_redis(error)
     return allowance(rule, rule.unasked + _local.add(counter), now_s)
 
 
@@ -177,7 +177,7 @@ async def take_async(name: str, subject: str) -> Allowance:
                 pipeline = _counting_a_block(_redis_async(), counter, rule)
                 return allowance(rule, _open_block(counter, rule, (await pipeline.execute())[0]), now_s)
             except (redis.RedisError, OSError) as error:
-                _rest(error)
+                _pause_redis(error)
     return allowance(rule, rule.unasked + _local.add(counter), now_s)
 
 
@@ -271,7 +271,7 @@ def _has_redis() -> bool:
     return settings.GAIA.redis_url is not None and time.monotonic() >= _redis_rests_until_s
 
 
-def _rest(error: Exception) -> None:
+def _pause_redis(error: Exception) -> None:
     """Bypass Redis for REDIS_PAUSE_S after a failure, instead of waiting for it on every request."""
     global _redis_rests_until_s  # noqa: PLW0603  per-process state
     _redis_rests_until_s = time.monotonic() + REDIS_PAUSE_S

@@ -102,25 +102,25 @@ class Http(HttpToolsProtocol):
     _unparsed_bytes = 0
     _chunks = 0
     _has_head = False
-    _is_whole = False
-    _ends_when_whole = False
-    _is_kept_when_whole = False
+    _is_complete = False
+    _closes_when_complete = False
+    _keep_alive_when_complete = False
     _deadline: asyncio.TimerHandle | None = None
-    _reading: asyncio.TimerHandle | None = None
+    _stall_timer: asyncio.TimerHandle | None = None
     _running: RequestResponseCycle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Start the deadline for the first request."""
         super().connection_made(transport)
-        self._end_in(REQUEST_TIMEOUT_S)
+        self._close_in(REQUEST_TIMEOUT_S)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel all timers, and tell the running request of the disconnect.
 
         uvicorn tells only the newest request, which may be pipelined behind the running one.
         """
-        self._no_end()
-        self._expect_nothing()
+        self._cancel_deadline()
+        self._cancel_stall_timer()
         # Uvicorn skips this after a reset, and the timer would keep the last request alive.
         self._unset_keepalive_if_required()
         if self._running is not None and not self._running.response_complete:
@@ -136,8 +136,8 @@ class Http(HttpToolsProtocol):
         # The parser buffers a header or trailer field until it ends, and skips blank lines without limit.
         if self._unparsed_bytes > 2 * HEAD_BYTES_MAX and not self.transport.is_closing():
             self.send_400_response("The head of the request is too large.")
-        elif self._is_whole:
-            self._no_end()
+        elif self._is_complete:
+            self._cancel_deadline()
             # Restart uvicorn's keep-alive timer, which data arriving after the response has cancelled. A
             # connection that became a WebSocket is no longer in `connections`.
             if self in self.connections and self.cycle is not None and self.cycle.response_complete:
@@ -145,7 +145,7 @@ class Http(HttpToolsProtocol):
                     self.timeout_keep_alive, self.timeout_keep_alive_handler
                 )
         elif self._deadline is None:
-            self._end_in(REQUEST_TIMEOUT_S)
+            self._close_in(REQUEST_TIMEOUT_S)
 
     def on_message_begin(self) -> None:
         """Reset the counters for a new request, unless too many are pipelined."""
@@ -153,7 +153,7 @@ class Http(HttpToolsProtocol):
             raise ValueError("too many requests wait")  # the parser treats it as a bad request
         super().on_message_begin()
         self._head_bytes = self._unparsed_bytes = self._chunks = 0
-        self._has_head = self._is_whole = False
+        self._has_head = self._is_complete = False
 
     def on_url(self, url: bytes) -> None:
         """Count a piece of the URL against the header limit."""
@@ -177,7 +177,7 @@ class Http(HttpToolsProtocol):
             if self.expect_100_continue:
                 # Disable keep-alive until the body has arrived. A client that gets an early response may send
                 # either the body or its next request, and we could not tell which (RFC 9110, 10.1.1).
-                self._is_kept_when_whole, self.cycle.keep_alive = self.cycle.keep_alive, False
+                self._keep_alive_when_complete, self.cycle.keep_alive = self.cycle.keep_alive, False
             self.cycle.transport = _Answer(self)  # type: ignore[assignment]
 
     def on_chunk_header(self) -> None:
@@ -195,18 +195,18 @@ class Http(HttpToolsProtocol):
         """Note that the request has fully arrived, and close the connection if `end` was waiting for that."""
         if self._offers_another_protocol():
             return
-        self._is_whole = self.scope["has_arrived"] = True  # type: ignore[typeddict-unknown-key]
-        if self._is_kept_when_whole:
-            self._is_kept_when_whole, self.cycle.keep_alive = False, not self.cycle.response_started
+        self._is_complete = self.scope["has_arrived"] = True  # type: ignore[typeddict-unknown-key]
+        if self._keep_alive_when_complete:
+            self._keep_alive_when_complete, self.cycle.keep_alive = False, not self.cycle.response_started
         super().on_message_complete()
-        if self._ends_when_whole:
+        if self._closes_when_complete:
             self.transport.close()
 
     def on_response_complete(self) -> None:
         """If the response finished before the request body arrived, read the rest for at most LINGER_S."""
-        if not self._is_whole:
-            self._no_end()
-            self._end_in(LINGER_S)
+        if not self._is_complete:
+            self._cancel_deadline()
+            self._close_in(LINGER_S)
         super().on_response_complete()
 
     def timeout_keep_alive_handler(self) -> None:
@@ -220,20 +220,20 @@ class Http(HttpToolsProtocol):
         is acceptable for a slow client, but not for one that reads nothing.
         """
         super().pause_writing()
-        self._expect_reading(self.transport.get_write_buffer_size())
+        self._start_stall_timer(self.transport.get_write_buffer_size())
 
     def resume_writing(self) -> None:
         """Cancel the timer of `pause_writing`: the client has caught up."""
         super().resume_writing()
-        self._expect_nothing()
+        self._cancel_stall_timer()
 
     def end(self) -> None:
         """Close the connection after its last response, once the request has fully arrived.
 
         Closing earlier would show a client that is still sending a connection reset instead of the response.
         """
-        self._ends_when_whole = True
-        if self._is_whole:
+        self._closes_when_complete = True
+        if self._is_complete:
             self.transport.close()
 
     def send_400_response(self, msg: str) -> None:
@@ -285,7 +285,7 @@ class Http(HttpToolsProtocol):
     def _is_answer_owed(self) -> bool:
         if self.cycle is None or self.cycle.response_complete:
             return False
-        is_earlier = self._is_whole or not self._has_head or self.parser.should_upgrade()
+        is_earlier = self._is_complete or not self._has_head or self.parser.should_upgrade()
         return is_earlier or bool(self.pipeline) or self.cycle.response_started
 
     def _end_after_answers(self) -> None:
@@ -299,25 +299,25 @@ class Http(HttpToolsProtocol):
         if self._head_bytes > HEAD_BYTES_MAX:
             raise ValueError("the head of the request is too large")  # the parser turns this into a 400
 
-    def _end_in(self, seconds: float) -> None:
+    def _close_in(self, seconds: float) -> None:
         self._deadline = self.loop.call_later(seconds, self.transport.close)
 
-    def _expect_reading(self, unread_bytes: int) -> None:
+    def _start_stall_timer(self, unread_bytes: int) -> None:
         def look() -> None:
             left_bytes = self.transport.get_write_buffer_size()
             if left_bytes < unread_bytes:
-                self._expect_reading(left_bytes)
+                self._start_stall_timer(left_bytes)
             else:
                 self.transport.abort()  # close() would also wait for the client to read
 
-        self._reading = self.loop.call_later(UNREAD_TIMEOUT_S, look)
+        self._stall_timer = self.loop.call_later(UNREAD_TIMEOUT_S, look)
 
-    def _expect_nothing(self) -> None:
-        if self._reading is not None:
-            self._reading.cancel()
-            self._reading = None
+    def _cancel_stall_timer(self) -> None:
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
 
-    def _no_end(self) -> None:
+    def _cancel_deadline(self) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
@@ -494,7 +494,7 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
             timeout_keep_alive=KEEP_ALIVE_S,
         )
         config.load()
-        self._tell_date()
+        self._refresh_date()
         loop = asyncio.get_running_loop()
         with self._listener:
             accepting = [
@@ -517,10 +517,10 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
         for connection in sorted(idle_until, key=idle_until.__getitem__)[:-SPARE_KEPT]:
             connection.transport.close()
 
-    def _tell_date(self) -> None:
+    def _refresh_date(self) -> None:
         """Refresh the cached Date header (RFC 9110, 6.6.1), once a second."""
         self._state.default_headers[:1] = [(b"date", formatdate(time.time(), usegmt=True).encode())]
-        reactor.callLater(1, self._tell_date)
+        reactor.callLater(1, self._refresh_date)
 
     def _close(self) -> None:
         for connection in tuple(self._state.connections):

@@ -78,7 +78,7 @@ class Lookout:
             socket.socket().close()
             connection = _Brief.connect(autocommit=True, **parameters)
         except (psycopg.Error, OSError) as error:
-            if _is_ours(error):
+            if _is_local_failure(error):
                 return Sight(began_s, self.sight.away_since_s)
             return Sight(began_s, None if _is_refusal(error) else self.sight.away_since_s or began_s)
         with closing(connection):
@@ -101,7 +101,7 @@ def _at_work(connection: _Brief) -> frozenset[int] | None:
     return frozenset(pids) if own_pid == connection.info.backend_pid else None
 
 
-def _is_ours(error: Exception) -> bool:
+def _is_local_failure(error: Exception) -> bool:
     """Return whether the failure was local (name resolution, no socket), so existing connections still work."""
     if not isinstance(error, psycopg.Error):
         return True
