@@ -25,7 +25,10 @@ from gaia_site.row_page import RowPage
 
 
 class PersonForm(UserChangeForm):
-    """The user form with optimistic locking. Django saves every field, so a stale page could restore a revoked right."""
+    """The user form, with optimistic locking.
+
+    Django saves every field, so a stale page could otherwise restore a revoked permission.
+    """
 
     opened = forms.CharField(required=False, widget=forms.HiddenInput)
 

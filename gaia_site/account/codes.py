@@ -62,7 +62,10 @@ def as_text(secret: bytes) -> str:
 
 
 def as_picture(secret: bytes, *, name: str) -> str:
-    """Return the QR code as a `data:` URL. It is black on white in every theme, as some apps cannot scan the inverse."""
+    """Return the QR code as a `data:` URL.
+
+    It is black on white in every theme, because some apps cannot scan the inverse.
+    """
     query = urlencode({"secret": base64.b32encode(secret), "issuer": ISSUER})
     address = f"otpauth://totp/{ISSUER}:{quote(name, safe='@')}?{query}"
     return segno.make_qr(address, error="m").svg_data_uri(dark="#000", light="#fff", omitsize=True)
