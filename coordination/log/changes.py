@@ -247,7 +247,7 @@ class Changes(Elections):
         self._note_members(command)
         return held.index
 
-    def _may_change(self) -> str:
+    def _why_change_blocked(self) -> str:
         """Return the reason why no change can start now, or an empty string if one can."""
         if self._commit < self._noop:
             return "this leader has not yet committed an entry of its own"
@@ -303,7 +303,7 @@ class Changes(Elections):
                 )
             )
             return False
-        reason = self._may_change()
+        reason = self._why_change_blocked()
         if reason:
             waiting.settle(NotApplied(reason, BUSY))
         return not reason
@@ -328,7 +328,7 @@ class Changes(Elections):
 
     def _pursue_changes(self) -> None:
         """Promote a learner whose last catch-up round took at most an election timeout (Raft thesis, 4.2.1)."""
-        if self._state != LEADER or not self.members.learners or self._may_change():
+        if self._state != LEADER or not self.members.learners or self._why_change_blocked():
             return
         now, last = core.monotonicTime(), self.journal.last_index
         for node_id in self.members.learners:

@@ -286,20 +286,20 @@ def count_learners(patch: pytest.MonkeyPatch) -> None:
 
 def change_before_own_entry(patch: pytest.MonkeyPatch) -> None:
     """A new leader changes the members before anything of its own is committed."""
-    may_change = Replica._may_change
+    why_blocked = Replica._why_change_blocked
 
     def hasty(self: Replica) -> str:
         noop, self._noop = self._noop, 0
         try:
-            return may_change(self)
+            return why_blocked(self)
         finally:
             self._noop = noop
 
-    patch.setattr(Replica, "_may_change", hasty)
+    patch.setattr(Replica, "_why_change_blocked", hasty)
 
 
 def two_changes_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Replica, "_may_change", lambda self: "")
+    patch.setattr(Replica, "_why_change_blocked", lambda self: "")
 
 
 def forget_members_at_restart(patch: pytest.MonkeyPatch) -> None:
