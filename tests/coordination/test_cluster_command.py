@@ -257,6 +257,25 @@ def test_a_torn_journal_is_no_failure(tmp_path):
     assert said("inspect-journal", journal_in(tmp_path, changed_vote=3))[-1]["kind"] == "torn"
 
 
+@pytest.mark.parametrize("changed_vote", [9, 2], ids=["intact", "damaged"])
+def test_a_listing_ends_quietly_when_its_reader_has_gone(tmp_path, changed_vote):
+    folder = journal_in(tmp_path, changed_vote=changed_vote)
+    reading, writing = os.pipe()
+    os.close(reading)
+
+    with os.fdopen(writing, "wb") as pipe:
+        done = subprocess.run(
+            [sys.executable, str(ROOT / "manage.py"), "cluster", "inspect-journal", folder],
+            stdout=pipe,
+            stderr=subprocess.PIPE,
+            text=True,
+            timeout=60,
+            check=False,
+        )
+
+    assert (done.returncode, done.stderr) == (141, "")
+
+
 @pytest.fixture
 def believes(live_node, monkeypatch):
     """Has the only node that answers be n0 in this role, among others with a role and when they were last heard."""

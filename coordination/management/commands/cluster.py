@@ -1,6 +1,9 @@
 """`manage.py cluster …`: operate the Raft cluster from a terminal. `--json` prints one JSON object per line."""
 
 import argparse
+import os
+import signal
+import sys
 from collections.abc import Callable, Iterable
 from dataclasses import asdict
 from pathlib import Path
@@ -175,11 +178,21 @@ class Command(BaseCommand):
         }
         try:
             for found in parts[options["part"]](options):
-                self.stdout.write(msgspec.json.encode(found).decode() if options["json"] else _as_text(found))
+                self._print(msgspec.json.encode(found).decode() if options["json"] else _as_text(found))
         except OutcomeUnknown as error:
             raise CommandError(f"it is not known whether this was done: {error}") from error
         except (CoordinationError, DatabaseError, *FILE_ERRORS) as error:
             raise CommandError(str(error)) from error
+
+    def _print(self, line: str) -> None:
+        """Print one line. If the reader has gone, as with `| head`, exit quietly with the status of SIGPIPE."""
+        try:
+            self.stdout.write(line)
+            self.stdout.flush()
+        except BrokenPipeError:
+            # Redirect the output, or flushing the buffer would fail again at exit.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), self.stdout.fileno())
+            sys.exit(128 + signal.SIGPIPE)
 
 
 def _as_text(found: dict[str, Any]) -> str:
