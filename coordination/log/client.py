@@ -159,8 +159,8 @@ class NodeClient:
         """Submit `commands`, and return one outcome per command, in order.
 
         With an `owner`, they cannot affect another user's sessions or claims. `wait_s` turns a single claim
-        or lock request into a long poll. No attempt starts after `deadline_s`, and the last may end up to
-        ATTEMPT_LEAST_S later.
+        or lock request into a long poll. No attempt starts after `deadline_s + wait_s`, and the last may end
+        up to ATTEMPT_LEAST_S later.
 
         Raises NotAvailable (certainly not applied) or OutcomeUnknown (may have been applied, or may still
         be).
@@ -486,7 +486,10 @@ class AsyncNodeClient:
         wait_s: float = 0.0,
         deadline_s: float = DEADLINE_S,
     ) -> Outcomes:
-        """Like `NodeClient.submit`. A claim that is cancelled while it waits, here or at a node, is not granted."""
+        """Like `NodeClient.submit`. A claim that is cancelled while it waits, here or at a node, is not granted.
+
+        `deadline_s` applies only to long polls. Other commands share a POST, which has DEADLINE_S.
+        """
         if not commands:
             return []
         if wait_s > 0:

@@ -106,7 +106,8 @@ class Replication(Changes):
         """Handle a response to AppendEntries.
 
         A success only ever advances the peer's match index and next index. A rejection only ever lowers its
-        next index.
+        next index. The exception is a peer that does not count towards majorities, whose match index is reset
+        to 0.
         """
         if sender_term != self.raftCurrentTerm or self._state != LEADER or node not in self._match:
             return

@@ -47,7 +47,7 @@ class _Trial:
         self.judged = 0
         self._state = state
         self._sessions = {session.session_name: session for session in sessions}
-        # (session name, lesson id) the plan would create.
+        # The affinities that the plan would create, as (session name, lesson id).
         self._first_affinities: set[tuple[str, str]] = set()
         # Per kind of task: the ranks of the eligible sessions, and the names of those that need rescoring.
         self._kinds: dict[Hashable, tuple[dict[str, Rank], set[str]]] = {}

@@ -57,7 +57,10 @@ def packed(state: bytes) -> bytes:
 
 
 def save(backup: bytes, path: Path) -> None:
-    """Write `backup` to a new file and sync it, removing the file on failure. Raises OSError, also if it exists."""
+    """Write `backup` to a new file and sync it.
+
+    Raises OSError if the file exists, which is left untouched, or if writing fails, which leaves no file.
+    """
     path.touch(mode=0o600, exist_ok=False)  # private, as it holds the tokens of all leases and claims
     try:
         path.write_bytes(backup)
@@ -90,8 +93,8 @@ def unpacked(backup: bytes) -> bytes:
 def restore(backup: bytes, data_dir: Path, node_id: str, name: str = "") -> Snapshot:
     """Initialise an empty data directory from `backup`, and return the restored state.
 
-    Members restored with different values of `name` reject each other. Raises BackupDamaged, NotEmpty, or a
-    disk error, after which the directory is left empty.
+    Members restored with different values of `name` reject each other. BackupDamaged and NotEmpty are raised
+    before anything is written. After a disk error the directory is emptied again.
     """
     state = unpacked(backup)
     if data_dir.exists() and any(path.name not in NO_DATA for path in data_dir.iterdir()):
@@ -123,7 +126,7 @@ def restore(backup: bytes, data_dir: Path, node_id: str, name: str = "") -> Snap
 _KINDS = {ENTRY: "entry", CUT: "cut", VOTE: "vote", RESET: "reset", SEGMENT: "segment"}
 TORN, DAMAGED, MISSING = "torn", "damaged", "missing"
 READS_MAX = 5
-"""How many times to read the last segment, which a running node may be writing to."""
+"""The most reads of the last segment, which a running node may be writing to."""
 
 
 @dataclass(frozen=True, slots=True)

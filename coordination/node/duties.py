@@ -130,9 +130,9 @@ PROJECT_AT_ONCE_RATE = 200.0
 FORGET_PAUSE_S = 2.0
 FORGET_REST_S = 60.0
 FORGET_TASKS_MOST = 500
-"""Tasks deleted per step, which blocks the projection for about 0.1 s.
+"""The most tasks deleted per step, which blocks the projection for about 0.1 s.
 
-That makes 15,000 a minute, more than one host can complete.
+That makes 15,000 a minute, above the 10,000 that SPEC 3.2 expects of one machine.
 """
 FORGET_SESSIONS_MOST = 200
 FORGET_EVENTS_MOST = 5_000
