@@ -192,7 +192,8 @@ def lesson_progress(lesson_id: uuid.UUID) -> LessonProgress:
     """Return a lesson's progress. Raises NotFound.
 
     The estimate is the number of tasks left, times the mean duration of the completed attempts, divided by
-    the number of tasks running now (at least one). It is None until the first task completes.
+    the number of tasks running now (at least one). It is 0 if no task is left, and otherwise None until the
+    first task completes.
     """
     found = Lesson.objects.filter(pk=lesson_id).with_progress().first()
     if found is None:

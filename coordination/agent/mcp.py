@@ -66,7 +66,8 @@ WAY_BACK = (
 )
 """Advice for a failed session.
 
-The model must ask its user first: that stop keeps a broken agent from draining the queue.
+The model must ask its user before it registers again, because failing the session is what keeps a broken
+agent from draining the queue.
 """
 NO_DATA = "If a task's task_data is null, the server could not read it just now. Do not start that task until get_task returns its data."
 

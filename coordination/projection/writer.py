@@ -27,8 +27,8 @@ GAP_SEQUENCE = 2_000_000_000
 REVISION_MARGIN = 10_000_000_000
 """How far above the projection's and the backup's revision a new cluster starts.
 
-It must exceed any token granted since then. The heartbeats of 20,000 sessions use 170 million revisions a
-day.
+The margin must exceed the number of revisions that the lost cluster used after those, or tokens would go
+backwards. The heartbeats of 20,000 sessions use 170 million revisions a day.
 """
 OFFERED_WITHIN_MS = 10_000
 """A task row younger than this may still be on its way to the machine, and cannot be finished and forgotten yet."""
@@ -475,8 +475,8 @@ def _settle_unknown_tasks(
       unseen, even one never marked as queued. It must not run again automatically, so it is failed and left
       for a person to decide.
     - Otherwise, rows that were never queued are left alone.
-    - If the cluster was lost, or restarted above the watermark, the queued rows did not finish. They go back
-      to pending for the feed duty.
+    - If the cluster was lost, or a restore raised its revision by REVISION_MARGIN, the queued rows did not
+      finish. They go back to pending, and the feeder queues them again.
     - In the remaining case they were deleted, in a log from an earlier version. They are cancelled, so that
       no lesson counts them.
     """

@@ -4,8 +4,8 @@ They rest on two rules about time:
 
 - An operation takes effect at some instant between its invocation and its return. So if one operation
   returned before another was invoked, it took effect first.
-- A lock, claim or lease granted or renewed for `ttl_s` lasts at least that long, on the machine's clock, from
-  the *invocation* of the call. The cluster's logical clock can run ahead of real time by at most one tick
+- A lock, claim or lease granted or renewed for `ttl_s` lasts at least that long from the *invocation* of the
+  call. Deadlines are on the cluster's logical clock, which can run ahead of real time by at most one tick
   interval, and the cluster adds that interval to every deadline. `slack_s` is a further allowance for a
   leader whose tick came late.
 """
