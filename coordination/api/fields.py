@@ -13,7 +13,7 @@ from rest_framework import serializers
 
 from coordination.machine.commands import TimeWindow
 from coordination.models import SESSION_NAME_PATTERN
-from coordination.services.submitting import as_json_text
+from coordination.services.submitting import as_json_text, end_unix_ms, unix_ms
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import BoundedListField, StrictCharField, StrictIntegerField
 from gaia_site.bodies import stored_bytes
@@ -217,8 +217,8 @@ class TimeWindowSerializer(StrictSerializer):
         if start and end and start >= end:
             raise serializers.ValidationError({"end": "Must be after start."})
         window = TimeWindow(
-            start_ms=_unix_ms(start),
-            end_ms=_unix_ms(end),
+            start_ms=unix_ms(start),
+            end_ms=end_unix_ms(end),
             days=sum(1 << DAYS.index(day) for day in set(attrs.get("days", ()))),
             from_minute=_minute(attrs.get("from_time", "00:00")),
             to_minute=_minute(attrs.get("to_time", "24:00")),
@@ -251,12 +251,8 @@ def _with_offset(moment: datetime) -> datetime:
     return moment.astimezone(UTC)
 
 
-def _unix_ms(moment: datetime | None) -> int:
-    return 0 if moment is None else int(moment.timestamp() * 1000)
-
-
-def _moment(unix_ms: int) -> datetime | None:
-    return datetime.fromtimestamp(unix_ms / 1000, UTC) if unix_ms else None
+def _moment(moment_ms: int) -> datetime | None:
+    return datetime.fromtimestamp(moment_ms / 1000, UTC) if moment_ms else None
 
 
 def _minute(text: str) -> int:

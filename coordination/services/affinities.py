@@ -12,7 +12,7 @@ from coordination.machine import commands
 from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Done
 from coordination.models import SessionAffinity, new_id
-from coordination.services.submitting import id_or_fresh, submit_one, unix_ms
+from coordination.services.submitting import end_unix_ms, id_or_fresh, submit_one, unix_ms
 
 _WINDOW = ("time_window_start", "time_window_end")
 
@@ -41,7 +41,7 @@ def set_affinity(
         lesson_id=str(lesson_id or ""),
         score_milli=round(affinity_score * 1000),
         window_start_ms=unix_ms(time_window_start),
-        window_end_ms=unix_ms(time_window_end),
+        window_end_ms=end_unix_ms(time_window_end),
         waits_for_window=True,
     )
     try:
@@ -65,15 +65,14 @@ def update_affinity(affinity_id: uuid.UUID, changes: Mapping[str, Any], *, by: C
     """
     row = _row_of(affinity_id)
     _check(*(changes.get(name, getattr(row, name)) for name in ("affinity_score", *_WINDOW)))
-    start_ms, end_ms = (unix_ms(changes[name]) if name in changes else None for name in _WINDOW)
     command = commands.AffinityUpdate(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
         session_name=row.session.session_name,
         lesson_id=str(row.lesson_id or ""),
         score_milli=round(changes["affinity_score"] * 1000) if "affinity_score" in changes else None,
-        window_start_ms=start_ms,
-        window_end_ms=end_ms,
+        window_start_ms=unix_ms(changes["time_window_start"]) if "time_window_start" in changes else None,
+        window_end_ms=end_unix_ms(changes["time_window_end"]) if "time_window_end" in changes else None,
     )
     return submit_one(command, by, Done)[1]
 

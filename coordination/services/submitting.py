@@ -154,6 +154,11 @@ def unix_ms(moment: datetime | None) -> int:
     return 0 if moment is None else round(moment.timestamp() * 1000)
 
 
+def end_unix_ms(end: datetime | None) -> int:
+    """Return the end of a time window in Unix milliseconds. The epoch becomes 1, because 0 means no limit."""
+    return 0 if end is None else max(1, unix_ms(end))
+
+
 def as_json_text(value: object) -> str:
     """Return compact JSON with sorted keys. Raises ValueError if JSON or PostgreSQL cannot hold `value`.
 

@@ -933,6 +933,32 @@ def test_a_changed_affinity_says_when_it_was_changed(site, name):
     assert after["updated_at"] > before["updated_at"]
 
 
+@pytest.mark.parametrize("end", ["1970-01-01T00:00:00Z", "1970-01-01T00:00:00.0004Z"])
+def test_a_session_whose_window_ended_at_the_epoch_gets_no_task(site, name, end):
+    """The log reads an end of 0 ms as no limit."""
+    session, kind = site.session(name("s"), time_windows=[{"end": end}]), name("t")
+    site.task(kind)
+    lease = {key: session[key] for key in ("session_name", "lease_token")}
+
+    answer = site.agent("POST", "tasks/claim", lease | {"task_types": [kind]})
+
+    assert answer.json() == {"tasks": [], "reason": "outside_window"}
+
+
+def test_an_affinity_that_ended_at_the_epoch_keeps_an_end(site, name):
+    ended = {"time_window_end": "1970-01-01T00:00:00Z"}
+    session_name = site.session(name("s"))["session_name"]
+    address = (
+        f"affinities/{site.agent('POST', 'affinities', {'session_name': session_name} | ended).json()['id']}"
+    )
+    when_set = site.agent("GET", f"{address}?consistency=linearizable").json()
+
+    assert site.agent("PATCH", address, ended).status == 200
+
+    when_changed = site.agent("GET", f"{address}?consistency=linearizable").json()
+    assert when_set["time_window_end"] == when_changed["time_window_end"] == "1970-01-01T00:00:00.001000Z"
+
+
 def test_a_window_that_ends_before_it_begins_is_named_by_its_place(site, name):
     window = {"time_window_start": "2026-01-02T00:00:00Z", "time_window_end": "2026-01-01T00:00:00Z"}
 
