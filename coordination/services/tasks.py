@@ -6,7 +6,6 @@ and a completion stores its result there before the command is submitted.
 
 import json
 import uuid
-from collections import Counter
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Any
@@ -14,6 +13,7 @@ from typing import Any
 import msgspec
 from django.db import Error as DatabaseError
 from django.db import connection, transaction
+from django.db.models import Max
 from django.utils import timezone
 
 from coordination.access import Caller
@@ -299,7 +299,9 @@ def _retry_commands(task_ids: Sequence[uuid.UUID], actor: str) -> dict[uuid.UUID
         rows.update(updated_at=timezone.now())
     seen_revision = projected_revision()  # must be read before the rows
     tasks = rows.select_related("target_session").defer("task_data", "result").in_bulk()
-    attempts = Counter(TaskAttempt.objects.filter(task_id__in=task_ids).values_list("task_id", flat=True))
+    # Take the highest number and not the count, because a gap in the projection loses attempts.
+    recorded = TaskAttempt.objects.filter(task_id__in=task_ids).order_by()
+    attempts = dict(recorded.values_list("task_id").annotate(last=Max("attempt_number")))
     dependencies = dependencies_of(task_ids)
     return {
         task.pk: commands.TaskRetry(
@@ -309,7 +311,7 @@ def _retry_commands(task_ids: Sequence[uuid.UUID], actor: str) -> dict[uuid.UUID
             spec=spec_of(task),
             row_status=TaskStatus(task.status),
             seen_revision=seen_revision,
-            attempts=attempts[task.pk],
+            attempts=attempts.get(task.pk, 0),
             **depends_of(dependencies[task.pk]),
         )
         for task in filter(None, map(tasks.get, task_ids))

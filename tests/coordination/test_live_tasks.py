@@ -594,6 +594,19 @@ def test_retrying_a_failed_task_counts_anew_and_keeps_the_error_in_the_attempt()
         services.retry(uuid.uuid4(), by=CALLER)
 
 
+def test_a_retry_numbers_its_attempt_after_the_highest_one_recorded():
+    """A gap in the projection loses attempts, so there can be fewer rows than the highest number."""
+    session = registered()
+    task = claimed(session)
+    ended = services.fail(task.id, task.claim_token, "broken", retryable=False, by=CALLER)
+    task_row(task.id, ended.revision)
+    TaskAttempt.objects.filter(task_id=task.id).update(attempt_number=2)
+
+    services.retry(task.id, by=CALLER)
+
+    assert claim(session, task_types=(task.task_type,)).attempt == 3
+
+
 @pytest.mark.operation(82)
 def test_cancelling_voids_the_token_and_tells_the_session():
     session = registered()
