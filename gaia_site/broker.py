@@ -54,8 +54,7 @@ async def new_channel_in(layer: Any, group: str) -> str:
     while True:
         try:
             # Check first that Redis is up, because the layer leaks a 3 KB queue for every failed
-            # subscription.
-            # `send` adds no prefix, and our Redis user may be limited to `gaia*` channels.
+            # subscription. `send` adds no prefix, and our Redis user may be limited to `gaia*` channels.
             await layer.send("gaia.nobody", {})
             channel = channel or await layer.new_channel()
             await layer.group_add(group, channel)

@@ -195,8 +195,8 @@ def _url_with_scheme(*schemes: str) -> Callable[[str], str]:
 def _database_url(text: str) -> str:
     """Validate a PostgreSQL URL.
 
-    An unencoded password is rejected, because part of it would be parsed as the host or port and then be
-    quoted in error messages.
+    A password with an unencoded `@` or `/` is rejected, because part of it would be parsed as the host or
+    port and then be quoted in error messages.
     """
     try:
         parts = conninfo_to_dict(_url_with_scheme("postgresql", "postgres")(text))

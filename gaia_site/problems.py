@@ -230,7 +230,7 @@ def from_exception(error: Exception) -> Problem:
             log.warning("value_refused_by_database", exc_info=error)
             return invalid(("body",), "A value cannot be stored.")
         case OperationalError() | InterfaceError():
-            # It hits every waiter, so its traceback says nothing.
+            # A pool timeout hits every waiting request alike, so its traceback is not worth logging.
             if isinstance(error.__cause__, PoolTimeout):
                 log.error("database_unavailable", extra={"reason": str(error)})
             elif not isinstance(error.__cause__, Silence):  # Silence is logged where it is detected

@@ -414,7 +414,7 @@ class EndpointSchema(AutoSchema):
             return None
         scopes = " or ".join(f"`{scope}`" for scope in self.view.scopes[self.method])
         operation["description"] += f"\n\nRequires the scope {scopes}."
-        # Even without a body: with an Idempotency-Key, any body is read and compared.
+        # This includes writes that take no body: with an Idempotency-Key, any body is read and compared.
         if self.method in UNSAFE:
             answers = operation["responses"]
             for status in (413, 415, 422):

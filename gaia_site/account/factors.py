@@ -104,7 +104,10 @@ def remove_factor(user: User, *, by: User | None, keeping: str | None = None) ->
 
 
 def spend_code(user: User, code: str) -> Refused | None:
-    """Consume a TOTP or recovery code, returning None if it is valid. Each wrong code doubles a wait of 1 s."""
+    """Consume a TOTP or recovery code. Return None if it is valid, or else the refusal.
+
+    After a wrong code, none is checked for a second. Each further wrong code in a row doubles that wait.
+    """
     with held(user) as factor:
         if factor is None:
             return Refused()

@@ -60,7 +60,10 @@ class Api:
         )
 
     def post(self, path: str, body: Any, *, idempotency_key: str = "") -> Any:
-        """POST `body` and return the response's JSON. Raises Refused or urllib3's HTTPError."""
+        """POST `body` and return the response's JSON. Raises Refused or urllib3's HTTPError.
+
+        A retry is safe if it has the same `idempotency_key`.
+        """
         headers = self._headers | ({"Idempotency-Key": idempotency_key} if idempotency_key else {})
         answer = self._pool.request("POST", self._url + path, json=body, headers=headers)
         if answer.status >= 400:

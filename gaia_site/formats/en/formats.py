@@ -1,4 +1,4 @@
-"""As on the other pages: the day first, 24 hours. With seconds, for a lease lasts thirty."""
+"""Day first and a 24-hour clock, as on the other pages. Seconds are shown because a lease lasts only 30 s."""
 
 DATE_FORMAT = "j M Y"
 TIME_FORMAT = "H:i"
