@@ -17,11 +17,19 @@ NOTED_EVERY = dt.timedelta(minutes=10)
 
 
 def is_believed(now: dt.datetime) -> bool:
-    """Return whether `now` is within a day of the last trusted time, or the clock jumped at least a day ago."""
+    """Return whether `now` is within a day of the last trusted time, or the clock jumped at least a day ago.
+
+    A system that runs once a week only ever sees jumps, so the day need not have passed while it was running.
+    But a step of more than twice the untrusted jump is a new jump, and the wait starts again.
+    """
     known, _ = BelievedTime.objects.get_or_create(defaults={"at": now})
     apart = abs(now - known.at)
     if apart > LEAP:
-        if known.leapt_to is None or now < known.leapt_to - NOTED_EVERY:
+        if (
+            known.leapt_to is None
+            or now < known.leapt_to - NOTED_EVERY
+            or now - known.leapt_to > 2 * abs(known.leapt_to - known.at)
+        ):
             BelievedTime.objects.update(leapt_to=now)
             log.warning("clock_leapt", extra={"from": known.at.isoformat(), "to": now.isoformat()})
             return False

@@ -33,5 +33,13 @@ def test_a_clock_that_is_put_right_after_the_holidays_does_not_wait_for_the_wron
     assert believed(0, 365, 42, 43) == [True, False, False, True]
 
 
+def test_a_far_greater_leap_on_the_day_after_a_weekend_waits_for_its_own_day():
+    assert believed(0, 3, 368, 368.9, 369) == [True, False, False, False, True]
+
+
+def test_a_system_that_runs_seldom_and_irregularly_is_still_believed():
+    assert believed(0, 2, 30, 60) == [True, False, False, True]
+
+
 def test_a_system_that_runs_for_an_hour_a_week_is_believed_every_second_time():
     assert believed(0, 7, 14, 21, 28) == [True, False, True, False, True]
