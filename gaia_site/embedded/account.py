@@ -140,6 +140,8 @@ def _elsewhere(folder: Path, binaries: Binaries) -> Account | None:
         if not (parent.is_dir() and _others_can_reach(parent)):
             continue
         there.mkdir(mode=0o711, exist_ok=True)
+        if any(_is_private_folder(there, owner=0, mode=mode) for mode in (0o700, 0o710)):
+            there.chmod(0o711)  # the umask narrowed it
         if not _is_private_folder(there, owner=0, mode=0o711):
             continue
         return Account(Identity(uid=SERVER_UID), there, _copied(binaries, there))
@@ -158,7 +160,15 @@ def _copied(binaries: Binaries, there: Path) -> Binaries:
     redis = there / "programs" / "redis-server"
     if not redis.is_file():
         shutil.copy2(binaries.redis, redis)
+    _open_to_others(there / "programs")
     return Binaries(postgres=copy / installed.name / "bin", redis=redis)
+
+
+def _open_to_others(folder: Path) -> None:
+    """Let every user read and run what is in `folder`, whatever the umask was when it was installed or copied."""
+    for path in [folder, *folder.rglob("*")]:
+        if not path.is_symlink():
+            path.chmod(0o755 if path.stat().st_mode & stat.S_IXUSR else 0o644)
 
 
 def _is_free(uid: int) -> bool:

@@ -257,7 +257,29 @@ def test_root_enters_a_user_namespace_where_a_folder_on_the_way_is_closed(
         servers.stop()
 
 
+@pytest.fixture(params=[0o022, 0o077], ids=oct)
+def any_umask(request: pytest.FixtureRequest) -> Iterator[None]:
+    before = os.umask(request.param)
+    yield
+    os.umask(before)
+
+
 @is_root
+def test_programs_that_were_installed_for_root_alone_are_copied_for_the_servers(folder: Path) -> None:
+    installed = binaries.Binaries(folder / "wheel" / "pginstall" / "bin", folder / "redis-server")
+    installed.postgres.mkdir(mode=0o700, parents=True)
+    for program in (installed.postgres / "postgres", installed.redis):
+        program.write_text("#!/bin/sh\n")
+        program.chmod(0o700)
+
+    copied = accounts._copied(installed, folder)
+
+    for program in (copied.postgres / "postgres", copied.redis):
+        subprocess.run([program], check=True, **processes.Identity(accounts.SERVER_UID).popen_arguments())
+
+
+@is_root
+@pytest.mark.usefixtures("any_umask")
 def test_root_uses_a_folder_elsewhere_where_nothing_else_is_allowed(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
