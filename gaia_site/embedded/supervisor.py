@@ -182,7 +182,7 @@ class Supervisor:
                         raise PartFailed(f"{child.part.name} ended with code {child.process.returncode}.")
                 if self.must_stop:
                     raise Stopped
-                if time.monotonic() > deadline:
+                if waiting and time.monotonic() > deadline:
                     raise PartFailed(f"{waiting[0].part.name} did not end within {timeout_s:.0f} s.")
         finally:
             for child in waiting:

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -136,6 +137,26 @@ def test_a_part_that_fails_at_the_start_says_its_code(supervisor: Supervisor) ->
 def test_a_part_that_never_ends_is_not_waited_for_for_ever(supervisor: Supervisor) -> None:
     with pytest.raises(PartFailed, match="did not end within 0 s"):
         supervisor.run_to_end(shell("migrate", "exec sleep 600"), timeout_s=0.1)
+
+
+def test_a_part_that_ended_while_the_supervisor_was_suspended_is_not_late(
+    supervisor: Supervisor, log: Lines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def until_it_has_ended(_wait_s: float) -> None:
+        os.waitid(os.P_PID, spawned[0].pid, os.WEXITED | os.WNOWAIT)
+
+    def spawn(*args: Any, **kwargs: Any) -> subprocess.Popen[bytes]:
+        spawned.append(real_spawn(*args, **kwargs))
+        return spawned[0]
+
+    spawned: list[subprocess.Popen[bytes]] = []
+    real_spawn = processes.spawn
+    monkeypatch.setattr(processes, "spawn", spawn)
+    monkeypatch.setattr(supervisor, "step", until_it_has_ended)
+
+    supervisor.run_to_end(shell("migrate", "echo done"), timeout_s=0)
+
+    assert log.of("migrate") == ["done"]
 
 
 def test_asked_to_stop_it_leaves_the_start_and_ends_what_it_was_doing(supervisor: Supervisor) -> None:
