@@ -171,7 +171,8 @@ class System:
         if account.folder != self._data.path:
             self._console.write(
                 "up",
-                f"the servers' data is in {account.folder}: they cannot run as root, and no other user can reach GAIA_DATA_DIR",
+                f"the servers' data is in {account.folder}: they cannot run as root, "
+                "and no other user can reach both GAIA_DATA_DIR and their binaries",
             )
         sockets = socket_folder(account)
         if not database_url:
