@@ -162,7 +162,8 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
         student.has_own_reason = not observation.correct if kind == ANSWER else kind == COMPLETION
     _mark(student, observation)
     listeners = audience.in_turn
-    # It must not start an idle timer: the silence that follows it is already accounted for.
+    # A trailing count, or activity from before the student moved elsewhere, must not start an absence timer:
+    # the silence after it is already explained.
     if is_trailing or at_ms < student.elsewhere_ms:
         listeners = tuple(each for each in listeners if each.name not in ABSENCE_STARTS)
     signals = _run_detectors(student, listeners, observation)

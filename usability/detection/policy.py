@@ -176,5 +176,5 @@ def _converted(
         return None
 
 
-# Only the reference engine's thresholds, for comparison. Its alerts are listed but never interrupt.
+# Only the reference engine's thresholds, for comparison. It records events but raises no alerts.
 REFERENCE = only("reference", "reference")

@@ -102,7 +102,10 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def record(self) -> Record:
-        """The mutable record, decoded on first access. Unpacking and repacking it costs four observations."""
+        """The mutable record, decoded on first access.
+
+        Unpacking and repacking it takes as long as folding four observations.
+        """
         if isinstance(self.kept_record, bytes):
             self.kept_record = _RECORD.decode(decompressed(self.kept_record, beside=PHRASES))
         return self.kept_record

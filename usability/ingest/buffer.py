@@ -7,7 +7,8 @@ queue is bounded in bytes, and every wait has a timeout.
 How failures reach the waiting requests:
 - If the database refuses a group, each batch is retried alone, so that only the bad request fails.
 - If the database is down or does not answer in time, they get `Unavailable`. Nothing was stored, unless the
-  connection broke during the commit itself. A batch with an id is always safe to send again.
+  connection broke or the time ran out while the batch was being committed. A batch with an id is always safe
+  to send again.
 
 Batch ids are inserted in the same transaction as their rows, so a batch with an id is stored exactly once.
 """

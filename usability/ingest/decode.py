@@ -288,9 +288,9 @@ def _with_envelope(batch: _Batch, batch_id: str | None, sent_at: dt.datetime | N
 def _lenient(body: bytes) -> tuple[Any, bool]:
     """Parse `body` with Python's json module. Return the document and whether it was truncated.
 
-    Unlike msgspec, json accepts NaN, lone surrogates, NUL and huge numbers, so these reject only the metric
-    that contains them, not the whole batch. For the same reason, values nested too deeply to parse are
-    replaced by null.
+    Unlike msgspec, json accepts NaN, lone surrogates and huge numbers, so these reject only the metric that
+    contains them, not the whole batch. For the same reason, values nested too deeply to parse are replaced by
+    null.
     """
     _check_value_count(body)
     text = body.decode("utf-8-sig", "surrogateescape")  # .NET clients send a byte order mark

@@ -48,9 +48,9 @@ TAKE_TIMEOUT_S = 15.0
 # Bodies up to this size, such as one student's, are decoded without waiting for a turn. While threads render
 # pages, the event loop runs fewer iterations per second than a school sends requests.
 SHORT_BYTES = 16 * 1024
-# A larger body from a browser is a backlog: more than a page collects in two seconds, though less than a full
-# gaia.js batch. After a network outage the whole school sends its backlog at once, so backlogs have their own
-# queue. They wait in it for at most half of gaia.js's request timeout.
+# A larger body from a browser is a backlog. The threshold lies between what a page collects in two seconds
+# and a full gaia.js batch. After a network outage the whole school sends its backlog at once, so backlogs
+# have their own queue. They wait in it for at most half of gaia.js's request timeout.
 BACKLOG_BYTES = 6 * 1024
 BACKLOG_WAIT_S = 10.0
 # Maximum age of the cached custom metric types and of the cached roster.
@@ -379,7 +379,11 @@ class Call:
     body_digest: bytes
 
     def fingerprint(self, *, is_duplicate: bool) -> bytes:
-        """Return the body's digest plus `is_duplicate`, the only part of a response that can vary."""
+        """Return the body's digest plus `is_duplicate`.
+
+        Nothing else of the response is stored: a replay gets `accepted` and `rejected` by validating the body
+        again.
+        """
         return self.body_digest + bytes([is_duplicate])
 
 
@@ -451,7 +455,7 @@ def calls_for_help(asking: list[tuple[str, str]], batch_key: BatchKey | None = N
             own = HelpRequest.objects.filter(id__gte=first, id__lt=uuid.UUID(int=first.int + BATCH_LIMIT))
             return [str(key) for key in own.order_by("id").values_list("id", flat=True)]
     newest = {}
-    # One query per student: a button that fires in a loop can fill a whole batch.
+    # Query once per student, not per request: a button that fires in a loop can fill a whole batch.
     for student_id, app_name in set(asking):
         known = HelpRequest.objects.filter(student_id=student_id, app_name=app_name)
         newest[student_id, app_name] = (
