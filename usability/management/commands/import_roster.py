@@ -40,7 +40,7 @@ class Command(BaseCommand):
             raise CommandError(_refusal(path, error)) from error
         except IntegrityError as error:
             raise CommandError(
-                f"{path}: the roster was changed during the import. Nothing was changed; import it again."
+                f"{path}: somebody else changed the roster during the import. Nothing was imported; try again."
             ) from error
         if options["json"]:
             self.stdout.write(json.dumps(_as_json(plan, is_dry_run=is_dry_run)))
