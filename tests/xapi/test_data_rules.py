@@ -141,6 +141,21 @@ def test_what_may_change_leaves_a_statement_the_same(changed: dict[str, Any]) ->
     assert sameness.digest(DEEP | changed) == sameness.digest(DEEP)
 
 
+def test_context_agents_and_groups_are_compared_as_other_actors_are() -> None:
+    def digest(agent: dict[str, str], members: list[dict[str, str]]) -> bytes:
+        group = {"objectType": "Group", "member": members}
+        context = {
+            "contextAgents": [{"objectType": "contextAgent", "agent": agent}],
+            "contextGroups": [{"objectType": "contextGroup", "group": group}],
+        }
+        return sameness.digest(statement(context=context))
+
+    one, other = {"mbox": "mailto:a@b.c"}, {"mbox": "mailto:d@e.f"}
+
+    assert digest(one, [one, other]) == digest(one | {"objectType": "Agent"}, [other, one])
+    assert digest(one, [one, other]) not in (digest(other, [one, other]), digest(one, [one]))
+
+
 @pytest.mark.parametrize("part", ["actor", "verb", "object", "result", "context"])
 def test_what_is_said_makes_a_statement_another(part: str) -> None:
     others = {

@@ -85,6 +85,24 @@ def test_another_timestamp_makes_another_statement_and_none_does_not(store: Stor
     assert store("POST", "statements", sent).status_code == 200
 
 
+@pytest.mark.parametrize("has_older_digest", [False, True])
+def test_the_case_of_a_uuid_in_the_context_makes_no_other_statement(
+    store: Store, has_older_digest: bool
+) -> None:
+    statement_id, named = new_id(), "ec531277-b57b-4c15-8d91-d292c5b2b8f7"
+
+    def naming(text: str) -> dict[str, Any]:
+        return statement(context={"registration": text, "statement": ref(text)}) | {"id": statement_id}
+
+    store.put(naming(named.upper()))
+    if has_older_digest:
+        XapiStatement.objects.update(digest=bytes(32))
+
+    answers = [store("POST", "statements", naming(text)) for text in (named.upper(), named, new_id())]
+
+    assert [answer.status_code for answer in answers] == [200, 200, 409]
+
+
 def test_of_a_batch_all_are_stored_or_none_and_every_wrong_one_is_named(store: Store) -> None:
     batch = [statement(), statement(verb={"id": "no iri"}), statement(), statement(actor={"name": "x"})]
 

@@ -5,6 +5,7 @@ The canonical form ignores:
 - what the store sets itself (id, stored, authority, version);
 - what may differ without making it another statement (activity definitions, verb displays);
 - the order of unordered lists (members, context activities);
+- the case of UUIDs;
 - the part of a duration beyond hundredths of a second.
 
 The timestamp is compared separately, because the store sets it if the client omits it. See xAPI 1.0.3, part
@@ -78,4 +79,11 @@ def _context(found: dict[str, Any]) -> dict[str, Any]:
     for name in ("instructor", "team"):
         if name in form:
             form[name] = _actor(form[name])
+    for name, inner in (("contextAgents", "agent"), ("contextGroups", "group")):
+        if name in form:
+            form[name] = [one | {inner: _actor(one[inner])} for one in form[name]]
+    if "registration" in form:
+        form["registration"] = form["registration"].lower()
+    if "statement" in form:
+        form["statement"] = _object(form["statement"])
     return form

@@ -25,6 +25,7 @@ from usability.ingest.adapters.ids import kept_under
 from usability.xapi import sameness, values
 from usability.xapi.activities import join
 from usability.xapi.actors import pseudonym_of
+from usability.xapi.models import XapiStatement
 from usability.xapi.query import PAGE_BYTES
 from usability.xapi.references import Role, activities_in, key, keys_of
 from usability.xapi.shapes import arranged
@@ -261,9 +262,15 @@ def _known(arrivals: Sequence[Arrival], ids: set[uuid.UUID], app_name: str) -> s
     for statement_id, digest, given in rows:
         place, one = arrived[statement_id]
         is_other_time = one.given is not None and given is not None and one.given != given
-        if bytes(digest) != one.digest or is_other_time:
+        if is_other_time or (bytes(digest) != one.digest and not _matches_stored_body(one, app_name)):
             raise Conflict(place)
     return {row[0] for row in rows}
+
+
+def _matches_stored_body(one: Arrival, app_name: str) -> bool:
+    """Compare `one` with the body stored under its id, whose digest may be of an older canonical form."""
+    stored = XapiStatement.objects.filter(app_name=app_name, statement_id=one.id)
+    return any(sameness.digest(body) == one.digest for body in stored.values_list("body", flat=True))
 
 
 def _pass_on_keys(new: Sequence[Arrival], app_name: str) -> None:
