@@ -431,7 +431,7 @@ def test_who_makes_a_draft_active_is_told_of_a_change_made_meanwhile(operator, c
         follow=True,
     )
 
-    assert ("That version is retired now" in page.text) is (states[0] == "draft")
+    assert ("The linked version is retired now" in page.text) is (states[0] == "draft")
 
 
 def test_a_new_version_begins_from_another(operator, classroom, alice):

@@ -177,7 +177,7 @@ class DetectorProfileAdmin(Window):
             ("Who made it", {"fields": [("created_by", "created_at")]}),
             ("Alert budget and quiet hours", {"fields": ["budget", "quiet"]}),
             ("What differs from the defaults", {"fields": ["differences"]}),
-            ("In shadow, the last 14 days", {"fields": ["shadow"]}),
+            (f"In shadow, the latest {SHADOW_DAYS} days with counts", {"fields": ["shadow"]}),
             ("As stored", {"fields": ["parameters"], "classes": ["collapse"]}),
         ]
 
@@ -272,7 +272,7 @@ class DetectorProfileAdmin(Window):
                 continue
             messages.success(request, f"{moved}: {moved.get_state_display()}.")
             if moved.is_active and newer not in (None, moved):
-                words = "{} after version {} was written. That version is retired now, so its changes no longer apply."
+                words = "{} after version {} was written. The linked version is retired now, so its changes no longer apply."
                 messages.warning(request, format_html(words, _made_active(newer), moved.version))
 
     # ------------------------------------------------------------ displayed fields

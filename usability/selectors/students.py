@@ -145,7 +145,7 @@ def student_buckets(
     """
     student = access.get_student(who, student_id)
     if bucket_s < 1:
-        raise Invalid("bucket_s", f"at least 1, not {bucket_s}", place="query")
+        raise Invalid("bucket_s", f"must be at least 1, not {bucket_s}", place="query")
     if (until - since).total_seconds() / bucket_s > BUCKETS_LIMIT:
         raise Invalid(
             "bucket_s",

@@ -120,11 +120,11 @@ def _split_events(
 def _time_rejection(at: dt.datetime, received_at: dt.datetime) -> LeftOut | None:
     """Return the rejection for a rating whose time is outside the bounds for metrics, else None."""
     if at < received_at - TIMESTAMP_BEFORE_RECEIPT:
-        return LeftOut(
-            "too_old", f"eventTime is more than {TIMESTAMP_BEFORE_RECEIPT.days} days before receipt"
-        )
+        return LeftOut("too_old", f"eventTime is more than {TIMESTAMP_BEFORE_RECEIPT.days} days in the past")
     if at > received_at + TIMESTAMP_AFTER_RECEIPT:
-        return LeftOut("too_new", "eventTime is in the future")
+        return LeftOut(
+            "too_new", f"eventTime is more than {TIMESTAMP_AFTER_RECEIPT.seconds // 60} minutes in the future"
+        )
     return None
 
 

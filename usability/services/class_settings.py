@@ -207,7 +207,7 @@ def set_seats(classroom_id: Any, *, who: Any, seats: Mapping[str, str]) -> dict[
     classroom = get_classroom(who, classroom_id)
     for student_id, place in seats.items():
         if place and not re.match(SEAT_PATTERN, place):
-            raise Invalid(student_id, f"a column letter and a row number such as C2, not {place!r}")
+            raise Invalid(student_id, f"must be a column letter and a row number such as C2, not {place!r}")
     with transaction.atomic():
         seq = take_seq(classroom.pk)
         rows = {row.student_id: row for row in Enrollment.objects.current().filter(classroom=classroom)}
