@@ -2,7 +2,7 @@
 
 A "place" is a student's enrollment in a class. The rules are:
 
-- A row without a sourcedId was created by hand. The import never ends such a class or place, but it adopts a
+- A stored row without a sourcedId was created by hand. The import never ends such a class or place, but it adopts a
   student or a place that the roster also lists.
 - A bulk file is authoritative for the schools it names. Classes that it omits are archived, places that it
   omits end, and each class it lists is taught only by the teachers it lists. A delta changes only what it

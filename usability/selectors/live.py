@@ -128,7 +128,7 @@ def condition_of(
 ) -> tuple[str, dt.datetime | None, str]:
     """Return a student's most urgent condition as (state, since, description).
 
-    The state is any state of a `Seat` except "empty".
+    The state is any state of a `Seat` except "empty". Snoozed signals are ignored.
     """
     waking = [one for one in signals if not _is_snoozed(one, now)]
     for state, holds in _CONDITIONS if waking else ():

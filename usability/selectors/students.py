@@ -177,7 +177,8 @@ def episodes_of(
 ) -> list[Episode]:
     """Return the student's episodes that overlap the time range, oldest first.
 
-    If there are more than `ROWS_LIMIT`, the newest are kept.
+    Episodes that began more than a day before `since` are left out. If there are more than `ROWS_LIMIT`, the
+    newest are kept.
     """
     events = access.visible_events(who).filter(
         student_id=student_id, detected_at__lt=until, detected_at__gte=since - dt.timedelta(days=1)

@@ -1,4 +1,4 @@
-"""The write operations of the usability half. The only other writers are ingest and the detection worker.
+"""The write operations behind the usability half's API, portal and admin.
 
 Conventions shared by the services:
 

@@ -345,8 +345,8 @@ def expire_alerts(*, now: dt.datetime | None = None, limit: int = 500) -> int:
     """Expire up to `limit` stale alerts and return how many were closed.
 
     An alert is stale if its episode is over and it has not changed for an hour; a `recovered` alert is stale
-    after ten minutes. An open episode that has not been updated for three hours, because detection lost its
-    state, is first ended at the time of its last update.
+    after ten minutes. A snoozed alert is never stale. An open episode that has not been updated for three
+    hours, because detection lost its state, is first ended at the time of its last update.
     """
     now = now or timezone.now()
     _end_lost_episodes(now)

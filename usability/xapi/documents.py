@@ -114,7 +114,8 @@ def _name(owner: Owner, document_id: str) -> tuple[object, ...]:
 def ids(owner: Owner, since: dt.datetime | None) -> tuple[list[str], dt.datetime | None]:
     """Return the ids of the owner's documents changed after `since`, and the time of the latest change.
 
-    An owner without a registration matches documents with any registration.
+    Only the `LIST_LIMIT` most recently changed documents are listed. An owner without a registration matches
+    documents with any registration.
     """
     found = XapiDocument.objects.filter(**_of(owner))
     if owner.registration is not None:

@@ -365,7 +365,7 @@ def delete_older_than(moment: dt.datetime, *, most: int = 10_000) -> int:
     """
     return (
         _delete_statements("stored < %s", moment, most)
-        # Attachments that no statement uses any more.
+        # Attachments normally go with their last statement. This catches any that were left behind.
         + _delete_old("xapi_attachment", "used_at", moment, most)
         + _delete_old("xapi_document", "updated_at", moment, most)
     )
