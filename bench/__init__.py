@@ -1,1 +1,1 @@
-"""Benchmarks: each module prints one JSON line a figure, `{"bench", "figure", "value", "unit", "runs"}`."""
+"""Benchmarks. Each prints one JSON line per figure: `{"bench", "figure", "value", "unit", "runs"}`."""

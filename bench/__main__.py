@@ -1,7 +1,8 @@
-"""`make bench`: the machine described, then every benchmark, one after another, each in a process of its own.
+"""The runner behind `make bench`: describes the hardware, then runs each benchmark in its own process.
 
-Those that take longest run at a part of their size, unless they are named or everything is asked for in `--full`.
-Run: python -m bench [--full] [NAME …]   (all of them without a name)
+The slowest benchmarks run at a reduced size unless they are named on the command line or `--full` is given.
+
+Run: python -m bench [--full] [NAME …]   (all benchmarks if no name is given)
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ SHORTER = {
 
 
 def machine() -> dict[str, object]:
-    """What the figures were measured on."""
+    """Describe the hardware and software on which the figures are measured."""
     described = Path("/proc/cpuinfo").read_text() if Path("/proc/cpuinfo").exists() else ""
     model = next(
         (line.partition(":")[2].strip() for line in described.splitlines() if "model name" in line), "unknown"
@@ -82,7 +83,7 @@ def main(arguments: list[str]) -> int:
 
 
 def passes(name: str, options: Sequence[str]) -> bool:
-    """Run one benchmark; what it prints goes straight through, and then how long it took."""
+    """Run one benchmark, passing its output through, print its duration and return whether it succeeded."""
     command = [sys.executable, "-m", f"bench.{name}", *options]
     began_s = time.monotonic()
     try:

@@ -1,9 +1,13 @@
-"""The real Claude Code, Codex and Gemini CLI against a running system, as docs/assistants.md tells their users.
+"""End-to-end checks of the real Claude Code, Codex and Gemini CLI, set up as in docs/assistants.md.
 
-Their model is a script, their home is thrown away, and they get nothing of this environment but PATH: no account is
-needed or used. ASSISTANTS or the first argument names a folder in which `npm install @anthropic-ai/claude-code
-@openai/codex @google/gemini-cli` has run. Without one there is nothing to run. Ends with 1 where a check fails, and
-tells which on standard error. Run: python -m bench.assistants PATH
+Each assistant talks to a running system and to a scripted model. It gets a temporary home directory and
+inherits only PATH from the environment, so no account is needed or used.
+
+PATH (or the variable ASSISTANTS) is a folder in which `npm install @anthropic-ai/claude-code @openai/codex
+@google/gemini-cli` has been run. Without it the benchmark is skipped. Failed checks are listed on standard
+error and make the exit status 1.
+
+Run: python -m bench.assistants PATH
 """
 
 from __future__ import annotations
@@ -39,10 +43,10 @@ AGENT = f"python3 {CLIENT}"
 class Assistant:
     name: str
     unattended: str
-    """What starts it for one prompt, with leave to use GAIA's tools and a shell."""
+    """The command line that runs one prompt, with permission to use GAIA's tools and a shell."""
     tool_prefix: str
     shell: tuple[str, str]
-    """Its tool for commands, and the argument of that."""
+    """The name of the assistant's shell tool, and of the argument that takes the command."""
     hooks_file: str | None
 
 
@@ -77,12 +81,13 @@ GEMINI_SETTINGS = {
     "security": {"auth": {"selectedType": "gemini-api-key"}, "folderTrust": {"enabled": False}},
     "privacy": {"usageStatisticsEnabled": False},
     "general": {"enableAutoUpdate": False, "enableAutoUpdateNotification": False},
-    "model": {"name": "gemini-2.5-pro"},  # else it asks one model which other to ask
+    # Without a fixed model, Gemini CLI first asks a routing model which one to use.
+    "model": {"name": "gemini-2.5-pro"},
 }
 
 
 class Trial:
-    """One assistant in a new home and project, and one task for it."""
+    """One assistant with a fresh home directory and project, and one queued task."""
 
     def __init__(self, assistant: Assistant, programs: Path, facts: dict[str, Any], folder: Path) -> None:
         self.assistant, self.project, self._home = assistant, folder / "project", folder / "home"
@@ -105,7 +110,7 @@ class Trial:
         (self._home / ".gemini/settings.json").write_text(json.dumps(GEMINI_SETTINGS))
 
     def run(self, lines: str, script: Script) -> None:
-        """Run lines of a shell in the project, while the model follows the script."""
+        """Run the shell commands `lines` in the project while the model follows `script`."""
         with scripted_model(script) as model:
             settings = CODEX_SETTINGS.format(model=model, project=self.project)
             (self._home / ".codex/config.toml").write_text(settings)
@@ -122,7 +127,7 @@ class Trial:
         assert done.returncode == 0, done.stdout + done.stderr
 
     def work(self, script: Script) -> None:
-        """Let a worker give the task to the assistant."""
+        """Run the agent client as a worker that hands the task to the assistant."""
         options = f"--name {self.kind} --task-type {self.kind} --max-tasks 1"
         self.run(f"{AGENT} run {options} -- {self.assistant.unattended}", script)
 
@@ -182,7 +187,7 @@ def a_cancel_ends_its_commands(trial: Trial) -> None:
         return work in subprocess.check_output(["ps", "-A", "-ww", "-o", "args"], text=True)
 
     def script() -> Script:
-        while True:  # Codex asks again while a command still runs
+        while True:  # Codex calls the model again while a command is still running
             yield trial.shell(f"python3 -c 'import time; {work}'")
 
     with ThreadPoolExecutor() as beside:

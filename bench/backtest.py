@@ -1,7 +1,8 @@
-"""A back-test of a million stored metrics: how long it takes, with two processes.
+"""Duration of a back-test over a million stored metrics, using two processes.
 
-Simulated lessons of ten classes are copied into a database of their own with the days they need; then the command
-of production is timed, from its start to its answer. Goal: under 30 s on 2 cores.
+Simulated lessons of ten classes are imported into a fresh database, along with the daily partitions they
+need. Then the real `manage.py backtest` is timed from start to finish. Goal: under 30 s on 2 cores.
+
 Run: python -m bench.backtest [--metrics 1000000] [--runs 3]
 """
 
@@ -30,7 +31,7 @@ LESSON_EVERY = timedelta(hours=3)
 def lessons(
     pupils: list[str], start: datetime, count: int, seed: int
 ) -> Iterator[tuple[int, dict[str, object]]]:
-    """About `count` metrics of one class, lesson after lesson, as (unix ms, metric)."""
+    """Yield `count` metrics from consecutive lessons of one class, as (Unix time in ms, metric)."""
     from usability.simulator import KINDS, LESSON_S, ClassSimulator  # noqa: PLC0415
 
     made = 0
@@ -47,7 +48,11 @@ def lessons(
 
 
 def fill(metrics: int) -> None:
-    """In a process of its own, whose settings are those of the system that runs: imports follow its set-up."""
+    """Create the classes and import about `metrics` simulated metrics.
+
+    This runs in a subprocess that has the settings of the running system. Models can only be imported after
+    `django.setup()`.
+    """
     import django  # noqa: PLC0415
 
     django.setup()
@@ -68,7 +73,7 @@ def fill(metrics: int) -> None:
 
 
 def used_s() -> float:
-    """Processor time of the commands that have ended, with their own children."""
+    """Return the CPU seconds used by finished subprocesses and their children."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime
 

@@ -1,17 +1,23 @@
-"""Forty classes at work at once: from the receipt of a help request to the socket of that class's teacher.
+"""Latency from a help request to the teacher's WebSocket, with forty classes working at once.
 
-1,200 pupils of the simulated class live three seconds in one, so that each sends three times what was measured in
-classrooms; each app sends its batch every five seconds, one detection worker reads all of it, and every class has a
-teacher's socket open. Once a second a pupil who has not asked before asks for help; the clock runs from before the request
-is sent until the message about that pupil has arrived. Goal: p99 under 2 s for ten minutes.
+1,200 simulated students run at triple speed, so each sends three times the rate measured in real classrooms.
+Each app sends a batch every five seconds, one detection worker reads everything, and every class has a
+teacher's socket open. Once a second, a student who has not asked before requests help. Latency runs from just
+before that request is sent until the message about the student arrives. Goal: p99 under 2 s for ten minutes.
 
-With --pages all are in browsers. Each pupil has a session token and a connection and does what gaia.js does: sends every two
-seconds, and asks how a request for help stands, here for a minute. The teachers are signed in, and ask for their picture as
-static/portal/live.js does. The message then has the card that the page shows; a second clock runs until a whole picture, with
-seats and counts, has arrived that is as new.
-With --in-use pupils have six classes, teachers begin lessons, and profiles are stored (`bench.school`).
-With --all-wrong the app takes no answer for right in so many classes.
-With --returning so many classes have had no network until the run begins, and first send what they kept in five minutes.
+With --pages, everyone behaves like a browser. Each student has a session token and a connection and, like
+gaia.js, sends every two seconds and polls the status of a help request (here for a minute). Teachers are
+signed in and refresh the class view (the "picture") as static/portal/live.js does. The socket message then
+includes the rendered alert card, and a second latency runs until a full picture, with seats and counts,
+arrives that is at least as recent as the card.
+
+With --in-use, students belong to six classes, teachers have begun lessons, and detector profiles are stored
+(see `bench.school`).
+
+With --all-wrong N, the app marks every answer wrong in N classes.
+
+With --returning N, N classes were offline until the run begins and first send a five-minute backlog.
+
 Run: python -m bench.city [--seconds 600] [--pages] [--in-use] [--all-wrong 0] [--returning 0]
 """
 
@@ -51,12 +57,12 @@ APP = "simulated-maths"
 TIMEOUT = aiohttp.ClientTimeout(total=30)
 LATEST_S = 30.0
 WAITS_FOR_HELP_S = 60.0
-# As in gaia.js.
+# These mirror gaia.js.
 SDK_BATCH_EVERY_S = 2.0
 SDK_BATCH_ROWS = 50
 SDK_VERSION = "1.1.0"
 SDK_RETRY_S = (2.0, 4.0)
-# As in static/portal/live.js.
+# These mirror static/portal/live.js.
 GATHER_S = 0.02
 HINT_S = 1.0
 POLL_S = 5.0
@@ -68,14 +74,14 @@ Metric = dict[str, Any]
 
 
 class Stopwatch:
-    """From each pupil's request for help until it is told of."""
+    """A timer per student, from the help request until the teacher is notified."""
 
     def __init__(self) -> None:
         self._running: dict[str, tuple[float, asyncio.Future[None]]] = {}
         self.took: dict[str, float] = {}
 
     def start(self, student_id: str) -> asyncio.Future[None]:
-        """Done when it is stopped."""
+        """Start the student's timer and return a future that completes when it is stopped."""
         stopped = asyncio.get_running_loop().create_future()
         self._running[student_id] = time.perf_counter(), stopped
         return stopped
@@ -88,12 +94,13 @@ class Stopwatch:
 
 
 class Page:
-    """What a teacher's browser has heard since it last asked for the picture."""
+    """The refresh schedule of a teacher's live page, driven by the socket messages it receives."""
 
     def __init__(self, classroom_id: str) -> None:
         self.classroom_id = classroom_id
         self.is_open = asyncio.Event()
-        self.hands: dict[str, int] = {}  # pupils who ask and are not shown yet, with the cursor of that
+        # Students whose help request is not in a picture yet, each with the cursor of the alert.
+        self.hands: dict[str, int] = {}
         self._has_alert = asyncio.Event()
         self._due_s = self._asked_s = self.drawn_s = 0.0
 
@@ -108,7 +115,7 @@ class Page:
         self._due_s = self._asked_s + POLL_S
 
     async def next_asking(self) -> dict[str, str]:
-        """Wait until it asks; the headers with which it does."""
+        """Wait until the page would request the next picture, and return the headers for that request."""
         while time.monotonic() < self._due_s and not self._has_alert.is_set():
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._has_alert.wait(), 1.0)
@@ -121,7 +128,7 @@ class Page:
 
 
 class City:
-    """The apps of all classes, and the pages of their teachers."""
+    """The students' apps and the teachers' pages of all classes."""
 
     def __init__(
         self, http: aiohttp.ClientSession, demo: dict[str, Any], classes: dict[str, list[str]]
@@ -130,19 +137,20 @@ class City:
         self._url = demo["url"]
         self._metrics_key = demo["keys"]["metrics"]
         self._tokens: dict[str, str] = {}
-        self._idle: dict[str, list[Connection]] = {}  # by key or token
+        self._idle: dict[str, list[Connection]] = {}  # by API key or session token
         self._teacher = {"Authorization": f"Bearer {demo['keys']['teacher']}"}
         self._classes = classes
         self._has_pages = False
         self.all_wrong = self.returning = 0
-        self._kept: dict[int, list[Metric]] = {}  # by the number of a class that returns
-        self._have_asked: set[str] = set()  # for help; simulated pupils also do so by themselves
+        self._kept: dict[int, list[Metric]] = {}  # offline backlog, by class number
+        # Students who have requested help, including those the simulator made ask.
+        self._have_asked: set[str] = set()
         self.caught_up_s = 0.0
         self.on_socket, self.in_picture = Stopwatch(), Stopwatch()
         self.stored = self.pictures = self.put_off = 0
 
     async def sign_in(self, login: dict[str, str]) -> None:
-        """From now on teachers and pupils have browsers instead of keys."""
+        """Switch from API keys to browser credentials: a teacher's cookie and students' session tokens."""
         url = f"{self._url}/sign-in/"
         async with self._http.get(url) as form:
             token = form.cookies["csrftoken"].value
@@ -162,7 +170,7 @@ class City:
         self._has_pages = True
 
     def lessons(self) -> list[ClassSimulator]:
-        """Of each class, well under way."""
+        """Return a simulator for each class, already `ALREADY_AT_WORK_S` into its lesson."""
         start_ms = round((time.time() - ALREADY_AT_WORK_S) * 1000)
         lessons = [
             ClassSimulator(pupils, seed=number, start_ms=start_ms, app_name=APP, speed=SPEED)
@@ -171,12 +179,14 @@ class City:
         self._kept = {
             n: one.until(round(time.time() * 1000)) for n, one in enumerate(lessons[: self.returning])
         }
-        for lesson in lessons * 2:  # what was sent before we came, and while we made that up
+        # Discard the metrics from before the run. The second pass discards those that fell due during the
+        # first.
+        for lesson in lessons * 2:
             lesson.until(round(time.time() * 1000))
         return lessons
 
     async def send(self, metrics: list[Metric]) -> bytes:
-        """One batch, with an id as those of the SDK have; the answer."""
+        """Post one batch, with a batch id as the SDK would, and return the response body."""
         secret = self._tokens.get(metrics[0]["student_id"], self._metrics_key)
         self._have_asked.update(one["student_id"] for one in metrics if one["metric_type"] == "help_request")
         idle = self._idle.setdefault(secret, [])
@@ -195,12 +205,15 @@ class City:
         return answer
 
     async def send_in_turn(self, metrics: list[Metric]) -> None:
-        """All of one pupil, in as many batches as it takes."""
+        """Post one student's metrics sequentially, in batches of the SDK's size."""
         for begin in range(0, len(metrics), SDK_BATCH_ROWS):
             await self.send(metrics[begin : begin + SDK_BATCH_ROWS])
 
     async def class_at_work(self, number: int, lesson: ClassSimulator, ends: float) -> None:
-        """Each pupil's app sends for itself, spread over the seconds; no two classes begin theirs together."""
+        """Send one class's metrics until `ends`, each student separately at a random point of the interval.
+
+        Classes start staggered, so that their intervals do not line up.
+        """
         every_s = SDK_BATCH_EVERY_S if self._has_pages else BATCH_EVERY_S
         await asyncio.sleep(number * BATCH_EVERY_S / CLASSES)
         began = time.monotonic()
@@ -215,7 +228,7 @@ class City:
             await asyncio.sleep(began + every_s - time.monotonic())
 
     async def watch(self, page: Page) -> None:
-        """A teacher's socket, until it is cancelled."""
+        """Read a teacher's socket until cancelled."""
         url = f"{self._url.replace('http', 'ws', 1)}/ws/classrooms/{page.classroom_id}/"
         asked = {"html": "1"} if self._has_pages else {}
         async with self._http.ws_connect(url, params=asked, headers=self._teacher) as socket:
@@ -229,7 +242,7 @@ class City:
         raise AssertionError(f"a socket was closed with {socket.close_code}")
 
     async def look(self, page: Page) -> None:
-        """A teacher's page, until it is cancelled."""
+        """Refresh a teacher's page until cancelled."""
         while True:
             url = f"{self._url}/classes/{page.classroom_id}/fragment/"
             headers = self._teacher | await page.next_asking()
@@ -245,14 +258,16 @@ class City:
                 self.in_picture.stop(student_id)
 
     async def ask_for_help(self, pupils: Iterable[str], ends: float) -> list[asyncio.Future[None]]:
-        """One pupil a second; what is done when their teachers have heard."""
+        """Request help for one student per second; return futures that complete as teachers are notified."""
         heard = list[asyncio.Future[None]]()
         waiting = []
         for student_id in pupils:
             if time.monotonic() >= ends:
                 break
             if student_id in self._have_asked:
-                continue  # the card is on the page already, and the clock would run until its words are renewed
+                # This student's card is already on the page, so the timer would run until the card's text is
+                # next refreshed.
+                continue
             heard.append(self.on_socket.start(student_id))
             if self._has_pages:
                 heard.append(self.in_picture.start(student_id))
@@ -271,7 +286,7 @@ class City:
         return heard
 
     async def wait_for_help(self, student_id: str, request_id: str, ends: float) -> None:
-        """Ask how it stands, less and less often."""
+        """Poll the status of a help request until `ends`, with exponential backoff."""
         url = f"{self._url}/api/v1/usability/help-requests/{request_id}"
         headers = {"Authorization": f"Bearer {self._tokens[student_id]}"}
         pause_s = 1.0
@@ -283,7 +298,7 @@ class City:
 
     @asynccontextmanager
     async def watched(self) -> AsyncIterator[None]:
-        """Every teacher's page is open within the block."""
+        """Keep every teacher's page open for the duration of the block."""
         async with asyncio.TaskGroup() as group:
             tasks = []
             for page in map(Page, self._classes):
@@ -296,7 +311,7 @@ class City:
                 task.cancel()
 
     async def run(self, lessons: list[ClassSimulator], seconds: float) -> None:
-        """All of it for so long. Every request for help must arrive."""
+        """Run all classes for `seconds`, and assert that every help request reaches its teacher."""
         everyone = [student_id for pupils in self._classes.values() for student_id in pupils]
         random.Random(1).shuffle(everyone)
         ends = time.monotonic() + seconds
@@ -330,7 +345,7 @@ async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace)
             await city.sign_in(demo["logins"]["teacher"])
         async with city.watched():
             lessons = await asyncio.to_thread(city.lessons)
-            spare_the_collector()  # its pauses here would be counted as the system's
+            spare_the_collector()  # The client's GC pauses would otherwise count as latency of the system.
             before = used_and_stolen_s(system)
             began, city.pictures = time.monotonic(), 0
             await city.run(lessons, seconds)

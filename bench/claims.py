@@ -1,9 +1,13 @@
-"""Claims and completions through HTTP, one task a request, from 8 and from 64 connections; one durable node.
+"""Claims and completions over HTTP, one task per request, from 8 and 64 connections to one durable node.
 
-Goals: 1,000/s each from 8 and p99 under 50 ms at 500/s; 2,000/s from 8 to 64. The client shares the machine with what it
-measures; load1 is the load average of its last minute, so that a busy machine shows. `cpu_ms` is the processor time
-of each kind of process for one call (the client's too), the median over the runs.
-With --keyed each call has an Idempotency-Key, as those of the agent client have.
+Goals: 1,000/s each from 8 connections, p99 under 50 ms at 500/s, and 2,000/s from 8 to 64 connections.
+
+The client shares the machine with the system under test, so `load1` (the one-minute load average) is reported
+to reveal a busy machine. `cpu_ms` is the CPU time per call of each kind of process, including the client, as
+the median over the runs.
+
+With --keyed, each call carries an Idempotency-Key, as the agent client's calls do.
+
 Run: python -m bench.claims [--keyed]
 """
 
@@ -34,7 +38,7 @@ PACED_S = 6
 
 
 class Agent:
-    """One connection with one session."""
+    """A simulated agent: one session on one connection."""
 
     def __init__(self, http: Connection, name: str) -> None:
         self.http, self.name = http, name
@@ -79,7 +83,7 @@ async def enqueue(agent: Agent, run: str, count: int) -> None:
 
 
 async def as_fast_as_they_can(agents: list[Agent], verb: str, times: int) -> float:
-    """Every agent in turn with itself; calls a second of all together."""
+    """Have all agents concurrently call `verb` `times` times in a row; return total calls per second."""
 
     async def work(agent: Agent) -> None:
         for _ in range(times):
@@ -91,7 +95,7 @@ async def as_fast_as_they_can(agents: list[Agent], verb: str, times: int) -> flo
 
 
 async def paced(agents: list[Agent], verb: str, rate: int, seconds: float) -> float:
-    """p99 in ms at `rate` calls a second, counted from the moment at which each call was due."""
+    """Return the p99 latency in ms at `rate` calls per second, measured from when each call was due."""
     late: list[float] = []
     started = time.perf_counter()
 
@@ -108,7 +112,7 @@ async def paced(agents: list[Agent], verb: str, rate: int, seconds: float) -> fl
 
 
 async def keep_alive(http: Connection, agents: list[Agent]) -> None:
-    """One heartbeat for all, as a host of several agents sends it."""
+    """Send the heartbeats of all agents in one periodic request, as a host of several agents does."""
     while True:
         beats = [{"session_name": agent.name, "lease_token": agent.lease_token} for agent in agents]
         status, answer = await http.post("/api/v1/heartbeats", msgspec.json.encode({"heartbeats": beats}))
@@ -117,7 +121,7 @@ async def keep_alive(http: Connection, agents: list[Agent]) -> None:
 
 
 class Processors:
-    """Processor seconds of each kind of process of the system, and of this client."""
+    """A meter of the CPU time used by each kind of process in the system, and by this client."""
 
     def __init__(self, system: Up) -> None:
         self._system = system

@@ -1,7 +1,9 @@
-"""Each command of an agent through HTTP, one a request; one durable node.
+"""Throughput of each agent command over HTTP, one command per request, against one durable node.
 
-Sessions register and send heartbeats, tasks go through their lives, and so do locks. Goal: 2,000/s from 8 to 64 connections.
-Failures are left out: a session that reports some in a row loses its tasks.
+Sessions register and send heartbeats, and tasks and locks go through their life cycles. Failing a task is not
+measured, because a session that reports several failures in a row loses its tasks. Goal: 2,000/s from 8 to 64
+connections.
+
 Run: python -m bench.commands [--keyed] [--connections 64] [--calls 2000] [--runs 3]
 """
 
@@ -26,7 +28,7 @@ OF_LOCKS = ("acquire_lock", "renew_lock", "release_lock")
 
 
 class Worker(Agent):
-    """An agent with all of its verbs."""
+    """An `Agent` with a method for every measured command."""
 
     def __init__(self, http: Connection, name: str) -> None:
         super().__init__(http, name)
@@ -82,7 +84,7 @@ async def measure(url: str, key: str, options: argparse.Namespace) -> None:
     await asyncio.gather(*(agent.register() for agent in agents))
     alive = asyncio.create_task(keep_alive(connections[-1], agents))
     rates = defaultdict(list)
-    # The other sessions come last: the end of their leases would fall into what is measured.
+    # The extra sessions register last. Otherwise their leases would expire during the other measurements.
     for verb in (*OF_TASKS, *OF_LOCKS, "heartbeat") * options.runs + ("register_another",) * options.runs:
         rates[verb].append(await as_fast_as_they_can(agents, verb, options.calls // many))
     alive.cancel()

@@ -1,4 +1,4 @@
-"""One kept connection that speaks as much HTTP as is needed: the client of a benchmark shall cost little."""
+"""A minimal keep-alive HTTP client, so that a benchmark spends little CPU on its own side."""
 
 from __future__ import annotations
 
@@ -10,14 +10,17 @@ from urllib.parse import urlsplit
 import httptools
 
 TIMEOUT_S = 60.0
-"""Twice the longest long poll."""
+"""Twice the duration of the longest long poll."""
 
 KEPT_S = 60.0
-"""An idle connection is left before the server ends it, which a request could meet."""
+"""Reconnect after this much idle time, so that a request cannot race with the server's keep-alive timeout."""
 
 
 class Connection:
-    """Posts JSON under one API key, one request at a time; `is_keyed`: each with an Idempotency-Key."""
+    """A connection that posts JSON with one API key, one request at a time.
+
+    With `is_keyed`, every request gets a random Idempotency-Key.
+    """
 
     def __init__(self, url: str, key: str, *, is_keyed: bool = False) -> None:
         self._is_keyed = is_keyed
@@ -38,9 +41,10 @@ class Connection:
         self._transport.close()
 
     async def post(self, path: str, body: bytes, *, key: str | None = None) -> tuple[int, bytes]:
-        """Status and body of the answer; `key` is an Idempotency-Key of the caller's choice.
+        """Return the status and body of the response. `key` is an explicit Idempotency-Key.
 
-        Raises ConnectionError where the connection ends before it, as it does after TIMEOUT_S.
+        Raises ConnectionError if the connection closes first. It is aborted after TIMEOUT_S without a
+        response.
         """
         if self._transport.is_closing() or time.monotonic() - self._used_s > KEPT_S:
             self.close()
@@ -58,7 +62,7 @@ class Connection:
 
 
 class _Answers(asyncio.Protocol):
-    """Gives `next` the status and the body of what arrives."""
+    """A response parser that resolves the future `next` with each response's status and body."""
 
     def __init__(self) -> None:
         self.next: asyncio.Future[tuple[int, bytes]] | None = None

@@ -1,10 +1,14 @@
-"""Detection on the simulated class: speed, size of state, alerts a class-hour, struggles found in time, ranking.
+"""Detection on simulated classes: speed, state size, alerts per class-hour, recall and ranking.
 
-Beside the defaults run the thresholds of the reference engine and the rules about clicks alone, on the same lessons;
-any word of theirs about the pupil in that time counts as found, and they are told a wrong answer as an error.
-The ranking by open episodes is compared with a ranking by idleness alone on pupils who struggle and keep working.
+The default profile is compared, on the same lessons, with two baselines: the reference engine's thresholds,
+and the click rules alone. The baselines receive wrong answers as errors, and any signal they raise about the
+student in time counts as finding the struggle.
 
-Prints one JSON line a figure; speeds are medians of the runs, with the lowest and the highest.
+Ranking by open episodes is compared with ranking by idleness alone, on students who struggle but keep
+working.
+
+Prints one JSON line per figure. Speeds are medians over the runs, with the minimum and maximum.
+
 Run: python bench/detection.py [--lessons 6] [--runs 3]
 """
 
@@ -47,14 +51,15 @@ from usability.simulator import KINDS, LESSON_S, ClassSimulator, Struggle
 START_MS = 1_760_000_000_000
 LESSON_MS = int(LESSON_S * 1000)
 PUPILS = [f"pupil-{index:02d}" for index in range(28)]
-DELAY_MS = 500  # from the event to its receipt
+DELAY_MS = 500  # from an event to its receipt
 FOUND_WITHIN_S = 60.0
-LOOK_MS = 10_000  # between two looks at the size of the class's state
-STEP_MS = 100  # between two steps of a worker
+LOOK_MS = 10_000  # interval between samples of the state's size
+STEP_MS = 100  # interval between a worker's steps
 ADDRESS = "learning.example.org/courses/mathematics/fractions/activities/exercises/"
 
-# When each kind of struggle has become one by its own rule, in seconds from its beginning, and the family that
-# should say so. "stuck" has three wrong answers after about 65 s, "wheel" its tenth try after about 150 s.
+# For each kind of struggle: the seconds from its start until it meets its own definition, and the signal
+# family that should report it. For example, "stuck" reaches three wrong answers after about 65 s, and "wheel"
+# its tenth attempt after about 150 s.
 ONSET_S: dict[str, tuple[float, SignalFamily]] = {
     "stuck": (65.0, SignalFamily.ACCURACY),
     "guessing": (45.0, SignalFamily.GUESSING),
@@ -69,13 +74,13 @@ ONSET_S: dict[str, tuple[float, SignalFamily]] = {
 ONLY_CLICKS = only("clicks", "rage_click", "dead_click", "error_click")
 PEERS = {"reference_thresholds": REFERENCE, "click_rules": ONLY_CLICKS}
 NO_LULL = from_dict({"episodes": {"lull_minimum": 10_000}})
-# Struggles in which the pupil goes on working: a ranking by idleness does not see them.
+# Struggles during which the student keeps working, so that a ranking by idleness misses them.
 QUIET = frozenset({"stuck", "guessing", "wheel", "corrections", "hints"})
-TOP = 5  # of a ranking, about what a teacher looks at
+TOP = 5  # roughly how many entries of a ranking a teacher looks at
 
 
 def lesson(seed: int, struggles: int) -> tuple[list[Observation], tuple[Struggle, ...]]:
-    """A lesson's observations; they begin after the pupils have looked for their seats."""
+    """Simulate a lesson, and return its observations and the injected struggles."""
     simulator = ClassSimulator(PUPILS, seed=seed, start_ms=START_MS, struggles=struggles)
     observations = []
     for index, metric in enumerate(simulator.until(START_MS + LESSON_MS)):
@@ -101,7 +106,10 @@ def judged(observations: list[Observation], profile: Profile = DEFAULT) -> list[
 
 
 def judged_by_peer(observations: list[Observation], profile: Profile) -> list[Decision]:
-    """The reference engine knows no answers: an app that was made for it would report the wrong ones as errors."""
+    """Judge a lesson with a baseline `profile`, presenting wrong answers as errors.
+
+    The reference engine has no notion of answers, so an app built for it would report wrong ones as errors.
+    """
     as_errors = [
         replace(each, metric_type="error", value=1.0)
         if each.metric_type == "answer" and not each.correct
@@ -118,7 +126,7 @@ def report(name: str, value: float, unit: str, **more: object) -> None:
 
 
 def by_step(observations: list[Observation], step_ms: int) -> list[tuple[int, list[Observation]]]:
-    """The moments at which something has been received, in order, each with what that was."""
+    """Group observations by the step that receives them, as (step time, observations) in time order."""
     received = defaultdict(list)
     for each in observations:
         received[math.ceil(each.received_ms / step_ms) * step_ms].append(each)
@@ -126,7 +134,10 @@ def by_step(observations: list[Observation], step_ms: int) -> list[tuple[int, li
 
 
 def speed(name: str, runs: int, *, step_ms: int | None = None) -> None:
-    """A lesson at once, or in steps: each of them unpacks and packs the desks it needs."""
+    """Report observations folded per CPU second, for a whole lesson at once or in steps of `step_ms`.
+
+    Every step has to unpack and repack the desks it touches.
+    """
     observations, _ = lesson(seed=1, struggles=len(KINDS))
     steps = by_step(observations, step_ms) if step_ms else [(START_MS + LESSON_MS, observations)]
     rates = []
@@ -147,7 +158,10 @@ def speed(name: str, runs: int, *, step_ms: int | None = None) -> None:
 
 
 def size_in_memory(whole: object) -> int:
-    """The bytes of all its objects, each once; without plans, which all classes share, and the insides of a library's objects."""
+    """Return the bytes used by `whole` and the objects it refers to, counting each object once.
+
+    Plans, which all classes share, and the internals of third-party objects are left out.
+    """
     sizes: dict[int, int] = {}
     left = [whole]
     while left:
@@ -167,9 +181,10 @@ def size_in_memory(whole: object) -> int:
 
 
 def as_stored(observations: list[Observation], name_chars: int | None) -> list[Observation]:
-    """With ids as ingest makes them, a receipt and chance: the state is compressed, and counting up would flatter it.
+    """Return the observations with realistic ids: receipt time plus random bits, as ingest makes them.
 
-    With `name_chars` items and skills are addresses of that length which end with a UUID, as those of xAPI do.
+    The state is compressed, so sequential ids would make it look smaller than it is. With `name_chars`, items
+    and skills become URLs of that length that end in a UUID, as in xAPI.
     """
     chance = random.Random(1)
 
@@ -188,14 +203,14 @@ def as_stored(observations: list[Observation], name_chars: int | None) -> list[O
 
 
 def largest_sizes(observations: list[Observation]) -> tuple[int, int, int]:
-    """The most bytes that the class took in memory, the class encoded, and one desk in memory.
+    """Return the peak bytes of the class in memory, of the class encoded, and of one desk in memory.
 
-    Desks are looked at after each step, for they are largest in the moments in which observations wait.
+    Desks are sampled after every step, because they are largest while observations are waiting in them.
     """
     state, look_ms, in_memory, encoded = classroom.start("bench"), 0, 0, 0
     largest = PackedDesk(("", ""), b"", is_compressed=False, record=b"")
     for now_ms, received in by_step(observations, STEP_MS):
-        # As a worker gets them, no two observations share a string.
+        # Round-trip the observations so that none share a string, as when a worker decodes them.
         fresh = msgspec.msgpack.decode(msgspec.msgpack.encode(received), type=list[Observation])
         state, _ = classroom.step(state, fresh, now_ms=now_ms)
         largest = max([largest, *state.desks.values()], key=lambda desk: len(desk.payload) + len(desk.record))
@@ -241,7 +256,11 @@ def above_info(decisions: list[Decision]) -> int:
 
 
 def volume(seeds: range) -> None:
-    """Alerts of calm lessons a class-hour: above info before the budget, those that interrupt, the reference's."""
+    """Report alerts per class-hour in calm lessons.
+
+    The figures are: alerts above info before the alert budget applies, alerts that interrupt, all episodes
+    opened, and each baseline's alerts above info.
+    """
     hours = len(seeds) * LESSON_S / 3600
     calm = [lesson(seed, struggles=0)[0] for seed in seeds]
     decisions = [judged(each) for each in calm]
@@ -262,7 +281,10 @@ def volume(seeds: range) -> None:
 
 
 def bell(seeds: range) -> None:
-    """Episodes in the quarter of an hour after a calm lesson whose pupils close the app within a minute."""
+    """Report episodes opened in the 15 minutes after a calm lesson, with and without the lull rule.
+
+    All students close the app within a minute of the lesson's end.
+    """
     end_ms = START_MS + LESSON_MS
     opened = {"lull": 0, "none": 0}
     for seed in seeds:
@@ -281,7 +303,7 @@ def bell(seeds: range) -> None:
 
 
 def found(struggle: Struggle, decisions: list[Decision]) -> float | None:
-    """Seconds from the struggle's onset to the first episode of its family; None where there was none."""
+    """Return the seconds from the struggle's onset to the first episode of its family, or None."""
     onset_s, family = ONSET_S[struggle.kind]
     times = [
         (each.episode.opened_ms - START_MS) / 1000 - struggle.start_s - onset_s
@@ -295,7 +317,7 @@ def found(struggle: Struggle, decisions: list[Decision]) -> float | None:
 
 
 def spoke_in_time(struggle: Struggle, decisions: list[Decision]) -> bool:
-    """Whether anything was newly said of the pupil from the beginning of the struggle to 60 s after its onset."""
+    """Return whether the student got any new signal between the struggle's start and 60 s after onset."""
     until_s = struggle.start_s + ONSET_S[struggle.kind][0] + FOUND_WITHIN_S
     times = [
         (student, at_ms)
@@ -315,7 +337,7 @@ def spoke_in_time(struggle: Struggle, decisions: list[Decision]) -> bool:
 
 
 def recall(seeds: range) -> None:
-    """Injected struggles found within 60 s of the onset of their kind, and how long it took."""
+    """Report, per kind, the share of injected struggles found within 60 s of onset, and the delay."""
     delays: dict[str, list[float | None]] = {kind: [] for kind in KINDS}
     spoke: dict[str, dict[str, int]] = {name: dict.fromkeys(KINDS, 0) for name in PEERS}
     for seed in seeds:
@@ -341,7 +363,7 @@ def recall(seeds: range) -> None:
 
 
 def by_episodes(state: ClassroomState) -> list[str]:
-    """Pupils with an open episode, the most severe first, of those the one that has lasted longest."""
+    """Rank the students who have an open episode by severity, then by longest duration."""
     ranked = sorted(
         open_episodes(state), key=lambda each: (-SEVERITY_RANK[each.severity], each.onset_ms, each.id)
     )
@@ -349,13 +371,13 @@ def by_episodes(state: ClassroomState) -> list[str]:
 
 
 def by_idleness(state: ClassroomState) -> list[str]:
-    """All pupils, the longest idle first."""
+    """Rank all students, longest idle first."""
     students = [desk.unpacked().student for desk in state.desks.values()]
     return [student.student_id for student in sorted(students, key=lambda each: each.last_activity_ms)]
 
 
 def ranking(seeds: range) -> None:
-    """Of the minutes in which a pupil struggles and works on, the share with that pupil among the first five."""
+    """Report the share of minutes in which a student who struggles but keeps working ranks in the top five."""
     seen = {"episodes": 0, "idleness": 0}
     minutes = 0
     for seed in seeds:

@@ -1,7 +1,9 @@
-"""A district's roster, most of it without a lesson: what those classes cost, and what the others feel of them.
+"""The cost of a district's roster of mostly idle classes, and its effect on the active ones.
 
-Twenty classes have a teacher's socket open, and a pupil of one of them asks for help once a second. Then a second worker comes and
-is killed, as in `bench.workers`. Goals: 2 s; 5 s after kill -9.
+Twenty classes have a teacher's socket open, and once a second a student in one of them requests help. Then a
+second worker joins and is killed, as in `bench.workers`. Goals: the teacher is notified within 2 s, and
+within 5 s after kill -9.
+
 Run: python -m bench.district [--classes 3000]
 """
 

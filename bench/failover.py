@@ -1,8 +1,10 @@
-"""How long nobody can write after `kill -9` of the leader under load, and how often nothing but a busy machine elects one.
+"""Write downtime after `kill -9` of a loaded leader, and false elections on a busy machine.
 
-Both profiles: *default* (150 to 300 ms) and *steady* (500 ms to 1 s). Three members are three processes that keep
-commands outstanding; the time runs from the signal to the first command committed by a survivor. False elections are
-terms that began while every core was kept busy and nobody was killed.
+Both timeout profiles are measured: *default* (150 to 300 ms) and *steady* (500 ms to 1 s). Three members run
+as three processes, each keeping commands in flight. Downtime runs from the signal to the first command that a
+survivor commits. A false election is a term that began while all cores were kept busy and no member was
+killed.
+
 Run: python -m bench.failover [--profile steady] [--trials 100] [--busy-s 60] [--jsonl FILE]
 """
 
@@ -25,12 +27,12 @@ PROFILES = {
     "steady": {"heartbeat_timeout_s": 0.5, "election_timeout_s": 1.0},
 }
 WINDOW = 8
-"""Commands each member keeps outstanding."""
+"""The number of commands that each member keeps in flight."""
 BURN = "import sys, time\nends = time.monotonic() + float(sys.argv[1])\nwhile time.monotonic() < ends: pass"
 
 
 def settle(cluster: Cluster) -> str:
-    """The leader, once it leads and every member commits."""
+    """Wait until there is a leader and every member can commit, and return the leader's name."""
     leader = cluster.leader()
     for process in cluster.running.values():
         process.ask(op="commit")
@@ -38,7 +40,7 @@ def settle(cluster: Cluster) -> str:
 
 
 def trial_ms(cluster: Cluster) -> float:
-    """Kill the leader and wait for the next commit; then bring it back."""
+    """Kill the leader, restart it after the next commit, and return the downtime in ms."""
     leader = settle(cluster)
     killed = cluster.running.pop(leader).end()
     for process in cluster.running.values():
@@ -51,7 +53,7 @@ def trial_ms(cluster: Cluster) -> float:
 
 
 def false_elections(cluster: Cluster, busy_s: float) -> int:
-    """Terms that began while all cores were busy for so long."""
+    """Keep all cores busy for `busy_s` and return the number of terms that began meanwhile."""
     settle(cluster)
     before = max(process.ask(op="term") for process in cluster.running.values())
     burning = [

@@ -1,4 +1,4 @@
-"""How a benchmark reports: medians over runs, percentiles by rank, one JSON line a figure."""
+"""Reporting for benchmarks: one JSON line per figure, medians over runs, nearest-rank percentiles."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 
 def report(bench: str, figure: str, values: Sequence[float], unit: str, **more: object) -> None:
-    """Print the median of `values`, one of each run, and the runs themselves."""
+    """Print one figure: the median of `values` (one value per run), and the values themselves."""
     line = {
         "bench": bench,
         "figure": figure,
@@ -21,6 +21,6 @@ def report(bench: str, figure: str, values: Sequence[float], unit: str, **more: 
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """The smallest value with at least `share` of all at or below it (nearest rank)."""
+    """Return the smallest value that at least `share` of the values do not exceed (nearest rank)."""
     ordered = sorted(values)
     return ordered[max(0, math.ceil(share * len(ordered)) - 1)]

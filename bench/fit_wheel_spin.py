@@ -1,15 +1,19 @@
-"""Fits the few weights of the wheel-spinning score on attempt sequences, and says how well they carry over.
+"""Fit the weights of the wheel-spinning score to attempt sequences, and report how well they generalise.
 
-The sequences are taken as they are and in four other shapes, so that the weights lean on what holds in all of
-them: easier answers and pupils with few skills, finer skills, coarser skills, practice that stops at mastery. No
-problem ids are used. The weights are those of a logistic model of "not mastered within ten opportunities" after 3
-to 7 attempts, with an intercept of its own for each shape but the first, found by Newton's method. With them goes how
-far they may be off elsewhere: as far as if they had been fitted on `WORTH` examples, however many they were.
+The sequences are used unchanged and in four derived "shapes", so that the weights rely on what all of them
+have in common: easier answers with few skills per student, finer skills, coarser skills, and practice that
+stops at mastery. Problem ids are not used as features.
 
-Prints, as JSON lines, the AUC of each shape on the half of the pupils that was not fitted, with that shape left
-out of the fit too: with the fitted weights, with weights that begin there and learn from pupil to pupil, and with
-what these leave over of each skill added, as in production. `--write` writes `usability/detection/weights.py` from
-a fit on all pupils.
+The model is a logistic regression that predicts "not mastered within ten opportunities" after 3 to 7
+attempts. It is fitted by Newton's method, with an extra intercept for every shape but the first. The weights
+come with a covariance that says how far off they may be on other data. It is scaled as if there had been
+`WORTH` examples, whatever the real number.
+
+For each shape, the weights are fitted on the other shapes of half the students and evaluated on the other
+half. The AUC is printed as JSON lines for three variants: the fitted weights; weights that start there and
+keep learning from student to student; and those plus a per-skill residual, as in production. `--write` fits
+on all students and writes `usability/detection/weights.py`.
+
 Run: python -m bench.fit_wheel_spin PATH [--write]   (format: see usability/recordings.py)
 """
 
@@ -46,13 +50,11 @@ JUDGED_AFTER = (4, 5, 6)
 STEPS = 8
 RIDGE = 1e-3
 WORTH = 5000
-INTERCEPT_SPREAD = (
-    0.5  # variance of what no other weight explains; it takes part in learning, not in the score
-)
+INTERCEPT_SPREAD = 0.5  # variance left unexplained by the other weights; affects learning but not the score
 TARGET = Path(__file__).resolve().parent.parent / "usability" / "detection" / "weights.py"
 
 Row = tuple[int, tuple[float, ...], bool, str, str]
-"""Attempts so far, features, whether the pair came out wheel-spinning, student, skill."""
+"""One example: (attempts so far, features, whether it ended in wheel-spinning, student, skill)."""
 
 
 def as_they_are(pupils: list[Pupil], rng: random.Random) -> list[Pupil]:
@@ -60,7 +62,7 @@ def as_they_are(pupils: list[Pupil], rng: random.Random) -> list[Pupil]:
 
 
 def easier(pupils: list[Pupil], rng: random.Random) -> list[Pupil]:
-    """Three in ten wrong answers made right; each pupil cut into pupils of three skills, in any order."""
+    """Make 30 % of wrong answers right, split each student into students of three skills, and shuffle."""
     found = []
     for pupil in pupils:
         skills = list(dict.fromkeys(attempt.skill for attempt in pupil.attempts))
@@ -74,17 +76,17 @@ def easier(pupils: list[Pupil], rng: random.Random) -> list[Pupil]:
 
 
 def finer(pupils: list[Pupil], rng: random.Random) -> list[Pupil]:
-    """Each skill split in two by its problems."""
+    """Split each skill in two, by problem."""
     return [_renamed(pupil, lambda each: f"{each.skill}.{sum(each.item.encode()) % 2}") for pupil in pupils]
 
 
 def coarser(pupils: list[Pupil], rng: random.Random) -> list[Pupil]:
-    """Twenty skills in all."""
+    """Merge the skills into twenty."""
     return [_renamed(pupil, lambda each: str(sum(each.skill.encode()) % 20)) for pupil in pupils]
 
 
 def until_mastery(pupils: list[Pupil], rng: random.Random) -> list[Pupil]:
-    """Practice of a skill ends with three right in a row, and now and then before; a little easier."""
+    """Make 15 % of wrong answers right, and end a skill after three right in a row or, rarely, earlier."""
     found = []
     for pupil in pupils:
         runs: dict[str, int] = defaultdict(int)
@@ -107,7 +109,11 @@ SHAPES: dict[str, Callable[[list[Pupil], random.Random], list[Pupil]]] = {
 
 
 def rows_of(pupils: list[Pupil]) -> list[Row]:
-    """A row for each attempt at a pair that is decided and not mastered yet, as production would see it then."""
+    """Return the examples, with the features that production would have computed at each attempt.
+
+    An attempt counts if its number is in `FITTED_AFTER`, the skill is not mastered yet, and the outcome of
+    the (student, skill) pair is known in the end.
+    """
     rows: list[Row] = []
     norms = NO_NORMS
     for pupil in pupils:
@@ -129,7 +135,7 @@ def rows_of(pupils: list[Pupil]) -> list[Row]:
 
 @dataclass(frozen=True, slots=True)
 class Fit:
-    """Weights of the features less their `centres`, and the covariance of how far they may be off."""
+    """Fitted weights for the features minus their `centres`. `spread` is the weights' covariance."""
 
     centres: list[float]
     weights: list[float]
@@ -140,7 +146,7 @@ class Fit:
 
 
 def fitted(shapes: Sequence[list[Row]]) -> Fit:
-    """The weights by Newton's method, without the intercepts of the shapes after the first."""
+    """Fit the weights by Newton's method. The extra intercepts of the later shapes are discarded."""
     features_ = len(weights.NAMES)
     count = sum(map(len, shapes))
     centres = [0.0] + [
@@ -173,7 +179,10 @@ def fitted(shapes: Sequence[list[Row]]) -> Fit:
 
 
 def _spread(curve: list[list[float]], size: int, scale: float) -> list[list[float]]:
-    """The inverse of the scaled curve of the first `size` weights, with an intercept that is free of the others."""
+    """Return the covariance of the first `size` weights: the inverse of the scaled Hessian `curve`.
+
+    The intercept is made independent of the other weights and gets the variance `INTERCEPT_SPREAD`.
+    """
     rest = range(1, size)
     lines = [
         [scale * (curve[row][column] - curve[row][0] * curve[0][column] / curve[0][0]) for column in rest]
@@ -204,7 +213,10 @@ def _fixed(rows: list[Row], fit: Fit) -> list[tuple[int, Judged]]:
 
 
 def _learning(rows: list[Row], fit: Fit) -> tuple[list[tuple[int, Judged]], list[tuple[int, Judged]]]:
-    """As `_fixed`, with weights that have learned from the pupils before; and with each skill's leaning added."""
+    """Score the rows like `_fixed`, but with weights that keep learning from the earlier students.
+
+    Returns two lists: these scores, and the same with each skill's learned offset (`leaning`) added.
+    """
     weighing = Weighing(tuple(fit.weights), tuple(map(tuple, fit.spread)))
     known: dict[str, SkillNorm] = {}
     learning: list[tuple[int, Judged]] = []
@@ -272,7 +284,7 @@ def _renamed(pupil: Pupil, name: Callable[[Attempt], str]) -> Pupil:
 
 
 def _solved(matrix: list[list[float]], right: list[float]) -> list[float]:
-    """The solution of a positive definite system, by elimination."""
+    """Solve a positive definite linear system by Gaussian elimination."""
     size = len(right)
     lines = [[*row, value] for row, value in zip(matrix, right, strict=True)]
     for pivot in range(size):

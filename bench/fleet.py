@@ -1,14 +1,19 @@
-"""A fleet at work: 1,000 sessions that call as `gaia_agent.py run` does, and 10,000 tasks a minute, one a request.
+"""A fleet of 1,000 sessions working through 10,000 tasks a minute, one task per request.
 
-Each session waits for a task by long polls, starts it, works for some seconds, completes it, and sends its heartbeats; it keeps
-its connections, and its calls but for heartbeats and starts have an Idempotency-Key. First all of them wait, then the tasks come.
-A task's wait is counted from the moment at which it was due to be sent. Each must be a completed row with one attempt in the end, and no
-lease may end, also where `--kill` ends the first web process or node in the middle.
-With `--push` the sessions take pushed tasks, and ask for no others. With `--planned` each task has a prompt of 8 KB and a result
-of 4 KB, belongs to one of 50 lessons, and depends on the task that was completed last. Beside them so many
-`--sockets` and `--streams` listen to the events.
-Run: python -m bench.fleet [--sessions 1000] [--tasks-a-minute 10000] [--seconds 60] [--nodes 1] [--kill web|node] [--push] [--planned]
-[--sockets 0] [--streams 0]
+Each session behaves like `gaia_agent.py run`: it long-polls for a task, starts it, works for a few seconds,
+completes it, and sends heartbeats. It reuses its connections, and all calls except heartbeats and starts
+carry an Idempotency-Key. The sessions first wait idle, then the tasks arrive.
+
+A task's wait is measured from when it was due to be sent. In the end every task must be a completed row with
+a single attempt and no lease may have expired, even if `--kill` kills the first web process or node halfway
+through.
+
+With `--push`, sessions accept pushed tasks and claim no others. With `--planned`, each task has an 8 KB
+prompt and a 4 KB result, belongs to one of 50 lessons, and depends on the most recently completed task.
+`--sockets` and `--streams` add that many WebSocket and SSE subscribers to the events.
+
+Run: python -m bench.fleet [--sessions 1000] [--tasks-a-minute 10000] [--seconds 60] [--nodes 1] [--kill
+web|node] [--push] [--planned] [--sockets 0] [--streams 0]
 """
 
 from __future__ import annotations
@@ -47,7 +52,7 @@ LESSONS = 50
 
 
 class Fleet:
-    """The sessions, who sends the tasks, and what they saw."""
+    """The simulated sessions, the task producer, and their measurements."""
 
     def __init__(self, url: str, key: str, *, is_pushed: bool) -> None:
         self._url, self._key, self._is_pushed = url, key, is_pushed
@@ -60,7 +65,10 @@ class Fleet:
         self.completed = 0
 
     async def post(self, idle: list[Connection], path: str, body: dict[str, Any]) -> dict[str, Any]:
-        """The answer, by one of the caller's idle connections or a new one; a call that is put off or cut off is repeated after a second."""
+        """Post over a connection from `idle`, or a new one, and return the decoded response.
+
+        The call is retried every second while the connection fails or the server says to try later.
+        """
         verb, began_s = path.rpartition("/")[2], time.perf_counter()
         key = None if path.endswith(REPEATABLE) else self._chance.randbytes(16).hex()
         while True:
@@ -109,12 +117,12 @@ class Fleet:
         await asyncio.gather(beat(), work())
 
     async def plan(self) -> None:
-        """Make the lessons that tasks belong to from now on."""
+        """Create the lessons to which all later tasks belong."""
         post = partial(self.post, [])
         self._lessons = [(await post("lessons", {"title": f"Part {n}"}))["id"] for n in range(LESSONS)]
 
     async def send(self, count: int, seconds: float) -> None:
-        """So many tasks, evenly, whatever became of those before."""
+        """Enqueue `count` tasks evenly over `seconds`, without waiting for earlier responses (open loop)."""
         post, began_s = partial(self.post, []), time.perf_counter()
         async with asyncio.TaskGroup() as sending:
             for number in range(count):
@@ -142,7 +150,7 @@ def completed_once(database_url: str) -> int:
 
 
 async def listen(url: str, key: str, ages_ms: list[float], *, is_socket: bool) -> None:
-    """Reads events for ever, and notes once a second how old the first one is of what has come."""
+    """Read events forever. Once a second, add the age of the first event in a chunk to `ages_ms`."""
     await asyncio.sleep(random.uniform(0, ARRIVING_S))
     headers = {"Authorization": f"Bearer {key}", "Accept": "text/event-stream"}
     async with aiohttp.ClientSession(url, headers=headers, timeout=aiohttp.ClientTimeout()) as http:
@@ -227,7 +235,8 @@ def main() -> None:
     parser.add_argument("--streams", type=int, default=0)
     options = parser.parse_args()
     with running_system(NODES=str(options.nodes)) as (system, demo):
-        allow_all_files()  # not before: the system must see to its own
+        # Raise the open-file limit only now, so that the system does not inherit it and has to raise its own.
+        allow_all_files()
         uvloop.run(measure(system, demo["keys"]["agent"], options))
 
 

@@ -1,11 +1,17 @@
-"""A worker in the lessons of 200 classes: what it folds in a second of its processor time, and what it holds of a pupil.
+"""One detection worker serving 200 classes: observations per CPU second, and memory per student.
 
-Calm simulated pupils send at the measured rate, each every two seconds as gaia.js does, through the web process. The worker
-runs in this process, where its objects can be counted. Its time includes the stream, the sweeps, the policies, the decisions
-and the checkpoints; it does not include the duties, or the time of PostgreSQL and Redis. The states are as young as the
-run: `bench.detection` has them at their largest. Goals: 50,000 observations a second; 4 KiB a pupil.
-With --stall it stands still for so many seconds at the end, and the figures are how long it then takes to catch up, and with how much memory.
-With --in-use pupils have six classes, teachers begin lessons, and profiles are stored (`bench.school`).
+Calm simulated students send through the web process at the rate measured in classrooms, each every two
+seconds like gaia.js. The worker runs in this process, so that its objects can be measured. Its CPU time
+covers the stream, sweeps, policies, decisions and checkpoints, but not the periodic duties, PostgreSQL or
+Redis. The states have only grown for the length of the run; `bench.detection` measures them at their largest.
+Goals: 50,000 observations per second, and 4 KiB per student.
+
+With --stall N, the worker pauses for N seconds at the end. The figures are then the time and memory it needs
+to catch up.
+
+With --in-use, students belong to six classes, teachers have begun lessons, and detector profiles are stored
+(see `bench.school`).
+
 Run: python -m bench.folding [--classes 200] [--seconds 60] [--stall 0] [--in-use]
 """
 
@@ -40,10 +46,11 @@ if TYPE_CHECKING:
 
 APP = "simulated-maths"
 BATCH_EVERY_S = 2.0
-# The pupils take turns, and the batches of one turn go in one request: the web process is not what is measured.
+# Students are split into this many groups, which send in turn. Each group shares one request, because the web
+# process is not what is being measured.
 TURNS = 40
-BATCH_MOST = 5_000  # the API takes no more, and a turn that comes late has more
-# Until then the worker sets its rooms up, and the pupils look for their seats.
+BATCH_MOST = 5_000  # the API's limit, which a delayed turn can exceed
+# Time for the worker to set up its rooms and for the simulated students to settle down.
 WARM_UP_S = 25.0
 LOOK_S = 10.0
 CAUGHT_UP_MS = 2_000
@@ -51,7 +58,7 @@ CATCHES_UP_MOST_S = 600.0
 
 
 class Look(NamedTuple):
-    """A stretch of the worker's work."""
+    """One measured interval: its wall time, the CPU time used, and the observations read."""
 
     lasted_s: float
     used_s: float
@@ -59,7 +66,7 @@ class Look(NamedTuple):
 
 
 class Held(NamedTuple):
-    """What the worker holds. `waiting` are the rows among it that were read and are not folded yet."""
+    """The worker's memory use. `waiting` counts the rows it has read but not yet folded."""
 
     state_bytes: int
     all_bytes: int
@@ -67,7 +74,7 @@ class Held(NamedTuple):
 
 
 async def send(demo: dict[str, Any], student_ids: list[str]) -> None:
-    """What these pupils do from now on, for ever."""
+    """Send the simulated metrics of these students forever."""
     connection = await Connection(demo["url"], demo["keys"]["metrics"]).open()
     began_s = time.time()
     lessons: list[list[ClassSimulator]] = [[] for _ in range(TURNS)]
@@ -96,7 +103,7 @@ def observations_read() -> float:
 
 
 def work(worker: Worker, seconds: float) -> None:
-    """As `manage.py usability_worker` does."""
+    """Step the worker for `seconds`, as `manage.py usability_worker` does."""
     from usability.management.commands.usability_worker import REST_S  # noqa: PLC0415
 
     ends_s = time.monotonic() + seconds
@@ -106,7 +113,7 @@ def work(worker: Worker, seconds: float) -> None:
 
 
 def look(worker: Worker) -> Look:
-    """Let it work for a while."""
+    """Run the worker for `LOOK_S` and return the measurements."""
     read, used_s, began_s = observations_read(), time.process_time(), time.monotonic()
     work(worker, LOOK_S)
     return Look(
@@ -117,7 +124,11 @@ def look(worker: Worker) -> Look:
 
 
 def held_by(worker: Worker) -> Held:
-    """For the end alone: the worker stands still for seconds, and what it does and holds next would be that backlog's."""
+    """Measure the worker's memory.
+
+    Call this only at the end. It blocks the worker for seconds, and the resulting backlog would distort later
+    measurements.
+    """
     return Held(
         state_bytes=size_in_memory([room.state for room in worker.rooms.values()]),
         all_bytes=size_in_memory(worker),
@@ -126,7 +137,10 @@ def held_by(worker: Worker) -> Held:
 
 
 def stall(worker: Worker, seconds: float) -> None:
-    """It has caught up when it has all its rooms again, and no clock of theirs is behind."""
+    """Pause the worker for `seconds`, then report the time and memory it needs to catch up.
+
+    It has caught up when it has all its rooms again and no room's clock lags by `CAUGHT_UP_MS` or more.
+    """
     rooms, most_bytes = len(worker.rooms), 0
     time.sleep(seconds)
     began_s = time.monotonic()
@@ -143,7 +157,7 @@ def stall(worker: Worker, seconds: float) -> None:
 
 
 def measure(options: argparse.Namespace) -> None:
-    """Imports follow the set-up of Django."""
+    """Set up Django, run a worker in this process, and report the figures."""
     django.setup()
     from django.conf import settings  # noqa: PLC0415
     from django.utils import timezone  # noqa: PLC0415

@@ -1,14 +1,17 @@
-"""Where one claim's time goes: the processor time of each part of its way through three members, each part alone.
+"""CPU time of each stage of one claim in a three-member cluster, each stage measured in isolation.
 
-    client    asks, and reads the answer
-    node      takes the request and writes the answer, over a member that answers at once
-    frame     crosses from one member to another: sealed, sent, read, opened
-    leader    journals the entry and says it to both others
-    follower  takes the entry, journals it, answers
-    commit    the leader takes the first answer, applies the entry, answers its caller
+    client    sends the request and reads the response
+    node      reads the request and writes the response, with a stub member that commits at once
+    frame     one message between two members: sealed, sent, read and opened
+    leader    journals the entry and sends it to both followers
+    follower  receives the entry, journals it and acknowledges
+    commit    the leader receives the first acknowledgement, applies the entry and answers the caller
 
-In one process, without the waits for disk and network; so other load on the machine counts for little. A claim passes
-two frames. What its latency has beyond the sum is the disk and six wake-ups. Run: python -m bench.hops
+Everything runs in one process and waits for disk and network are not counted, so other load on the machine
+has little effect. A claim needs two frames. Its real latency is the sum of the stages plus the disk and six
+wake-ups.
+
+Run: python -m bench.hops
 """
 
 from __future__ import annotations
@@ -59,14 +62,14 @@ from tests.log.net import free_ports
 RUNS = 3
 CLAIMS = 300
 SESSIONS = 64
-"""Each may hold five tasks."""
+"""Enough for all the claims, as each session may hold five tasks."""
 FRAME_BYTES = 130
 LIMIT_S = 30.0
 MEMBERS = ("n0", "n1", "n2")
 
 
 def until(is_done: Callable[[], Any], turn: Callable[[], object]) -> None:
-    """Take turns until it is done."""
+    """Call `turn` until `is_done()` is true, for at most `LIMIT_S`."""
     ends_s = time.monotonic() + LIMIT_S
     while not is_done():
         assert time.monotonic() < ends_s, f"not done within {LIMIT_S} s"
@@ -77,7 +80,7 @@ def until(is_done: Callable[[], Any], turn: Callable[[], object]) -> None:
 
 
 class AtOnce:
-    """A member that has committed whatever it is asked, and the machine behind it."""
+    """A stub for the member and its state machine that commits every proposal immediately."""
 
     stale = ""
     applied = Applied(
@@ -111,7 +114,7 @@ async def answer_for_ever(port: int, is_ready: threading.Event) -> None:
 
 
 async def client_and_node(port: int, node: threading.Thread) -> tuple[float, float]:
-    """Seconds of processor time that one claim takes in the client, and in the node's event loop."""
+    """Return the CPU seconds per claim in the client and in the node's event loop."""
     client = AsyncNodeClient([f"http://127.0.0.1:{port}"], SECRET)
     assert node.ident is not None, "the node's thread has been started"
     clock = time.pthread_getcpuclockid(node.ident)
@@ -127,7 +130,7 @@ async def client_and_node(port: int, node: threading.Thread) -> tuple[float, flo
 
 
 class Heard:
-    """Who is connected, and how many frames came."""
+    """A link listener that tracks the connected peers and counts the frames received."""
 
     def __init__(self) -> None:
         self.peers: set[str] = set()
@@ -144,7 +147,7 @@ class Heard:
 
 
 def one_frame() -> float:
-    """Seconds of processor time at both ends together."""
+    """Return the CPU seconds per frame, for sender and receiver together."""
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip(MEMBERS, free_ports(3), strict=True)}
     links, heard = [], [Heard() for _ in MEMBERS]
     for name, listener in zip(MEMBERS, heard, strict=True):
@@ -174,7 +177,7 @@ def one_frame() -> float:
 
 
 class Members:
-    """Three replicas whose frames are carried by hand, so that each step can be measured for itself."""
+    """Three replicas that exchange frames through in-memory queues, so that each step can be timed alone."""
 
     def __init__(self, folder: Path) -> None:
         self.taken: dict[str, list[float]] = defaultdict(list)
@@ -185,7 +188,7 @@ class Members:
         until(lambda: self._logs["n0"].role == "leader", self._turn)
 
     def _log(self, name: str, folder: Path) -> Log:
-        # Only the first stands for election.
+        # Only n0 times out soon enough to stand for election.
         patience_s = 0.5 if name == "n0" else LIMIT_S
         settings = MemberSettings(
             name,
@@ -201,7 +204,7 @@ class Members:
             return True
 
         def nothing(*_: str) -> None:
-            """There is one connection between any two, for ever."""
+            """Do nothing: the in-memory links never change."""
 
         links: Any = SimpleNamespace(
             send=send, backlog=lambda _: 0, drop=nothing, meet=nothing, forget=nothing
@@ -228,13 +231,13 @@ class Members:
         return answers
 
     def ask(self, *commands: AnyCommand) -> list[Any]:
-        """The outcomes, without measuring."""
+        """Commit `commands` without timing them, and return their outcomes."""
         answers = self._propose(list(commands))
         until(lambda: answers, self._turn)
         return answers[0].result.outcomes  # type: ignore[union-attr, attr-defined]
 
     def claim(self, command: TaskClaim) -> None:
-        """One claim with each step measured."""
+        """Commit one claim, timing each step."""
         until(lambda: not any(self._frames.values()), self._turn)
         answers = self._propose([command])
         for hop, name, hears in (("leader", "n0", 0), ("follower", "n1", 1_000), ("commit", "n0", 1)):

@@ -1,7 +1,9 @@
-"""What the system takes when nothing happens: memory of all its processes together, share of one core.
+"""Memory and CPU use of the whole system while it is idle.
 
-Memory is the proportional set size (PSS), so pages shared by PostgreSQL's processes count once. Goals: under
-700 MiB and under 5 % of a core. Run: python -m bench.idle
+Memory is the proportional set size (PSS) of all processes, so pages that PostgreSQL's processes share count
+once. Goals: under 700 MiB and under 5 % of a core.
+
+Run: python -m bench.idle
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def family(pids: list[int]) -> set[int]:
-    """The processes and all below them."""
+    """Return `pids` and all their descendants."""
     parents = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -48,7 +50,7 @@ def pss_mib(pid: int) -> float:
 
 
 def stolen_s() -> float:
-    """For how long the host of this virtual machine has kept a core from it (proc(5), steal)."""
+    """Return the CPU seconds that the hypervisor has withheld from this VM ("steal" in proc(5))."""
     return int(Path("/proc/stat").read_text().split()[8]) / TICKS
 
 
@@ -59,19 +61,22 @@ def cpu_s(pids: set[int]) -> float:
             stat = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
         except OSError:
             continue
-        total += sum(map(int, stat[11:15])) / TICKS  # with those of its children that have ended
+        total += sum(map(int, stat[11:15])) / TICKS  # includes its finished children
     return total
 
 
 def used_s(
     system: Up, roles: tuple[str, ...] = ("web", "worker", "node", "postgres", "redis")
 ) -> dict[str, float]:
-    """Processor seconds so far of these parts, and of this client. PostgreSQL's processes come and go, so they are found anew."""
+    """Return the CPU seconds used so far by each of `roles` and by this client.
+
+    The processes are looked up on every call, because PostgreSQL's come and go.
+    """
     return {role: cpu_s(family(system.pids(role))) for role in roles} | {"client": time.process_time()}
 
 
 def memory_of(part: dict[str, Any]) -> int:
-    """MiB of one part of the system with its children; `up` without the other parts, which are its."""
+    """Return the MiB used by a process and its children. `up`, the parent of all others, counts alone."""
     pids = {part["pid"]} if part["role"] == "up" else family([part["pid"]])
     return round(sum(map(pss_mib, pids)))
 

@@ -1,11 +1,16 @@
-"""Metrics through `POST usability/metrics` in batches of 500, sustained, every row counted in the table.
+"""Sustained ingest through `POST usability/metrics` in batches of 500, checked against the table.
 
-Goal: 100,000/s for 60 s on two cores (`--seconds 60`), and a single metric accepted in 2 ms (p99) at light load. The
-client, web and PostgreSQL share the machine. In turn, in each run: a system with one web process, one with two, and
-into the table of the first, with its indexes, rows of the same kind by COPY alone, over one connection and over two,
-5,000 rows a commit, sorted by learner: what the table itself can take. Goals: 0.7 of the one, 0.45 of the other. Beside
-the single metric stands what the disk takes for a sync, below which no answer can be. The hand-over to detection is on,
-its worker is not: another system follows, with everything on and the pupils in classes, whose worker folds what it can.
+Goals: 100,000 metrics/s for 60 s on two cores (`--seconds 60`), and a single metric accepted in 2 ms (p99)
+under light load. The client, the web processes and PostgreSQL share the machine.
+
+Each run measures a system with one web process, a system with two, and then the limit of the table itself:
+similar rows written by plain COPY into the first system's indexed table, 5,000 rows per commit, sorted by
+student, over one connection and over two. Goals: HTTP reaches 0.7 of the COPY rate over one connection and
+0.45 of the rate over two. The disk's sync time is reported too, as the lower bound for a single metric's
+latency.
+
+These systems publish metrics to the detection stream but run no detection worker. A last system has
+everything enabled and the students enrolled in classes, and its worker folds as much as it can.
 
 Run: python -m bench.ingest [--seconds 12] [--runs 3]
 """
@@ -48,12 +53,12 @@ WARM_UP_S = 3.0
 RAW_S = 4.0
 RAW_COMMITS = 10
 RAW_RATE = 300_000
-"""So many rows a second are encoded beforehand for COPY alone; more are not measured."""
+"""Rows to pre-encode per second of plain COPY. A faster run ends early."""
 TYPES = ("keypress", "backspace", "mouse_movement", "answer", "hesitation")
 
 
 def metrics(chance: random.Random) -> list[Metric]:
-    """A batch as a busy app's server would send it: many learners, details with every other metric."""
+    """Return a batch like that of a busy app server: many students, and metadata on every other metric."""
     batch = []
     for number in range(BATCH):
         student = chance.randrange(STUDENTS)
@@ -67,7 +72,7 @@ def metrics(chance: random.Random) -> list[Metric]:
 
 
 def as_json(batch: list[Metric]) -> bytes:
-    """The list of a request's body; each metric says when it happened."""
+    """Encode `batch` as the JSON list of a request body, with a timestamp on every metric."""
     return json.dumps(
         [{name: value for name, value in shown(one).items() if value is not None} for one in batch]
     ).encode()
@@ -86,7 +91,7 @@ def shown(metric: Metric) -> dict[str, object]:
 
 
 class Load:
-    """Batches from some connections at once, each with an id of its own."""
+    """A load generator that posts batches over several connections, each batch with a unique id."""
 
     def __init__(self, url: str, key: str) -> None:
         self._url, self._key = url, key
@@ -96,7 +101,7 @@ class Load:
         self.latencies_ms: list[float] = []
 
     async def run(self, seconds: float) -> float:
-        """Metrics accepted a second; they happened when the run began."""
+        """Send for `seconds` and return metrics accepted per second. All are timestamped at the start."""
         chance = random.Random(7)
         self._bodies = [as_json(metrics(chance)) for _ in range(BODIES)]
         self.accepted, self.refused, self.latencies_ms = 0, 0, []
@@ -121,7 +126,7 @@ class Load:
 
 
 async def singles(url: str, key: str) -> list[float]:
-    """Milliseconds of one metric a request, one after another."""
+    """Return the latencies in ms of sequential requests with one metric each."""
     connection = await Connection(url, key).open()
     (body,) = (as_json(metrics(random.Random(n))[:1])[1:-1] for n in (1,))
     took = []
@@ -134,7 +139,7 @@ async def singles(url: str, key: str) -> list[float]:
 
 
 def syncs(folder: Path) -> list[float]:
-    """Milliseconds in which the disk makes one page durable."""
+    """Return samples of the time in ms that the disk takes to sync one page."""
     took = []
     with (folder / "sync").open("wb", buffering=0) as file:
         for _ in range(SYNCS):
@@ -146,7 +151,7 @@ def syncs(folder: Path) -> list[float]:
 
 
 def raw_copy(database_url: str, seconds: float, connections: int) -> float:
-    """Rows a second by COPY alone, encoded beforehand; ends early when what was encoded is stored."""
+    """Return rows per second for plain COPY of pre-encoded data. Stops early if the data runs out."""
     chance = random.Random(7)
     encoder = Encoder(lambda *_: None)
     known = [
@@ -184,7 +189,7 @@ def rows_in(database_url: str) -> int:
 
 
 class Measured:
-    """The load on one running system, and what it gave in each run."""
+    """The load on one running system, and the results of each run."""
 
     def __init__(self, system: Up, key: str) -> None:
         self.system = system
@@ -197,7 +202,7 @@ class Measured:
         asyncio.run(self._load.run(WARM_UP_S))
 
     def sustain(self, seconds: float) -> None:
-        """One run; each metric that was acknowledged is a row."""
+        """Do one run, and assert that every acknowledged metric is in the table."""
         load, before = self._load, rows_in(self.database_url)
         cpu_before = self._cpu_s()
         self.rates.append(asyncio.run(load.run(seconds)))
@@ -211,11 +216,11 @@ class Measured:
         self.p99.append(percentile(load.latencies_ms, 0.99))
 
     def _cpu_s(self) -> dict[str, float]:
-        """Seconds of CPU that each part has used so far."""
+        """Return the CPU seconds that each kind of process has used so far."""
         return used_s(self.system, ("web", "postgres", "redis"))
 
     def show(self, **given: object) -> None:
-        """Print the rate, what a metric cost, and how long a batch took."""
+        """Print the rate, the CPU time per metric and the batch latency."""
         report(BENCH, "metrics stored through HTTP", self.rates, "1/s", goal=100_000, **given)
         spent = {role: round(statistics.median(used), 2) for role, used in self.spent_us.items()}
         all_us = [sum(used) for used in zip(*self.spent_us.values(), strict=True)]
@@ -236,7 +241,8 @@ def main(seconds: float, runs: int) -> None:
             for count in (1, 2)
         ]
         one, two = (Measured(system, demo["keys"]["metrics"]) for system, demo in systems)
-        # First, for light load is also that PostgreSQL has nothing left to write or to clean up.
+        # Single metrics come first, because light load also means that PostgreSQL has nothing left to flush
+        # or vacuum.
         for _ in range(runs):
             disk.append(syncs(one.system.data))
             single.append(asyncio.run(singles(one.system.url, systems[0][1]["keys"]["metrics"])))

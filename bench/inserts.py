@@ -1,9 +1,9 @@
-"""Other ways to store metrics beside ours, on one machine in one run: COPY, INSERT … unnest, Django REST framework.
+"""GAIA's ingest compared with COPY, INSERT … unnest and Django REST framework, in one run.
 
-All write the same kind of rows into the same table with its indexes. Ours is `POST usability/metrics` in batches of 500,
-validated and acknowledged once durable. The others work over one connection and without HTTP: COPY of what was encoded
-beforehand, INSERT from arrays (both 5,000 rows a commit), and what a view of Django REST framework would do with a
-request's 500 metrics: parse, validate by a serializer, `bulk_create`.
+All four write the same kind of rows into the same indexed table. GAIA's path is `POST usability/metrics` in
+batches of 500, validated and acknowledged once durable. The others use one connection and no HTTP: COPY of
+pre-encoded data and INSERT from arrays (both 5,000 rows per commit), and what a DRF view would do with a
+request of 500 metrics (parse, validate with a serializer, `bulk_create`).
 
 Run: python -m bench.inserts [--seconds 4] [--runs 3]
 """
@@ -33,7 +33,7 @@ INSERT = (
 
 
 def repeated(seconds: float, store: Callable[[], int]) -> float:
-    """Rows a second, storing some again and again."""
+    """Call `store` repeatedly for `seconds` and return rows per second."""
     rows, begun = 0, time.perf_counter()
     while time.perf_counter() < begun + seconds:
         rows += store()
@@ -41,7 +41,7 @@ def repeated(seconds: float, store: Callable[[], int]) -> float:
 
 
 def by_unnest(database_url: str, seconds: float) -> float:
-    """Rows a second by INSERT from one array a column."""
+    """Return rows per second for INSERT from one array per column."""
     chance = random.Random(7)
     rows = [shown(one) for _ in range(COMMIT_ROWS // BATCH) for one in metrics(chance)]
     names = ("student_id", "app_name", "session_id", "metric_type", "metric_value")
@@ -57,8 +57,8 @@ def by_unnest(database_url: str, seconds: float) -> float:
 
 
 def by_serializers(seconds: float) -> float:
-    """Rows a second by a serializer and `bulk_create`, from the bytes of a request on."""
-    from rest_framework import serializers  # noqa: PLC0415  after Django's set-up
+    """Return rows per second for parsing a request body, validating it with DRF and `bulk_create`."""
+    from rest_framework import serializers  # noqa: PLC0415  needs django.setup() first
 
     from usability.models import UsabilityMetric  # noqa: PLC0415
 
@@ -91,7 +91,7 @@ def main(seconds: float, runs: int) -> None:
             "DATABASE_URL": facts["database_url"],
             "REDIS_URL": facts["redis_url"],
         }
-        import django  # noqa: PLC0415  its settings are those of the system that runs
+        import django  # noqa: PLC0415  imported once the environment points at the system
 
         django.setup()
         peers: dict[str, Callable[[], float]] = {

@@ -1,13 +1,17 @@
-"""How much detection talks about pupils who really wrote: alerts a class-hour on recorded keystrokes.
+"""Alerts per class-hour on keystrokes recorded from real students.
 
-Nobody has said which of these pupils struggled: this is volume, not quality. Each sitting is judged by itself, with
-keys counted by the second as gaia.js counts them, by the defaults and by the thresholds of the reference engine.
+The recordings do not say who struggled, so this measures alert volume, not quality. Keys are counted per
+second, as gaia.js does. Each sitting is judged on its own, with the default profile and with the reference
+engine's thresholds.
 
-PATH is a file or a folder of them with one JSON object a line, as in github.com/leo-n-eB/dataset-fr-keystrokes: of
-`keystrokes` (strokes divided by U+001D, their parts by U+001F) it is read whether a stroke deletes (U+0000) and how many
-ms after the one before it came; the first says when. No data is in this repository.
+PATH is a JSON Lines file, or a folder of them, in the format of github.com/leo-n-eB/dataset-fr-keystrokes. In
+the field `keystrokes`, U+001D separates strokes and U+001F the parts of a stroke. Only two things are read:
+whether a stroke is a deletion (U+0000), and the ms since the previous stroke (for the first, its start time).
+The data is not in this repository.
 
-Prints one JSON line a figure. Run: python -m bench.keystrokes PATH
+Prints one JSON line per figure.
+
+Run: python -m bench.keystrokes PATH
 """
 
 from __future__ import annotations
@@ -31,14 +35,14 @@ HOUR_MS = 3_600_000
 
 
 def sittings(path: Path) -> Iterator[list[Observation]]:
-    """What gaia.js would have sent of each sitting."""
+    """Yield, for each sitting, the observations that gaia.js would have sent."""
     for file in sorted(path.iterdir()) if path.is_dir() else [path]:
         for line in file.read_text(encoding="utf-8").splitlines():
             yield observations(json.loads(line)["keystrokes"])
 
 
 def observations(keystrokes: str) -> list[Observation]:
-    """Keys and corrections of each second. Which key it was is not looked at."""
+    """Return the counts of key presses and backspaces per second, ignoring which keys were pressed."""
     strokes = [stroke.split("\x1f") for stroke in keystrokes.split("\x1d")]
     times_ms = accumulate(int(stroke[-1]) for stroke in strokes)
     counts = Counter(

@@ -1,7 +1,9 @@
-"""From the receipt of a metric to the teacher's socket, with one class: p50 and p99. Goal: p99 under 2 s.
+"""Latency (p50 and p99) from a metric to the teacher's WebSocket, with a single class.
 
-Pupils press "help" one after another; the clock runs from before the request is sent until the message about
-that pupil has arrived. Run: python -m bench.live
+Students press "help" one after another. Latency runs from just before the request is sent until the message
+about that student arrives. Goal: p99 under 2 s.
+
+Run: python -m bench.live
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ TIMEOUT = aiohttp.ClientTimeout(total=60)
 
 
 async def one_round(http: aiohttp.ClientSession, url: str, demo: dict[str, Any]) -> list[float]:
-    """Each pupil asks once; seconds from sending to the socket. The alerts are resolved afterwards."""
+    """Have each student request help once, resolve the alerts, and return the latencies in seconds."""
     teacher = {"Authorization": f"Bearer {demo['keys']['teacher']}"}
     metrics = {"Authorization": f"Bearer {demo['keys']['metrics']}"}
     sent: dict[str, float] = {}

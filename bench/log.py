@@ -1,7 +1,9 @@
-"""The replicated log at its own interface, every answer durable: one member, three members, failover, idle cost.
+"""The replicated log alone, with durable commits: throughput, latency, idle cost and failover.
 
-Three members are three processes on this machine, driven inside the leader's process. Failover is from `kill -9` of
-the leader to the first payload committed by a survivor. The disk's own sync time stands beside the figures.
+Clusters of one and of three members are measured. Each member is a process on this machine, and the load is
+generated inside the leader's process. Failover runs from `kill -9` of the leader to the first payload that a
+survivor commits. The disk's own sync time is reported for comparison.
+
 Run: python -m bench.log
 """
 
@@ -25,7 +27,7 @@ from coordination.log.raft import Member
 
 PAYLOAD_BYTES = 100
 WINDOWS = {1: 500, 64: 10_000, 2000: 40_000}
-"""Payloads outstanding, and how many of them in a run."""
+"""Payloads in flight → total payloads in a run."""
 RUNS = 3
 RUNS_AT_MOST = 10
 FAILOVERS = 30
@@ -36,7 +38,7 @@ LIMIT_S = 60.0
 
 
 class Counter:
-    """The cheapest machine."""
+    """The cheapest possible state machine: it counts payloads."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -53,7 +55,10 @@ class Counter:
 
 
 def drive(member: Member, count: int, window: int) -> dict[str, float] | None:
-    """Keep `window` payloads outstanding until `count` are committed; None when the member lost its lead meanwhile."""
+    """Commit `count` payloads with `window` in flight, and return the rate and latencies.
+
+    Returns None if the member loses leadership meanwhile.
+    """
     room, latencies, payload = threading.Semaphore(window), [], bytes(PAYLOAD_BYTES)
     is_over, failed = threading.Event(), []
 
@@ -89,7 +94,7 @@ def drive(member: Member, count: int, window: int) -> dict[str, float] | None:
 
 
 def commit_once(member: Member) -> float:
-    """Monotonic time at which a payload proposed here was first committed."""
+    """Propose a payload until it commits, and return the monotonic time of the commit."""
     is_done, moments = threading.Event(), []
 
     def answer(outcome: Outcome) -> None:
@@ -109,12 +114,12 @@ def commit_once(member: Member) -> float:
 
 
 def load(member: Member, window: int) -> None:
-    """Keep `window` payloads outstanding for ever, whatever becomes of them."""
+    """Keep `window` payloads in flight forever, whether or not they commit."""
     room = threading.Semaphore(window)
 
     def answered(outcome: Outcome) -> None:
         if not isinstance(outcome, Committed):
-            time.sleep(0.0005)  # without a leader it is refused at once
+            time.sleep(0.0005)  # do not spin: without a leader, proposals fail immediately
         room.release()
 
     while True:
@@ -123,7 +128,7 @@ def load(member: Member, window: int) -> None:
 
 
 def serve(options: dict[str, Any]) -> None:
-    """A member's process: one JSON request a line, one JSON answer a line."""
+    """Run a member in this process, answering JSON requests from stdin on stdout, one per line."""
     peers = tuple(Peer(*peer) for peer in options.pop("peers"))
     settings = MemberSettings(
         data_dir=Path(options.pop("data_dir")), peers=peers, max_waiting=100_000, **options
@@ -211,7 +216,7 @@ class Cluster:
 
 
 def sync_ms(folder: Path) -> float:
-    """The median time of the disk itself for what a step does: append a little, fdatasync."""
+    """Return the disk's median time for the I/O of one log step: a small append and an fdatasync."""
     taken = []
     descriptor = os.open(folder / "sync", os.O_RDWR | os.O_CREAT)
     os.posix_fallocate(descriptor, 0, SYNCS * 4096)
@@ -226,7 +231,7 @@ def sync_ms(folder: Path) -> float:
 
 
 def one_run(cluster: Cluster, count: int, window: int) -> dict[str, float]:
-    """What the leader reached; again when a busy machine made the members elect another in the middle."""
+    """Return the leader's results for one run, retrying if a busy machine caused an election meanwhile."""
     for _ in range(RUNS_AT_MOST):
         if found := cluster.running[cluster.leader()].ask(op="drive", count=count, window=window):
             return found

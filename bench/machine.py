@@ -1,6 +1,7 @@
-"""How many commands a second one member's machine applies, and what a snapshot of a large state takes.
+"""Commands per second of the bare state machine, and the cost of snapshotting a large state.
 
-Prints one JSON line a figure. No log, disk or network: this is the ceiling the node works under.
+There is no log, disk or network, so this is an upper bound for a node. Prints one JSON line per figure.
+
 Run: python bench/machine.py [--scale 1.0]
 """
 
@@ -44,7 +45,7 @@ def request_id(number: int) -> bytes:
 
 
 def timed(name: str, machine: Machine, commands: list[AnyCommand]) -> list[Applied]:
-    """Apply in batches; print commands a second, encoding left out, and the share refused."""
+    """Apply `commands` in batches, and print the rate (excluding encoding) and the number rejected."""
     payloads = [
         codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=commands[at : at + BATCH]))
         for at in range(0, len(commands), BATCH)
@@ -75,13 +76,13 @@ def seconds(work: Callable[[], object]) -> float:
 
 
 def answer(machine: Machine, *commands: AnyCommand) -> Any:
-    """That to the last of these, which are one entry."""
+    """Apply `commands` as one log entry and return the result of the last."""
     payload = codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=list(commands)))
     return machine.apply(payload).outcomes[-1].value  # type: ignore[union-attr]
 
 
 def longest_entries(sessions: int, tasks: int) -> None:
-    """Single entries that touch much of a large state. Every member stands still for them, as for a long tick."""
+    """Time single entries that touch much of a large state. Like a long tick, they block every member."""
 
     def filled(spec_of: Callable[[int], TaskSpec], *, is_chain: bool = False) -> Machine:
         machine = Machine()
@@ -119,8 +120,9 @@ def longest_entries(sessions: int, tasks: int) -> None:
 
 
 def longest_ticks(tasks: int) -> None:
-    """The longest tick after so many tasks were worked off, and while a full queue at a lock gives up: so long the member
-    says nothing, and after an election time-out another is elected.
+    """Time the longest tick after `tasks` tasks have completed, and while a full lock queue times out.
+
+    A member sends nothing during a tick, so one that outlasts the election timeout causes an election.
     """
     machine = Machine()
     ask = partial(answer, machine)

@@ -1,9 +1,13 @@
-"""Commands a second at the node interface of three durable nodes, as web posts them, and how long one takes.
+"""Throughput and latency of commands at the node interface of a durable three-node cluster.
 
-Each rate is of posts with a hundred commands, eight on their way to the leader at once; each p99 is of one command a
-post at a hundred a second. `cpu_us` is the processor time of one command in all three nodes, `client_us` in the client
-beside them. Pairs are a claim of a hundred tasks and their completion. Goals: 10,000 registers, 50,000 heartbeats,
-5,000 claims, 10,000 completes a second, p99 under 10, 5, 15 and 10 ms; an idle node under 1 % of a core.
+Commands are posted as the web process posts them. Rates use posts of a hundred commands, with eight posts in
+flight to the leader. Each p99 uses one command per post, at a hundred posts per second. `cpu_us` is the CPU
+time per command summed over the three nodes, and `client_us` is that of the client. A pair is the claim and
+completion of a task, a hundred tasks at a time.
+
+Goals per second: 10,000 registers, 50,000 heartbeats, 5,000 claims and 10,000 completes, with p99 under 10,
+5, 15 and 10 ms respectively. An idle node should use under 1 % of a core.
+
 Run: python -m bench.node_rates [--seconds 3] [--runs 3]
 """
 
@@ -30,18 +34,21 @@ POSTS = 8
 PACED_RATE = 100
 PACED_S = 4.0
 OVERSLEPT_S = 0.0025
-"""An event loop wakes up to two milliseconds late, which would be counted against the nodes: the rest is slept exactly."""
+"""The last part of each pause, which uses a blocking sleep for precision.
+
+The event loop wakes up to 2 ms late, which would count as latency of the nodes.
+"""
 IDLE_S = 10.0
 IDLE_AGENTS = 100
 SINGLE_S = 3.0
 REGISTERED_MAX = "many/17999"
-"""A machine holds 20,000 sessions."""
+"""The last session name to register, to stay under the state machine's limit of 20,000 sessions."""
 
 Work = Callable[[int], Awaitable[int]]
 
 
 class Posts(Ours):
-    """What web sends: a hundred commands in each post, each post for itself."""
+    """Callers that post like the web process: independent posts of a hundred commands each."""
 
     def __init__(self, url: str) -> None:
         super().__init__(url)
@@ -90,7 +97,7 @@ class Posts(Ours):
 
 
 async def paced(work: Work, rate: int, seconds: float) -> list[float]:
-    """Latencies in s of `rate` calls a second, each counted from the moment at which it was due."""
+    """Make `rate` calls per second and return their latencies in s, measured from when each was due."""
     started, taken = time.perf_counter(), list[float]()
 
     async def call(due: float) -> None:
@@ -107,7 +114,7 @@ async def paced(work: Work, rate: int, seconds: float) -> list[float]:
 
 
 class Figures:
-    """What was measured, by figure: a value of each run, and processor time beside it."""
+    """The measurements by figure: one value per run, with the CPU time used."""
 
     def __init__(self) -> None:
         self._pids: set[int] = set()
@@ -117,7 +124,7 @@ class Figures:
         self._times: dict[str, list[float]] = {}
 
     def follow(self, nodes: Nodes) -> None:
-        """Measure these nodes from now on."""
+        """Measure the CPU time of `nodes` from now on."""
         self._pids = {process.pid for process in nodes.processes}
 
     async def rate(self, figure: str, callers: int, work: Work, seconds: float, *, units: int = 1) -> None:
@@ -179,7 +186,7 @@ async def one_run(figures: Figures, url: str, seconds: float) -> None:
 
 
 async def beside_idle_agents(figures: Figures, posts: Posts) -> None:
-    """One caller enqueues, claims and completes, while others wait for a kind of task that does not come."""
+    """Measure one caller's enqueue, claim and complete while other agents wait for another task type."""
     for count in (0, IDLE_AGENTS):
         waiting = asyncio.gather(*map(posts.wait_in_vain, list(posts.tokens)[:count]))
         await asyncio.sleep(1)
@@ -188,7 +195,7 @@ async def beside_idle_agents(figures: Figures, posts: Posts) -> None:
 
 
 def idle(nodes: Nodes) -> None:
-    """The share of a core each node takes while nothing is asked of it and no session lives."""
+    """Report each node's share of a core while there are no requests and no sessions."""
     before = [cpu_s({process.pid}) for process in nodes.processes]
     time.sleep(IDLE_S)
     spent = [cpu_s({process.pid}) - was for process, was in zip(nodes.processes, before, strict=True)]

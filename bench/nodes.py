@@ -1,4 +1,4 @@
-"""Three nodes of ours as processes on loopback ports, without a database: the cluster at its node interface."""
+"""A cluster of node processes on loopback ports, without a database, for benchmarks of the node interface."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ START_S = 60.0
 
 
 class Nodes:
-    """Use as a context manager: started and led on entering, ended on leaving."""
+    """A context manager that starts the nodes and waits for a leader on entry, and stops them on exit."""
 
     def __init__(self, folder: Path, size: int = 3, **settings: str) -> None:
         raft, http = free_ports(size), free_ports(size)
@@ -66,7 +66,7 @@ class Nodes:
                 process.wait()
 
     def leader_url(self) -> str:
-        """The address of the node that leads, once it does and the cluster has begun."""
+        """Wait for a leader that has applied its first command, and return its URL."""
         client = NodeClient(list(self.urls.values()), SECRET)
         ends_s = time.monotonic() + START_S
         while time.monotonic() < ends_s:
@@ -80,7 +80,7 @@ class Nodes:
         raise AssertionError(f"no leader within {START_S} s")
 
     def settle(self) -> None:
-        """Wait until every node has applied what is committed now, so that no figure pays for what came before it."""
+        """Wait until every node has applied all committed entries, so that no backlog skews the next figure."""
         client = NodeClient(list(self.urls.values()), SECRET)
         committed = max(status["commit_index"] for status in client.status_of_each().values() if status)
         ends_s = time.monotonic() + START_S

@@ -1,12 +1,17 @@
-"""Our cluster beside etcd, PostgreSQL's FOR UPDATE SKIP LOCKED and procrastinate: one run, one machine, one disk.
+"""GAIA's cluster compared with etcd, PostgreSQL's FOR UPDATE SKIP LOCKED and procrastinate.
 
-Three nodes of ours and three of etcd, each answer durable on a majority; PostgreSQL alone, `synchronous_commit` on.
-A *claim* takes one piece of work for one owner: a TaskClaim here, a create-if-absent transaction in etcd, an update
-of one row in PostgreSQL. A *pair* is a claim and its completion. One client process asks all of them, on the event loop
-that web runs on, so that what the client costs is much the same. etcd is asked through its JSON gateway.
+All run on the same machine and disk. GAIA and etcd have three nodes each and answer once a majority has the
+write on disk. PostgreSQL is a single server with `synchronous_commit` on.
 
-Needs the `etcd` program (Debian: etcd-server); without it, and without a network for procrastinate, their rows are
-left out and said so. Run: python -m bench.peers [--seconds 2] [--only ours etcd postgresql procrastinate] [--jsonl FILE]
+A *claim* takes one piece of work for one owner: a TaskClaim in GAIA, a create-if-absent transaction in etcd,
+a one-row update in PostgreSQL. A *pair* is a claim and its completion. One client process drives them all, on
+the same kind of event loop as the web process, so the client's overhead is similar for each. etcd is called
+through its JSON gateway.
+
+etcd needs the `etcd` program (Debian: etcd-server), and procrastinate needs network access to be installed. A
+system that is unavailable is reported as left out.
+
+Run: python -m bench.peers [--seconds 2] [--only ours etcd postgresql procrastinate] [--jsonl FILE]
 """
 
 from __future__ import annotations
@@ -57,22 +62,22 @@ TASKS_DEFERRED = 2_000
 PROCRASTINATE = "procrastinate"
 LIMIT_S = 120.0
 REGISTERS_S = 1.0
-"""A cluster holds 20,000 sessions: longer would be refused."""
+"""Time limit for registering, since a longer run would hit the cluster's limit of 20,000 sessions."""
 RETRIES_MAX = 2_000
 NODE_SETTINGS = {
     "SESSION_LEASE_TIMEOUT": "600s",
     "SESSION_HEARTBEAT_INTERVAL": "250s",
-    # The profile *steady*: etcd's own election timeout is one second.
+    # Use the *steady* profile, to match etcd's election timeout of one second.
     "RAFT_HEARTBEAT_TIMEOUT": "500ms",
     "RAFT_ELECTION_TIMEOUT": "1s",
 }
 
 Work = Callable[[int], Awaitable[int]]
-"""One call by the caller of this number; how many units of work it did, 0 to stop this caller."""
+"""One call: takes the caller's number and returns the units of work done, or 0 to stop that caller."""
 
 
 class Table:
-    """The rows of the run, printed as they come."""
+    """The result rows of the run, printed as they are added."""
 
     def __init__(self, disk_sync_ms: float) -> None:
         self.rows: list[dict[str, Any]] = []
@@ -101,7 +106,7 @@ class Table:
         return found[0][name] if found else None
 
     def ratios(self) -> None:
-        """Ours by theirs, for the comparisons that are goals."""
+        """Print GAIA's figure divided by the other system's, for the comparisons that have goals."""
         for what, name, ours, theirs in (
             ("claims, 64 callers, by etcd's", "rate_per_s", ("ours", "claims", 64), ("etcd", "claims", 64)),
             ("p50 of one caller's claim, by etcd's", "p50_ms", ("ours", ALONE, 1), ("etcd", "claims", 1)),
@@ -126,7 +131,7 @@ class Table:
 
 
 async def closed_loop(callers: int, work: Work, seconds: float) -> tuple[float, list[float]]:
-    """Units a second of so many callers, each of whom asks again as soon as it is answered; and the latencies."""
+    """Run `callers` callers that each call again once answered; return units per second and latencies."""
     latencies: list[float] = []
     done = 0
     started = time.perf_counter()
@@ -146,7 +151,7 @@ async def closed_loop(callers: int, work: Work, seconds: float) -> tuple[float, 
 
 
 class Http:
-    """One kept connection, one request at a time."""
+    """A keep-alive HTTP connection that handles one request at a time."""
 
     def __init__(self, url: str) -> None:
         self._netloc = url.partition("://")[2]
@@ -157,7 +162,7 @@ class Http:
         return self
 
     async def post(self, path: str, body: bytes, headers: str = "") -> bytes:
-        """The content of a good answer; asked again while there is no leader (503)."""
+        """Return the body of a 200 response, retrying while there is no leader (503)."""
         for _ in range(RETRIES_MAX):
             answer = await self._ask(path, body, headers)
             if answer is not None:
@@ -172,7 +177,7 @@ class Http:
         length = next(
             (line for line in answer.lower().split(b"\r\n") if line.startswith(b"content-length:")), None
         )
-        if length is None:  # chunked, one chunk
+        if length is None:  # chunked encoding, with a single chunk
             content = await self._reader.readuntil(b"\r\n0\r\n\r\n")
         else:
             content = await self._reader.readexactly(int(length.partition(b":")[2]))
@@ -188,7 +193,7 @@ class Http:
 
 
 class Ours:
-    """Callers of the leader's node interface in one process; its client folds what arrives together."""
+    """Callers of the leader's node interface. They share one client, which batches concurrent commands."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -238,7 +243,7 @@ class Ours:
             )
 
     def seat(self, callers: int) -> None:
-        """Give each caller its sessions."""
+        """Divide the sessions among `callers` callers."""
         names = list(self.tokens)[:SESSIONS]
         self.sessions = [itertools.cycle(names[number::callers]) for number in range(callers)]
         self.held = [[] for _ in range(callers)]
@@ -277,8 +282,9 @@ class Ours:
 
 
 async def requests_alone(ours: Ours, callers: int, seconds: float) -> tuple[float, list[float]]:
-    """Claims with one command a request, each caller with a connection of its own: by the same plain client that asks
-    etcd, which folds nothing.
+    """Measure claims with one command per request and one connection per caller.
+
+    This uses the same plain HTTP client as the etcd measurement, which does no batching.
     """
     key = protocol.derive_key(SECRET)
     connections = [await Http(ours.url).open() for _ in range(callers)]
@@ -333,7 +339,7 @@ async def measure_ours(table: Table, nodes: Nodes, seconds: float) -> None:
 
 
 class Etcd:
-    """Three members; use as a context manager."""
+    """A three-member etcd cluster, as a context manager."""
 
     def __init__(self, folder: Path) -> None:
         client, peer = free_ports(3), free_ports(3)

@@ -1,13 +1,17 @@
-"""A term in which help does nothing: how often GAIA says that it did. And one in which it helps: how often that is seen.
+"""How often GAIA reports an effect of help that had none, and how often it detects a real effect.
 
-Simulated lessons are judged and stored as in production. Then a teacher notes help for some of the alerts, the effects are
-measured, and all that is taken back for the next trial. The pupils' lessons were decided before, so every "more" or "less
-than without help" is false: intervals of 95 % allow 5 % of them. "Better" is true and says little, for struggles end anyway.
-Help that helps puts half of the wrong answers of the next ten minutes right.
+A school term of simulated lessons is judged and stored as in production. In each trial a teacher records help
+for some of the alerts, the effects are measured, and everything is rolled back.
+
+In the placebo trials the lessons were fixed in advance, so every verdict of "more" or "less than without
+help" is a false positive; 95 % confidence intervals allow 5 % of those. The verdict "better" is true but says
+little, because struggles end anyway. In the other trials, help turns half of the wrong answers of the next
+ten minutes into right ones.
+
 Run: python -m bench.placebo [--lessons 24] [--trials 10]
 """
 
-# ruff: noqa: PLC0415  what needs Django is imported once the system runs whose database it uses
+# ruff: noqa: PLC0415  Django code can only be imported once the system and its database are running
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ WHERE student_id = %(pupil)s AND metric_type = 'answer' AND extract(microseconds
 def trial(
     demo: dict[str, Any], term: dict[datetime, Shown], seed: int, *, helps: bool
 ) -> Counter[tuple[str, str]]:
-    """How often each comparison with no help is told, of visits and of the kinds of help on the page of trends."""
+    """Run one trial and count its verdicts, for single visits and for the trends page's kinds of help."""
     from django.contrib.auth import get_user_model
 
     from gaia_site.demo import past

@@ -1,9 +1,11 @@
-"""The database stops while metrics come in: what web's memory does, what it answers, and what is lost (nothing).
+"""Ingest while the database hangs: the web process's memory, its responses, and whether data is lost.
 
-PostgreSQL's processes get SIGSTOP, which is worse than their end: connections stay open and no call fails. Batches
-keep coming from many connections for a minute; then SIGCONT. Goals: web grows by less than 300 MiB; every answer
-meanwhile is a 503 with Retry-After or no acknowledgement; each batch acknowledged at any time is stored once, and
-the batches that were refused are when they are sent again.
+PostgreSQL's processes get SIGSTOP, which is harder to handle than a crash because connections stay open and
+no call fails. Many connections keep sending batches for a minute, then PostgreSQL gets SIGCONT.
+
+Goals: the web process grows by less than 300 MiB; meanwhile every request gets a 503 with Retry-After or
+stays unacknowledged; every acknowledged batch is stored exactly once, and so is every refused batch after it
+is resent.
 
 Run: python -m bench.pressure [--seconds 60]
 """
@@ -37,12 +39,12 @@ BEFORE_S = 3.0
 GROWTH_GOAL_MIB = 300
 ANSWER_LIMIT_S = 40.0
 PAUSE_S = 0.5
-"""Between a refusal and the next batch of the same connection: Retry-After says more, and not all obey."""
+"""A connection's pause after a refusal. It is shorter than Retry-After, which not all clients obey."""
 
 
 @dataclass(slots=True)
 class Seen:
-    """What the clients saw: batches acknowledged and not, answers by status, the longest wait for one."""
+    """What the clients observed: acknowledged and refused batches, responses by status, the longest wait."""
 
     acknowledged: set[str] = field(default_factory=set)
     refused: set[str] = field(default_factory=set)
@@ -52,7 +54,7 @@ class Seen:
 
 
 class Clients:
-    """Connections that send batch after batch."""
+    """Connections that send batches continuously."""
 
     def __init__(self, url: str, key: str, connections: int, name: str = "pressure") -> None:
         self._url = f"{url}/api/v1/usability/metrics"
@@ -64,13 +66,13 @@ class Clients:
         self.seen = Seen()
 
     async def run(self, seconds: float) -> None:
-        """Send for so long."""
+        """Send for `seconds`."""
         async with self.sending():
             await asyncio.sleep(seconds)
 
     @contextlib.asynccontextmanager
     async def sending(self) -> AsyncIterator[None]:
-        """Send meanwhile; every request under way at the end is waited for."""
+        """Send for the duration of the block, then wait for the requests still in flight."""
         connector = aiohttp.TCPConnector(limit=0)
         timeout = aiohttp.ClientTimeout(total=ANSWER_LIMIT_S)
         over = asyncio.Event()
@@ -103,7 +105,7 @@ class Clients:
         return status
 
     async def repeat_refused(self) -> None:
-        """Send again what was refused or not answered, until each is acknowledged."""
+        """Resend every refused or unanswered batch until it is acknowledged."""
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ANSWER_LIMIT_S)) as http:
             left = set(self.seen.refused)
             deadline = time.monotonic() + 120
@@ -116,7 +118,7 @@ class Clients:
 
 @contextlib.contextmanager
 def stopped_database(system: Up) -> Iterator[None]:
-    """PostgreSQL and all its processes stand still meanwhile."""
+    """Suspend all of PostgreSQL's processes for the duration of the block."""
     (server,) = system.pids("postgres")
     standing = family([server])
     for pid in standing:
@@ -130,13 +132,13 @@ def stopped_database(system: Up) -> Iterator[None]:
 
 
 def resident_mib(system: Up) -> float:
-    """Resident memory of the largest web process."""
+    """Return the resident memory of the largest web process."""
     pages = [int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in system.pids("web")]
     return max(pages) * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
 async def under_pressure(system: Up, clients: Clients, seconds: float) -> tuple[float, float]:
-    """MiB of web before the database stopped, and the most while it stood."""
+    """Return the web process's memory in MiB before the database is suspended, and its peak meanwhile."""
     await clients.run(BEFORE_S)
     before = most = resident_mib(system)
     with stopped_database(system):
@@ -148,7 +150,7 @@ async def under_pressure(system: Up, clients: Clients, seconds: float) -> tuple[
 
 
 def stored(database_url: str) -> Counter[int]:
-    """How many rows there are, and how many batch ids."""
+    """Count the stored metric rows and this benchmark's batch ids."""
     with psycopg.connect(database_url) as connection:
         rows = connection.execute("SELECT count(*) FROM usability_metrics").fetchone()[0]
         batches = connection.execute(

@@ -1,7 +1,9 @@
-"""Whether the rows keep up: a long queue is filled, then worked off in batches through HTTP, as fast as answers come.
+"""Whether the PostgreSQL projection keeps up with a long queue worked off at full speed.
 
-Goal: 10,000 completions/s, in the rows at most a second later. Each rate counts until the last of it is in the rows;
-*behind* is how long after the last answer that was. Afterwards every task must have its result, attempt and history.
+The queue is filled, then claimed and completed in batches over HTTP. Each rate includes the time until the
+last change is projected, and *behind* is the delay from the last response to that moment. Afterwards every
+task must have its result, attempt and history. Goal: 10,000 completions/s, projected at most a second later.
+
 Run: python -m bench.projection [--tasks 48000] [--runs 3] [--nodes 1]
 """
 
@@ -23,7 +25,7 @@ from bench.system import running_system
 from tests.running import Up
 
 HELD = 1_000
-"""Tasks of one session: the most it may have."""
+"""Tasks per session, which is the most that a session may hold."""
 BATCH = 100
 AT_ONCE = 8
 CAUGHT_UP_S = 300.0
@@ -57,11 +59,14 @@ async def pairs(agent: Agent) -> None:
 
 
 async def caught_up(agent: Agent, database: psycopg.AsyncConnection) -> None:
-    """Return when the rows show all that was answered. A fencing token is a revision, so a new lock tells which."""
+    """Wait until the projection includes every command acknowledged so far.
+
+    A fencing token is a revision, so acquiring a new lock yields the revision to wait for.
+    """
     lock = await agent.post(f"locks/{uuid.uuid4().hex}/acquire", {"owner_id": agent.name, "ttl_s": 1})
     shown = "SELECT FROM coordination_projectionstate WHERE revision >= %s"
     async with asyncio.timeout(CAUGHT_UP_S):
-        while not (await database.execute(shown, [lock["fencing_token"]])).rowcount:  # noqa: ASYNC110  a row
+        while not (await database.execute(shown, [lock["fencing_token"]])).rowcount:  # noqa: ASYNC110  polls the database
             await asyncio.sleep(0.02)
 
 

@@ -1,4 +1,4 @@
-"""Classes and pupils for a benchmark."""
+"""SQL fixtures that create classes and students for benchmarks."""
 
 from typing import Any
 
@@ -15,7 +15,7 @@ SELECT gen_random_uuid(), 'stu-' || n, c.id, chr(65 + mod(n - 1, 6)) || 1 + mod(
 FROM generate_series(1, %(classes)s * %(size)s) n
 JOIN usability_classroom c ON c.name = 'class-' || (1 + (n - 1) / %(size)s);
 """
-"""The pupils of classes named class-1, class-2 and so on, `size` in each."""
+"""Creates `size` students in each of the classes named class-1, class-2 and so on."""
 
 CITY = """
 INSERT INTO usability_classroom (id, school_id, name, subject, app_names, alert_seq, is_archived, created_at, updated_at)
@@ -25,7 +25,7 @@ INSERT INTO usability_classroomteacher (id, classroom_id, user_id, role, created
 SELECT gen_random_uuid(), id, (SELECT id FROM auth_user WHERE username = 'teacher'), 'lead', now(), now()
 FROM usability_classroom WHERE name LIKE 'class-%%';
 """
-"""What is not named here is left to the defaults of the database."""
+"""Creates the classes, all taught by the demo teacher. Omitted columns get their database defaults."""
 
 TIMETABLE = """
 UPDATE usability_classroom SET lesson_begun_at = now(), lesson_ends_at = now() + '45 min' WHERE name LIKE 'class-%';
@@ -40,7 +40,7 @@ SELECT gen_random_uuid(), e.student_id, earlier.id, e.seat, now(), now()
 FROM usability_enrollment e JOIN usability_classroom c ON c.id = e.classroom_id CROSS JOIN generate_series(1, 5) n
 JOIN usability_classroom earlier ON earlier.name = 'earlier-' || n || '-' || c.name;
 """
-"""A lesson has just begun in each class, and its pupils have had five others today."""
+"""Begins a lesson in each class, and gives its students five earlier lessons in other classes."""
 
 PROFILES = """
 INSERT INTO usability_detectorprofile (
@@ -56,20 +56,20 @@ SELECT gen_random_uuid(), wanted.*, 1, 'active', now(), 1, 3, '', now(), now() F
   )) FROM generate_series(2, 1200, 2) n JOIN usability_classroom ON name = 'class-' || n
 ) wanted;
 """
-"""An admin has tuned detection for everybody and for five apps, and every other teacher has saved settings of their own."""
+"""Stores detector profiles: a site-wide one, one for each of five apps, and one for every other class."""
 
 
 def marked_wrong(metric: dict[str, Any]) -> dict[str, Any]:
-    """As an app would send it that takes no answer for right, so that every pupil has cards at once."""
+    """Return `metric` as sent by an app that marks every answer wrong, so that all students get alerts."""
     if metric["metric_type"] != "answer":
         return metric
     return metric | {"metric_value": 0, "metadata": metric["metadata"] | {"correct": False}}
 
 
 def new_classes(database_url: str, count: int, *, is_in_use: bool = False) -> dict[str, list[str]]:
-    """So many classes of the demonstration's teacher; the pupils of each, by its id.
+    """Create `count` classes for the demo teacher, and return their student ids by classroom id.
 
-    A school that `is_in_use` has a `TIMETABLE` and `PROFILES`.
+    With `is_in_use`, also apply `TIMETABLE` and `PROFILES`.
     """
     with psycopg.connect(database_url) as connection:
         cursor = psycopg.ClientCursor(connection)

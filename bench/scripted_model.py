@@ -1,4 +1,7 @@
-"""A language model that follows a script, behind as much of the APIs of Anthropic, OpenAI and Google as assistants need."""
+"""A fake language model that follows a script.
+
+It implements just enough of the Anthropic, OpenAI and Google APIs for the assistants in `bench.assistants`.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,9 @@ from typing import Any
 
 Json = dict[str, Any]
 Step = str | tuple[str, Json] | HTTPStatus
-"""What the model says, a tool that it calls with these arguments, or how its API refuses."""
+"""One turn of the model: a text reply, a tool call as (name, arguments), or an HTTP error status."""
 Script = Generator[Step, str, None]
-"""It is sent the last message of each request, as JSON: what came of its step."""
+"""A generator of steps. It is sent each step's result: the last message of the next request, as JSON."""
 
 REFUSAL = "The script refuses."
 
@@ -57,12 +60,12 @@ def google(step: Step) -> list[Json]:
 
 
 APIS = {"messages": anthropic, "input": openai, "contents": google}
-"""By what each calls the conversation in a request."""
+"""The response builder for each API, keyed by the request field that holds the conversation."""
 
 
 @contextmanager
 def scripted_model(script: Script) -> Iterator[str]:
-    """Its address. After the script's end it says "Done."."""
+    """Serve `script` and yield the server's URL. Once the script is exhausted, the model says "Done."."""
     is_begun = False
 
     def next_step(heard: str) -> Step:
@@ -89,7 +92,7 @@ def scripted_model(script: Script) -> Iterator[str]:
             self.answer(HTTPStatus.OK, "text/event-stream", "".join(events))
 
         def answer(self, status: HTTPStatus, kind: str, body: str) -> None:
-            with suppress(ConnectionError):  # an assistant that was stopped
+            with suppress(ConnectionError):  # the assistant may have been stopped
                 self.send_response(status)
                 self.send_header("Content-Type", kind)
                 self.end_headers()

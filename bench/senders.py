@@ -1,7 +1,7 @@
-"""The same simulated lessons, sent in the ways in which apps are built: what is still found, and how much is said.
+"""Recall and alert volume when the same simulated lessons are sent the way different apps would.
 
-Many apps mark answers on their server and count keys in the page. The two have sessions and clocks of their own, and
-what one sends overtakes the other's.
+Many apps mark answers on their server and count keys in the page. The two senders have separate sessions and
+clocks, and their metrics overtake each other.
 
 Run: python -m bench.senders [--lessons 6]
 """
@@ -27,14 +27,17 @@ Way = Callable[[Observation], Observation]
 
 
 def by_the_page(one: Observation, **changed: Any) -> Observation:
-    """As gaia.js sends: all of two seconds together, each pupil at other moments; a request for help at once."""
+    """Delay an observation as gaia.js would: until the student's next two-second batch.
+
+    Students flush at different moments, and help requests are sent immediately.
+    """
     wait_ms = (zlib.crc32(one.student_id.encode()) - one.at_ms) % BATCH_MS
     wait_ms *= one.metric_type != "help_request"
     return replace(one, received_ms=one.at_ms + wait_ms + DELAY_MS, **changed)
 
 
 def marked_by_the_server(*, queued_ms: int = 0, behind_ms: int = 0, session_id: str = "") -> Way:
-    """Answers, hints and completions come from the app's server, the rest from the page."""
+    """Return a `Way` in which the app's server sends answers, hints and completions, the page the rest."""
 
     def sent(one: Observation) -> Observation:
         if one.metric_type not in MARKED:

@@ -1,8 +1,9 @@
-"""What a large state costs the member: stalls while snapshots are taken, memory, restore, and a long replay.
+"""The cost of a large state to a member: stalls during snapshots, memory, restore and a long replay.
 
-The member's own step is driven here, over a data directory in memory where there is one, so that what is measured
-is the step and no disk. A *stall* is how much longer than its pause one turn of the loop took. The same turns without
-snapshots stand beside it: what is left there is the machine the benchmark runs on.
+The benchmark calls the member's step function directly. For stalls the data directory is in /dev/shm if that
+exists, so that the disk is not measured. A *stall* is the time one loop iteration takes beyond its pause. The
+same loop without snapshots is reported as a baseline, which shows the noise of the host.
+
 Run: python -m bench.snapshots [--tasks 100000] [--replay 1000000]
 """
 
@@ -50,7 +51,7 @@ MEMORY = Path("/dev/shm")
 
 
 class Alone:
-    """Links of a cluster of one."""
+    """Stub peer links for a single-member cluster."""
 
     def send(self, peer: str, frame: bytes) -> bool:
         return False
@@ -59,7 +60,7 @@ class Alone:
         return 0
 
     def drop(self, peer: str, reason: str) -> None:
-        """There is nobody."""
+        """Do nothing: there are no peers."""
 
 
 def payload(*commands: AnyCommand) -> bytes:
@@ -67,7 +68,7 @@ def payload(*commands: AnyCommand) -> bytes:
 
 
 def ask(log: Log, content: bytes) -> None:
-    """Put a payload into the log of a cluster of one; nobody waits for what comes of it."""
+    """Propose `content` to a single-member log, ignoring the outcome."""
     log.propose(content, Waiting(lambda _: None, math.inf))
 
 
@@ -86,7 +87,7 @@ def resident_mib() -> float:
 
 
 def stalls_ms(log: Log, *, with_snapshots: bool) -> tuple[list[float], int]:
-    """How late each turn was, and how many snapshots were finished meanwhile."""
+    """Return the stall of each loop iteration in ms, and the number of snapshots finished meanwhile."""
     numbers = itertools.count()
     late, first = [], log.counters.get("snapshots_taken", 0)
     for _ in range(TURNS):
@@ -155,7 +156,7 @@ def measure_restore(tasks: int) -> None:
 
 
 def beaten(log: Log, commands: int) -> None:
-    """Heartbeats of a hundred sessions."""
+    """Fill the log with heartbeats from a hundred sessions."""
     body = payload(*(SessionHeartbeat(session_name=f"agent/{n}", lease_token=n + 1) for n in range(BATCH)))
     for _ in range(0, commands, 100 * BATCH):
         for _ in range(100):
@@ -164,10 +165,11 @@ def beaten(log: Log, commands: int) -> None:
 
 
 def worked(log: Log, commands: int) -> None:
-    """Tasks that a hundred sessions enqueue, claim and complete, one by one, a third of the commands each.
+    """Fill the log with tasks that a hundred sessions enqueue, claim and complete, a third of `commands` each.
 
-    They have five types, seven priorities and a hundred lessons; each tenth asks for a capability that half of the
-    sessions have, each fifth waits for one before it. With each hundred come ten heartbeats and a tick.
+    The tasks span five types, seven priorities and a hundred lessons. Every tenth requires a capability that
+    half of the sessions have, and every fifth depends on the previous task. Each hundred tasks come with ten
+    heartbeats and a tick.
     """
     round_commands = 3 * BATCH + BATCH // 10 + 1
     for turn in range(commands // round_commands):
@@ -204,7 +206,7 @@ def worked(log: Log, commands: int) -> None:
 
 
 def measure_replay(what: str, commands: int, fill: Callable[[Log, int], None]) -> None:
-    """A start with so many commands behind the last snapshot: read, check, apply."""
+    """Time a restart that has to read, verify and apply `commands` commands after the last snapshot."""
     with tempfile.TemporaryDirectory() as folder:
         settings = MemberSettings("n1", Path(folder), snapshot_entries=1 << 40, snapshot_bytes=1 << 40)
         disk = Folder(Path(folder))

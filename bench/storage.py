@@ -1,11 +1,13 @@
-"""What pages and snapshots ask, beside a month of a city's metrics. Goal: every question under 100 ms (p95).
+"""Latency of the queries behind pages and snapshots, on a month of a city's metrics.
 
-A PostgreSQL of its own, in a temporary folder that is removed afterwards, gets 10,000 pupils in 400 classes and
-50 million metrics: one lesson of 45 minutes a pupil on each of 30 days, six lessons a day, stored in the order in
-which they would have come, so that a pupil's rows lie far apart. It takes about 260 bytes a metric. "Now" is in
-the last lesson, which no vacuum has seen: its pages are known to the indexes as workers make them known. Each question
-is asked for a pupil or class drawn anew, by the teacher whose class it is, through the functions that the API and the
-pages call; those about weeks and months of a class also from the rows alone, in the same rounds.
+A temporary PostgreSQL is filled with 10,000 students in 400 classes and 50 million metrics, at about 260
+bytes each. Every student has one 45-minute lesson on each of 30 days, in one of six daily slots. Rows are
+stored in arrival order, so one student's rows lie far apart. "Now" falls in the last lesson, which has not
+been vacuumed: its pages are summarised for the BRIN indexes only in the way the workers do it.
+
+Each query is run for a random student or class, as that class's teacher, through the functions that the API
+and the pages call. The weekly and monthly class queries are also run without the hourly aggregates, in the
+same rounds. Goal: every query under 100 ms (p95).
 
 Run: python -m bench.storage [--rows 50000000] [--keep FOLDER]
 """
@@ -68,9 +70,10 @@ FROM usability_enrollment JOIN usability_classroom c ON c.id = classroom_id;
 ANALYZE;
 """
 )
-"""What is not named here is left to the defaults of the database."""
+"""Creates the school, teachers, classes and students. Omitted columns get their database defaults."""
 
-# One lesson of all the classes that have it then; `steps` metrics a pupil, step by step. An id carries the receipt.
+# Inserts one lesson for all classes in a daily slot: `steps` metrics per student, interleaved in time order.
+# Each id embeds the time of receipt.
 LESSON_ROWS = """
 INSERT INTO usability_metrics (id, "timestamp", received_at, metric_value, classroom_id, student_id, app_name,
   metric_type, session_id, metadata)
@@ -111,7 +114,7 @@ CROSS JOIN LATERAL generate_series(
 
 @contextmanager
 def store(folder: Path) -> Iterator[str]:
-    """A running PostgreSQL with the site's tables; its address is in the environment, and Django set up."""
+    """Start and migrate a PostgreSQL in `folder`, set up Django to use it, and yield its URL."""
     servers = servers_in(folder)
     servers.start()
     try:
@@ -123,7 +126,7 @@ def store(folder: Path) -> Iterator[str]:
             "GAIA_DATA_DIR": str(folder / "data"),
         }
         django.setup()
-        from django.core.management import call_command  # noqa: PLC0415  Django is set up just now
+        from django.core.management import call_command  # noqa: PLC0415  needs django.setup() first
 
         call_command("migrate", verbosity=0)
         yield servers.postgres.url
@@ -132,17 +135,17 @@ def store(folder: Path) -> Iterator[str]:
 
 
 def first_day(today: dt.date) -> dt.date:
-    """The month ends yesterday."""
+    """Return the first day of the simulated month, which ends yesterday."""
     return today - dt.timedelta(days=DAYS)
 
 
 def lesson_begin(day: dt.date, lesson: int) -> dt.datetime:
-    """When that lesson of the day begins."""
+    """Return the start of lesson number `lesson` on `day`."""
     return dt.datetime.combine(day, dt.time(FIRST_HOUR + lesson), tzinfo=dt.UTC)
 
 
 def build(url: str, rows: int, today: dt.date) -> float:
-    """Fill the store; metrics a second."""
+    """Fill the database and return the metrics stored per second."""
     from usability.partitions import create_days  # noqa: PLC0415
 
     days = [first_day(today) + dt.timedelta(days=n) for n in range(DAYS)]
@@ -179,7 +182,7 @@ def build(url: str, rows: int, today: dt.date) -> float:
 def fill_day(
     connection: psycopg.Connection, day: dt.date, steps: int, lessons: range = range(LESSONS_A_DAY)
 ) -> None:
-    """Lessons of one day, one transaction each."""
+    """Insert the given lessons of one day, each in its own transaction."""
     for lesson in lessons:
         begin = lesson_begin(day, lesson)
         given = {"app": APP, "number": f"{day:%m%d}", "begin": begin, "pause": LESSON / steps}
@@ -187,7 +190,7 @@ def fill_day(
 
 
 def add_signals(now: dt.datetime) -> None:
-    """Two episodes a pupil, and an open alert for every eighth."""
+    """Add two ended episodes per student, and an open episode with an alert for every eighth student."""
     from usability.models import Enrollment, FrustrationEvent, TeacherDashboardAlert  # noqa: PLC0415
 
     chance = random.Random(7)
@@ -226,7 +229,10 @@ def add_signals(now: dt.datetime) -> None:
 
 
 def count_hours(now: dt.datetime) -> tuple[int, float, float]:
-    """Count the store by hour, step by step as a worker does; metrics, seconds, and the longest step's seconds."""
+    """Build the hourly aggregates step by step, as a worker does.
+
+    Returns the metrics counted, the total seconds, and the seconds of the longest step.
+    """
     from usability import hours  # noqa: PLC0415
 
     mark = hours.MetricHoursMark.objects
@@ -243,7 +249,7 @@ def count_hours(now: dt.datetime) -> tuple[int, float, float]:
 
 @contextmanager
 def rows_alone() -> Iterator[None]:
-    """Questions are answered as if nothing were counted by hour."""
+    """Make queries ignore the hourly aggregates for the duration of the block."""
     from usability import hours  # noqa: PLC0415
 
     counted = hours.whole_hours
@@ -255,11 +261,11 @@ def rows_alone() -> Iterator[None]:
 
 
 Question = Callable[[Any, Any, str], object]
-"""Asks for (teacher, classroom id, pupil)."""
+"""A query, called with (teacher, classroom id, student id)."""
 
 
 def questions(now: dt.datetime) -> dict[str, Question]:
-    """What is asked, by name."""
+    """Return the queries to measure, by name."""
     from usability.ingest.rows import rows_of_class  # noqa: PLC0415
     from usability.models import Classroom  # noqa: PLC0415
     from usability.selectors.classrooms import classroom_metrics, snapshots, struggling  # noqa: PLC0415
@@ -312,20 +318,20 @@ def questions(now: dt.datetime) -> dict[str, Question]:
 
 
 LONG = ("numbers of a class, a week", "numbers of a class, a month")
-"""Asked from the rows alone as well."""
+"""The queries that are also measured without the hourly aggregates."""
 
 _numbers: dict[Any, int] = {}
-"""Classroom id → number of the class."""
+"""Classroom id → the N in its name "class-N"."""
 
 
 def pupils_of(classroom: Any) -> range:
-    """The numbers of the pupils of a class."""
+    """Return the numbers of the students in `classroom`."""
     number = _numbers[classroom]
     return range((number - 1) * PUPILS_A_CLASS + 1, number * PUPILS_A_CLASS + 1)
 
 
 def ask_all(now: dt.datetime, lesson: int) -> dict[str, list[float]]:
-    """Milliseconds of every question, each for a class in its lesson and a pupil of it, drawn anew."""
+    """Return each query's latencies in ms. Every call picks a random class in `lesson` and a student in it."""
     from usability.models import ClassroomTeacher  # noqa: PLC0415
 
     taught = list(ClassroomTeacher.objects.select_related("classroom", "user"))
@@ -351,7 +357,10 @@ def ask_all(now: dt.datetime, lesson: int) -> dict[str, list[float]]:
 
 
 def report_hours(url: str, now: dt.datetime, count: int) -> None:
-    """Do what workers do beside ingest, and tell what it took. Of a store that was kept nothing is left to be done."""
+    """Run and time the workers' maintenance: BRIN summaries and hourly aggregates.
+
+    A database reused with --keep has no such work left.
+    """
     from usability.partitions import summarise_new_pages  # noqa: PLC0415
 
     begun = time.perf_counter()
@@ -371,7 +380,7 @@ def report_hours(url: str, now: dt.datetime, count: int) -> None:
 
 
 def measure(folder: Path, rows: int) -> None:
-    """Build, ask, report."""
+    """Build the database unless it exists, run the queries, and report."""
     today = dt.datetime.now(tz=dt.UTC).date()
     lesson = LESSONS_A_DAY - 1
     now = lesson_begin(today - dt.timedelta(days=1), lesson) + dt.timedelta(minutes=40)

@@ -1,4 +1,4 @@
-"""The whole system for a benchmark: `manage.py up` with the demo's data and without its load."""
+"""The whole system for a benchmark: `manage.py up` with the demo data but without the demo's traffic."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.running import Up
 
 @contextmanager
 def running_system(**settings: str) -> Iterator[tuple[Up, dict[str, Any]]]:
-    """The running system and its `demo.json` (empty with DEMO=0); stopped and removed afterwards."""
+    """Start the system and yield it with its `demo.json` (empty if DEMO=0); then stop and delete it."""
     folder = Path(tempfile.mkdtemp(prefix="gaia-bench-", dir="/tmp"))
     folder.chmod(0o711)
     system = Up(folder / ".gaia", **({"DEMO": "quiet", "LOG_LEVEL": "WARNING"} | settings))

@@ -1,6 +1,8 @@
-"""Short requests that Django's views answer, as many as one web process takes: what content and sensors send, what agents read.
+"""Throughput of one web process on short requests that Django views answer.
 
-`about` does nothing, and so tells what any request costs on its way there. 1,200 pupils are on the roster.
+The requests are those that learning content and Caliper sensors send, and those that agents use to read.
+`about` does no work, so it shows the fixed overhead of any request. The roster has 1,200 students.
+
 Run: python -m bench.views [--connections 64] [--seconds 3] [--runs 3]
 """
 
@@ -30,7 +32,7 @@ CLASSES = 40
 
 
 class Callers:
-    """An app with its key, its pupils with their tokens, and an agent."""
+    """The simulated clients: an app with its API key, its students with session tokens, and an agent."""
 
     def __init__(self, http: aiohttp.ClientSession, keys: dict[str, str], pupils: list[str]) -> None:
         self._http, self._keys, self._pupils = http, keys, pupils
@@ -145,7 +147,7 @@ def main() -> None:
     options = parser.parse_args()
     with running_system() as (system, demo):
         database_url = system.run_file()["database_url"]
-        # Only the tokens of a key that is bound to its app open the store.
+        # A session token can use the record store only if the key that issued it is bound to an app.
         with psycopg.connect(database_url) as connection:
             connection.execute(
                 "UPDATE gaia_site_apikey SET app_name = %s WHERE 'metrics:write' = ANY(scopes)", [APP]

@@ -1,6 +1,8 @@
-"""How well the wheel-spinning score orders pupils on attempt sequences, beside plainer scores on the same pairs.
+"""How well the wheel-spinning score ranks students on attempt sequences, compared with simpler scores.
 
-Prints one JSON line a figure: AUC after 4, 5 and 6 attempts with its 95 % interval (resampled by student).
+All scores are evaluated on the same (student, skill) pairs. Prints one JSON line per figure: the AUC after 4,
+5 and 6 attempts, with its 95 % interval (resampled by student).
+
 Run: python bench/wheelspin.py PATH   (format: see usability/recordings.py; no data is in this repository)
 """
 
@@ -19,7 +21,7 @@ from usability.recordings import read_sequences
 
 
 def errors_so_far(found: list[Score]) -> Iterator[Score]:
-    """The number of wrong answers at the skill."""
+    """Score each attempt by the number of wrong answers at the skill so far."""
     wrong: dict[Pair, int] = defaultdict(int)
     for score in found:
         wrong[score.pair] += not score.correct
@@ -27,7 +29,7 @@ def errors_so_far(found: list[Score]) -> Iterator[Score]:
 
 
 def wrong_in_a_row(found: list[Score]) -> Iterator[Score]:
-    """The number of wrong answers since the last right one at the skill."""
+    """Score each attempt by the number of wrong answers at the skill since the last right one."""
     run: dict[Pair, int] = defaultdict(int)
     for score in found:
         pair = score.pair
@@ -36,7 +38,7 @@ def wrong_in_a_row(found: list[Score]) -> Iterator[Score]:
 
 
 def error_rate(found: list[Score]) -> Iterator[Score]:
-    """The exponentially weighted error rate at the skill (weight 0.3, from 0.3)."""
+    """Score each attempt by the exponentially weighted error rate at the skill (weight 0.3, initially 0.3)."""
     rate: dict[Pair, float] = defaultdict(lambda: 0.3)
     for score in found:
         pair = score.pair

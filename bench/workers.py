@@ -1,8 +1,10 @@
-"""What the other classes feel of a flood of metrics, and of a worker that is killed behind it.
+"""The effect of a flood of metrics, and then of a killed worker, on other classes.
 
-A million metrics are sent as fast as they are taken: of one pupil, and in another system of twenty classes. A pupil of
-one of twenty other classes asks for help once a second; the clock runs until that teacher's socket has told. Then a
-second worker comes, and is killed: at that moment one pupil of each of the twenty asks. Goals: 2 s; 5 s after kill -9.
+A million metrics are sent as fast as they are accepted, first from one student and then, in a fresh system,
+from twenty classes. Once a second a student in one of twenty other classes requests help, and the time until
+the teacher's socket reports it is measured. Then a second worker joins and is killed, and at that moment one
+student in each of those twenty classes requests help. Goals: 2 s, and 5 s after kill -9.
+
 Run: python -m bench.workers [--metrics 1000000]
 """
 
@@ -62,7 +64,7 @@ async def flood(demo: dict[str, Any], student_ids: list[str], count: int) -> Non
 
 
 async def in_turn(city: City, pupils: Iterator[str], until: asyncio.Future[None] | None = None) -> Heard:
-    """One pupil a second asks for help, for a round or for as many as `until` takes."""
+    """Request help for one student per second, for one round or in rounds until `until` is done."""
     heard = await city.ask_for_help(pupils, time.monotonic() + ROUND_S)
     while until is not None and not until.done():
         heard += await city.ask_for_help(pupils, time.monotonic() + ROUND_S)
@@ -76,7 +78,7 @@ async def at_once(city: City, pupils: Iterator[str]) -> Heard:
 
 
 async def waits(city: City, bench: str, when: str, asking: Awaitable[Heard]) -> None:
-    """Print how long the teachers waited."""
+    """Print how long the teachers waited for the help requests that `asking` sends."""
     took = city.on_socket.took = []
     heard = await asking
     await asyncio.wait(heard, timeout=4 * LATEST_S)
@@ -87,7 +89,7 @@ async def waits(city: City, bench: str, when: str, asking: Awaitable[Heard]) -> 
 
 @contextmanager
 def another_worker(*, like: int) -> Iterator[None]:
-    """It works within the block, and is killed at its end."""
+    """Run a second worker with the environment of process `like`, and kill it when the block ends."""
     settings = dict(one.split("=", 1) for one in Path(f"/proc/{like}/environ").read_text().split("\0") if one)
     del settings["METRICS_ADDR"]
     command = [sys.executable, "manage.py", "usability_worker"]

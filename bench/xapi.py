@@ -1,8 +1,10 @@
-"""The record store: statements taken in batches of 500, and pages of 50 by each filter.
+"""The xAPI record store: storing statements in batches of 500, and reading pages of 50 by each filter.
 
-The peer is PostgreSQL itself: COPY of the same bodies into a bare table of one jsonb column, in the same run. What
-the store does beyond it: the rules of the data, ids, keys to find by, definitions, sameness, and the metrics for
-detection. Run: python -m bench.xapi
+The baseline, measured in the same run, is a COPY of the same bodies into a bare table with one jsonb column.
+On top of that, the store validates statements, assigns ids, extracts search keys, keeps activity definitions,
+checks duplicates, and derives the metrics for detection.
+
+Run: python -m bench.xapi
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ ITEMS = 300
 
 
 def statement(number: int) -> dict[str, object]:
-    """An answer to a question, as an authoring tool words it."""
+    """Return a statement for an answered question, as an authoring tool would send it."""
     item = f"https://maths.example/items/{number % ITEMS}"
     kind = "http://adlnet.gov/expapi/activities/cmi.interaction"
     return {

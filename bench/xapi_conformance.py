@@ -1,8 +1,10 @@
-"""The public LRS conformance suite against the record store at /xapi/.
+"""The public LRS conformance suite, run against the record store at /xapi/.
 
-The suite is a checkout of github.com/adlnet/lrs-conformance-test-suite in which `npm install --ignore-scripts` has
-run; XAPI_SUITE or the first argument says where. Without one there is nothing to run. Ends with 1 where a test
-fails, and tells which on standard error. Run: python -m bench.xapi_conformance PATH
+PATH (or the variable XAPI_SUITE) is a checkout of github.com/adlnet/lrs-conformance-test-suite in which
+`npm install --ignore-scripts` has been run. Without it the benchmark is skipped. Failed tests are listed on
+standard error and make the exit status 1.
+
+Run: python -m bench.xapi_conformance PATH
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ LIMIT_S = 400
 
 
 def passed(suite: Path, endpoint: str, key: str, version: str) -> tuple[int, int]:
-    """How many of how many tests pass."""
+    """Run the suite for one xAPI version and return (tests passed, total tests)."""
     options = ["-e", endpoint, "-a", "-u", "suite", "-p", key, "-x", version, "-z"]
     done = subprocess.run(
         ["node", "bin/console_runner.js", *options],

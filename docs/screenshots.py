@@ -1,6 +1,6 @@
-"""Takes the picture of the README from a running demonstration, as soon as enough signals are on the page.
+"""Take the README's screenshot from a running demo, as soon as the page shows enough signals.
 
-Run: .venv/bin/python docs/screenshots.py   (beside `make run`; needs Chromium)
+Run: .venv/bin/python docs/screenshots.py   (while `make run` is running; needs Chromium)
 """
 
 from __future__ import annotations
