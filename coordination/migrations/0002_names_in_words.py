@@ -1,4 +1,4 @@
-"""The words for rows on pages; no column changes. Runs before or after the code."""
+"""Set readable verbose names. No schema change; runs before or after the code is deployed."""
 
 from django.db import migrations
 

@@ -1,18 +1,22 @@
-"""What deletes old tasks finds them by their end; nothing asks for events by their time. Runs before the code."""
+"""Index ended tasks by completion time, for deleting old ones, and drop the unused event time index.
+
+Runs before the code is deployed.
+"""
 
 from django.contrib.postgres.operations import AddIndexConcurrently, RemoveIndexConcurrently
 from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    atomic = False  # tasks and events are written meanwhile
+    atomic = False  # indexes change concurrently, so that writes can continue
 
     dependencies = [
         ("coordination", "0002_names_in_words"),
     ]
 
     operations = [
-        # What a run that was cut short left, such as one that waited too long for a backup's transaction.
+        # Drop the invalid index that an interrupted run leaves behind, e.g. after waiting too long for a
+        # backup's transaction.
         migrations.RunSQL("DROP INDEX CONCURRENTLY IF EXISTS task_ended", migrations.RunSQL.noop),
         AddIndexConcurrently(
             model_name="distributedtask",

@@ -1,18 +1,19 @@
-"""What deletes old sessions finds them by when they were last heard. Runs before the code."""
+"""Index offline sessions by last heartbeat, for deleting old ones. Runs before the code is deployed."""
 
 from django.contrib.postgres.operations import AddIndexConcurrently
 from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    atomic = False  # sessions are written meanwhile
+    atomic = False  # the index is built concurrently, so that writes can continue
 
     dependencies = [
         ("coordination", "0003_ended_tasks"),
     ]
 
     operations = [
-        # What a run that was cut short left, such as one that waited too long for a backup's transaction.
+        # Drop the invalid index that an interrupted run leaves behind, e.g. after waiting too long for a
+        # backup's transaction.
         migrations.RunSQL("DROP INDEX CONCURRENTLY IF EXISTS session_left", migrations.RunSQL.noop),
         AddIndexConcurrently(
             model_name="claudesession",

@@ -1,6 +1,7 @@
-"""No table of each lock's last token: tokens are revisions, which grow by themselves. Runs before or after the code.
+"""Remove the model that held each lock's last token. Tokens are revisions, which always increase.
 
-The table stays, emptied: nodes of the older code write to it until they are replaced.
+The table is emptied but not dropped, because nodes that run the older code write to it until they are
+replaced. Runs before or after the code is deployed.
 """
 
 from django.db import migrations

@@ -1,4 +1,7 @@
-"""Each order that lists of tasks, attempts and events offer has an index; three that begin like another one go. Runs before the code."""
+"""Add an index for each ordering that the lists of tasks, attempts and events offer.
+
+Three foreign key indexes that are a prefix of another index are dropped. Runs before the code is deployed.
+"""
 
 import django.db.models.deletion
 from django.contrib.postgres.operations import AddIndexConcurrently
@@ -13,7 +16,7 @@ ADDED = (
 
 
 class Migration(migrations.Migration):
-    atomic = False  # tasks and events are written meanwhile
+    atomic = False  # indexes are built concurrently, so that writes can continue
 
     dependencies = [
         ("coordination", "0005_no_lock_tokens"),
@@ -24,7 +27,8 @@ class Migration(migrations.Migration):
             operation
             for model_name, index in ADDED
             for operation in (
-                # What a run that was cut short left, such as one that waited too long for a backup's transaction.
+                # Drop the invalid index that an interrupted run leaves behind, e.g. after waiting too long
+                # for a backup's transaction.
                 migrations.RunSQL(f"DROP INDEX CONCURRENTLY IF EXISTS {index.name}", migrations.RunSQL.noop),
                 AddIndexConcurrently(model_name=model_name, index=index),
             )

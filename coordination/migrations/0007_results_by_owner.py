@@ -1,6 +1,7 @@
-"""A result is kept by who handed it in, so that a stranger's takes no holder's place. Runs before the code.
+"""Add the submitter to a result's key, so that another user's result cannot displace the claim holder's.
 
-The table holds only results that wait for the projection. What the older code writes has no owner, and counts as it did.
+The table holds only results that are waiting for the projection. Rows written by the older code have no owner
+and are treated as before. Runs before the code is deployed.
 """
 
 from django.db import migrations, models
@@ -22,7 +23,7 @@ class Migration(migrations.Migration):
             name="owner",
             field=models.TextField(blank=True, db_default="", default=""),
         ),
-        # Django does not change a primary key of several columns.
+        # Django cannot alter a composite primary key.
         migrations.RunSQL(
             KEY.format(", owner"),
             KEY.format(""),

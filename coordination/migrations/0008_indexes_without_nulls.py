@@ -1,4 +1,7 @@
-"""Indexes of a task's lesson, holder and target leave out the tasks that have none. Runs before or after the code."""
+"""Make the indexes on a task's lesson, holder and target partial, leaving out NULLs.
+
+Runs before or after the code is deployed.
+"""
 
 import django.db.models.deletion
 from django.contrib.postgres.operations import AddIndexConcurrently, RemoveIndexConcurrently
@@ -10,14 +13,17 @@ TABLE = "coordination_distributedtask"
 def partial_index(name, *fields):
     condition = models.Q((f"{fields[0]}__isnull", False))
     return (
-        # What a run that was cut short left.
+        # Drop the invalid index that an interrupted run leaves behind.
         migrations.RunSQL(f"DROP INDEX CONCURRENTLY IF EXISTS {name}", migrations.RunSQL.noop),
         AddIndexConcurrently("distributedtask", models.Index(fields=fields, name=name, condition=condition)),
     )
 
 
 def without_own_index(name, related_name, digest):
-    """`AlterField` would drop the foreign key as well, and check all rows under a lock when it adds it again."""
+    """Return an operation that drops the automatic index of a foreign key and keeps the constraint.
+
+    `AlterField` would drop the constraint too, and then validate all rows under a lock when re-adding it.
+    """
     index = f"{TABLE}_{name}_id_{digest}"
     field = models.ForeignKey(
         blank=True,
@@ -35,7 +41,7 @@ def without_own_index(name, related_name, digest):
 
 
 class Migration(migrations.Migration):
-    atomic = False  # tasks are written meanwhile
+    atomic = False  # indexes change concurrently, so that writes can continue
 
     dependencies = [
         ("coordination", "0007_results_by_owner"),

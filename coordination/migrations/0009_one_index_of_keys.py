@@ -1,4 +1,7 @@
-"""An index that makes the keys of tasks unique and finds them by their beginning. Runs before or after the code."""
+"""Add one index that both keeps tasks' idempotency keys unique and serves prefix searches.
+
+Runs before or after the code is deployed.
+"""
 
 from django.db import migrations, models
 
@@ -6,14 +9,14 @@ NAME = "task_once_a_key"
 
 
 class Migration(migrations.Migration):
-    atomic = False  # tasks are written meanwhile
+    atomic = False  # the index is built concurrently, so that writes can continue
 
     dependencies = [
         ("coordination", "0008_indexes_without_nulls"),
     ]
 
     operations = [
-        # What a run that was cut short left.
+        # Drop the invalid index that an interrupted run leaves behind.
         migrations.RunSQL(f"DROP INDEX CONCURRENTLY IF EXISTS {NAME}", migrations.RunSQL.noop),
         migrations.RunSQL(
             f"CREATE UNIQUE INDEX CONCURRENTLY {NAME} ON coordination_distributedtask"

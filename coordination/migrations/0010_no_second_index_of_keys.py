@@ -1,6 +1,7 @@
-"""The two indexes that Django made for the keys of tasks go. Runs before or after the code.
+"""Drop the two indexes that Django created for tasks' idempotency keys.
 
-Apart from the migration before: where that is cut short it begins anew, and meanwhile these keep the keys unique.
+This is separate from 0009 because an interrupted 0009 drops and rebuilds its index, and these two must keep
+the keys unique meanwhile. Runs before or after the code is deployed.
 """
 
 from django.db import migrations, models
@@ -12,7 +13,8 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
-        # While it waits for a long reader, every other statement about tasks waits behind it.
+        # Limit the wait for a long-running reader, because all other statements on tasks queue up behind this
+        # one.
         migrations.RunSQL("SET LOCAL lock_timeout = '10s'", migrations.RunSQL.noop),
         migrations.AlterField("distributedtask", "idempotency_key", models.CharField(max_length=255)),
     ]

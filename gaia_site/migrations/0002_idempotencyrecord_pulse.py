@@ -1,4 +1,4 @@
-"""A running request shows that it still runs by counting up its record's pulse."""
+"""Add `pulse`, a counter that a running request increments to show that it is still alive."""
 
 from __future__ import annotations
 

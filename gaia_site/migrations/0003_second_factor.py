@@ -1,4 +1,4 @@
-"""Second factors. A new table: it runs before the new code."""
+"""Add the table of second authentication factors. Runs before the code is deployed."""
 
 import django.contrib.postgres.fields
 import django.db.models.deletion

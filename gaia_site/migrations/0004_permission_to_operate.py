@@ -1,4 +1,4 @@
-"""The permission `operate`. No table changes, and nobody is given it."""
+"""Add the permission `operate` without granting it to anyone. No schema change."""
 
 from django.db import migrations
 

@@ -1,4 +1,4 @@
-"""The last time that was believed. A new table: it runs before the new code."""
+"""Add the table that holds the last trusted wall-clock time. Runs before the code is deployed."""
 
 from django.db import migrations, models
 

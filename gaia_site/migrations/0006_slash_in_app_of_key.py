@@ -1,4 +1,4 @@
-"""The app of a key may have a slash, as that of a metric may. No table changes."""
+"""Allow a slash in an API key's app name, as in a metric's. No schema change."""
 
 import django.core.validators
 from django.db import migrations, models

@@ -1,7 +1,7 @@
-"""The metrics: a hypertable where TimescaleDB is there, else native day partitions. Runs before the code.
+"""Create the metrics table: a hypertable if TimescaleDB is available, else native daily partitions.
 
-Django's state knows `id` as the key; the database's key is (timestamp, id), because both stores want the
-time in it.
+Django's state has `id` as the primary key. The key in the database also includes `timestamp`, because both
+kinds of table require the partitioning column in it. Runs before the code is deployed.
 """
 
 import datetime as dt
@@ -16,7 +16,7 @@ from usability import partitions
 
 
 def create_store(apps, schema_editor):
-    drop_store(apps, schema_editor)  # what a run that was cut short left
+    drop_store(apps, schema_editor)  # in case an interrupted run left one behind
     db = schema_editor.connection
     timescale = partitions.is_timescale_ready(db)
     with db.cursor() as cursor:
@@ -34,7 +34,7 @@ def drop_store(apps, schema_editor):
 
 
 class Migration(migrations.Migration):
-    # Some calls of TimescaleDB refuse a transaction block.
+    # Some TimescaleDB calls cannot run inside a transaction.
     atomic = False
 
     dependencies = [("usability", "0001_initial")]

@@ -1,7 +1,8 @@
-"""The SQL function and view that analysts know from the reference. Runs before the code.
+"""Create the SQL function and view that analysts know from the reference implementation.
 
-The function keeps the reference's cut-offs. The view aggregates events and ratings each on its own before
-it joins them, so that they do not multiply, and is scoped by classroom, app and hour.
+The function keeps the reference's thresholds. The view has a row per classroom, app and hour. It aggregates
+events and ratings separately before joining them, so that the join does not multiply their rows. Runs before
+the code is deployed.
 """
 
 from django.db import migrations

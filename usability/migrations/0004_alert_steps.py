@@ -1,4 +1,7 @@
-"""Steps taken with alerts, for undo and audit; revisions; the live workers. Runs before the code."""
+"""Add alert steps (for undo and audit), episode revisions and the table of live workers.
+
+Runs before the code is deployed.
+"""
 
 import django.db.models.deletion
 import django.utils.timezone

@@ -1,4 +1,7 @@
-"""Checkpoints of detection, so that a take-over need not read hours of rows. Runs before the code."""
+"""Add detection checkpoints, so that a worker taking over a class need not replay hours of rows.
+
+Runs before the code is deployed.
+"""
 
 import django.db.models.deletion
 import django.utils.timezone

@@ -1,6 +1,7 @@
-"""Profiles get states in place of a flag; back-tests, shadow counts and moments without help get tables.
+"""Replace a profile's `is_active` with a state; add back-tests, shadow counts and unhelped moments.
 
-Runs before the code; a worker of the older code stops reading profiles until it is restarted.
+Runs before the code is deployed. A worker that runs the older code cannot read profiles until it is
+restarted.
 """
 
 import django.db.models.deletion
@@ -157,7 +158,7 @@ class Migration(migrations.Migration):
             "UPDATE usability_detectorprofile SET state = 'retired' WHERE NOT is_active",
             migrations.RunSQL.noop,
         ),
-        # The constraint triggers of the rows just changed must have fired before the table changes again.
+        # PostgreSQL refuses to alter a table while deferred triggers from the update above are pending.
         migrations.RunSQL("SET CONSTRAINTS ALL IMMEDIATE", migrations.RunSQL.noop),
         migrations.RemoveField(
             model_name="detectorprofile",

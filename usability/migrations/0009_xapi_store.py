@@ -1,4 +1,4 @@
-"""The tables of the learning record store. Runs before or after the code."""
+"""Create the tables of the xAPI learning record store. Runs before or after the code is deployed."""
 
 import uuid
 

@@ -1,8 +1,9 @@
-"""The key of the metrics begins with the learner and is their only btree; new stores are made so from the start.
+"""Make the metrics' primary key start with the student, and make it the table's only B-tree.
 
-A hypertable that was made before stays as it is, because keys cannot change beside compressed days: the same
-questions are answered, storing costs more. On a native store every day's key is built anew, under a lock that
-keeps ingest waiting: about a minute for ten million rows.
+New installations get this layout from the start. An existing hypertable is left alone, because its key cannot
+change while it has compressed chunks; it answers the same queries, but writes cost more. With native
+partitions every day's key is rebuilt under a lock that blocks ingest, for about a minute per ten million
+rows.
 """
 
 from django.db import migrations

@@ -1,6 +1,7 @@
-"""Metrics counted by hour: a continuous aggregate where TimescaleDB has them, else a table. Runs before the code.
+"""Add hourly metric counts: a continuous aggregate if TimescaleDB offers them, else a plain table.
 
-Stored metrics are counted by a worker afterwards, step by step; until then questions are answered from the rows.
+A worker backfills the counts step by step afterwards. Until then, queries use the raw rows. Runs before the
+code is deployed.
 """
 
 from django.db import migrations, models
@@ -25,13 +26,13 @@ def drop_hours(apps, schema_editor):
 
 
 class Migration(migrations.Migration):
-    # Some calls of TimescaleDB refuse a transaction block.
+    # Some TimescaleDB calls cannot run inside a transaction.
     atomic = False
 
     dependencies = [("usability", "0010_one_btree")]
 
     operations = [
-        # What a run that was cut short left.
+        # Drop whatever an interrupted run left behind.
         migrations.RunSQL("DROP TABLE IF EXISTS usability_metrics_hourly_mark", migrations.RunSQL.noop),
         migrations.RunPython(drop_hours, migrations.RunPython.noop),
         migrations.CreateModel(

@@ -1,4 +1,7 @@
-"""A partition's place in the stream is a moment alone. Runs after the code: older code still reads the column."""
+"""Drop `cursor_id`, since a partition's position in the stream is just a timestamp.
+
+Runs after the code is deployed, because the older code still reads the column.
+"""
 
 from django.db import migrations
 

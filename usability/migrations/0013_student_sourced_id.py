@@ -1,5 +1,7 @@
-"""A pupil's sourcedId is unique by an index that no foreign key could use: to set it takes a weaker lock on the row, for
-which help requests and alerts do not wait. Runs before or after the code.
+"""Enforce the uniqueness of a student's sourcedId with a partial index.
+
+No foreign key can refer to a partial index, so PostgreSQL takes a weaker row lock to update the column, and
+that lock does not block inserting help requests and alerts. Runs before or after the code is deployed.
 """
 
 from django.db import migrations, models

@@ -1,4 +1,7 @@
-"""Each order and filter that lists of what grows by the year offer has an index. Runs before the code."""
+"""Add an index for each ordering and filter offered by the lists that keep growing over the years.
+
+Runs before the code is deployed.
+"""
 
 from django.contrib.postgres.operations import AddIndexConcurrently, RemoveIndexConcurrently
 from django.db import migrations, models
@@ -24,7 +27,7 @@ ADDED = (
 
 
 class Migration(migrations.Migration):
-    atomic = False  # detection writes meanwhile
+    atomic = False  # indexes change concurrently, so that detection can keep writing
 
     dependencies = [("usability", "0013_student_sourced_id")]
 
@@ -33,7 +36,8 @@ class Migration(migrations.Migration):
             operation
             for model_name, index in ADDED
             for operation in (
-                # What a run that was cut short left, such as one that waited too long for a backup's transaction.
+                # Drop the invalid index that an interrupted run leaves behind, e.g. after waiting too long
+                # for a backup's transaction.
                 migrations.RunSQL(f"DROP INDEX CONCURRENTLY IF EXISTS {index.name}", migrations.RunSQL.noop),
                 AddIndexConcurrently(model_name=model_name, index=index),
             )

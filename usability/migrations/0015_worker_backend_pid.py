@@ -1,4 +1,4 @@
-"""A worker's row names its connection, so that the others see it end."""
+"""Record each worker's PostgreSQL backend pid, so that other workers notice when its connection ends."""
 
 from django.db import migrations, models
 

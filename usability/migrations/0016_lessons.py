@@ -1,4 +1,4 @@
-"""A class knows when its last lesson was begun, and when it ends. Runs before the code."""
+"""Record when a class's latest lesson began and when it ends. Runs before the code is deployed."""
 
 from django.db import migrations, models
 

@@ -1,4 +1,7 @@
-"""A place in a class knows when its pupil was last helped without a signal. Runs before the code."""
+"""Record on the enrollment when a student was last helped without a signal.
+
+Runs before the code is deployed.
+"""
 
 from django.db import migrations, models
 

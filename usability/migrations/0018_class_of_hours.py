@@ -1,7 +1,7 @@
-"""The hours know the class in which their metrics counted. Runs before the code.
+"""Add the classroom to the hourly metric counts.
 
-They are counted anew, and until then questions are answered from the rows. A worker of the version before can add none
-meanwhile, and logs `metric_hours_not_counted`.
+The counts are rebuilt from scratch, and until then queries use the raw rows. Meanwhile a worker that runs the
+older code cannot add counts, and logs `metric_hours_not_counted`. Runs before the code is deployed.
 """
 
 from importlib import import_module
@@ -14,7 +14,8 @@ first = import_module("usability.migrations.0011_metric_hours")
 
 
 def begin_anew(apps, schema_editor):
-    # As a step takes it: one that is under way would move the mark over hours that are gone.
+    # Take the lock that a counting step takes. A step in progress would otherwise advance the watermark past
+    # hours that are deleted here.
     schema_editor.execute("SELECT pg_advisory_xact_lock(hashtext(%s))", [hours.TABLE])
     schema_editor.execute("DELETE FROM usability_metrics_hourly_mark")
     first.drop_hours(apps, schema_editor)

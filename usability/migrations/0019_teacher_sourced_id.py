@@ -1,4 +1,7 @@
-"""By which enrollment of the roster a teacher has a class. Known from the next import that names it. Runs before the code."""
+"""Record the OneRoster enrollment through which a teacher has a class.
+
+The next roster import that names the enrollment fills it in. Runs before the code is deployed.
+"""
 
 from django.db import migrations, models
 

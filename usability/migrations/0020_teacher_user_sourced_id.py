@@ -1,4 +1,7 @@
-"""Which user of the roster a class's teacher is. Known from the next import that names both. Runs before the code."""
+"""Record which OneRoster user a class's teacher is.
+
+The next roster import that names both fills it in. Runs before the code is deployed.
+"""
 
 from django.db import migrations, models
 

@@ -1,10 +1,13 @@
-"""Events of the `reference` detector are nobody's struggle in the analysts' view. Runs before or after the code."""
+"""Exclude the `reference` detector's events from the analysts' view, since they are not struggles.
+
+Runs before or after the code is deployed.
+"""
 
 from importlib import import_module
 
 from django.db import migrations
 
-# Replaced and not dropped: what was granted on it, and views that analysts have built on it, stay.
+# The view is replaced rather than dropped, to keep its grants and any views that analysts have built on it.
 BEFORE = import_module("usability.migrations.0003_struggle_sql").CREATE_VIEW.replace(
     "CREATE VIEW", "CREATE OR REPLACE VIEW"
 )

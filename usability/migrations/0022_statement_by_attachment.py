@@ -1,4 +1,7 @@
-"""An erasure finds the other statements that have brought an attachment. Runs before or after the code."""
+"""Index statements by attachment, so that an erasure can find other statements that share one.
+
+Runs before or after the code is deployed.
+"""
 
 from django.contrib.postgres.indexes import GinIndex
 from django.contrib.postgres.operations import AddIndexConcurrently
@@ -6,12 +9,12 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    atomic = False  # apps write meanwhile
+    atomic = False  # the index is built concurrently, so that apps can keep writing
 
     dependencies = [("usability", "0021_view_without_reference")]
 
     operations = [
-        # What a run that was cut short left.
+        # Drop the invalid index that an interrupted run leaves behind.
         migrations.RunSQL(
             "DROP INDEX CONCURRENTLY IF EXISTS statement_by_attachment", migrations.RunSQL.noop
         ),

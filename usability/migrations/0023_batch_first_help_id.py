@@ -1,4 +1,7 @@
-"""A repeated batch finds its own requests for help. Runs before the code."""
+"""Record a batch's first help request, so that a resent batch can find the requests it created.
+
+Runs before the code is deployed.
+"""
 
 from django.db import migrations, models
 

@@ -1,4 +1,4 @@
-"""A statement stays voided when the one that voided it is deleted. Runs before the code."""
+"""Keep a statement voided after the voiding statement is deleted. Runs before the code is deployed."""
 
 from django.db import migrations, models
 

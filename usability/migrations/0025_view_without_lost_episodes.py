@@ -1,4 +1,7 @@
-"""An episode that was lost is not unresolved in the analysts' view. Runs before or after the code."""
+"""Stop counting lost episodes (ended, but never resolved) as unresolved in the analysts' view.
+
+Runs before or after the code is deployed.
+"""
 
 from importlib import import_module
 
