@@ -1,21 +1,22 @@
-# Each target installs what it needs. The Python environment is .venv/, the data of `make run` is .gaia/.
-# PYTHON names the Python that a new environment is made with; without it .ci/python chooses.
+# Each target installs what it needs. The virtual environment is .venv/; `make run` keeps its data in .gaia/.
+# PYTHON selects the interpreter for a new environment. By default .ci/python picks one.
 
 BIN := .venv/bin
 INSTALLED := .venv/.installed
 TESTS ?= tests
-# One more than two cores: some tests wait more than they work.
+# Three test processes for two cores, because some tests mostly wait.
 WORKERS ?= 3
-# Counting the lines that were run takes a fifth of the time. Continuous integration does it; COVER=1 does it anywhere.
+# Measuring coverage takes a fifth of the run time, so it is on only in CI or with COVER=1.
 COVER ?= $(CI)
-# For every Python supported: 3.11.0 needs what later ones have built in, the newest needs releases that 3.11 cannot have.
+# One lock for all supported Pythons: 3.11.0 needs backports of what later versions have built in, and the newest
+# needs package releases that do not support 3.11.
 LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11.0 --generate-hashes --no-header
 
-# Settings may be given to make as well: make run PORT=8080 NODES=3 DEMO=quiet, make test PG=16
-# It hands them on by itself. `export` would hand on empty ones too, which hide those of .env.
-# Some environments forbid Python to keep what it compiled; every process of a test would then compile it again.
+# Settings can also be passed as make variables: make run PORT=8080 NODES=3 DEMO=quiet, make test PG=16
+# make exports those automatically. An explicit `export` would also export empty values, which override .env.
+# Some environments disable bytecode caching, which makes every process that a test starts recompile everything.
 unexport PYTHONDONTWRITEBYTECODE
-# In a developer's shell it names another project's.
+# A value inherited from a developer's shell would point at another project's settings.
 unexport DJANGO_SETTINGS_MODULE
 
 .PHONY: run test soak bench check clean venv lock
@@ -31,15 +32,15 @@ ifneq ($(COVER),)
 	@$(BIN)/python -m coverage report --fail-under=98 --include='coordination/machine/*,usability/detection/*'
 endif
 
-# Detection workers killed at random for two minutes, nodes stopped for one, then 20,000 histories of the simulated
-# cluster, an hour or two; SEEDS=A-B plays others.
+# Kills detection workers at random for two minutes, suspends nodes for one minute, then runs 20,000 seeds of the
+# cluster simulation, which takes an hour or two. SEEDS=A-B selects other seeds.
 SEEDS ?= 0-19999
 soak: venv
 	@GAIA_CHAOS_S=120 $(BIN)/python -m pytest -q tests/usability/test_workers_killed.py
 	@GAIA_STOPPED_S=60 $(BIN)/python -m pytest -q tests/coordination/test_cluster_time.py
 	@GAIA_SIMULATION_SEEDS=$(SEEDS) $(BIN)/python -m pytest -q -n 2 tests/log/test_simulation.py
 
-# Half an hour; FULL=1 runs the largest at the size of their goals as well, which takes over an hour.
+# Takes half an hour. FULL=1 runs the largest benchmarks at the size their goals specify, which takes over an hour.
 bench: venv
 	@$(BIN)/python -m bench $(if $(FULL),--full)
 
@@ -55,7 +56,7 @@ $(INSTALLED): requirements.txt requirements-dev.txt .ci/servers
 	@sh .ci/venv $(PYTHON)
 	@sh .ci/servers
 
-# Pins every dependency with its hashes, from the direct ones in *.in.
+# Pins every dependency with its hashes, starting from the direct dependencies in *.in.
 lock: venv
 	@$(LOCK) --output-file=requirements.txt requirements.in
 	@$(LOCK) --output-file=requirements-tracing.txt requirements-tracing.in

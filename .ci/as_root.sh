@@ -1,4 +1,6 @@
-# Sourced: `as_root COMMAND…` runs it as root where that needs no question, and fails otherwise.
+# Shell functions for the other scripts to source.
+
+# `as_root COMMAND…` runs the command as root if that is possible without a password prompt, and fails otherwise.
 as_root() {
     if [ "$(id -u)" = 0 ]; then
         DEBIAN_FRONTEND=noninteractive "$@"
@@ -9,8 +11,8 @@ as_root() {
     fi
 }
 
-# `apt_install PACKAGE…` says nothing but what went wrong. A machine that has just started often installs its own
-# updates: that is waited for, and lists that cannot be renewed meanwhile may do as they are.
+# `apt_install PACKAGE…` prints only errors. A freshly booted machine is often busy installing its own updates, so
+# this waits for the dpkg lock, and uses the existing package lists if they cannot be refreshed.
 apt_install() {
     as_root apt-get update -qq || true
     as_root apt-get install -y -qq --no-install-recommends -o DPkg::Lock::Timeout=300 "$@" >/dev/null

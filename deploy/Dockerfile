@@ -1,4 +1,4 @@
-# One image for every process of GAIA. From the top of the checkout: docker build -f deploy/Dockerfile -t gaia .
+# One image for every process of GAIA. Build from the repository root: docker build -f deploy/Dockerfile -t gaia .
 FROM python:3.11-slim-bookworm
 
 WORKDIR /app
@@ -6,7 +6,7 @@ COPY requirements.txt requirements-tracing.txt ./
 RUN pip install --no-cache-dir --require-hashes -r requirements.txt -r requirements-tracing.txt
 
 COPY . .
-# Each process has /metrics and /healthz at port 7500: a node by the one address, web and worker by the other.
+# Every process serves /metrics and /healthz on port 7500: nodes at CLUSTER_HTTP_ADDR, web and workers at METRICS_ADDR.
 ENV PYTHONUNBUFFERED=1 \
     STATIC_HASHED=true \
     HOST=0.0.0.0 \

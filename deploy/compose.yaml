@@ -1,4 +1,4 @@
-# All of GAIA on one machine. SITE and three secrets come from deploy/.env: docs/deploying.md.
+# All of GAIA on one machine. SITE and three secrets come from deploy/.env; see docs/deploying.md.
 name: gaia
 
 x-environment: &environment
@@ -9,14 +9,14 @@ x-environment: &environment
   ALLOWED_HOSTS: ${SITE:?}
   HTTPS_ONLY: "true"
   STAFF_SECOND_FACTOR: "true"
-  TRUSTED_PROXIES: 10.0.0.0/8,172.16.0.0/12,192.168.0.0/16 # from which Docker takes its networks
+  TRUSTED_PROXIES: 10.0.0.0/8,172.16.0.0/12,192.168.0.0/16 # the ranges that Docker allocates networks from
   CLUSTER_ENABLED: "true"
   CLUSTER_DISCOVERY_NODES: node-1=node-1:7400,node-2=node-2:7400,node-3=node-3:7400
   CLUSTER_NODE_URLS: http://node-1:7500,http://node-2:7500,http://node-3:7500
 
 x-service: &service
   restart: unless-stopped
-  logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}} # else it grows for ever; Podman has no `local`
+  logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}} # caps the log; Podman lacks the `local` driver
 
 x-gaia: &gaia
   <<: *service
@@ -36,7 +36,7 @@ x-node: &node
   <<: *gaia
   command: [raft_node]
   networks:
-    default: {aliases: [node]} # by which Prometheus finds all of them
+    default: {aliases: [node]} # Prometheus discovers all nodes through this name
 
 services:
   migrate:
@@ -74,7 +74,7 @@ services:
   postgres:
     <<: *service
     image: timescale/timescaledb:2.23.1-pg17
-    command: [postgres, -c, max_connections=200] # a process of GAIA takes up to DATABASE_POOL_MAX, 10
+    command: [postgres, -c, max_connections=200] # each GAIA process opens up to DATABASE_POOL_MAX (10)
     environment:
       POSTGRES_USER: gaia
       POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?}
@@ -83,7 +83,7 @@ services:
     stop_grace_period: 60s
     volumes: ["postgres:/var/lib/postgresql/data"]
     healthcheck:
-      # By TCP: while the image sets the database up, a server answers at the socket alone.
+      # Check over TCP, because a temporary server answers on the Unix socket while the image initialises the database.
       test: [CMD, pg_isready, --host=127.0.0.1, --username=gaia]
       interval: 5s
       start_period: 60s
@@ -91,7 +91,7 @@ services:
   redis:
     <<: *service
     image: redis:8
-    command: [redis-server, --save, ""] # what is lost here is made good from the rows
+    command: [redis-server, --save, ""] # no persistence: lost data is recovered from PostgreSQL
 
   proxy:
     <<: *service

@@ -1,5 +1,5 @@
-# Nodes, web and workers, for a namespace of their own. PostgreSQL, Redis and the Secret `gaia` are yours:
-# docs/deploying.md. One list, because anchors do not reach from one document to the next.
+# The nodes, web processes and workers, meant for a dedicated namespace. You provide PostgreSQL, Redis and the Secret
+# `gaia`; see docs/deploying.md. Everything is in one List because YAML anchors do not work across documents.
 apiVersion: v1
 kind: List
 items:
@@ -42,7 +42,7 @@ items:
                   allowPrivilegeEscalation: false
                   readOnlyRootFilesystem: true
                   capabilities: {drop: [ALL]}
-                # /healthz asks for no other process, so nobody is restarted for what another one lacks.
+                # /healthz depends on no other process, so one failure does not cause other pods to restart.
                 startupProbe: {httpGet: &alive {path: /healthz, port: 7500}, periodSeconds: 2, failureThreshold: 150}
                 livenessProbe: {httpGet: *alive, timeoutSeconds: 5}
               name: worker
@@ -67,11 +67,11 @@ items:
             - <<: *container
               name: web
               args: [web]
-              # Not /readyz: without a leader or without Redis it would take every pod away, and the teachers' pages too.
+              # Not /readyz: without a leader or Redis it fails on every pod, which would take teachers' pages down too.
               readinessProbe:
                 httpGet: {path: /healthz, port: 8000, httpHeaders: [{name: Host, value: *site}]}
                 timeoutSeconds: 5
-              # The ingress learns that the pod goes before the pod stops listening.
+              # Gives the ingress time to stop routing to the pod before it stops listening.
               lifecycle: {preStop: {exec: {command: [sleep, "5"]}}}
 
   - apiVersion: apps/v1
@@ -80,7 +80,7 @@ items:
     spec:
       serviceName: node
       replicas: 3
-      # The very first start needs all founders: none is ready before the others run.
+      # On the first start, no founding member becomes ready until the others are running.
       podManagementPolicy: Parallel
       minReadySeconds: 10
       selector: {matchLabels: &node {app: gaia, role: node}}
@@ -105,7 +105,7 @@ items:
         - metadata: {name: data}
           spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 2Gi}}}
 
-  # The founders must find one another before they are ready, and Prometheus those that are not.
+  # Unready pods are published too: founding members must find each other first, and Prometheus must scrape them.
   - apiVersion: v1
     kind: Service
     metadata: {name: node}
@@ -139,7 +139,7 @@ items:
     metadata: {name: web}
     spec: {maxUnavailable: 1, selector: {matchLabels: *web}}
 
-  # From outside the namespace only the site's port is reached.
+  # From outside the namespace only the site's port is reachable.
   - apiVersion: networking.k8s.io/v1
     kind: NetworkPolicy
     metadata: {name: gaia}

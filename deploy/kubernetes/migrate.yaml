@@ -1,4 +1,4 @@
-# Brings the tables up to date. Before gaia.yaml, at installation and at each upgrade: docs/deploying.md.
+# Migrates the database. Apply it before gaia.yaml, at installation and at each upgrade; see docs/deploying.md.
 apiVersion: batch/v1
 kind: Job
 metadata: {name: migrate}

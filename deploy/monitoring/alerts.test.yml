@@ -1,8 +1,9 @@
-# promtool test rules alerts.test.yml. A value is a minute; each check names all alerts that fire at its time.
+# Run with: promtool test rules alerts.test.yml
+# Each series has one value per minute. Each check lists all the alerts that are firing at its time.
 rule_files: [alerts.yml]
 
 tests:
-  - name: what passes by itself alerts nobody
+  - name: transient problems fire no alert
     interval: 1m
     input_series:
       - &web {series: 'up{job="gaia-web", instance="w"}', values: 1+0x40}
@@ -21,13 +22,13 @@ tests:
       - {series: 'gaia_detection_backlog_seconds{job="gaia-worker", instance="d"}', values: 0.3+0x18 9 9 0.3+0x20}
       - {series: 'gaia_detection_delay_seconds_count{job="gaia-worker"}', values: 0+1x40}
       - {series: 'gaia_detection_delay_seconds_bucket{job="gaia-worker", le="2.0"}', values: 0+1x9 9+1x30}
-      # A worker that holds nothing reads no stream.
+      # A worker that owns no partitions does not read the stream.
       - {series: 'gaia_detection_partitions{job="gaia-worker", instance="e"}', values: 0+0x40}
       - {series: 'gaia_detection_stream_up{job="gaia-worker", instance="e"}', values: 0+0x40}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[40m])', eval_time: 40m, exp_samples: []}
 
-  - name: nothing runs
+  - name: no process is running
     interval: 1m
     promql_expr_test:
       - expr: &firing group by (alertname) (ALERTS{alertstate="firing"})
@@ -57,7 +58,7 @@ tests:
           - {labels: '{alertname="GaiaMemberBehind"}', value: 1}
           - {labels: '{alertname="GaiaLeaderChangesOften"}', value: 1}
 
-  - name: one node is late with its fingerprints, one is of another version, and from minute 20 on one differs
+  - name: one node is late with its fingerprints, one runs another version, and from minute 20 on one differs
     interval: 1m
     input_series:
       - *web
@@ -73,7 +74,7 @@ tests:
       - {expr: 'count_over_time(ALERTS{alertstate="firing", alertname="GaiaStatesDiffer"}[19m])', eval_time: 19m, exp_samples: []}
       - {expr: *firing, eval_time: 22m, exp_samples: [{labels: '{alertname="GaiaStatesDiffer"}', value: 1}]}
 
-  - name: PostgreSQL is away
+  - name: PostgreSQL is down
     interval: 1m
     input_series:
       - *web
@@ -94,7 +95,7 @@ tests:
           - {labels: '{alertname="GaiaServerErrors"}', value: 1}
           - {labels: '{alertname="GaiaIngestFails"}', value: 1}
 
-  - name: PostgreSQL's disk is full for ten minutes, and of all calls only a few need room
+  - name: PostgreSQL's disk is full for ten minutes, and only a few requests need new space
     interval: 1m
     input_series:
       - *web
@@ -128,7 +129,7 @@ tests:
           - {labels: '{alertname="GaiaSessionsFailed"}', value: 1}
           - {labels: '{alertname="GaiaFleetFailed"}', value: 1}
 
-  - name: more comes than web and the worker can take
+  - name: web and the worker are overloaded
     interval: 1m
     input_series:
       - *web
@@ -146,7 +147,7 @@ tests:
           - {labels: '{alertname="GaiaDetectionBehind"}', value: 1}
           - {labels: '{alertname="GaiaAlertsLate"}', value: 1}
 
-  - name: an hourly duty fails once, and later for good
+  - name: an hourly job fails once, and later permanently
     interval: 1m
     input_series:
       - {series: 'gaia_detection_duty_failing{job="gaia-worker", instance="d", duty="upkeep"}', values: 1x60 0x60 1x90}

@@ -1,4 +1,4 @@
-# What to do about each: docs/monitoring.md. Their tests: promtool test rules alerts.test.yml
+# docs/monitoring.md says what to do about each alert. To test the rules: promtool test rules alerts.test.yml
 groups:
   - name: gaia-processes
     rules:
@@ -12,7 +12,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "The {{ $labels.loop }} loop at {{ $labels.instance }} hangs."}
-      # What fits into pages that PostgreSQL has goes on, so the failures may be a small share of all answers.
+      # Writes that fit into existing pages still succeed, so a full disk may cause too few 5xx for the error-rate alert.
       - alert: GaiaDatabaseFull
         expr: sum(increase(gaia_database_disk_full_total{job=~"gaia-.+"}[10m])) > 0
         labels: {severity: critical}
@@ -50,7 +50,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "The cluster has no leader: agents cannot claim tasks or acquire locks."}
-      # A container that has ended leaves DNS and is no target any more, so the members are counted.
+      # A stopped container disappears from DNS and so from the scrape targets. Compare with the member count instead.
       - alert: GaiaNodeMissing
         expr: sum(up{job="gaia-node"}) < max(count by (instance) (gaia_raft_member_lag{job="gaia-node"}))
         for: 2m
@@ -61,7 +61,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.member }} is more than 1,000 log entries behind the leader."}
-      # Only those that have come to the newest fingerprint are compared; in the moment of a new one that is nobody.
+      # Only nodes that have reached the newest fingerprint are compared. Right after a new one there may be no pair
+      # to compare, hence max_over_time.
       - alert: GaiaStatesDiffer
         expr: >-
           max_over_time(count by (layout) (count_values by (layout) ("fingerprint",
@@ -75,7 +76,7 @@ groups:
         expr: max(changes(gaia_raft_term{job="gaia-node"}[15m])) > 5
         labels: {severity: warning}
         annotations: {summary: There were more than five leader elections in 15 minutes.}
-      # In time, not in revisions: how many are many depends on the load.
+      # The lag is measured in time, because the number of revisions that matters depends on the load.
       - alert: GaiaProjectionBehind
         expr: >-
           max(gaia_machine_revision{job="gaia-node"} offset 1m)
@@ -83,7 +84,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations: {summary: The rows in PostgreSQL are more than a minute behind the cluster.}
-      # A failed session stays online, and does not come back by itself.
+      # A failed session stays online but does not recover until it is resumed.
       - alert: GaiaSessionsFailed
         expr: max(gaia_machine_sessions_failed{job="gaia-node"}) > 0
         for: 15m
@@ -113,7 +114,7 @@ groups:
         expr: >-
           sum(rate(gaia_detection_delay_seconds_bucket{job="gaia-worker", le="2.0"}[10m]))
           / sum(rate(gaia_detection_delay_seconds_count{job="gaia-worker"}[10m])) < 0.99
-        for: 15m # longer than one late alert stays in the window
+        for: 15m # longer than the window, so that a single late alert does not fire this
         labels: {severity: critical}
         annotations: {summary: More than 1 % of the teachers' alerts take longer than 2 s.}
       - alert: GaiaStreamDown
@@ -130,6 +131,6 @@ groups:
         annotations: {summary: "Detection skipped an observation, a class or a decision because of an error."}
       - alert: GaiaDutyFails
         expr: gaia_detection_duty_failing{job="gaia-worker"} == 1
-        for: 75m # the rarest has its turn once an hour
+        for: 75m # the least frequent job runs hourly, so this allows one retry
         labels: {severity: warning}
         annotations: {summary: "The background job {{ $labels.duty }} keeps failing on the worker at {{ $labels.instance }}."}

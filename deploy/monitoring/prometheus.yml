@@ -1,5 +1,5 @@
-# Each process is scraped by itself, never through the proxy. The names are those of compose.yaml, and of
-# kubernetes/gaia.yaml within its namespace; elsewhere list the addresses with `static_configs`.
+# Each process is scraped directly, never through the proxy. The DNS names match compose.yaml and, within its
+# namespace, kubernetes/gaia.yaml. For other deployments, list the addresses with `static_configs`.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
