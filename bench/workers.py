@@ -79,9 +79,10 @@ async def at_once(city: City, pupils: Iterator[str]) -> Heard:
 
 async def waits(city: City, bench: str, when: str, asking: Awaitable[Heard]) -> None:
     """Print how long the teachers waited for the help requests that `asking` sends."""
-    took = city.on_socket.took = []
+    city.on_socket.took.clear()
     heard = await asking
     await asyncio.wait(heard, timeout=4 * LATEST_S)
+    took = list(city.on_socket.took.values())
     assert len(took) == len(heard), f"{len(took)} of {len(heard)} requests for help arrived {when}"
     p50 = round(percentile(took, 0.5), 2)
     report(bench, f"longest wait of another class, {when}", [max(took)], "s", p50=p50, asked=len(heard))

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from bench.city import Stopwatch
+from bench.workers import Heard, waits
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -27,3 +34,17 @@ def test_every_benchmark_can_be_loaded() -> None:
     )
 
     assert loaded.returncode == 0, loaded.stderr
+
+
+async def test_it_reports_the_waits_of_one_round_only(capsys: pytest.CaptureFixture[str]) -> None:
+    city = SimpleNamespace(on_socket=Stopwatch())
+
+    async def asking(student_id: str) -> Heard:
+        heard = city.on_socket.start(student_id)
+        city.on_socket.stop(student_id)
+        return [heard]
+
+    await waits(city, "workers", "at first", asking("alice"))
+    await waits(city, "workers", "later", asking("bob"))
+
+    assert [json.loads(line)["asked"] for line in capsys.readouterr().out.splitlines()] == [1, 1]
