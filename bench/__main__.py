@@ -73,7 +73,7 @@ def main(arguments: list[str]) -> int:
     known = sorted(path.stem for path in HERE.glob("*.py") if path.stem not in NOT_BENCHMARKS)
     unknown = [name for name in names if name not in known]
     if unknown:
-        print(f"No benchmark {', '.join(unknown)}. There are: {', '.join(known)}.", file=sys.stderr)
+        print(f"Unknown benchmark: {', '.join(unknown)}. Choose from: {', '.join(known)}.", file=sys.stderr)
         return 2
     print(json.dumps(machine()), flush=True)
     failed = [name for name in names or known if not passes(name, shorter.get(name, ()))]
@@ -89,7 +89,7 @@ def passes(name: str, options: Sequence[str]) -> bool:
     try:
         code = subprocess.run(command, check=False, cwd=HERE.parent, timeout=LIMIT_S).returncode
     except subprocess.TimeoutExpired:
-        print(f"{name} took more than {LIMIT_S} s and was ended.", file=sys.stderr)
+        print(f"{name} took more than {LIMIT_S} s and was killed.", file=sys.stderr)
         return False
     took_s = round(time.monotonic() - began_s)
     print(json.dumps({"bench": name, "took_s": took_s, "options": " ".join(options)}), flush=True)

@@ -234,12 +234,12 @@ def passes(
 def main(arguments: list[str]) -> int:
     place = arguments[0] if arguments else os.environ.get("ASSISTANTS")
     if place is None:
-        print(json.dumps({"bench": "assistants", "skipped": "ASSISTANTS does not say where they are"}))
+        print(json.dumps({"bench": "assistants", "skipped": "no path was given and ASSISTANTS is not set"}))
         return 0
     programs = Path(place).resolve() / "node_modules" / ".bin"
     missing = [assistant.name for assistant in ASSISTANTS if not (programs / assistant.name).exists()]
     if missing:
-        raise SystemExit(f"There is no {', '.join(missing)} in {programs}.")
+        raise SystemExit(f"Not found in {programs}: {', '.join(missing)}. Run `npm install` first.")
     is_whole = True
     with running_system() as (_, facts):
         for assistant in ASSISTANTS:

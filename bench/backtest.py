@@ -82,7 +82,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--metrics", type=int, default=1_000_000)
     parser.add_argument("--runs", type=int, default=3)
-    parser.add_argument("--fill", action="store_true", help="used by the benchmark itself")
+    parser.add_argument("--fill", action="store_true", help="internal: only import the metrics")
     options = parser.parse_args()
     if options.fill:
         fill(options.metrics)

@@ -318,7 +318,7 @@ class City:
         at_work = (self.class_at_work(number, lesson, ends) for number, lesson in enumerate(lessons))
         heard, *_ = await asyncio.gather(self.ask_for_help(everyone, ends), *at_work)
         _, missing = await asyncio.wait(heard, timeout=LATEST_S)
-        assert not missing, f"{len(missing)} requests for help were not told of"
+        assert not missing, f"{len(missing)} help requests never reached the teacher"
 
 
 def by_pupil(metrics: Iterable[Metric]) -> Iterable[list[Metric]]:

@@ -71,10 +71,10 @@ def false_elections(cluster: Cluster, busy_s: float) -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--profile", choices=PROFILES, help="only this one")
+    parser.add_argument("--profile", choices=PROFILES, help="measure only this profile")
     parser.add_argument("--trials", type=int, default=30)
     parser.add_argument("--busy-s", type=float, default=30.0)
-    parser.add_argument("--jsonl", type=Path, help="raw data, one line a trial, is added to this file")
+    parser.add_argument("--jsonl", type=Path, help="append the raw data to this file, one line per trial")
     options = parser.parse_args()
     raw: list[dict[str, object]] = []
     with tempfile.TemporaryDirectory(prefix="gaia-bench-") as folder:

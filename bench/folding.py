@@ -50,7 +50,7 @@ BATCH_EVERY_S = 2.0
 # process is not what is being measured.
 TURNS = 40
 BATCH_MOST = 5_000  # the API's limit, which a delayed turn can exceed
-# Time for the worker to set up its rooms and for the simulated students to settle down.
+# Time for the worker to set up its rooms and for the simulated students to start (within 20 s).
 WARM_UP_S = 25.0
 LOOK_S = 10.0
 CAUGHT_UP_MS = 2_000
@@ -145,7 +145,7 @@ def stall(worker: Worker, seconds: float) -> None:
     time.sleep(seconds)
     began_s = time.monotonic()
     while True:
-        assert time.monotonic() - began_s < CATCHES_UP_MOST_S, "it does not catch up"
+        assert time.monotonic() - began_s < CATCHES_UP_MOST_S, "the worker did not catch up"
         work(worker, 0.5)
         most_bytes = max(most_bytes, psutil.Process().memory_info().rss)
         oldest_ms = min((room.state.clock_ms for room in worker.rooms.values()), default=0)
@@ -189,7 +189,9 @@ def tell(looks: list[Look], held: Held, classes: int, *, is_in_use: bool) -> Non
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--classes", type=int, default=200)
-    parser.add_argument("--seconds", type=float, default=60.0, help="40 at least: ids are kept for a minute")
+    parser.add_argument(
+        "--seconds", type=float, default=60.0, help="at least 40, because the worker keeps ids for a minute"
+    )
     parser.add_argument("--stall", type=float, default=0.0)
     parser.add_argument("--in-use", action="store_true")
     options = parser.parse_args()

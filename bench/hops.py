@@ -266,7 +266,7 @@ def main() -> None:
     (port,), is_ready = free_ports(1), threading.Event()
     node = threading.Thread(target=lambda: uvloop.run(answer_for_ever(port, is_ready)), daemon=True)
     node.start()
-    assert is_ready.wait(LIMIT_S), "the node's interface did not begin"
+    assert is_ready.wait(LIMIT_S), "the node's interface did not start"
     hops: dict[str, list[float]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="gaia-bench-") as folder:
         for run in range(RUNS):

@@ -210,7 +210,7 @@ class Measured:
             self.spent_us[role].append((used - cpu_before[role]) / load.accepted * 1e6)
         assert load.refused == 0, f"{load.refused} requests were refused"
         assert rows_in(self.database_url) - before == load.accepted, (
-            "a metric was acknowledged and is not a row"
+            "the rows stored do not match the metrics acknowledged"
         )
         self.p50.append(percentile(load.latencies_ms, 0.5))
         self.p99.append(percentile(load.latencies_ms, 0.99))
@@ -273,7 +273,7 @@ def main(seconds: float, runs: int) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=12)
     parser.add_argument("--runs", type=int, default=3)
     given = parser.parse_args()

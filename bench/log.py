@@ -167,7 +167,7 @@ class Process:
 
     def hear(self) -> Any:
         line = self.process.stdout.readline()
-        assert line, f"the member ended with {self.process.wait(10)}"
+        assert line, f"the member exited with status {self.process.wait(10)}"
         return json.loads(line)
 
     def cpu_s(self) -> float:
@@ -235,7 +235,7 @@ def one_run(cluster: Cluster, count: int, window: int) -> dict[str, float]:
     for _ in range(RUNS_AT_MOST):
         if found := cluster.running[cluster.leader()].ask(op="drive", count=count, window=window):
             return found
-    raise AssertionError(f"no leader kept its lead through a run, {RUNS_AT_MOST} times")
+    raise AssertionError(f"the leader changed during each of {RUNS_AT_MOST} runs")
 
 
 def throughput(cluster: Cluster, members: str) -> None:

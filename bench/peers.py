@@ -529,8 +529,8 @@ def with_database(table: Table, folder: Path, only: list[str], seconds: float) -
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seconds", type=float, default=2.0, help="of each measurement")
-    parser.add_argument("--jsonl", type=Path, help="the rows are added to this file")
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
+    parser.add_argument("--jsonl", type=Path, help="append the result rows to this file")
     systems = ["ours", "etcd", "postgresql", "procrastinate"]
     parser.add_argument("--only", nargs="+", choices=systems, default=systems)
     options = parser.parse_args()

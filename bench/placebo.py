@@ -81,7 +81,9 @@ def tell(said: Counter[tuple[str, str]], *, helps: bool) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--lessons", type=int, default=24, help="one a day; 80 at most, as metrics are kept")
+    parser.add_argument(
+        "--lessons", type=int, default=24, help="one per day; at most 80, because of the retention of metrics"
+    )
     parser.add_argument("--trials", type=int, default=10)
     options = parser.parse_args()
     with running_system(FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):

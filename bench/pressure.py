@@ -168,8 +168,8 @@ def main(seconds: float) -> None:
         asyncio.run(clients.repeat_refused())
         found = stored(system.run_file()["database_url"]) - at_first
         everything = clients.seen.acknowledged | clients.seen.refused
-        assert found["batches"] == len(everything), "a batch that was acknowledged is not known"
-        assert found["rows"] == BATCH * len(everything), "a batch is there twice, or in part"
+        assert found["batches"] == len(everything), "an acknowledged batch is missing"
+        assert found["rows"] == BATCH * len(everything), "a batch was stored twice or only in part"
     given = {"connections": CONNECTIONS, "seconds": seconds, "answers": answers}
     report(BENCH, "memory of web before", [before], "MiB")
     report(BENCH, "growth while the database stands", [most - before], "MiB", goal=GROWTH_GOAL_MIB, **given)
@@ -179,6 +179,6 @@ def main(seconds: float) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=60)
     main(parser.parse_args().seconds)

@@ -101,7 +101,7 @@ async def measure(system: Up, url: str, key: str, sessions: int, runs: int) -> N
         report("projection", f"{phase.__name__} in the rows", values, "1/s", tasks=tasks, cpu_us=spent[phase])
         report("projection", f"rows behind the last of the {phase.__name__}", behind[phase], "s", tasks=tasks)
     assert whole == (2 * tasks * runs,) * 3, (
-        f"results, attempts and events of {2 * tasks * runs} tasks: {whole}"
+        f"expected {2 * tasks * runs} each of results, attempts and events, found {whole}"
     )
 
 

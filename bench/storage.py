@@ -423,8 +423,10 @@ def main(rows: int, keep: Path | None) -> None:
 
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, default=ROWS)
-    parser.add_argument("--keep", type=Path, help="where the data is kept, or was: it is not made again")
+    parser.add_argument(
+        "--keep", type=Path, help="keep the database in this folder, and reuse it if it exists"
+    )
     given = parser.parse_args()
     main(given.rows, given.keep)

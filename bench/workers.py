@@ -97,7 +97,7 @@ def another_worker(*, like: int) -> Iterator[None]:
     with subprocess.Popen(command, cwd=ROOT, env=settings, stdout=sys.stderr) as worker:
         try:
             yield
-            assert worker.poll() is None, "the second worker has ended by itself"
+            assert worker.poll() is None, "the second worker exited unexpectedly"
         finally:
             worker.kill()
 

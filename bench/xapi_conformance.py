@@ -35,7 +35,9 @@ def passed(suite: Path, endpoint: str, key: str, version: str) -> tuple[int, int
     )
     lines = [line for line in done.stdout.splitlines() if line.startswith('{"total"')]
     if not lines:
-        raise SystemExit(f"The suite said nothing: {done.stdout[-2000:]}{done.stderr[-2000:]}")
+        raise SystemExit(
+            f"The suite printed no summary. Its output: {done.stdout[-2000:]}{done.stderr[-2000:]}"
+        )
     summary = json.loads(lines[-1])
     if summary["passed"] != summary["total"]:
         print(done.stdout[-20_000:], file=sys.stderr)
@@ -46,7 +48,9 @@ def main(arguments: list[str]) -> int:
     place = arguments[0] if arguments else os.environ.get("XAPI_SUITE")
     if place is None:
         print(
-            json.dumps({"bench": "xapi_conformance", "skipped": "XAPI_SUITE does not say where the suite is"})
+            json.dumps(
+                {"bench": "xapi_conformance", "skipped": "no path was given and XAPI_SUITE is not set"}
+            )
         )
         return 0
     is_whole = True
