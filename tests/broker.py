@@ -1,4 +1,4 @@
-"""A broker of a test's own; one that is away, and what waiting for it leaves behind."""
+"""Helpers for Redis outages: a private Redis server, and a leak check for listeners that cannot connect."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TRIES = 10
 
 
 class OwnRedis:
-    """A Redis that can be stopped and comes back empty."""
+    """A private Redis server that can be stopped, and restarts empty."""
 
     def __init__(self, folder: Path) -> None:
         self._socket = folder / "r.sock"
@@ -51,7 +51,7 @@ class OwnRedis:
 async def queues_left_by(
     waiting: Awaitable[object], push: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> int:
-    """How many queues the channel layer of `push` holds once `waiting` has been refused ten times."""
+    """Run `waiting` through ten refused connections and count the queues left in the channel layer of `push`."""
     tries: asyncio.Queue[None] = asyncio.Queue()
 
     class Refused(redis.asyncio.Connection):

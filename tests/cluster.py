@@ -1,8 +1,8 @@
-"""Real nodes for tests: processes of `manage.py raft_node` on loopback ports, writing into the test database.
+"""Real nodes for tests: `manage.py raft_node` processes on loopback that write to the test database.
 
-`shared_node` is one node for the whole run of a test process; `live_node` points Django's settings at it
-for one test, and empties the coordination tables afterwards. Rows must be committed, so such a test runs
-outside a transaction: it may leave rows in no other table.
+`shared_node` is a single node that lives as long as the pytest process. The `live_node` fixture points
+Django's settings at it for one test and empties the coordination tables afterwards. The node sees only
+committed rows, so such a test runs outside a transaction and must not leave rows in any other table.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ TABLES = (
 
 
 def test_database_url() -> str:
-    """The URL of the database this test process uses, for a child process."""
+    """Return the URL of this pytest process's test database, for use by a child process."""
     parts = connection.settings_dict
     user = f"{parts['USER']}:{parts['PASSWORD']}@" if parts["PASSWORD"] else f"{parts['USER']}@"
     host = parts["HOST"].replace("/", "%2F")
@@ -63,7 +63,7 @@ test_database_url.__test__ = False  # type: ignore[attr-defined]
 
 @dataclasses.dataclass
 class NodeProcess:
-    """One node as a process of its own."""
+    """A node running as a subprocess."""
 
     node_id: str
     http: str
@@ -73,7 +73,7 @@ class NodeProcess:
     process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start it; returns at once."""
+        """Start the process without waiting for it to be ready."""
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
                 [sys.executable, str(ROOT / "manage.py"), "raft_node"],
@@ -84,19 +84,19 @@ class NodeProcess:
             )
 
     def kill(self, number: int = signal.SIGKILL) -> int:
-        """End it with a signal, wait for it, and answer its exit code."""
+        """Send a signal, wait for the process to exit and return its exit code."""
         assert self.process is not None
         self.process.send_signal(number)
         return self.process.wait(30)
 
     def stop(self) -> int:
-        """End it in order."""
+        """Shut the node down gracefully, if it is running, and return its exit code."""
         if self.process is None or self.process.poll() is not None:
             return 0
         return self.kill(signal.SIGTERM)
 
     def signal(self, number: int) -> None:
-        """Send a signal and go on."""
+        """Send a signal without waiting."""
         assert self.process is not None
         self.process.send_signal(number)
 
@@ -106,12 +106,12 @@ class NodeProcess:
 
     @property
     def log(self) -> str:
-        """What it has logged so far, for a failure's message."""
+        """The tail of the node's log, for failure messages."""
         return self.log_path.read_text(errors="replace")[-4000:]
 
 
 class Cluster:
-    """Nodes that know one another, in a folder that goes with them."""
+    """A set of nodes configured as one cluster, with their data in a temporary folder."""
 
     def __init__(self, count: int, *, database_url: str | None, extra: dict[str, str] | None = None) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="gaia-nodes-"))
@@ -133,7 +133,7 @@ class Cluster:
         database_url: str | None,
         extra: dict[str, str],
     ) -> NodeProcess:
-        # A single node's lines are counted: more of them would only count the same again, at a price.
+        # Measure coverage only for a single node. More nodes would cover the same lines again and run slower.
         without = ("COVERAGE_PROCESS_CONFIG",) if count > 1 else ()
         environment = {
             **inherited(without),
@@ -157,14 +157,14 @@ class Cluster:
         )
 
     def start(self) -> Cluster:
-        """Start every node and wait until commands are taken."""
+        """Start every node and wait until the cluster accepts commands."""
         for node in self.nodes:
             node.start()
         self.wait_until_ready()
         return self
 
     def wait_until_ready(self, timeout_s: float = START_S) -> None:
-        """Return when every node that runs knows a leader and the cluster has begun."""
+        """Wait until every running node knows a leader and has applied a first command."""
         probe = self.client()
         running = [node for node in self.nodes if node.process and node.process.poll() is None]
 
@@ -188,11 +188,11 @@ class Cluster:
         return tuple(node.url for node in self.nodes)
 
     def client(self, *nodes: NodeProcess) -> NodeClient:
-        """A client of the given nodes, or of all."""
+        """Return a client for `nodes`, or for all nodes if none are given."""
         return NodeClient([node.url for node in nodes or self.nodes], settings.GAIA.cluster_secret)
 
     def leader(self) -> NodeProcess:
-        """The node that leads now, as a majority of the running ones see it."""
+        """Wait until exactly one reachable node reports itself as leader, and return it."""
 
         def find() -> NodeProcess | None:
             seen = [status for status in self.client().status_of_each().values() if status]
@@ -204,7 +204,7 @@ class Cluster:
         return eventually(find, what="a leader")
 
     def close(self) -> None:
-        """Stop all and remove the folder."""
+        """Stop all nodes and remove the folder."""
         for node in self.nodes:
             if node.process is not None and node.process.poll() is None:
                 node.signal(signal.SIGCONT)
@@ -222,7 +222,7 @@ _shared: list[Cluster] = []
 
 
 def shared_node() -> Cluster:
-    """One node for the whole run of this test process, started when first asked for."""
+    """Return the single-node cluster shared by this pytest process, starting it on first use."""
     if not _shared:
         cluster = Cluster(1, database_url=test_database_url())
         _shared.append(cluster)
@@ -232,7 +232,7 @@ def shared_node() -> Cluster:
 
 
 def stop_shared_node() -> None:
-    """Stop it, if it runs: the database it writes into is about to go."""
+    """Stop the shared node, if it is running. Call this before the test database is dropped."""
     while _shared:
         cluster = _shared.pop()
         atexit.unregister(cluster.close)
@@ -241,13 +241,13 @@ def stop_shared_node() -> None:
 
 @contextlib.contextmanager
 def without_shared_node() -> Iterator[None]:
-    """It stops for as long as the block lasts, if it runs: it would bring its own rows back where they are replaced."""
+    """Stop the shared node for the duration of the block, so that it cannot rewrite rows that a test replaces."""
     for cluster in _shared:
         for node in cluster.nodes:
             node.stop()
     yield
     for cluster in _shared:
-        empty_tables()  # or it is fed the block's tasks
+        empty_tables()  # otherwise the feeder would enqueue the block's tasks
         client = cluster.start().client()
         eventually(partial(_has_begun_its_term, client), what="the event of a new term")
         clear(client)
@@ -259,7 +259,7 @@ def _has_begun_its_term(client: NodeClient) -> bool:
 
 @contextlib.contextmanager
 def pointed_at(cluster: Cluster) -> Iterator[Cluster]:
-    """Django's settings name this cluster's nodes for as long as the block lasts."""
+    """Point Django's settings at this cluster's nodes for the duration of the block."""
     before = settings.GAIA
     settings.GAIA = dataclasses.replace(before, cluster_node_urls=cluster.urls)
     try:
@@ -269,7 +269,7 @@ def pointed_at(cluster: Cluster) -> Iterator[Cluster]:
 
 
 def quieten(client: NodeClient) -> None:
-    """End everything the machine still holds, so that nothing happens after the test."""
+    """End all tasks, sessions and locks in the state machine, so that nothing expires after the test."""
     snapshot = codec.decode_snapshot(client.state())
     ends: list[commands.AnyCommand] = [
         commands.TaskCancel(task_id=task.task_id, request_id=os.urandom(16)) for task in snapshot.tasks
@@ -291,7 +291,7 @@ def quieten(client: NodeClient) -> None:
 
 
 def empty_tables() -> None:
-    """Delete every row of coordination but the watermark."""
+    """Delete all coordination rows except the watermark."""
     with connection.cursor() as cursor:
         cursor.execute(
             "UPDATE coordination_distributedtask SET target_session_id = NULL, claimed_by_id = NULL"
@@ -301,7 +301,7 @@ def empty_tables() -> None:
 
 
 def projected(client: NodeClient, timeout_s: float = 15.0) -> int:
-    """Wait until the rows show everything the node has applied; the watermark."""
+    """Wait until everything the node has applied is projected, and return the watermark."""
     from coordination.selectors import projected_revision
 
     revision = client.status()["revision"]
@@ -311,12 +311,13 @@ def projected(client: NodeClient, timeout_s: float = 15.0) -> int:
 
 
 def clear(client: NodeClient) -> None:
-    """Leave no rows, and nothing of which the node would make any later."""
+    """Delete all coordination rows, and any state from which the node could later project new ones."""
     from coordination.projection.writer import take_turn
 
     with transaction.atomic(), connection.cursor() as cursor:
         take_turn(cursor)
-        # The feeder shall not bring these to the machine after that was emptied.
+        # Mark waiting tasks as enqueued, so that the feeder does not submit them after the machine is
+        # emptied.
         cursor.execute(
             "UPDATE coordination_distributedtask SET enqueued_revision = 1 WHERE enqueued_revision IS NULL"
         )
@@ -327,7 +328,7 @@ def clear(client: NodeClient) -> None:
 
 @pytest.fixture(scope="session")
 def committed_database(django_db_setup: None, django_db_blocker: Any) -> Iterator[None]:
-    """The test database. pytest-django makes it only where a collected test asks for it by a mark."""
+    """Ensure that the test database exists. pytest-django creates it only if a collected test is marked for it."""
     with django_db_blocker.unblock():
         if connection.settings_dict["NAME"].startswith("test_"):
             yield
@@ -341,7 +342,7 @@ def committed_database(django_db_setup: None, django_db_blocker: Any) -> Iterato
 
 @pytest.fixture(scope="session")
 def node_process(committed_database: None, django_db_blocker: Any) -> Iterator[Cluster]:
-    """The shared node, stopped before the test database goes."""
+    """Provide the shared node, and stop it before the test database is dropped."""
     with django_db_blocker.unblock():
         cluster = shared_node()
     yield cluster
@@ -350,7 +351,7 @@ def node_process(committed_database: None, django_db_blocker: Any) -> Iterator[C
 
 @pytest.fixture
 def live_node(node_process: Cluster, django_db_blocker: Any) -> Iterator[Cluster]:
-    """A running node that Django's settings name, over committed rows; cleaned up afterwards."""
+    """Point Django's settings at the shared node for one test, and delete the committed rows afterwards."""
     with django_db_blocker.unblock(), pointed_at(node_process):
         yield node_process
         clear(node_process.client())
@@ -359,6 +360,6 @@ def live_node(node_process: Cluster, django_db_blocker: Any) -> Iterator[Cluster
 
 @pytest.fixture
 async def async_client() -> AsyncIterator[None]:
-    """Closes what the test's event loop opened to the nodes."""
+    """Close the node connections that the test's event loop opened."""
     yield
     await async_node_client().close()

@@ -1,8 +1,10 @@
-"""Real servers for the tests: one embedded PostgreSQL and one Redis a run, on Unix sockets in a folder of their own.
+"""Setup for the whole test run: real database servers, fast cleanup and the scheduling of tests.
 
-They start here, before Django reads its settings, and only in the process that was called: workers of
-pytest-xdist find the addresses in their environment. A DATABASE_URL or REDIS_URL given from outside is used
-instead. Each worker has a database of its own in both. `PG=16` runs the tests on the other PostgreSQL.
+One embedded PostgreSQL and one Redis are started per run, on Unix sockets in a temporary folder. They start
+before Django reads its settings, and only in the main pytest process; pytest-xdist workers inherit the
+addresses through the environment. Each worker has its own database in both servers.
+
+Set DATABASE_URL or REDIS_URL to use an external server instead, and `PG=16` to test on PostgreSQL 16.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ _FOR_TESTS = {
     "wal_level": "minimal",
     "max_wal_senders": "0",
     "shared_buffers": "128MB",
-    "max_connections": "120",  # several xdist workers, each with a pool and crash tests' processes
+    "max_connections": "120",  # for several xdist workers, each with a pool and subprocesses
 }
 _SETTINGS = {
     "DJANGO_SETTINGS_MODULE": "gaia_site.settings",
@@ -42,7 +44,7 @@ _SETTINGS = {
 
 
 def _provide_servers() -> tuple[Servers, Path] | None:
-    """Start what the environment does not name; the servers and the folder that have to go afterwards."""
+    """Start the servers unless the environment names both. Return them and their folder for cleanup, or None."""
     for name, value in _SETTINGS.items():
         os.environ.setdefault(name, value)
     env.forget_other_postgres()
@@ -62,19 +64,20 @@ def _provide_servers() -> tuple[Servers, Path] | None:
 
 
 def _forget_proxies() -> None:
-    """All that tests call is on this machine, where no proxy finds it."""
+    """Unset the proxy variables. Tests call only this machine, which a proxy could not reach."""
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         del os.environ[name]
 
 
 _forget_proxies()
-# While this file is imported: pytest reads the conftest.py of every folder named on its command line before it
-# calls pytest_configure, and those import models.
+# This must happen at import time. Before it calls pytest_configure, pytest loads the conftest.py of every
+# folder named on its command line, and those files import models.
 _provided = _provide_servers()
 django.setup()
-# Hashing a password is slow on purpose. The systems that tests start keep the real one.
+# Real password hashing is deliberately slow. Systems that tests start as subprocesses still use it.
 settings.PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
-# On a busy machine any example can take the 200 ms, and a first draw the second, after which Hypothesis fails a test.
+# By default Hypothesis fails a test if an example takes 200 ms or the first draw takes a second. On a busy
+# machine that can happen to any test.
 hypothesis.settings.register_profile(
     "gaia", hypothesis.settings(), deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
@@ -84,16 +87,17 @@ hypothesis.settings.load_profile("gaia")
 KEPT = {
     "django_content_type",
     "auth_permission",
-    "coordination_projectionstate",  # without its watermark a node that runs would write all rows of its state again
+    "coordination_projectionstate",  # without its watermark, a running node would rewrite all its rows
 }
 GROWS = "usability_metrics"
 EMPTIED_MOST = 5
 
 
 def empty_all_tables() -> None:
-    """Instead of Django's flush, which takes thirty times as long.
+    """Empty the tables, in place of Django's flush, which takes thirty times as long.
 
-    What a test set going may be writing still: PostgreSQL ends one of the two, perhaps this, which begins again.
+    Background work started by a test may still be writing. If that causes a deadlock and PostgreSQL aborts
+    this transaction, it is retried.
     """
     tables = (
         set(connection.introspection.django_table_names(only_existing=True, include_views=False))
@@ -103,7 +107,7 @@ def empty_all_tables() -> None:
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT EXISTS (SELECT FROM {GROWS})")
         grown = f"TRUNCATE {GROWS}; " if cursor.fetchone()[0] else ""
-    # In any order: references are judged when the transaction ends.
+    # The order does not matter, because foreign keys are checked at commit.
     statement = grown + "; ".join(f'DELETE FROM "{table}"' for table in sorted(tables))
     for left in reversed(range(EMPTIED_MOST)):
         try:
@@ -120,14 +124,17 @@ TransactionTestCase._fixture_teardown = staticmethod(empty_all_tables)
 
 @pytest.fixture
 def no_time_believed(db: None) -> None:
-    """The test's first clock is believed. The shared node notes the real one each minute, and waits for the test's end."""
+    """Delete the last trusted time (see `gaia_site.clock`), so that the test's first clock reading is trusted.
+
+    The shared node checks the real time every minute. The table lock makes it wait until the test ends.
+    """
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("LOCK gaia_site_believedtime IN EXCLUSIVE MODE; DELETE FROM gaia_site_believedtime")
 
 
 @pytest.fixture
 def own_redis() -> Iterator[OwnRedis]:
-    """For who would disturb the others' Redis."""
+    """Provide a private Redis, for tests that would disturb the shared one."""
     folder = Path(tempfile.mkdtemp(prefix="gr-", dir="/tmp"))
     server = OwnRedis(folder)
     server.start()
@@ -138,7 +145,10 @@ def own_redis() -> Iterator[OwnRedis]:
 
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
-    """For `no_cover` pytest-cov stops the newest of its measurements; a worker of xdist has another one below."""
+    """Turn tracing off entirely for tests marked `no_cover`.
+
+    pytest-cov stops only its most recent measurement, and an xdist worker has a second one underneath.
+    """
     if item.get_closest_marker("no_cover") is None:
         return (yield)
     tracer = sys.gettrace()
@@ -149,7 +159,7 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
         sys.settrace(tracer)
 
 
-# What takes longest, longest first: it starts first, so that no worker is left alone with it at the end.
+# The slowest units, slowest first. They start first, so that the run does not end with one busy worker.
 LONGEST = (
     "browser",
     "house/test_up.py",
@@ -161,12 +171,12 @@ LONGEST = (
     "coordination/test_cluster_members.py",
     "coordination/test_cluster_time.py",
 )
-# Histories of the simulated cluster stand on nothing shared: one by one they fill whatever time is left.
+# The cluster simulation's tests share nothing, so they are scheduled one by one to fill the remaining time.
 SINGLY = "log/test_simulation.py"
 
 
 def _unit(nodeid: str) -> str:
-    """What goes to one worker as a whole: a file, and the folder whose tests stand before one running system."""
+    """Return the unit that is sent to one worker: usually a file, but all browser tests share one system."""
     path = nodeid.split("::", 1)[0].removeprefix("tests/")
     if path == SINGLY:
         return nodeid
@@ -180,25 +190,29 @@ def _turn(item: pytest.Item) -> int:
     return len(LONGEST) + (unit == item.nodeid)
 
 
-@pytest.hookimpl(trylast=True)  # after pytest-randomly and pytest-django have ordered what stays in one file
+@pytest.hookimpl(trylast=True)  # after pytest-randomly and pytest-django have ordered the tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Bring the tests of one unit together, in the order in which units start."""
+    """Group the tests by unit and sort the units into their starting order."""
     units: dict[str, list[pytest.Item]] = {}
     for item in items:
         units.setdefault(_unit(item.nodeid), []).append(item)
     items[:] = [item for unit in sorted(units.values(), key=lambda unit: _turn(unit[0])) for item in unit]
 
 
-@pytest.hookimpl(optionalhook=True)  # `-p no:xdist` runs them in this process
+@pytest.hookimpl(optionalhook=True)  # optional, so that `-p no:xdist` works
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Units by path. The marks of `--dist loadgroup` change the ids of tests, which pytest 9.2 no longer reads."""
+    """Schedule tests by `_unit`.
+
+    `--dist loadgroup` is no alternative: it works by changing test ids, and pytest 9.2 no longer reads the
+    change.
+    """
     from xdist.scheduler import LoadScopeScheduling
 
     class Units(LoadScopeScheduling):
         def _split_scope(self, nodeid: str) -> str:
             return _unit(nodeid)
 
-    config.option.loadscopereorder = False  # by their number of tests; `_turn` knows better
+    config.option.loadscopereorder = False  # xdist would sort by number of tests; keep the order of `_turn`
     return Units(config, log)
 
 
@@ -212,7 +226,7 @@ def pytest_unconfigure() -> None:
 
 @pytest.fixture
 def hears_of_the_terminal() -> Iterator[None]:
-    """Tests that run under nohup hand on that the end of a terminal is ignored."""
+    """Restore the default SIGHUP action. Under nohup, child processes would inherit that it is ignored."""
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     yield
     signal.signal(signal.SIGHUP, before)

@@ -1,4 +1,4 @@
-"""What clients send and are answered, held beside the OpenAPI document."""
+"""Checks of real requests and responses against the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from gaia_site.api.docs import schema
 
 
 def undescribed_answer(method: str, path: str, status: int, body: Any) -> list[str]:
-    """Where an answer is not what the document says; `path` as clients write it after /api/v1/."""
+    """Return the ways in which a response body violates its schema. `path` is relative to /api/v1/."""
     return _misfits(_operation(method, path)["responses"][str(status)], body)
 
 
 def undescribed_body(method: str, path: str, body: Any) -> list[str]:
-    """Where a body is not one that the document allows."""
+    """Return the ways in which a request body violates its schema."""
     return _misfits(_operation(method, path)["requestBody"], body)
 
 
 def undescribed_headers(method: str, path: str, status: int, headers: Iterable[str]) -> set[str]:
-    """The headers of the API's own that an answer has and the document does not give it."""
+    """Return the API-specific headers among `headers` that the document does not declare for this response."""
     declared = _operation(method, path)["responses"][str(status)]["headers"]
     ours = {
         name.lower() for name in headers if re.match("x-(raft|gaia|exp)|idem|rate|retry", name, re.IGNORECASE)

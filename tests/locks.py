@@ -1,4 +1,4 @@
-"""Two transactions that meet, in the order a test wants."""
+"""Helpers that interleave concurrent database transactions in a chosen order."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.polling import eventually
 
 
 def beside(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
-    """What `function` will have returned or raised, called in a thread with a database connection of its own."""
+    """Call `function` in a new thread with its own database connection, and return a future of the result."""
 
     def handing_back() -> Any:
         try:
@@ -31,11 +31,11 @@ def beside(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[An
 
 
 def until_waited_for() -> None:
-    """Return once somebody waits for a lock that this connection's transaction holds."""
+    """Wait until another connection is blocked on a lock that this connection's transaction holds."""
 
     def is_waited_for() -> bool:
         with connection.cursor() as cursor:
-            # Not of pg_stat_activity: a transaction sees there for ever who was connected when it first looked.
+            # Use pg_locks, because a transaction keeps seeing pg_stat_activity as it was on first reading it.
             cursor.execute(
                 "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid)))"
             )
@@ -46,7 +46,7 @@ def until_waited_for() -> None:
 
 @contextmanager
 def overtaken(other: Callable[[], Any], *, after: str) -> Iterator[None]:
-    """`other` runs to its end after this connection's first statement with that text."""
+    """Run `other` to completion on another connection, right after the first statement that contains `after`."""
     ended = []
 
     def meeting(execute: Any, sql: str, *rest: Any) -> Any:
@@ -61,7 +61,10 @@ def overtaken(other: Callable[[], Any], *, after: str) -> Iterator[None]:
 
 
 def in_one_group(call: Callable[[Any], Any], items: Iterable[Any]) -> list[Future[Any]]:
-    """What came of `call` for each item, where all have reached a `Together`, in that order, before it writes."""
+    """Run `call` for each item concurrently, and return the finished futures.
+
+    The write of the `Together` is delayed until all items have joined its batch, in the given order.
+    """
     arrived, all_there, lead = threading.Semaphore(0), threading.Event(), together.Together._lead
 
     def lead_later(*told: Any) -> None:

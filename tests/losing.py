@@ -1,4 +1,4 @@
-"""A connection to PostgreSQL that is lost at one statement. For tests that commit."""
+"""Loss of the PostgreSQL connection at a chosen statement, for tests that really commit."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from django.db import connection
 
 @contextmanager
 def lost_at(beginning: str, *, after: int = 0) -> Iterator[None]:
-    """This thread's is lost at the statement that begins so, `after` others like it. Then there is a new one."""
+    """Drop this thread's connection at a statement that starts with `beginning`, skipping `after` matches.
+
+    After the block, the next query opens a new connection.
+    """
     met = 0
 
     def losing(execute: Callable[..., Any], sql: str, *rest: Any) -> Any:

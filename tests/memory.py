@@ -1,4 +1,4 @@
-"""How much memory a call takes, whatever else the process of the tests is doing."""
+"""Measurement of a call's memory use, isolated from the other threads of the test process."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ PATIENCE_S = 60
 
 
 class Taken(NamedTuple):
-    """What is still held after a call, and the most that was held during it."""
+    """The memory still allocated after a call, and the peak during it."""
 
     kept_bytes: int
     most_bytes: int
 
 
 def taken_by(call: Callable[[], object]) -> Taken:
-    """Makes the call in a fork, so it must leave the database alone.
+    """Measure `call` in a forked process. The call must therefore not use the database.
 
-    `tracemalloc` counts all threads, and a fork has only the one that made it.
+    `tracemalloc` counts all threads, and a forked child has only the thread that forked.
     """
     forking = multiprocessing.get_context("fork")
     ours, theirs = forking.Pipe(duplex=False)
 
     def measure() -> None:
-        sys.settrace(None)  # counting the lines that are run takes memory too
-        gc.freeze()  # and what the parent has left over is the parent's to close
+        sys.settrace(None)  # coverage tracing allocates memory too
+        gc.freeze()  # do not finalize garbage inherited from the parent
         tracemalloc.start()
         call()
         theirs.send(tracemalloc.get_traced_memory())
 
     child = forking.Process(target=measure)
     child.start()
-    theirs.close()  # where the call raises, `recv` does too
+    theirs.close()  # so that `recv` raises if the call does
     try:
         assert ours.poll(PATIENCE_S)
         return Taken(*ours.recv())

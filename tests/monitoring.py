@@ -1,4 +1,4 @@
-"""The queries of deploy/monitoring, as far as tests read them: which metric of which job, by which labels."""
+"""A minimal parser of the PromQL queries in deploy/monitoring: their metrics, jobs and labels."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ def rules() -> list[dict[str, Any]]:
 
 
 def queries() -> list[tuple[str, str]]:
-    """Each expression of an alert or a panel, with the text in which labels of its result are shown."""
+    """Return each alert or panel expression, with the summary or legend that shows its labels."""
     panels = json.loads((FOLDER / "dashboard.json").read_text())["panels"]
     targets = [target for panel in panels for target in panel.get("targets", ())]
-    targets = [target for target in targets if "ALERTS{" not in target["expr"]]  # of no process
+    targets = [target for target in targets if "ALERTS{" not in target["expr"]]  # Prometheus' own series
     return [
         *((rule["expr"], rule["annotations"]["summary"]) for rule in rules()),
         *((target["expr"], target.get("legendFormat", "")) for target in targets),
@@ -34,17 +34,17 @@ def queries() -> list[tuple[str, str]]:
 
 
 def job_of(matchers: str) -> str:
-    """The pattern of the jobs that a selector means."""
+    """Return the pattern of the `job` label among a selector's `matchers`."""
     return next(value for label, _, value in MATCHER.findall(matchers) if label == "job")
 
 
 def metrics_asked_of(job: str) -> set[str]:
-    """Without `up`, which is Prometheus' own."""
+    """Return the metrics that the queries read from `job`, except `up`, which Prometheus generates."""
     selectors = [found for expression, _ in queries() for found in SELECTOR.findall(expression)]
     return {name for name, matchers in selectors if re.fullmatch(job_of(matchers), job)} - {"up"}
 
 
 def names_in(scraped: str) -> set[str]:
-    """The names that a process has declared, also those under which it has counted nothing yet."""
+    """Return the metric names declared in a scrape, including those without samples yet."""
     families = text_string_to_metric_families(scraped)
     return {family.name + ending for family in families for ending in ENDINGS.get(family.type, ("",))}

@@ -1,11 +1,11 @@
-"""What statements cost, by the rows that PostgreSQL reads: unlike time, that is the same on every machine."""
+"""Query cost measured in rows that PostgreSQL reads, which unlike time is the same on every machine."""
 
 from collections.abc import Callable
 
 from django.db import connection
 
 UNTIL_A_PLAN_IS_KEPT = 12
-"""psycopg prepares a statement after five uses, and PostgreSQL considers one plan for all values after five more."""
+"""psycopg prepares a statement after five uses, and PostgreSQL considers a generic plan after five more."""
 
 
 def execute(sql: str, *parameters: object) -> None:
@@ -14,7 +14,7 @@ def execute(sql: str, *parameters: object) -> None:
 
 
 def rows_read(table: str) -> int:
-    """Of the table or its partitions, by this transaction, in any way."""
+    """Return how many rows of `table` and its partitions this transaction has read, by any kind of scan."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_xact_user_tables"
@@ -25,7 +25,7 @@ def rows_read(table: str) -> int:
 
 
 def most_read(table: str, call: Callable[[], object], times: int = UNTIL_A_PLAN_IS_KEPT) -> int:
-    """The most rows of the table that one of so many calls reads."""
+    """Run `call` `times` times and return the most rows of `table` that one run read."""
     counts = []
     for _ in range(times):
         before = rows_read(table)

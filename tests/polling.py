@@ -1,4 +1,4 @@
-"""How tests wait for something: they ask until it is so, and fail at a deadline."""
+"""Helpers that poll until a condition holds, and fail the test at a deadline."""
 
 import asyncio
 import time
@@ -14,7 +14,7 @@ def eventually(
     *,
     pause_s: float = 0.02,
 ) -> Any:
-    """The first true value of `condition`. A failure shows the `lines` of a log, as they are by then."""
+    """Poll `condition` and return its first truthy value. On timeout, show the current log `lines`."""
     ends_s = time.monotonic() + timeout_s
     while not (found := condition()):
         assert time.monotonic() < ends_s, "\n".join([f"waited {timeout_s} s for {what}", *lines])
@@ -23,7 +23,7 @@ def eventually(
 
 
 async def until(condition: Callable[[], object], timeout_s: float = 10.0) -> None:
-    """The same in an event loop."""
+    """Poll `condition` until it is true, without blocking the event loop."""
     ends_s = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < ends_s, f"waited {timeout_s} s for the condition"

@@ -1,4 +1,4 @@
-"""A way to the tests' PostgreSQL or Redis that can stand still. Its sockets stay open, as those of a stopped server do."""
+"""A TCP proxy to the tests' PostgreSQL or Redis that can freeze, leaving sockets open like a hung server."""
 
 from __future__ import annotations
 
@@ -13,14 +13,17 @@ from django.db import connection
 from redis.connection import parse_url
 
 KEY_DATA = b"K\0\0\0\x0c"
-"""How the message begins in which a server tells the number of its process."""
+"""The start of PostgreSQL's BackendKeyData message, which carries the backend's process id."""
 SO_ATTACH_FILTER = 26
 DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
-"""A socket filter of one instruction: return 0."""
+"""A one-instruction BPF socket filter, `return 0`, which drops every packet."""
 
 
 class Relay:
-    """Passes bytes on while `flowing` is set. With `is_pooler` it tells process numbers of its own, as PgBouncer does."""
+    """A proxy to PostgreSQL that forwards bytes while `flowing` is set.
+
+    With `is_pooler` it reports made-up backend process ids, as PgBouncer does.
+    """
 
     def __init__(self) -> None:
         self.flowing = threading.Event()
@@ -35,7 +38,7 @@ class Relay:
         threading.Thread(target=self._accept, daemon=True).start()
 
     def lose_connections(self) -> None:
-        """Nothing passes any more by those there are; new ones work."""
+        """Silently discard all traffic on the existing connections. New connections still work."""
         self._lost.update(self._sockets)
 
     def close(self) -> None:
@@ -73,7 +76,7 @@ class Relay:
 
 
 class RedisRelay(Relay):
-    """The same to Redis."""
+    """A `Relay` to Redis."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,7 +85,7 @@ class RedisRelay(Relay):
         self.url = f"redis://{login}@127.0.0.1:{self._listener.getsockname()[1]}"
 
     def lose_power(self) -> None:
-        """Not even the kernel answers the connections there are; new ones work."""
+        """Drop all packets on the existing connections, so that not even TCP replies. New connections still work."""
         program = struct.pack("HP", 1, ctypes.addressof(DROP_ALL))
         for accepted in self._sockets[::2]:
             accepted.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)

@@ -1,4 +1,4 @@
-"""`manage.py up` in a process of its own, as every test of the whole system starts it."""
+"""A runner of `manage.py up` as a subprocess, used by the tests of the whole system."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ GIVEN_BY_THE_TESTS = (
     "PYTEST_CURRENT_TEST",
 )
 UNMEASURED = (*GIVEN_BY_THE_TESTS, "COVERAGE_PROCESS_CONFIG")
-"""For systems whose lines other tests count: counting them again costs the processes a good part of their time."""
+"""Variables to drop to also disable coverage, which is slow, where other tests cover the same lines."""
 
 
 def inherited(without: tuple[str, ...] = UNMEASURED) -> dict[str, str]:
-    """Our own environment but for some names."""
+    """Return this process's environment minus the variables in `without`."""
     return {name: value for name, value in os.environ.items() if name not in without}
 
 
 class Up:
-    """One `manage.py up` in a process of its own."""
+    """A `manage.py up` subprocess and its captured output."""
 
     def __init__(self, data: Path, *, without: tuple[str, ...] = GIVEN_BY_THE_TESTS, **settings: str) -> None:
         self.data = data

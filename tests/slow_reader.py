@@ -1,4 +1,4 @@
-"""A client of a socket that reads only when a test lets it."""
+"""A simulated slow WebSocket client that reads only when the test lets it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 
 
 class SlowReader:
-    """In place of `has_room` in the scope of a socket."""
+    """A stand-in for the `has_room` backpressure event in a WebSocket's ASGI scope."""
 
     def __init__(self) -> None:
         self._waits, self._room = asyncio.Semaphore(0), asyncio.Semaphore(0)

@@ -1,4 +1,4 @@
-"""Ada of the staff, and her phone."""
+"""Fixtures for the account tests: Ada, a superuser, and her authenticator app."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def ada(django_user_model):
 
 @pytest.fixture
 def phone(ada):
-    """Her second factor."""
+    """Enrol a second factor for Ada and return the phone that generates its codes."""
     sealed = codes.new_sealed_secret()
     return Phone(codes.secret_of(sealed), factors.enrol(ada, sealed=sealed, step=0))
 

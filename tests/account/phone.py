@@ -1,4 +1,7 @@
-"""An authenticator app, by another library than the site's, and what a person does with it."""
+"""A simulated authenticator app, and helpers that set it up and sign in with it.
+
+Its codes come from a different TOTP library than the site's.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ def is_signed_in(client: Client) -> bool:
 
 
 def halfway(password: str = PASSWORD) -> Client:
-    """A browser after the password."""
+    """Return a client that has submitted the password but no code yet."""
     client = Client()
     client.post("/sign-in/", RIGHT | {"password": password})
     return client
@@ -53,7 +56,7 @@ def recovery_codes_on(page: Any) -> list[str]:
 
 
 def scan(client: Client, **given: str) -> Phone:
-    """A phone that has read the secret which was offered."""
+    """Start the setup and return a phone that holds the offered secret."""
     page = client.post(f"{FACTOR}set-up/", {"password": PASSWORD, **given}, follow=True)
     return Phone.typed(re.search(r'id="secret"[^>]*>([^<]+)', page.text)[1])
 

@@ -1,4 +1,4 @@
-"""A server that speaks the API, and the client as a program."""
+"""Fixtures for the `gaia-agent` tests: a stub API server, and the client run as a subprocess."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A small real HTTP server that speaks the parts of the API an agent meets, and misbehaves on demand."""
+"""A scriptable HTTP stub of the API calls that an agent makes, and a runner for `gaia-agent`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def problem(status: int, slug: str, **headers: str) -> Reply:
 
 
 def page(status: int) -> Reply:
-    """What a proxy or a firewall answers in place of GAIA."""
+    """Return an HTML error page, as a proxy or firewall would send in place of GAIA's response."""
     return status, {}, f"<h1>{status}</h1>".encode()
 
 
@@ -54,7 +54,7 @@ def task(number: int, **more: Any) -> dict[str, Any]:
 
 
 class Request:
-    """One request as it came in."""
+    """A request that the stub server received."""
 
     def __init__(self, handler: BaseHTTPRequestHandler) -> None:
         length = int(handler.headers.get("Content-Length") or 0)
@@ -70,7 +70,10 @@ class Request:
 
 
 class Server:
-    """Answers from lists of replies by "METHOD path"; the last one is repeated, the rest of the API is 200 {}."""
+    """A stub server that replies from a scripted list for each "METHOD path".
+
+    The last reply of a list is repeated. Calls without a script succeed with a default body.
+    """
 
     def __init__(self, port: int = 0) -> None:
         self.requests: list[Request] = []
@@ -83,7 +86,7 @@ class Server:
             disable_nagle_algorithm = True
 
             def handle(self) -> None:
-                with suppress(ConnectionError):  # an agent that ends has kept its connection
+                with suppress(ConnectionError):  # an exiting agent drops its keep-alive connection
                     super().handle()
 
             def handle_any(self) -> None:
@@ -116,7 +119,7 @@ class Server:
         return self
 
     def works(self, *tasks: dict[str, Any]) -> Server:
-        """A server whose queue holds these tasks."""
+        """Script a successful registration and a queue that holds `tasks`."""
         self.on("POST sessions", (201, {}, GRANTED))
         self.on("POST sessions/ann/heartbeat", ALIVE)
         claims: list[Any] = [{"tasks": [one]} for one in tasks]
@@ -155,7 +158,7 @@ class Server:
 
 
 class Agent:
-    """The client as a program, against one server, with a memory of its own."""
+    """A runner of `gaia-agent` as a subprocess, with one server and its own state directory."""
 
     def __init__(self, url: str, folder: Path, *, name: str = "ann", key: str = "secret") -> None:
         self.folder = folder
@@ -189,7 +192,7 @@ class Agent:
 
 
 class Running:
-    """A client that was started and goes on."""
+    """A client process running in the background."""
 
     def __init__(self, command: list[str], environment: dict[str, str]) -> None:
         self.process = subprocess.Popen(
@@ -209,7 +212,7 @@ class Running:
         return self.process.returncode, out, err
 
     def events(self) -> list[dict[str, Any]]:
-        """What a `run --json` told, once it has ended."""
+        """Wait for `run --json` to exit successfully and return the events it printed."""
         status, out, err = self.end()
         assert status == 0, (status, out, err)
         return [json.loads(line) for line in out.splitlines()]

@@ -1,4 +1,4 @@
-"""What the API's tests share: people, keys and clients that speak JSON."""
+"""Fixtures for the API tests: users, keys, an in-process JSON client and the live site."""
 
 from __future__ import annotations
 
@@ -41,11 +41,12 @@ def _fresh_memory_of_keys():
 
 @pytest.fixture
 def one_window(monkeypatch):
-    """Windows of rate limits end with the clock's minutes and hours: none does during the test, and Redis counts."""
+    """Freeze the rate limiter's clock so that no window ends during the test, and always count in Redis."""
     now_s = time.time()
     monkeypatch.setattr(throttling, "time", SimpleNamespace(time=lambda: now_s, monotonic=time.monotonic))
     monkeypatch.setattr(throttling, "_redis_rests_until_s", 0.0)
-    monkeypatch.setattr(throttling, "REDIS_TIMEOUT_S", 10)  # then this process would count anew
+    # After a timeout this process would count from zero.
+    monkeypatch.setattr(throttling, "REDIS_TIMEOUT_S", 10)
     with throttling._redis.__wrapped__() as patient:
         monkeypatch.setattr(throttling, "_redis", lambda: patient)
         yield
@@ -53,13 +54,13 @@ def one_window(monkeypatch):
 
 @pytest.fixture
 def owner(db):
-    """A person whom keys act for."""
+    """Create the user who owns the test's keys."""
     return get_user_model().objects.create_user("rosa")
 
 
 @pytest.fixture
 def secret_of(owner):
-    """A fresh key with the given scopes."""
+    """Return a function that issues a key with the given scopes and returns its secret."""
 
     def make(*scopes: str, **more: Any) -> str:
         return issue_key(name="-".join(scopes).replace(":", "-"), owner=owner, scopes=scopes, **more)[1]
@@ -68,7 +69,7 @@ def secret_of(owner):
 
 
 class Api:
-    """A caller of the API inside this process."""
+    """An in-process API client, built on Django's test client."""
 
     def __init__(self, secret: str | None = None) -> None:
         self._client = Client()
@@ -94,7 +95,7 @@ def _encoded(data: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.fixture
 def api(secret_of):
-    """A caller with the given scopes; without any, nobody."""
+    """Return a function that makes a client with the given scopes, or an anonymous one without any."""
 
     def make(*scopes: str, **more: Any) -> Api:
         return Api(secret_of(*scopes, **more) if scopes else None)
@@ -109,13 +110,13 @@ _numbers = itertools.count(1)
 
 @pytest.fixture
 def name() -> Callable[[str], str]:
-    """A name nobody used before in this run."""
+    """Return a function that generates names unique within this test run."""
     return lambda kind: f"{kind}-{next(_numbers)}-{id(_numbers)}"
 
 
 @pytest.fixture(scope="session")
 def web(node_process: Cluster, django_db_blocker: Any) -> Iterator[Web]:
-    """One web process for the run of this test process."""
+    """Start one web process that is shared by all tests of this pytest process."""
     with django_db_blocker.unblock():
         process = Web(node_process).start()
     yield process
@@ -124,9 +125,9 @@ def web(node_process: Cluster, django_db_blocker: Any) -> Iterator[Web]:
 
 @pytest.fixture(scope="module")
 def secrets(node_process: Cluster, django_db_blocker: Any) -> Iterator[dict[str, str]]:
-    """A key of each kind; when the module has run, its rows and those of its calls are gone again.
+    """Issue one key per entry of `SCOPES`, and empty the database after the module's tests.
 
-    The person goes last: a session that is still to be projected names them.
+    The user is deleted last, because a session that is not projected yet may still refer to them.
     """
     with django_db_blocker.unblock(), pointed_at(node_process):
         person = get_user_model().objects.create_user(f"rosa-{next(_numbers)}")
@@ -137,7 +138,7 @@ def secrets(node_process: Cluster, django_db_blocker: Any) -> Iterator[dict[str,
 
 
 class Site:
-    """The live site with a caller for every kind of key."""
+    """The live site, with a client for each kind of key."""
 
     def __init__(self, web: Web, cluster: Cluster, secrets: dict[str, str]) -> None:
         self.web = web
@@ -150,37 +151,37 @@ class Site:
         )
 
     def passing_key(self, *scopes: str, **more: Any) -> tuple[ApiKey, str]:
-        """A key of one test alone, to be ended by it: the site remembers for a moment what it knew of a key."""
+        """Issue a key that one test may revoke or expire. The site caches keys briefly, so shared ones won't do."""
         owner = ApiKey.objects.select_related("owner").get(prefix=self.secrets["agent"].split("_")[1]).owner
         return issue_key(name="passing", owner=owner, scopes=scopes, **more)
 
     def key_of_another(self, scope: str) -> str:
-        """A key of a person who has no other, named as the site's own key of that scope is."""
+        """Issue a key to a new user, with the same name as the site's own key of that scope."""
         person = get_user_model().objects.create_user(f"another-{next(_numbers)}")
         return issue_key(name=scope, owner=person, scopes=[scope])[1]
 
     def signed_in(self) -> Client:
-        """The browser of an operator."""
+        """Return a Django test client signed in as a new superuser."""
         person = get_user_model().objects.create_superuser(f"operator-{next(_numbers)}")
         client = Client()
         client.force_login(person)
         return client
 
     def session(self, session_name: str, **more: Any) -> dict[str, Any]:
-        """A registered session."""
+        """Register a session and return the response body."""
         body = {"session_name": session_name, "tier": "worker", "provider": "claude"} | more
         answer = self.agent("POST", "sessions", body)
         assert answer.status == 201, answer.body
         return answer.json()
 
     def task(self, key: str, **more: Any) -> dict[str, Any]:
-        """An enqueued task."""
+        """Enqueue a task and return the response body."""
         answer = self.agent("POST", "tasks", {"idempotency_key": key, "task_type": key} | more)
         assert answer.status == 201, answer.body
         return answer.json()
 
     def claimed(self, session: dict[str, Any], task_type: str) -> dict[str, Any]:
-        """The one task of that type, claimed by the session."""
+        """Claim the only task of `task_type` for `session` and return it."""
         body = {
             "session_name": session["session_name"],
             "lease_token": session["lease_token"],
@@ -195,7 +196,7 @@ class Site:
 
 @pytest.fixture
 def site(web: Web, node_process: Cluster, secrets: dict[str, str], django_db_blocker: Any) -> Iterator[Site]:
-    """The live site, with a key of each kind."""
+    """Provide the live site, with a key of each kind."""
     with django_db_blocker.unblock(), pointed_at(node_process):
         yield Site(web, node_process, secrets)
         connections.close_all()

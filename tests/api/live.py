@@ -1,4 +1,4 @@
-"""The site as clients meet it: a real web process over the real node, PostgreSQL and Redis, spoken to by HTTP."""
+"""A real web process, backed by a real node, PostgreSQL and Redis, and an HTTP client for it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ DAPHNE = ("-m", "daphne", "-b", "127.0.0.1", "-p", "{port}", "gaia_site.asgi:app
 
 @dataclasses.dataclass(frozen=True)
 class Answer:
-    """One HTTP answer."""
+    """An HTTP response."""
 
     status: int
     headers: Mapping[str, str]
@@ -40,24 +40,27 @@ class Answer:
 
     @property
     def index(self) -> int:
-        """Its X-Raft-Index."""
+        """The value of the `X-Raft-Index` header."""
         return int(self.headers["X-Raft-Index"])
 
 
 def gauge(url: str, name: str) -> float:
-    """What a process says of itself now, such as `gaia_http_requests_open`, which counts the question too."""
+    """Scrape a gauge from a process. Note that `gaia_http_requests_open` counts the scrape itself."""
     answer = urllib3.request("GET", f"{url}/metrics", timeout=5.0, retries=False)
     (found,) = re.findall(rf"^{name} (\S+)$", answer.data.decode(), re.MULTILINE)
     return float(found)
 
 
 def waiting(site: Any, what: str) -> float:
-    """How many calls wait at the node, for "claims" or "locks"."""
+    """Return how many requests are waiting at the node; `what` is "claims" or "locks"."""
     return gauge(site.cluster.urls[0], f"gaia_node_{what}_waiting")
 
 
 def is_refused_soon(call: Callable[[], Answer], within_s: float) -> bool:
-    """Whether it comes to a 401 before a call gets in that was sent so late: how long an answer takes is up to the machine."""
+    """Repeat `call` until it gets a 401. Return False if one sent after `within_s` is still accepted.
+
+    The time of sending counts, because response times depend on the machine's load.
+    """
     began_s = time.monotonic()
     sent_after_s = 0.0
     while call().status != 401:
@@ -69,7 +72,7 @@ def is_refused_soon(call: Callable[[], Answer], within_s: float) -> bool:
 
 
 class Caller:
-    """A client with one credential."""
+    """An HTTP client with one credential."""
 
     def __init__(self, url: str, secret: str | None = None) -> None:
         self.url = url
@@ -86,7 +89,7 @@ class Caller:
         timeout_s: float = 40.0,
         **headers: str,
     ) -> Answer:
-        """One call; `body` is bytes or a JSON value, `key` an Idempotency-Key."""
+        """Send one request. `body` is bytes or a JSON value, and `key` is an Idempotency-Key."""
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         if self.secret:
             named.setdefault("Authorization", f"Bearer {self.secret}")
@@ -105,7 +108,7 @@ class Caller:
 
 
 class Web:
-    """One web process, of the command we start it with or of another that serves the same application."""
+    """A web process, started by `manage.py web` or by another ASGI server given as `command`."""
 
     def __init__(self, cluster: Cluster, *, command: tuple[str, ...] = OURS, **extra: str) -> None:
         self.command = command
@@ -125,7 +128,7 @@ class Web:
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> Web:
-        """Starts it and waits until it answers."""
+        """Start the process and wait until it is healthy."""
         command = [sys.executable, *(part.format(port=self.port) for part in self.command)]
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(command, cwd=ROOT, env=self.environment, stdout=log, stderr=log)
@@ -148,13 +151,13 @@ class Web:
         return self.log_path.read_text(errors="replace")[-6000:]
 
     def end(self, number: int = signal.SIGTERM) -> None:
-        """Ends the process."""
+        """Send the signal `number` and wait for the process to exit."""
         if self.process is not None and self.process.poll() is None:
             self.process.send_signal(number)
             self.process.wait(20)
 
     def close(self) -> None:
-        """Ends it and removes its folder."""
+        """Stop the process and remove its folder."""
         self.end()
         shutil.rmtree(self.folder, ignore_errors=True)
 

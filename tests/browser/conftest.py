@@ -1,4 +1,7 @@
-"""A real Chromium before the whole system, started by `manage.py up` with the demo's data and without its load."""
+"""Fixtures that run a real Chromium against the whole system.
+
+The system is started by `manage.py up`, with the demo's data but without its simulated traffic.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +24,12 @@ from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_play
 from tests.polling import eventually
 from tests.running import UNMEASURED, Up
 
-# The first draws no windows: a page in a context of its own costs it a fifth of the others' processor time.
+# The headless shell is preferred: it opens a page in a new context with a fifth of the CPU time of the
+# others.
 CHROMIUMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 CHROMIUM = next((path for name in CHROMIUMS if (path := shutil.which(name))), None)
 PATIENCE_MS = 15_000
-"""For whatever a page waits for, on a machine that runs other tests too; what has to be fast says its own time."""
+"""The default timeout, generous because other tests share the machine. Tests of speed set their own."""
 QUIET = [
     "--no-sandbox",
     "--disable-gpu",
@@ -52,7 +56,7 @@ FROM usability_enrollment WHERE classroom_id = %(old)s
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """They need a browser, and time for it."""
+    """Mark the tests in this folder as browser tests and give them a longer timeout."""
     here = Path(__file__).parent
     for item in items:
         if here in item.path.parents:
@@ -61,7 +65,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 class Demo:
-    """The running system, what `.gaia/demo.json` says of it, and the lines of its log as they come."""
+    """The running system, with the contents of its `.gaia/demo.json` and its live log lines."""
 
     def __init__(self, facts: dict[str, Any], data: Path, logged: list[str]) -> None:
         self.data = data
@@ -80,9 +84,10 @@ class Demo:
 
     @contextmanager
     def with_new_class(self) -> Iterator[Demo]:
-        """The same teacher, names and seats in a class where nothing has happened.
+        """Yield a copy of the demo class, with the same teacher, names and seats but no activity.
 
-        In one that tests share, a card stays as it was left, and who asked for help is idle two minutes later.
+        A shared class would leak state between tests: cards stay as they were left, and a student who asked
+        for help is reported as idle two minutes later.
         """
         new = uuid.uuid4()
         mark = f"-{new.hex[:8]}"
@@ -95,7 +100,7 @@ class Demo:
             connection.execute("DELETE FROM usability_classroomteacher WHERE classroom_id = %s", [new])
 
     def post(self, path: str, body: Any, key: str = "metrics") -> dict[str, Any]:
-        """The answer of the public API, which must be a success."""
+        """POST to the public API, assert success and return the response body."""
         answer = urllib3.request(
             "POST",
             f"{self.url}/api/v1/{path}",
@@ -108,7 +113,7 @@ class Demo:
         return answer.json()
 
     def answers(self, student_id: str, values: list[int], item: str = "item-8") -> None:
-        """A pupil answers, one after another, right (1) or wrong (0)."""
+        """Send a sequence of answers for a student: 1 is right and 0 is wrong."""
         metrics = [
             {
                 "student_id": student_id,
@@ -138,7 +143,7 @@ def demo() -> Iterator[Demo]:
     system = Up(folder / ".gaia", without=UNMEASURED, DEMO="quiet")
     try:
         system.wait_until_ready()
-        # Before that the live class has a note, which moves all else when it goes.
+        # Until a worker runs, the live class page shows a notice whose removal would shift the layout.
         eventually(lambda: any("partitions_taken" in line for line in system.lines), "a worker", 60)
         facts = json.loads((folder / ".gaia" / "demo.json").read_text())
         yield Demo(facts, folder / ".gaia", system.lines)
@@ -151,7 +156,11 @@ def demo() -> Iterator[Demo]:
 
 @pytest.fixture(scope="package")
 def chromium() -> Iterator[Browser]:
-    """For this folder alone: while Playwright runs, this thread has a running event loop, which Django refuses."""
+    """Launch Chromium for this package only.
+
+    While Playwright runs, this thread has a running event loop, and Django refuses synchronous queries in
+    one.
+    """
     if CHROMIUM is None:
         pytest.skip("no Chromium on this machine: apt-get install chromium")
     expect.set_options(timeout=PATIENCE_MS)
@@ -163,11 +172,11 @@ def chromium() -> Iterator[Browser]:
 
 @pytest.fixture
 def tablet(chromium: Browser, demo: Demo) -> Iterator[BrowserContext]:
-    """A context of its own: nothing another page keeps is there."""
+    """Provide a fresh tablet-sized browser context that shares no cookies or storage with other tests."""
     context = chromium.new_context(
         base_url=demo.url,
         viewport={"width": 1024, "height": 768},
-        reduced_motion="reduce",  # a sign that breathes is drawn sixty times a second, for nobody
+        reduced_motion="reduce",  # a pulsing indicator would be redrawn 60 times a second
     )
     context.set_default_timeout(PATIENCE_MS)
     yield context
@@ -175,7 +184,7 @@ def tablet(chromium: Browser, demo: Demo) -> Iterator[BrowserContext]:
 
 
 def signed_in(context: BrowserContext, demo: Demo, who: str) -> Page:
-    """A page of that person, who signs in through the form the first time; a password is slow to check on purpose."""
+    """Open a page signed in as `who`. Cookies are reused after the first time, as password checks are slow."""
     page = context.new_page()
     if who in demo.cookies:
         context.add_cookies(demo.cookies[who])

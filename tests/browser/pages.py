@@ -1,4 +1,4 @@
-"""Pages of an education app, served from an origin of their own, and what the database holds afterwards."""
+"""A sample education app that loads the SDK from another origin, and queries for what it stored."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ from tests.running import ROOT, inherited
 
 APP = "fractions-lab"
 
-# What a careful app allows its pages: its own scripts and GAIA's, and calls to GAIA. Nothing inline.
+# The Content-Security-Policy of a careful app: only its own scripts and GAIA's, calls to GAIA, and nothing
+# inline.
 POLICY = "default-src 'none'; script-src 'self' {gaia}; connect-src 'self' {gaia}; img-src 'self'; style-src 'self'"
 
 PAGE = (
@@ -65,7 +66,7 @@ if (options) {
 
 
 class Pages(http.server.BaseHTTPRequestHandler):
-    """The documents above and the sample of the documentation, nothing else."""
+    """A handler that serves only the page and script above and the SDK sample from docs/."""
 
     gaia = ""
 
@@ -93,12 +94,12 @@ class Pages(http.server.BaseHTTPRequestHandler):
         self.wfile.write(text.encode())
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002  the name in the standard library
-        """Says nothing."""
+        """Suppress the request log."""
 
 
 @dataclass(frozen=True)
 class AppSite:
-    """The app's own server: an origin, and a key for its pages."""
+    """The sample app's backend: its origin and its API key."""
 
     demo: Demo
     origin: str
@@ -106,7 +107,7 @@ class AppSite:
     database_url: str
 
     def token(self, student_id: str, **more: Any) -> str:
-        """A session token, as the app's server asks for it."""
+        """Request a session token for a student, as the app's server would."""
         answer = urllib3.request(
             "POST",
             f"{self.demo.url}/api/v1/usability/sessions",
@@ -122,12 +123,12 @@ class AppSite:
         return {"url": self.demo.url, "app": APP, "student": student_id} | more
 
     def open(self, context: BrowserContext, student_id: str, page: Page | None = None, **more: Any) -> Page:
-        """A page of the app with the SDK running for that pupil."""
+        """Open a page of the app with the SDK running for this student."""
         if not {"token", "key", "tokens"} & more.keys():
             more["token"] = self.token(student_id)
         page = page or context.new_page()
         name = more.pop("document", "app.html")
-        # The query makes it another document, so that the page loads anew.
+        # The unique query string forces a full page load, which a new fragment alone would not.
         told = urllib.parse.quote(json.dumps(self.options(student_id, **more)))
         page.goto(f"{self.origin}/{name}?{uuid.uuid4().hex}#{told}")
         return page
@@ -137,7 +138,7 @@ class AppSite:
             return connection.execute(sql, values).fetchall()
 
     def stored(self, student_id: str) -> dict[str, float]:
-        """The sums of the pupil's metrics by their type."""
+        """Return the sum of the student's stored metric values for each metric type."""
         return dict(
             self.query(
                 "SELECT metric_type, sum(metric_value) FROM usability_metrics WHERE student_id = %s GROUP BY 1",
@@ -146,7 +147,7 @@ class AppSite:
         )
 
     def times(self, student_id: str, metric_type: str) -> list[float]:
-        """How many seconds before now each of these metrics happened."""
+        """Return the age in seconds of each of the student's metrics of this type, oldest first."""
         return [
             float(age_s)
             for (age_s,) in self.query(
@@ -159,12 +160,12 @@ class AppSite:
 
 
 def pupil() -> str:
-    """A pupil whom no other test knows."""
+    """Return a student id that no other test uses."""
     return f"sdk-{uuid.uuid4().hex[:12]}"
 
 
 def until(page: Page, expression: str, within_s: float = 15) -> None:
-    """Polls the page from outside: Playwright's own waiting evaluates text, which the page's policy forbids."""
+    """Poll until `expression` is true. Playwright's own wait uses `eval`, which the page's CSP forbids."""
     deadline = time.monotonic() + within_s
     while not page.evaluate(expression):
         assert time.monotonic() < deadline, expression
@@ -172,7 +173,7 @@ def until(page: Page, expression: str, within_s: float = 15) -> None:
 
 
 def click_in_time(page: Page, x: float, y: float, *, times: int, apart_ms: int, began_s: float = 0) -> None:
-    """Clicks whose events say that they are so far apart, however long the machine takes for each."""
+    """Click `times` times, with event timestamps exactly `apart_ms` apart however slow the machine is."""
     browser, began_s = page.context.new_cdp_session(page), began_s or time.time()
     for number in range(times):
         at = {"x": x, "y": y, "timestamp": began_s + number * apart_ms / 1000}
@@ -189,7 +190,7 @@ def serve(gaia: str) -> http.server.ThreadingHTTPServer:
 
 
 def new_key(demo: Demo, *arguments: str) -> str:
-    """A key made by the command, beside the running system."""
+    """Create an API key in the running system with `manage.py create_api_key`."""
     environment = inherited()
     command = [sys.executable, "manage.py", "create_api_key", "--name", "pages", *arguments]
     made = subprocess.run(

@@ -1,4 +1,7 @@
-"""Histories of a machine for tests of the projection: small integers become commands that mostly make sense."""
+"""Generated state machine histories for the projection tests.
+
+Each step is three small integers, which are turned into a command that is usually valid in the current state.
+"""
 
 import uuid
 from collections.abc import Callable, Sequence
@@ -54,7 +57,7 @@ Step = tuple[int, int, int]
 
 
 class History:
-    """A machine, and every event it made."""
+    """A state machine and every event it has emitted."""
 
     def __init__(self, policy: Policy | None = None) -> None:
         self.machine = Machine(policy or Policy(claim_ttl_ms=20_000, max_elapsed_ms=60_000))
@@ -66,7 +69,7 @@ class History:
         return self.machine.state
 
     def wish(self, *commands: AnyCommand, elapsed_ms: int = 0) -> list[Accepted | Rejected]:
-        """Apply commands as one entry. Display time keeps step with the logical clock."""
+        """Apply `commands` as one log entry, with a wall-clock stamp that tracks the logical clock."""
         stamp_ms = BASE_MS + self.state.clock_ms + elapsed_ms
         applied = self.machine.apply(codec.encode_batch(Batch(stamp_ms=stamp_ms, commands=list(commands))))
         self.events.extend(applied.events)
@@ -76,7 +79,7 @@ class History:
         self.wish(Tick(elapsed_ms=elapsed_ms, term=term), elapsed_ms=elapsed_ms)
 
     def after(self, revision: int) -> list[Recorded]:
-        """Events above a revision."""
+        """Return the events after `revision`."""
         return [recorded for recorded in self.events if recorded.revision > revision]
 
     def play(self, steps: Sequence[Step]) -> None:
@@ -198,7 +201,7 @@ def _lock(history: History, a: int, b: int) -> None:
 
 
 def history_id(history: History) -> bytes:
-    """A request id of its own."""
+    """Return a new request id, unique within `history`."""
     history.requests += 1
     return history.requests.to_bytes(16, "big")
 

@@ -1,4 +1,4 @@
-"""Rows for tests of queries, with only what a test does not care about filled in."""
+"""Row factories for the query tests, with defaults for the fields that a test does not care about."""
 
 import itertools
 from datetime import UTC, datetime, timedelta
@@ -18,7 +18,7 @@ _numbers = itertools.count(1)
 
 
 def minutes(count: float) -> datetime:
-    """So many minutes after NOW."""
+    """Return the time `count` minutes after `NOW`."""
     return NOW + timedelta(minutes=count)
 
 

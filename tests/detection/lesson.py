@@ -1,4 +1,4 @@
-"""A lesson written down as what a pupil does, second by second, and what detection makes of it."""
+"""Helpers that script a student's lesson second by second and run detection on it."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -19,7 +19,7 @@ START_MS = 1_760_000_000_000
 
 
 class Pupil:
-    """Writes observations of one pupil; times in seconds since the start of the lesson."""
+    """A builder of one student's observations. Times are in seconds since the start of the lesson."""
 
     def __init__(self, student_id: str = "pupil-1", app_name: str = "maths", session_id: str = "") -> None:
         self.student_id = student_id
@@ -47,7 +47,7 @@ class Pupil:
         return self
 
     def answers(self, marks: str, *, from_s: float = 10.0, every_s: float = 10.0, **metadata: Any) -> "Pupil":
-        """One answer a mark: "+" right, "-" wrong."""
+        """Add one answer per character of `marks`: "+" is right and "-" is wrong."""
         for index, mark in enumerate(marks):
             self.does(from_s + index * every_s, "answer", 1.0 if mark == "+" else 0.0, **metadata)
         return self
@@ -56,7 +56,7 @@ class Pupil:
 def signals_of(
     detector: Detector[Any, Any], pupil: Pupil, *, until_s: float | None = None, **params: Any
 ) -> list[Signal]:
-    """What one detector alone says to a pupil's lesson, timers at the moments they are due."""
+    """Run one detector over a student's observations, firing its timers when due, and return its signals."""
     chosen = detector.Params(**params)
     state, found, practice = detector.start(), [], NO_PRACTICE
     for observation in pupil.observations:
@@ -80,7 +80,10 @@ def signals_of(
 
 
 def _must_come_back(value: object, kind: Any) -> None:
-    """States and signals are encoded between the steps of a class. By `repr`, to which 3 and 3.0 are not equal."""
+    """Assert that `value` survives encoding, as states and signals must between the steps of a class.
+
+    The comparison uses `repr`, which distinguishes 3 from 3.0.
+    """
     assert repr(msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=kind)) == repr(value)
 
 
@@ -94,7 +97,7 @@ def _until(
 
 
 def told(signals: Iterable[Signal]) -> list[tuple[float, str]]:
-    """Signals as (second, words); a cleared one has the words "cleared"."""
+    """Return each signal as (second, reason text). The text of a cleared signal is "cleared"."""
     return [
         ((signal.at_ms - START_MS) / 1000, signal.reason.text if signal.raised else "cleared")
         for signal in signals
@@ -108,7 +111,7 @@ def observed(*pupils: Pupil) -> list[Observation]:
 def run(
     *pupils: Pupil, until_s: float, profile: Profile = DEFAULT, **kwargs: Any
 ) -> tuple[ClassroomState, list[Decision]]:
-    """The whole lesson in one step."""
+    """Run detection over the whole lesson in one step."""
     return classroom.rebuild(
         "room-1",
         observed(*pupils),
@@ -119,7 +122,7 @@ def run(
 
 
 def story(decisions: Iterable[Decision], family: SignalFamily | None = None) -> list[tuple[float, str, str]]:
-    """Decisions about episodes as (event second, kind, severity), of one family if given."""
+    """Return the episode decisions as (event second, kind, severity), only those of `family` if given."""
     return [
         (
             (decision.episode.changed_ms - START_MS) / 1000,

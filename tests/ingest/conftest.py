@@ -1,4 +1,7 @@
-"""A running ingest, and a web process. Imports of Django's part wait until the run has set Django up."""
+"""Fixtures for the ingest tests: a running `Ingest` and a web process.
+
+Modules that need Django are imported inside the fixtures, after Django has been set up.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ import pytest
 
 @pytest.fixture
 async def stored(transactional_db: None) -> AsyncIterator[None]:
-    """A database whose rows are committed, with the days that metrics need."""
+    """Provide a database that really commits, with the daily partitions for metrics."""
     from asgiref.sync import sync_to_async
     from django.db import connections
 
@@ -20,13 +23,14 @@ async def stored(transactional_db: None) -> AsyncIterator[None]:
 
     await sync_to_async(ensure_partitions)(dt.datetime.now(tz=dt.UTC).date())
     yield
-    # The thread in which a test's queries ran keeps its connection otherwise, and the database could not be dropped.
+    # Otherwise the thread that ran the test's queries keeps its connection, and the database cannot be
+    # dropped.
     await sync_to_async(connections.close_all)()
 
 
 @pytest.fixture
 async def ingest(stored: None, settings: Any) -> AsyncIterator[Any]:
-    """A running ingest on the test database and the test Redis."""
+    """Provide a running `Ingest` on the test database and the test Redis."""
     from usability.ingest import endpoint
 
     running = endpoint.Ingest(endpoint._conninfo(), settings.GAIA.redis_url)
@@ -36,7 +40,7 @@ async def ingest(stored: None, settings: Any) -> AsyncIterator[Any]:
 
 @pytest.fixture(scope="module")
 def site(django_db_setup: None, django_db_blocker: Any) -> Iterator[Any]:
-    """One web process; the calls of apps need no node."""
+    """Start a web process without a node, which the calls of education apps do not need."""
     from tests.api.live import Web
 
     with django_db_blocker.unblock():

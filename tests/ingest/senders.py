@@ -1,4 +1,4 @@
-"""Callers, metrics and requests the tests send, and the rows they leave."""
+"""Builders of principals, metrics and requests for the ingest tests, and a reader of the stored rows."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from usability.models import UsabilityMetric
 
 
 def app_key(app_name: str = "", **more: Any) -> Principal:
-    """A caller with a metrics:write key; each has batch ids of its own."""
+    """Return the principal of a new metrics:write key. Each has its own namespace of batch ids."""
     key_id = str(uuid7())
     return Principal(
         kind="key",
@@ -33,7 +33,7 @@ def app_key(app_name: str = "", **more: Any) -> Principal:
 
 
 def metric(**fields: Any) -> dict[str, Any]:
-    """A metric that is fine, with some fields changed; a field set to None is left out."""
+    """Return a valid metric with `fields` overridden. A field set to None is left out."""
     whole = {
         "student_id": "stu-0001",
         "app_name": "maths",
@@ -53,7 +53,7 @@ def request(
     query: dict[str, str] | None = None,
     **headers: str,
 ) -> HotRequest:
-    """What the hot route hands on: authenticated, inflated."""
+    """Return a request as the hot route passes it to ingest: authenticated and decompressed."""
     named = {name.replace("_", "-"): value for name, value in headers.items()}
     return HotRequest(
         method="POST",
@@ -75,7 +75,7 @@ async def sent(ingest: endpoint.Ingest, body: Any, **more: Any) -> HotResponse:
 
 
 def stored_of(student_ids: Collection[str]) -> list[StreamRow]:
-    """The rows of these pupils as detection reads them, by event time."""
+    """Return these students' rows as detection reads them, ordered by event time."""
     ids = UsabilityMetric.objects.filter(student_id__in=student_ids).values_list("id", flat=True)
     rows = rows_with_ids(ids, at_oldest=dt.datetime.fromtimestamp(0, dt.UTC))
     return sorted(rows, key=lambda row: (row.at_us, row.id))

@@ -1,4 +1,4 @@
-"""Three members as processes of their own on loopback, each with a data directory, to be killed and restarted."""
+"""A Raft cluster of real processes on loopback, each with a data directory, that tests kill and restart."""
 
 import json
 import shutil
@@ -18,7 +18,7 @@ SECRET = "a secret that all members share"
 
 
 class NodeProcess:
-    """One running process; answers are collected by a reading thread."""
+    """A running `tests.log.node` process. A reader thread collects its responses."""
 
     def __init__(self, options: dict[str, object]) -> None:
         self._process = subprocess.Popen(
@@ -41,7 +41,7 @@ class NodeProcess:
                 self.answers[answer["id"]] = answer
 
     def send(self, **request: object) -> int:
-        """Returns the request's id; a process that is gone answers nothing."""
+        """Send a request and return its id. If the process is dead, no response ever arrives."""
         with self._lock:
             self._count += 1
             try:
@@ -67,7 +67,7 @@ class NodeProcess:
         self._process.kill()
         self._process.wait(10)
         self._reader.join(10)
-        with suppress(BrokenPipeError):  # a request that was sent as it died is still in the buffer
+        with suppress(BrokenPipeError):  # a request sent as the process died is still buffered
             self._process.stdin.close()
         self._process.stdout.close()
 
@@ -115,7 +115,7 @@ class Cluster:
         return self.leader() or self.wait_for_leader()
 
     def write(self, payload: str, limit_s: float = 15.0) -> str:
-        """Propose it under new payloads (`payload`, `payload+`, …) until one is committed; returns that."""
+        """Propose `payload` until it commits, appending "+" for each retry, and return the committed variant."""
         deadline = time.monotonic() + limit_s
         while time.monotonic() < deadline:
             for name in list(self.nodes):
@@ -126,7 +126,7 @@ class Cluster:
         raise AssertionError(f"nothing was committed within {limit_s} s")
 
     def wait_for_agreement(self) -> list[str]:
-        """Until all running members have the same items, of which there are some."""
+        """Wait until all running members have the same items, and return the items."""
         eventually(
             lambda: len({tuple(self.items(name)) for name in self.nodes}) == 1,
             "the same items everywhere",

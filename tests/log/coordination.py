@@ -1,4 +1,4 @@
-"""The real state machine in the simulated members, and the projector that reads what it tells."""
+"""The real coordination state machine inside the simulated cluster, with a projector that checks its events."""
 
 import dataclasses
 import random
@@ -16,21 +16,21 @@ from tests.log.world import SimMachine, Violation, World
 from tests.machine.invariants import check_invariants
 from tests.machine.rows import Rows, project, rows_of
 
-LEASES_MS = {"ann": 0, "ben": 5_000, "cay": 90_000}  # as each asks for; 0 is the policy's
+LEASES_MS = {"ann": 0, "ben": 5_000, "cay": 90_000}  # requested lease lengths; 0 means the policy's default
 NAMES = tuple(LEASES_MS)
 LOCKS = ("k1", "k2")
 CHECK_EVERY = 10
 
 
 def drawn(chance: random.Random, state: State) -> AnyCommand:
-    """A command that may well succeed in this state."""
+    """Return a random command that is likely to succeed in `state`."""
     name, key = chance.choice(NAMES), chance.choice(LOCKS)
     session, lock = state.session_named(name), state.locks.get(key)
     lease = session.lease_token if session is not None else 0
     owner, fence = (lock.owner_id, lock.fencing_token) if lock is not None else (name, 0)
     claims = [(task.task_id, task.claim.token) for task in state.tasks.values() if task.claim is not None]
     task_id, claim = chance.choice(sorted(claims) or [("none", 0)])
-    claim -= chance.random() < 0.1  # a token that somebody else has overtaken
+    claim -= chance.random() < 0.1  # sometimes use a stale token
     new, request = f"t{chance.getrandbits(64)}", chance.randbytes(16)
     term = state.term + (chance.random() < 0.1)
     wishes: list[AnyCommand] = [
@@ -53,7 +53,7 @@ def drawn(chance: random.Random, state: State) -> AnyCommand:
 
 
 def has_overtaken_token(command: AnyCommand, state: State) -> bool:
-    """Whether it is about a task that has another claim."""
+    """Return whether `command` completes or fails a claimed task with a token other than the current one."""
     if (
         not isinstance(command, commands.TaskComplete | commands.TaskFail)
         or command.task_id not in state.tasks
@@ -64,7 +64,10 @@ def has_overtaken_token(command: AnyCommand, state: State) -> bool:
 
 
 class Projector:
-    """Whichever member it reads, it is told the same events in the same order, and keeps rows by them alone."""
+    """A model projection that checks that all members emit the same events in the same order.
+
+    It builds its rows from the events alone.
+    """
 
     def __init__(self) -> None:
         self.told: list[Recorded] = []
@@ -106,7 +109,7 @@ class Projector:
 
 
 class Coordinating(SimMachine):
-    """What is proposed is a number: the command is drawn from it and from the state that it finds."""
+    """The real state machine, driven by numbers: each payload seeds a random command for the current state."""
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
@@ -135,7 +138,7 @@ class Coordinating(SimMachine):
 
 
 class Coordinated(World):
-    """A world whose members coordinate sessions, tasks and locks."""
+    """A simulated cluster whose members coordinate sessions, tasks and locks."""
 
     machine_type = Coordinating
 
@@ -144,7 +147,7 @@ class Coordinated(World):
         super().__init__(seed, size)
 
     def settings(self, name: str) -> MemberSettings:
-        """A snapshot is a hundred times as large as that of a list of numbers."""
+        """Use larger chunks, because these snapshots are a hundred times the size of a `SimMachine`'s."""
         return dataclasses.replace(super().settings(name), chunk_bytes=4096)
 
     def judge(self) -> None:

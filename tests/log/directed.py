@@ -1,4 +1,7 @@
-"""Histories told step by step: what chance rarely or never meets. Each names the way in which it would lose commands."""
+"""Scripted scenarios for the simulated cluster, covering cases that random faults rarely or never reach.
+
+Each scenario's docstring names the hazard it sets up. `play` runs one and checks the cluster's guarantees.
+"""
 
 import contextlib
 from collections.abc import Callable
@@ -12,7 +15,11 @@ HELD_S = 1000.0
 
 
 def begin(world: World) -> None:
-    """All members have met, and whoever leads has been obeyed. Cut-off leaders go on believing: that is another story."""
+    """Wait until there is a leader and all members are admitted.
+
+    Also disable the timeout after which an isolated leader steps down, so that scenarios can use stale
+    leaders.
+    """
     world.until(lambda: world.leader() is not None and all(map(world.is_whole, world.names)))
     world.run(0.5)
     for name in world.names:
@@ -20,7 +27,7 @@ def begin(world: World) -> None:
 
 
 def elect(world: World, wanted: str, settle: float = 0.5, silent: tuple[str, ...] = ()) -> None:
-    """Make `wanted` the leader of a new term. `silent`: whom it must not reach once it leads."""
+    """Make `wanted` the leader of a new term. Once it leads, its messages to `silent` are blocked."""
     replica = world.members[wanted].live
     replica.conf.leaderFallbackTimeout = HELD_S
     for attempt in range(200):
@@ -36,20 +43,20 @@ def elect(world: World, wanted: str, settle: float = 0.5, silent: tuple[str, ...
 
 
 def campaign(world: World, name: str) -> None:
-    """This one asks for votes with its next step, and nobody refuses because the leader is alive."""
+    """Make `name` start an election that the others do not refuse even though their leader is alive."""
     replica = world.members[name].live
     replica._transferring = replica.stands_by_transfer = True
     replica._campaign()
 
 
 def hold(world: World, *names: str) -> None:
-    """These do not stand for election by themselves."""
+    """Keep these members from starting elections on their own."""
     for name in names:
         world.members[name].live._deadline = world.now + HELD_S
 
 
 def stand(world: World, *names: str) -> None:
-    """These ask for votes with their next step."""
+    """Expire these members' election timeouts, so that they ask for votes on their next step."""
     for name in names:
         replica = world.members[name].live
         replica._heard = -HELD_S
@@ -72,20 +79,23 @@ def messages(world: World, source: str, target: str) -> list[wire.Message]:
 
 
 def compaction_window(world: World) -> None:
-    """A follower's power goes between its snapshot and the cut of its journal; what lies behind must survive."""
+    """A follower loses power between storing a snapshot and compacting its journal.
+
+    The entries after the snapshot must survive.
+    """
     begin(world)
     elect(world, "n1")
     world.cut("n3", "n1", "n2")
     propose(world, "n1", 10)
     world.until(lambda: len(world.acked) == 10)
     world.run(0.3)
-    propose(world, "n1", 10)  # acknowledged below, while n2 does not hear that they are committed
+    propose(world, "n1", 10)  # acknowledged below, but n2 never learns that they are committed
     world.run(TICK_S)
     world.run(TICK_S)
     world.block("n1", "n2")
     world.until(lambda: len(world.acked) == 20)
     world.members["n2"].live.forceLogCompaction()
-    world.members["n2"].disk.crash_in = 3  # the members, the snapshot, then the journal
+    world.members["n2"].disk.crash_in = 3  # the writes are: membership, snapshot, journal
     step(world, "n2")
     world.kill("n2")
     world.kill("n1")
@@ -96,19 +106,22 @@ def compaction_window(world: World) -> None:
 
 
 def stale_acknowledgement(world: World) -> None:
-    """Five members. An answer of an old term, long on its way, reaches the same leader, elected again."""
+    """A long-delayed acknowledgement from an old term reaches the same leader after its re-election.
+
+    Five members.
+    """
     old, follower, rest = "n1", "n5", ("n2", "n3", "n4")
     begin(world)
     elect(world, old)
     world.block(old, *rest)
     world.block(follower, old)
     propose(world, old, 8)
-    world.run(0.2)  # n5 has eight entries more than the rest; its answers wait
+    world.run(0.2)  # n5 has eight entries more than the rest; its acknowledgements are held back
     world.cut(old, *rest)
     elect(world, "n2")
     world.run(0.5)  # n5's tail is replaced
     world.heal(old, *rest)
-    world.run(0.5)  # and the old leader's
+    world.run(0.5)  # so is the old leader's
     world.block("n2", old)
     world.block(old, follower)
     elect(world, old, 0.0)
@@ -129,7 +142,7 @@ def stale_acknowledgement(world: World) -> None:
 
 
 def repeated_resend(world: World) -> None:
-    """Refusals of several probes make the leader send again what was answered; a follower must not cut for that."""
+    """Several rejected probes make the leader resend acknowledged entries. The follower must not truncate."""
     begin(world)
     elect(world, "n1")
     world.cut("n1", "n2", "n3")
@@ -145,17 +158,17 @@ def repeated_resend(world: World) -> None:
     elect(world, "n1", 0.0)
     world.cut("n1", "n2")
     propose(world, "n1", 20)
-    world.run(0.3)  # each heartbeat probes at the leader's end; the follower has none of it
+    world.run(0.3)  # each heartbeat probes at the end of the leader's log, which the follower lacks
     hold(world, "n2", "n3")
     world.release("n1", "n2")
     step(world, "n2")
-    world.release("n2", "n1", 1)  # the first refusal
+    world.release("n2", "n1", 1)  # the first rejection
     world.run(0.05)
-    world.release("n1", "n2")  # everything arrives and is answered
+    world.release("n1", "n2")  # all entries arrive and are acknowledged
     step(world, "n2")
-    world.release("n2", "n1", 1)  # the second refusal
+    world.release("n2", "n1", 1)  # the second rejection
     world.run(0.05)
-    world.release("n1", "n2", 1)  # the first of what is repeated
+    world.release("n1", "n2", 1)  # the first of the resent messages
     step(world, "n2")
     world.release("n2", "n1")
     world.run(0.1)
@@ -168,7 +181,7 @@ def repeated_resend(world: World) -> None:
 
 
 def answer_rolls_back(world: World) -> None:
-    """An early answer must not turn the leader back to what is already on its way, nor the repetition cut anything."""
+    """An early acknowledgement must not make the leader resend entries in flight, nor a resend truncate any."""
     begin(world)
     elect(world, "n1")
     world.cut("n3", "n1", "n2")
@@ -197,7 +210,7 @@ def answer_rolls_back(world: World) -> None:
 
 
 def chunk_commits(world: World) -> None:
-    """A returning old leader must not take a snapshot's commit index for its own unmatched tail."""
+    """A returning old leader must not apply a snapshot's commit index to its own divergent log tail."""
     begin(world)
     elect(world, "n1")
     world.cut("n1", "n2", "n3")
@@ -214,7 +227,7 @@ def chunk_commits(world: World) -> None:
     world.unblock("n1", "n2")
     world.heal("n1", "n3")
     world.run(0.4)
-    for _ in range(300):  # the new leader's messages one by one, up to the first piece of its snapshot
+    for _ in range(300):  # deliver the new leader's messages singly, up to its first snapshot chunk
         waiting = messages(world, "n2", "n1")
         if waiting and isinstance(waiting[0], wire.SnapshotChunk):
             break
@@ -227,23 +240,26 @@ def chunk_commits(world: World) -> None:
 
 
 def older_term_entry(world: World) -> None:
-    """Five members, figure 8 of the Raft paper: an entry of an older term is not committed by counting its copies."""
+    """An entry of an older term must not be committed by counting replicas (Raft paper, figure 8).
+
+    Five members.
+    """
     begin(world)
     elect(world, "n1")
     world.block("n1", "n3", "n4", "n5")
-    propose(world, "n1", 6)  # reach n2 alone
+    propose(world, "n1", 6)  # these reach only n2
     world.run(0.15)
     world.kill("n1")
     world.cut("n2", "n3", "n4", "n5")
-    elect(world, "n5", 0.1, silent=("n3", "n4"))  # one entry of its own, on n5 alone
+    elect(world, "n5", 0.1, silent=("n3", "n4"))  # appends one entry, which only n5 has
     world.kill("n5")
     world.start("n1")
     world.heal("n2", "n3")
     world.heal("n1", "n3")
     world.members["n4"].is_paused = True
     world.run(0.3)
-    elect(world, "n1", 0.1, silent=("n3",))  # its six entries are of an older term now
-    for _ in range(60):  # to n3: what probes, and the first of the old entries, not the new term's
+    elect(world, "n1", 0.1, silent=("n3",))  # its six entries are now from an older term
+    for _ in range(60):  # give n3 the probes and the first old entries, but not the new term's entry
         waiting = messages(world, "n1", "n3")
         world.release("n1", "n3", 1)
         step(world, "n3")
@@ -289,7 +305,7 @@ def second_vote(world: World) -> None:
 
 
 def power_lost_after_answer(world: World) -> None:
-    """A follower must not answer before its disk has the entries."""
+    """A follower must not acknowledge entries before they are synced to its disk."""
     begin(world)
     elect(world, "n1")
     world.cut("n3", "n1", "n2")
@@ -314,7 +330,7 @@ def power_lost_after_answer(world: World) -> None:
 
 
 def _answers_of_a_crash(world: World, follower: Replica) -> list[bytes]:
-    """What the follower had said when its power went: it is on its way and arrives."""
+    """Step the follower until it loses power, and return the frames it had already sent."""
     pipe = world.connection("n1", "n2").pipe["n2"]
     before = len(pipe)
     with contextlib.suppress(PowerLost):
@@ -323,7 +339,7 @@ def _answers_of_a_crash(world: World, follower: Replica) -> list[bytes]:
 
 
 def leader_counts_itself(world: World) -> None:
-    """A leader whose entries left before its own sync must not count itself for them if its power goes."""
+    """A leader that sends entries before its own fsync, then loses power, must not have counted its own copy."""
     begin(world)
     elect(world, "n1")
     world.run(0.2)
@@ -336,7 +352,7 @@ def leader_counts_itself(world: World) -> None:
 
 
 def wiped_member_votes(world: World) -> None:
-    """A wiped directory has forgotten what it acknowledged: its vote for one without it would lose that."""
+    """A wiped member must not vote: it could elect a candidate that lacks entries it had acknowledged."""
     begin(world)
     elect(world, "n1")
     world.cut("n3", "n1", "n2")
@@ -355,8 +371,10 @@ def wiped_member_votes(world: World) -> None:
 
 
 def older_copy_put_back(world: World) -> None:
-    """An older copy of a directory has forgotten what was acknowledged since, as a wiped one has, but does not know it.
-    Its leader does, and says so before it falls: the copy's vote for one without it would lose that.
+    """A member restored from an old backup has lost acknowledged entries, like a wiped one, but does not know it.
+
+    The leader does know, and tells the member before crashing. The member must then not vote, because it
+    could elect a candidate that lacks those entries.
     """
     begin(world)
     elect(world, "n1")
@@ -379,7 +397,7 @@ def older_copy_put_back(world: World) -> None:
 
 
 def older_copy_catches_up(world: World) -> None:
-    """A leader sends nothing again that was acknowledged: the copy would stay behind for as long as it leads."""
+    """A member restored from an old backup must catch up, although leaders never resend acknowledged entries."""
     begin(world)
     elect(world, "n1")
     copy = world.copy_of("n2")
@@ -391,7 +409,7 @@ def older_copy_catches_up(world: World) -> None:
 
 
 def two_wiped_at_once(world: World) -> None:
-    """Five members, of which two have forgotten: neither may wait until the other has confirmed anything."""
+    """Two of five members are wiped at once. Neither's admission may wait for a confirmation from the other."""
     begin(world)
     elect(world, "n1")
     propose(world, "n1", 10)
@@ -404,14 +422,16 @@ def two_wiped_at_once(world: World) -> None:
     world.kill("n2")
     world.kill("n3", power=True)
     propose(world, "n1", 5)
-    world.until(lambda: len(world.acked) == 15)  # with the two
+    world.until(lambda: len(world.acked) == 15)  # this majority needs n4 and n5
     world.restart("n2")
     world.restart("n3")
 
 
 def wiped_majority(world: World) -> None:
-    """Five members. Three that decided something without the leader have forgotten it: they are not taken for new
-    ones, and what was acknowledged is there again with their directories.
+    """Three of five members commit entries without the old leader and are then wiped.
+
+    They must not be admitted as new members. Once their directories are restored, the acknowledged entries
+    must be there again.
     """
     begin(world)
     elect(world, "n1")
@@ -436,8 +456,10 @@ def wiped_majority(world: World) -> None:
 
 
 def elected_and_wiped(world: World) -> None:
-    """Five members. One is elected with a vote that is forgotten meanwhile, and then forgets it as well. Who has
-    confirmed the old leader before that has confirmed nothing: its vote is in the new term.
+    """A candidate is elected with the vote of a member wiped in the meantime, and is then wiped itself.
+
+    Five members. A confirmation of the old leader from before the second wipe must not count towards
+    admission, because the member that gave it has since voted in the new term.
     """
     begin(world)
     elect(world, "n1")
@@ -445,7 +467,7 @@ def elected_and_wiped(world: World) -> None:
     world.cut("n5", "n1", "n2", "n3")
     world.run(0.2)
     hold(world, *world.names)
-    campaign(world, "n4")  # the next term, with its own vote and n5's
+    campaign(world, "n4")  # starts the next term, with its own vote and n5's
     world.run(0.2)
     world.wipe("n5")
     world.cut("n5", "n4")
@@ -454,7 +476,7 @@ def elected_and_wiped(world: World) -> None:
     world.until(lambda: world.members["n5"].live.role == JOINING)
     world.run(0.2)  # n2 and n3 confirm n1
     world.cut("n2", "n1", "n3")
-    world.heal("n4", "n2")  # n2's is the third vote
+    world.heal("n4", "n2")  # n2 casts the third vote
     world.until(world.members["n4"].live._isLeader)
     world.run(0.2)
     world.wipe("n4")
@@ -471,7 +493,7 @@ def elected_and_wiped(world: World) -> None:
 
 
 def deposed_leader_reads(world: World) -> None:
-    """A leader that others have replaced must not answer reads from what it still believes."""
+    """A deposed leader must not serve reads from its stale state."""
     begin(world)
     elect(world, "n1")
     world.cut("n1", "n2", "n3")
@@ -486,7 +508,7 @@ def deposed_leader_reads(world: World) -> None:
 
 
 def read_answered_after_restart(world: World) -> None:
-    """What a deposed leader answers to a read from before a restart must not be taken for the answer to a new one."""
+    """A deposed leader's reply to a read from before a restart must not be matched to a new read."""
     begin(world)
     elect(world, "n1")
     world.block("n3", "n1")
@@ -494,14 +516,14 @@ def read_answered_after_restart(world: World) -> None:
     step(world, "n2")
     world.run(TICK_S)
     world.kill("n2")
-    world.run(0.1)  # n3 confirms the leader, which does not hear it yet
+    world.run(0.1)  # n3 confirms the leader, but the message is held back
     world.block("n1", "n3")
     world.restart("n2")
     world.members["n1"].is_paused = True
     world.run(0.5)
     world.cut("n1", "n2")
     step(world, "n1")
-    world.release("n1", "n2", 1)  # its greeting
+    world.release("n1", "n2", 1)  # n1's greeting
     elect(world, "n3")
     world.propose("n3")
     step(world, "n3")
@@ -518,7 +540,10 @@ def read_answered_after_restart(world: World) -> None:
 
 
 def replaced_entry(world: World) -> None:
-    """Five members. A payload forwarded to a leader that dies: another leader's entry takes its place in the log."""
+    """A command is forwarded to a leader that dies, and the next leader's entry takes its index.
+
+    Five members. The caller must be told that the command was not applied.
+    """
     begin(world)
     elect(world, "n1")
     world.cut("n1", "n3", "n4", "n5")
@@ -539,7 +564,7 @@ def replaced_entry(world: World) -> None:
 
 
 def change(world: World, action: str, name: str) -> None:
-    """Have it done by whoever leads, a leader's own removal by its successor."""
+    """Retry a membership change until it commits. A leader's own removal is committed by its successor."""
 
     def is_done() -> bool:
         outcomes = world.change(action, name)
@@ -550,7 +575,7 @@ def change(world: World, action: str, name: str) -> None:
 
 
 def joined(world: World, *names: str) -> None:
-    """These are added, brought up to date and vote."""
+    """Add these members and wait until they have caught up and become voters."""
     for name in names:
         world.join(name, told_of=["n1"])
         change(world, "add", name)
@@ -559,7 +584,7 @@ def joined(world: World, *names: str) -> None:
 
 
 def member_added_during_partition(world: World) -> None:
-    """One member is away while another is added and the leader dies: it must count by the new members when it is back."""
+    """A member is added and the leader dies while n3 is partitioned. Then n3 must use the new membership."""
     begin(world)
     elect(world, "n1")
     world.cut("n3", "n1", "n2")
@@ -578,7 +603,7 @@ def member_added_during_partition(world: World) -> None:
 
 
 def leader_removed(world: World) -> None:
-    """A leader that shall go hands over, and its successor sends it away; nothing acknowledged goes with it."""
+    """A leader being removed transfers leadership, and its successor removes it. No acknowledged entry is lost."""
     begin(world)
     elect(world, "n1")
     propose(world, "n1", 10)
@@ -591,8 +616,10 @@ def leader_removed(world: World) -> None:
 
 
 def two_changes_raced(world: World) -> None:
-    """Four members. A change of an old leader, known to few, and one of the new leader: their majorities could miss
-    each other. So a leader changes nothing before an entry of its own is committed.
+    """An old leader's uncommitted membership change races with a change by the new leader.
+
+    Four members. The majorities of the two memberships might not overlap, so a leader must commit an entry of
+    its own term before it changes the membership.
     """
     begin(world)
     elect(world, "n1")
@@ -600,7 +627,8 @@ def two_changes_raced(world: World) -> None:
     world.run(0.5)
     world.block("n1", "n2", "n3", "n4")
     world.join("n5", told_of=["n1"])
-    world.until(lambda: "n5" in world.members["n5"].live.members.voters)  # it and n1 alone know that it votes
+    # Only n1 and n5 know of the promotion.
+    world.until(lambda: "n5" in world.members["n5"].live.members.voters)
     world.cut("n1", "n2", "n3", "n4")
     world.cut("n5", "n2", "n3", "n4")
     elect(world, "n2", 0.0, silent=("n4",))
@@ -619,7 +647,7 @@ def two_changes_raced(world: World) -> None:
 
 
 def changes_at_once(world: World) -> None:
-    """Five members. Three removals in a row, none committed, would leave two members that decide alone."""
+    """Three uncommitted removals in a row must not leave two of five members able to commit on their own."""
     begin(world)
     elect(world, "n1")
     for name in ("n1", "n2"):
@@ -637,7 +665,7 @@ def changes_at_once(world: World) -> None:
 
 
 def learners_alone(world: World) -> None:
-    """Two learners and a leader cut off from the other voters: they are no majority."""
+    """Two learners and a leader cut off from the other voters must not form a majority."""
     begin(world)
     elect(world, "n1")
     for name in ("n4", "n5"):
@@ -663,7 +691,7 @@ def learners_alone(world: World) -> None:
 
 
 def grown_then_restarted(world: World) -> None:
-    """Three became five. Two founders that restart with the first configuration are no majority any more."""
+    """After growing from three members to five, two founders restarted with the old settings are no majority."""
     begin(world)
     elect(world, "n1")
     joined(world, "n4", "n5")
@@ -685,7 +713,7 @@ def grown_then_restarted(world: World) -> None:
 
 
 def members_in_a_snapshot(world: World) -> None:
-    """What the journal said about the members outlives it."""
+    """The membership must survive the compaction of the journal entries that defined it."""
     begin(world)
     elect(world, "n1")
     joined(world, "n4")
@@ -702,7 +730,7 @@ def members_in_a_snapshot(world: World) -> None:
 
 
 def removed_member_campaigns(world: World) -> None:
-    """It was away when it was removed, and asks for votes when it is back: nobody listens, and it is told."""
+    """A member removed during a partition returns and campaigns. It must be ignored and learn of its removal."""
     begin(world)
     elect(world, "n1")
     world.cut("n3", "n1", "n2")
@@ -725,7 +753,7 @@ def removed_member_campaigns(world: World) -> None:
 
 
 def removed_with_a_change_of_its_own(world: World) -> None:
-    """A leader that was cut off holds a later index than the change that removed it, but of an earlier term."""
+    """A deposed leader must accept its removal despite its own change at a higher index but an earlier term."""
     begin(world)
     elect(world, "n1")
     world.cut("n1", "n2", "n3")
@@ -746,7 +774,7 @@ def removed_with_a_change_of_its_own(world: World) -> None:
 
 
 def added_in_vain(world: World) -> None:
-    """One that was removed hears a leader that wants it back, and the leader falls before anybody else knows of it."""
+    """A leader starts to re-add a removed member, then crashes before the other members learn of the change."""
     begin(world)
     elect(world, "n1")
     change(world, "remove", "n4")
@@ -768,7 +796,7 @@ def added_in_vain(world: World) -> None:
 
 
 def replaced_member(world: World) -> None:
-    """A disk is lost for good: its member is removed, and an empty directory takes the seat under the same name."""
+    """A member whose disk is lost is removed, then added again under the same name with an empty directory."""
     begin(world)
     elect(world, "n1")
     propose(world, "n1", 10)
@@ -781,12 +809,15 @@ def replaced_member(world: World) -> None:
     joined(world, "n3")
     world.kill("n2")
     propose(world, "n1", 5)
-    world.until(lambda: len(world.acked) == 15)  # the new one is needed for it
+    world.until(lambda: len(world.acked) == 15)  # this majority needs the new n3
     world.restart("n2")
 
 
 def promoted_unheard(world: World) -> None:
-    """One becomes two, and the leader falls before the second has heard that it votes: the first needs its vote now."""
+    """A cluster grows from one to two, and the leader crashes before n2 learns that it is a voter.
+
+    The restarted n1 now needs n2's vote.
+    """
     begin(world)
     change(world, "add", "n2")
     world.join("n2", told_of=["n1"])
@@ -835,7 +866,7 @@ DIRECTED: dict[str, tuple[Callable[[World], None], int]] = {
 
 
 def play(name: str) -> World:
-    """Tell one history and judge it."""
+    """Run the scenario `name` and check the cluster's guarantees."""
     history, size = DIRECTED[name]
     with World(1, size, quiet=True, retain=1, batch_bytes=12) as world:
         history(world)

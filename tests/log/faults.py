@@ -1,5 +1,8 @@
-"""Histories drawn from a seed: crashes, power losses, resets, slow directions, partitions, pauses, wiped directories,
-snapshots and leader transfers, under constant proposals and reads."""
+"""Random fault injection for the simulated cluster, reproducible from a seed.
+
+Under constant proposals and reads, it injects crashes, power losses, connection resets, slow links,
+partitions, pauses, wiped directories, snapshots and leadership transfers.
+"""
 
 from coordination.log.journal import JournalDamaged, read_batches
 from coordination.log.waiting import Waiting
@@ -27,12 +30,12 @@ def random_history(world: World, seconds: float = 10.0) -> None:
 
 
 def changing_history(world: World, seconds: float = 12.0) -> None:
-    """As the others, while members come and go."""
+    """Run a random history that also adds and removes members."""
     tell(world, seconds, FAULTS + CHANGES)
 
 
 def hurt_disks(world: World, seconds: float = 12.0) -> None:
-    """As the others, and the disks have no room, are slow, or write in the wrong place."""
+    """Run a random history with membership changes and disk faults: full, slow, and misdirected writes."""
     tell(world, seconds, FAULTS + CHANGES + 3 * DISKS)
 
 
@@ -102,7 +105,7 @@ def hurt_disk(world: World, kind: str) -> None:
     name = rng.choice([world.leader() or world.names[0], rng.choice(world.names)])
     disk, ends = world.members[name].disk, world.now + rng.uniform(0.2, 2.0)
     if kind == "full":
-        disk.full = rng.choice([1.0, 0.5, 0.2])  # a small write may find the room that a large one does not
+        disk.full = rng.choice([1.0, 0.5, 0.2])  # sometimes only some writes fail, as on a nearly full disk
         world.at(ends, lambda: setattr(disk, "full", 0.0))
     elif kind == "slow_disk":
         disk.sync_s = rng.uniform(0.01, 0.4)
@@ -112,7 +115,7 @@ def hurt_disk(world: World, kind: str) -> None:
 
 
 def misdirect(world: World, name: str) -> None:
-    """A batch of the journal lands in the place of an earlier one: a start is refused, and the directory is emptied."""
+    """Overwrite a journal batch with a later one. The member must refuse to start, and is then wiped."""
     files = world.members[name].disk.files
     segment = max(file for file in files if file.startswith("journal-"))
     data = files[segment].durable
@@ -133,7 +136,7 @@ def misdirect(world: World, name: str) -> None:
 
 
 def is_calm(world: World) -> bool:
-    """A leader, no change under way, and the directories of all voters are whole: one more loss can be borne."""
+    """Return whether there is a leader, no membership change is pending and all voters are admitted."""
     leader = world.leader()
     if leader is None:
         return False
@@ -144,9 +147,11 @@ def is_calm(world: World) -> bool:
 
 
 def may_wipe(world: World, name: str) -> bool:
-    """Directories of fewer than a majority of the voters may be gone at once, while no change is under way.
+    """Return whether wiping `name` stays within what the cluster tolerates.
 
-    A member may also hold one that its leader could not commit, and need a voter more than the others know of.
+    Only a minority of the voters may be wiped at once, and no membership change may be pending. That includes
+    a change that a former leader failed to commit: a member that holds one may need one more voter than the
+    others know of.
     """
     leader = world.leader()
     if leader is None:
@@ -179,7 +184,7 @@ def change(world: World, kind: str) -> None:
     elif kind == "remove_leader" and len(seated.voters) > 2:
         world.change("remove", leader)
     elif kind == "old_configuration":
-        # It comes back with the list of those that began, or of all that ever were.
+        # The member restarts with a peer list of either the founders or everyone who was ever a member.
         name = rng.choice(world.names)
         world.members[name].founders = list(rng.choice([world.names, world.names[:3]]))
         world.kill(name)

@@ -1,4 +1,4 @@
-"""The smallest machine that shows what happened to a payload, and a caller that waits."""
+"""A minimal state machine that records its payloads, and a helper that waits for an outcome."""
 
 import threading
 from collections.abc import Callable
@@ -9,7 +9,7 @@ from coordination.log.contract import Answer, Outcome
 
 
 class Items:
-    """A list of payloads; the result of a payload is its place in it."""
+    """A state machine that appends each payload to a list and returns its position, counted from 1."""
 
     def __init__(self) -> None:
         self.items: list[bytes] = []
@@ -26,7 +26,7 @@ class Items:
 
 
 def outcome_of(ask: Callable[[Answer], None], limit_s: float = 10.0) -> Outcome:
-    """Call `ask` with a callback and wait for the one outcome."""
+    """Call `ask` with a callback and wait for the outcome that is passed to it."""
     outcomes: list[Outcome] = []
     is_done = threading.Event()
 

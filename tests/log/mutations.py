@@ -1,4 +1,8 @@
-"""One promise broken on purpose at a time. If a mutation is not caught, the simulation has gone blind."""
+"""Deliberate bugs for mutation testing of the cluster simulation.
+
+Each function patches the production code to break one guarantee. A mutation that goes unnoticed shows a blind
+spot in the simulation.
+"""
 
 from collections.abc import Callable
 
@@ -182,7 +186,7 @@ def trust_older_copy(patch: pytest.MonkeyPatch) -> None:
 
 
 def admit_at_once(patch: pytest.MonkeyPatch) -> None:
-    """A wiped directory takes itself for a founder although others have a history."""
+    """Make a wiped member act as a founder although its peers already have a history."""
     find = Replica._find_standing
 
     def found(self: Replica) -> None:
@@ -194,7 +198,7 @@ def admit_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def admit_a_majority(patch: pytest.MonkeyPatch) -> None:
-    """Those that have forgotten are left out, however many they are."""
+    """Leave wiped members out of the confirmation for an admission, even if they are a majority."""
     is_confirmed = Replica._is_confirmed
 
     def confirmed(self: Replica, joining: Node) -> bool:
@@ -207,7 +211,7 @@ def admit_a_majority(patch: pytest.MonkeyPatch) -> None:
 
 
 def confirm_for_one(patch: pytest.MonkeyPatch) -> None:
-    """Whoever has confirmed the leader after this joiner came need not do it again after those left out came."""
+    """Accept confirmations from after this joiner arrived, instead of after the last joiner arrived."""
 
     def confirmed(self: Replica, joining: Node) -> bool:
         joiners = self._reign.joiners
@@ -236,7 +240,7 @@ def read_without_round(patch: pytest.MonkeyPatch) -> None:
 
 
 def call_discarded_applied(patch: pytest.MonkeyPatch) -> None:
-    """An entry of another leader at the awaited place is taken for one's own."""
+    """Report a command as committed when another leader's entry took its index."""
 
     class Same(int):
         def __eq__(self, other: object) -> bool:
@@ -256,7 +260,7 @@ def call_discarded_applied(patch: pytest.MonkeyPatch) -> None:
 
 
 def forget_snapshot_before_journal(patch: pytest.MonkeyPatch) -> None:
-    """The journal is cut before the snapshot that replaces it is stored."""
+    """Compact the journal before the snapshot that replaces it is stored."""
     compact = Replica._compact
 
     def cut_first(self: Replica, index: int) -> None:
@@ -267,7 +271,7 @@ def forget_snapshot_before_journal(patch: pytest.MonkeyPatch) -> None:
 
 
 def count_uncounted(patch: pytest.MonkeyPatch) -> None:
-    """The leader counts the answers of a directory that has not been admitted."""
+    """Make the leader count acknowledgements from members that have not been admitted."""
     on_answer = Replica._on_append_answer
 
     def count(self: Replica, node: object, term: int, message: wire.AppendAnswer) -> None:
@@ -279,13 +283,13 @@ def count_uncounted(patch: pytest.MonkeyPatch) -> None:
 
 
 def count_learners(patch: pytest.MonkeyPatch) -> None:
-    """Learners vote and are counted."""
+    """Let learners vote and count towards majorities."""
     patch.setattr(Members, "voters", property(lambda self: frozenset(seat.id for seat in self.seats)))
     count_the_wiped(patch)
 
 
 def change_before_own_entry(patch: pytest.MonkeyPatch) -> None:
-    """A new leader changes the members before anything of its own is committed."""
+    """Let a new leader change the membership before it has committed an entry of its own term."""
     why_blocked = Replica._why_change_blocked
 
     def hasty(self: Replica) -> str:
@@ -303,7 +307,7 @@ def two_changes_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def forget_members_at_restart(patch: pytest.MonkeyPatch) -> None:
-    """What the journal says about the members is not read again."""
+    """Ignore the journal's membership entries after a restart."""
     recover = Replica._recover_members
 
     def recover_and_forget(self: Replica) -> None:
@@ -318,7 +322,7 @@ def forget_members_in_snapshots(patch: pytest.MonkeyPatch) -> None:
 
 
 def keep_cut_members(patch: pytest.MonkeyPatch) -> None:
-    """A membership stays in effect although its entry was cut from the journal."""
+    """Keep a membership in effect after its entry was truncated from the journal."""
     patch.setattr(Replica, "_unnote_members", lambda self, index: None)
 
 
@@ -331,7 +335,7 @@ def later_by_index(patch: pytest.MonkeyPatch) -> None:
 
 
 def remove_oneself(patch: pytest.MonkeyPatch) -> None:
-    """A leader removes itself without handing over, and counts itself all the same."""
+    """Make a leader remove itself without transferring leadership, while still counting itself."""
 
     def leave(self: Replica, waiting: Waiting) -> None:
         held = self.members.without(self.journal.last_index + 1, self.identity.node_id)
@@ -341,7 +345,7 @@ def remove_oneself(patch: pytest.MonkeyPatch) -> None:
 
 
 def accept_stale_token(patch: pytest.MonkeyPatch) -> None:
-    """Whoever has ever held a task may still complete it."""
+    """Accept any claim token for a claimed task, including a stale one."""
     held = tasks._held
 
     def held_anyhow(state: State, task_id: str, claim_token: int) -> object:

@@ -1,4 +1,4 @@
-"""Free ports, and waiting for something with a limit."""
+"""Allocation of free loopback ports for test servers."""
 
 import socket
 from collections import deque
@@ -8,8 +8,10 @@ _kept: deque[socket.socket] = deque()
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports nobody listens at. The latest stay bound, so that no other process is given them while their server starts
-    or is down; a server takes them all the same, by SO_REUSEADDR.
+    """Return `count` ports on which nothing listens.
+
+    The most recent ports stay bound, so that the kernel gives them to no other process while their server is
+    starting or down. The server can still bind them with SO_REUSEADDR.
     """
     sockets = [socket.socket() for _ in range(count)]
     for each in sockets:

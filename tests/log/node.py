@@ -1,7 +1,12 @@
-"""A member as a process of its own, for tests: one JSON request a line on stdin, one JSON answer a line on stdout.
+"""A Raft member as a standalone process, controlled by JSON lines on stdin and stdout.
 
-{"id": 1, "op": "propose", "payload": "x"}   → {"id": 1, "outcome": "Committed", "value": 1}
-{"id": 2, "op": "read"} · {"id": 3, "op": "transfer", "to": "n2"} · {"id": 4, "op": "status"} · {"id": 5, "op": "items"}
+Example requests:
+
+    {"id": 1, "op": "propose", "payload": "x"}   → {"id": 1, "outcome": "Committed", "value": 1}
+    {"id": 2, "op": "read"}
+    {"id": 3, "op": "transfer", "to": "n2"}
+    {"id": 4, "op": "status"}
+    {"id": 5, "op": "items"}
 """
 
 import json

@@ -1,4 +1,4 @@
-"""A real file system with little room, for tests of a full disk: a tmpfs, where the machine lets us mount one."""
+"""A small real file system (a tmpfs) for tests of a full disk."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import pytest
 
 
 class SmallDisk:
-    """A mounted folder that can be filled up and emptied again."""
+    """A mounted folder that can be filled up and freed again."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._ballast = path / "ballast"
 
     def fill(self) -> None:
-        """Leave no room: what is free goes into one file."""
+        """Use up all free space with one ballast file."""
         with self._ballast.open("ab", buffering=0) as file, contextlib.suppress(OSError):
             while True:
                 for size in (1 << 16, 1 << 12):
@@ -29,13 +29,13 @@ class SmallDisk:
                 break
 
     def free(self) -> None:
-        """Give the room back."""
+        """Delete the ballast file."""
         self._ballast.unlink()
 
 
 @contextlib.contextmanager
 def small_disk(path: Path, mebibytes: int = 12) -> Iterator[SmallDisk]:
-    """Mount it at `path`; the test is skipped where that is not allowed."""
+    """Mount a tmpfs at `path`, or skip the test if mounting is not possible."""
     path.mkdir(parents=True, exist_ok=True)
     mount = ["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m,mode=0700", "tmpfs", str(path)]
     if os.geteuid() != 0:

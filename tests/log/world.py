@@ -1,11 +1,16 @@
-"""A world of real replicas with virtual time, network and disk, all drawn from one seed.
+"""A deterministic simulation of a Raft cluster: real replicas with virtual time, network and disks.
 
-The replicas are the production class over the real pysyncobj; journal, snapshots and identity lie on the simulated
-disk, messages are encoded and decoded. Nothing here knows Raft. The network keeps TCP's contract: within a connection
-messages arrive in order, once, or from some point on not at all; the two ends notice a reset at different times; a
-direction may be slow or blocked for as long as it likes. The disk keeps what was synced; of the rest a power loss
-leaves any prefix, possibly with a wrong last byte, and may come in the middle of any operation. It may have no room, and
-it may be slow: then what its member says after a sync leaves later, and the member does nothing meanwhile.
+All randomness comes from one seed, so a failure replays exactly. The replicas are the production class on the
+real pysyncobj. Their journal, snapshots and identity are on the simulated disk, and their messages are really
+encoded and decoded. This module implements no part of Raft.
+
+The network behaves like TCP. Within a connection, messages arrive in order and once, until the connection
+dies. The two ends notice a reset at different times, and either direction can be slow or blocked
+indefinitely.
+
+The disk keeps what was synced. A power loss can interrupt any operation and leaves an arbitrary prefix of the
+unsynced data, possibly with a corrupt last byte. The disk can also be full or slow. A slow sync stalls its
+member and delays the messages sent after it.
 """
 
 import heapq
@@ -36,24 +41,24 @@ from coordination.log.waiting import Waiting
 
 TICK_S = 0.01
 SPARES = 3
-"""How many nodes can join those that begin."""
+"""How many nodes can join in addition to the founders."""
 RECONNECT_S = 0.25
 COMMAND_TIMEOUT_S = 4.0
 
 
 class Violation(AssertionError):
-    """A promise of the cluster was broken."""
+    """The cluster broke one of its guarantees."""
 
 
 class PowerLost(BaseException):
-    """The simulated power went away in the middle of an operation."""
+    """The simulated power failed in the middle of a disk operation."""
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """An operation that was answered: when it was asked and answered, and between which entries it took effect.
+    """A completed operation: when it was invoked and answered, and its position in the log's order.
 
-    The log is the order. A write that is entry number n (from 0) stands at n + 0.5, a read that saw k entries at k.
+    A write that is entry n (from 0) has `place` n + 0.5. A read that saw k entries has `place` k.
     """
 
     asked: float
@@ -62,8 +67,9 @@ class Call:
 
 
 def out_of_order(calls: list[Call]) -> tuple[Call, Call] | None:
-    """Two calls of which one was answered before the other was asked, but took effect behind it; None if the log's
-    order explains all answers, which is what linearizable means (Herlihy and Wing, 1990).
+    """Return two calls where the first finished before the second began, but took effect after it.
+
+    Return None if there is no such pair. The history is then linearizable (Herlihy and Wing, 1990).
     """
     by_answer = sorted(calls, key=lambda call: call.answered)
     latest: Call | None = None
@@ -79,7 +85,7 @@ def out_of_order(calls: list[Call]) -> tuple[Call, Call] | None:
 
 
 class SimFile:
-    """An append-only file: what is durable, and what was written since the last sync."""
+    """An append-only file, split into its durable part and the part written since the last sync."""
 
     def __init__(self, disk: "SimDisk", durable: bytes) -> None:
         self._disk, self.durable, self.pending = disk, durable, b""
@@ -98,7 +104,7 @@ class SimFile:
         self.durable, self.pending = self.durable + self.pending, b""
 
     def close(self) -> None:
-        """Closing makes nothing durable."""
+        """Do nothing: closing a file does not sync it."""
 
     def lose_power(self, rng: random.Random) -> None:
         kept = self.pending[: rng.randint(0, len(self.pending))]
@@ -108,8 +114,10 @@ class SimFile:
 
 
 class SimDisk:
-    """The data directory of one member. `crash_in` counts down the operations until the power goes; `full` is the share
-    of writes that find no room; a sync takes `sync_s`, and `busy_s` is what those of this step took.
+    """One member's simulated data directory.
+
+    `crash_in` counts down the operations until the power fails. `full` is the probability that a write finds
+    no space. A sync takes `sync_s`, and `busy_s` is the time spent syncing in the current step.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -123,7 +131,7 @@ class SimDisk:
             raise DiskFull("the simulated disk is full")
 
     def operation(self, half_done: Callable[[], None] = lambda: None) -> None:
-        """One operation that is durable when it returns; the power may go before, or when it is half done."""
+        """Count one durable operation. If the power fails now, apply `half_done` and raise `PowerLost`."""
         if self.crash_in is None:
             return
         self.crash_in -= 1
@@ -171,11 +179,11 @@ class SimDisk:
             file.lose_power(self._rng)
 
     def close(self) -> None:
-        """Nothing is locked."""
+        """Do nothing: the simulated directory has no lock to release."""
 
 
 class SimMachine:
-    """A list. Its members' histories must be prefixes of one another."""
+    """A state machine that is a list of numbers. All members' lists must be prefixes of one history."""
 
     def __init__(self, world: "World", name: str) -> None:
         self._world, self._name = world, name
@@ -196,7 +204,11 @@ class SimMachine:
 
 @dataclass
 class Connection:
-    """One pair of members: the live connection's number, what each end believes, and each direction's pipe."""
+    """The link between two members.
+
+    `epoch` numbers the current connection. The other fields are per end: the epoch that it believes is up,
+    and the delay, block and in-flight frames of the direction in which it sends.
+    """
 
     ends: tuple[str, str]
     epoch: int = 0
@@ -214,7 +226,7 @@ class Connection:
 
 
 class SimLinks:
-    """What a replica takes for its sockets."""
+    """The simulated transport that a replica uses in place of sockets."""
 
     def __init__(self, world: "World", name: str) -> None:
         self._world, self._name = world, name
@@ -246,7 +258,7 @@ class Member:
         self.is_woken, self.due, self.busy_until = True, 0.0, 0.0
         self.links = SimLinks(world, name)
         self.founders: list[str] = []
-        self.held = Members(0, ())  # whom it took for the members when it ended
+        self.held = Members(0, ())  # its view of the membership when it was last killed
         self.may_found = True
         self.is_copy = False
 
@@ -257,7 +269,10 @@ class Member:
 
 
 class World:
-    """Use as a context manager: the clock and the chance of pysyncobj are the world's until it closes."""
+    """A simulated cluster, its clients and the checks of its guarantees.
+
+    Use it as a context manager: it replaces pysyncobj's clock and random generator until it exits.
+    """
 
     machine_type = SimMachine
 
@@ -271,7 +286,7 @@ class World:
         self.connections = {
             frozenset((a, b)): Connection((a, b)) for a in everyone for b in everyone if a < b
         }
-        # Each member's connections and who is at their other end, which every step asks for.
+        # Each member's (connection, peer) pairs, precomputed because every step needs them.
         self.peers = {
             name: [(each, each.other(name)) for each in self.connections.values() if name in each.ends]
             for name in everyone
@@ -333,7 +348,7 @@ class World:
             self._reconnect(connection)
 
     def join(self, name: str, *, told_of: list[str]) -> None:
-        """A new process with an empty directory, or one that comes back, configured with these members."""
+        """Start a new or returning member, configured to join the peers `told_of` instead of founding a cluster."""
         if name not in self.names:
             self.names.append(name)
         self.members[name].founders, self.members[name].may_found = [name, *told_of], False
@@ -356,7 +371,7 @@ class World:
         self.members[name].disk.files.clear()
 
     def copy_of(self, name: str) -> dict[str, bytes]:
-        """What a backup, or a snapshot of its volume, has of a directory."""
+        """Return the durable contents of a member's directory, as a backup or volume snapshot would have them."""
         return {file_name: file.durable for file_name, file in self.members[name].disk.files.items()}
 
     def put_back(self, name: str, copy: dict[str, bytes]) -> None:
@@ -366,7 +381,7 @@ class World:
         member.is_copy = True
 
     def is_whole(self, name: str) -> bool:
-        """Whether this member's directory may take part in majorities."""
+        """Return whether this member is admitted, so that it may count towards majorities."""
         files = self.members[name].disk.files
         if identity.FILE_NAME not in files:
             return False
@@ -374,7 +389,7 @@ class World:
         return stored.standing == identity.MEMBER
 
     def held_by(self, name: str) -> Members:
-        """Whom it takes for the members, or did when it ended."""
+        """Return this member's view of the membership, or its last view if it is down."""
         member = self.members[name]
         return member.held if member.replica is None else member.replica.members
 
@@ -405,7 +420,10 @@ class World:
         return value
 
     def read(self, name: str) -> list[Outcome]:
-        """A linearizable read: when it answers, this member must have all that was acknowledged when it was asked."""
+        """Start a linearizable read, and return the list that will receive its outcome.
+
+        When the read succeeds, this member must have applied every write acknowledged before the read began.
+        """
         known, machine, outcomes = set(self.acked), self.members[name].machine, []
         asked = self.now
 
@@ -423,7 +441,7 @@ class World:
         return outcomes
 
     def change(self, action: str, name: str) -> list[Outcome]:
-        """Ask the leader to add or remove a member; what it answers, once it does."""
+        """Ask the leader to add or remove a member, and return the list that will receive the outcome."""
         outcomes: list[Outcome] = []
         leader = self.leader()
         if leader is None:
@@ -467,7 +485,7 @@ class World:
 
     def send(self, source: str, target: str, frame: bytes) -> bool:
         connection = self.connection(source, target)
-        self.now += 1e-6  # loops that wait for time to pass must end
+        self.now += 1e-6  # so that loops that wait for time to pass terminate
         if connection.up[source] is None:
             return False
         pipe = connection.pipe[source]
@@ -476,7 +494,7 @@ class World:
         due = max(leaves + delay + connection.slow[source], pipe[-1][0] if pipe else 0.0)
         if (
             connection.up[source] == connection.epoch
-        ):  # else it was written into a connection that is already dead
+        ):  # otherwise the connection is already dead and the frame is lost
             pipe.append((due, connection.epoch, frame))
         return True
 
@@ -521,7 +539,7 @@ class World:
             self.unblock(b, a)
 
     def reset(self, connection: Connection) -> None:
-        """The connection dies now. Of what is on its way some may still arrive, while the receiver has not noticed."""
+        """Kill the connection. Some frames in flight may still arrive until the receiver notices."""
         connection.epoch += 1
         for end in connection.ends:
             pipe = connection.pipe[end]
@@ -531,7 +549,7 @@ class World:
         self.at(self.now + RECONNECT_S, lambda: self._reconnect(connection))
 
     def want(self, name: str, peer: str) -> None:
-        """A member looks for a peer: they connect a little later, unless they are connected."""
+        """Connect `name` to `peer` after a short delay, unless they are already connected."""
         connection = self.connection(name, peer)
         if connection.up[name] is None:
             self.at(self.now + RECONNECT_S, lambda: self._reconnect(connection))
@@ -581,7 +599,7 @@ class World:
         self._guarded(name, lambda: self._step(name), wakes=False)
 
     def _step(self, name: str) -> None:
-        """As a member's thread: when something arrived, when it was woken, and when it wanted to be."""
+        """Step a member as its thread would: when a frame arrived, it was woken, or its timer is due."""
         has_read, member = self._read(name), self.members[name]
         if not (has_read or member.is_woken or self.quiet or self.now >= member.due):
             return
@@ -603,7 +621,7 @@ class World:
             self.at(self.now + self.rng.uniform(0.1, 1.0), lambda: self.restart(name))
 
     def restart(self, name: str) -> None:
-        """Start it if it is down, and again after a while if its disk has no room for that."""
+        """Start the member if it is down. If its disk is too full for that, retry later."""
         if self.members[name].replica is None:
             try:
                 self.start(name)
@@ -630,7 +648,7 @@ class World:
     # ---- judgement
 
     def judge(self) -> None:
-        """Heal everything, wait for quiet, and check what was promised."""
+        """Heal all faults, let the cluster settle and check its guarantees."""
         self.later = [entry for entry in self.later if entry[0] <= self.now + 1]
         for connection in self.connections.values():
             for end in connection.ends:
@@ -647,13 +665,13 @@ class World:
         self._check_histories()
 
     def seated(self) -> Members:
-        """The members as the leader has them."""
+        """Return the leader's view of the membership."""
         leader = self.leader()
         assert leader is not None, "nobody leads"
         return self.members[leader].live.members
 
     def _is_calm(self) -> bool:
-        """No change of membership is under way: learners were promoted."""
+        """Return whether there is a leader, all learners are promoted and no membership change is pending."""
         leader = self.leader()
         if leader is None:
             return False
@@ -671,9 +689,9 @@ class World:
         raise Violation("no progress after healing")
 
     def _check_order(self) -> None:
-        """Every answer is the machine's at the command's place in the log, and the places explain when it came.
+        """Check that each result matches its command's log position, and that log order respects real time.
 
-        So whatever the machine is, registers, locks or claims: what it answers is linearizable.
+        This shows linearizability for any state machine, whether it holds registers, locks or claims.
         """
         places = {value: place for place, value in enumerate(self.history)}
         calls = list(self.reads)

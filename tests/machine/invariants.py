@@ -1,4 +1,4 @@
-"""What must hold in every state, checked after each step of the tests."""
+"""The state machine's invariants, which the tests check after each step."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -11,13 +11,13 @@ EVER_MS = 2**63
 
 
 def check_invariants(state: State) -> None:
-    """Raise AssertionError naming every rule this state breaks. O(n) in all it holds."""
+    """Raise AssertionError naming every invariant that `state` violates. This is O(n) in the state's size."""
     broken = broken_rules(state)
     assert not broken, "; ".join(broken)
 
 
 def broken_rules(state: State) -> list[str]:
-    """Every rule this state breaks, in words; empty if none."""
+    """Return a description of every invariant that `state` violates."""
     return [
         *_sessions(state),
         *_tasks(state),
@@ -78,7 +78,7 @@ def _dependencies(state: State) -> Iterator[str]:
         missing = dependencies - state.tasks.keys()
         if missing:
             yield f"task {task_id} waits for {sorted(missing)}, which are over"
-    # Kahn, "Topological sorting of large networks" (1962): what cannot be taken away lies on a cycle.
+    # Kahn, "Topological sorting of large networks" (1962): if any tasks cannot be removed, there is a cycle.
     while free := [task_id for task_id, others in waiting.items() if not others & waiting.keys()]:
         for task_id in free:
             del waiting[task_id]
@@ -139,7 +139,7 @@ def _bounds(state: State) -> Iterator[str]:
 
 
 def _indices(state: State) -> Iterator[str]:
-    """The indices must be what a restore would build."""
+    """Check that the indices equal those that restoring a snapshot would build."""
     fresh = state_of(codec.decode_snapshot(codec.encode_snapshot(snapshot_of(state))))
     for name in (
         "names_index",

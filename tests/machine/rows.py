@@ -1,4 +1,4 @@
-"""Rows as a reader of events keeps them: it knows no rules, only the absolute values events carry."""
+"""An in-memory model of the projection, which knows no rules and copies the absolute values from events."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Rows = dict[tuple[str, str], dict[str, Any]]
 
 
 def rows_of(state: State) -> Rows:
-    """What the rows of a state are: live tasks, remembered finals, sessions, lessons, locks, affinities."""
+    """Return the expected rows for `state`: live and remembered tasks, sessions, lessons, locks, affinities."""
     rows: Rows = {}
     for session in state.sessions.values():
         rows["session", session.session_name] = {
@@ -72,7 +72,7 @@ def rows_of(state: State) -> Rows:
 
 
 def project(rows: Rows, recorded: Recorded) -> None:
-    """Change the rows by one event."""
+    """Apply one event to `rows`."""
     event = recorded.event
     match event:
         case e.SessionRegistered():

@@ -1,8 +1,11 @@
-"""Scenarios as text: wishes above `----`, what came of them below, prose between.
+"""The runner of the text scenarios in `scenarios/*.txt`.
 
-A line of wishes is a verb, its main words, then field=value. Below stands one line for each outcome and one
-for each audited event, indented. After every block the state is checked, and restored from its own snapshot.
-`REWRITE=1` writes what really happened into the files; commit such a change only if you can explain it.
+A block has commands above `----` and the expected output below it, with free prose between blocks. A command
+is a verb, its positional arguments, then field=value pairs. The output has one line per outcome and one
+indented line per audited event. After every block the invariants are checked and the state is restored from
+its own snapshot.
+
+`REWRITE=1` writes the actual output into the files. Commit such a change only if you can explain it.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from coordination.machine.machine import Machine
 from coordination.machine.outcomes import Accepted, Outcome
 from tests.machine.invariants import check_invariants
 
-# verb: the command and the fields its bare words fill
+# For each verb, its command class and the fields that its positional arguments fill.
 VERBS: dict[str, tuple[type, tuple[str, ...]]] = {
     "register": (commands.SessionRegister, ("session_name",)),
     "heartbeat": (commands.SessionHeartbeat, ("session_name",)),
@@ -64,7 +67,7 @@ QUIET = {"session_id", "session_name", "heartbeat_interval_ms", "lease_expires_m
 
 
 class Story:
-    """A machine that is told what to do in words."""
+    """A state machine driven by lines of text."""
 
     def __init__(self) -> None:
         self.machine = Machine()
@@ -87,7 +90,7 @@ class Story:
         return self._apply(self._command(verb, words))
 
     def _wait(self, milliseconds: int) -> list[str]:
-        """Many ticks of a quarter of a second; only what happened is told."""
+        """Advance the clock in ticks of 250 ms, and return only the event lines."""
         told: list[str] = []
         for elapsed in [250] * (milliseconds // 250) + [milliseconds % 250]:
             told += self._apply(commands.Tick(elapsed_ms=elapsed, term=self.term or 1))[1:]
@@ -121,7 +124,7 @@ class Story:
         return _built(kind, fields)
 
     def _held(self, word: str) -> commands.HeldTask:
-        """`task` with its current token, or `task:token`."""
+        """Parse `task:token`, or `task` alone for its current claim token."""
         task_id, _, token = word.partition(":")
         task = self.machine.state.tasks.get(task_id)
         current = task.claim.token if task is not None and task.claim is not None else 0
@@ -184,7 +187,7 @@ class Story:
 
 
 def _built(kind: type, fields: dict[str, Any]) -> Any:
-    """A struct from words, each made into what its field is."""
+    """Build a `kind`, converting each string in `fields` to its field's type."""
     types = get_type_hints(kind)
     return kind(**{name: _value(name, types[name], value) for name, value in fields.items()})
 
@@ -239,7 +242,7 @@ def _detail(event: Any) -> str:
 
 
 def run(path: Path) -> None:
-    """Play a file, and compare it with what it says, or rewrite it."""
+    """Run a scenario file and compare the output with the expected one, or rewrite the file."""
     story = Story()
     written: list[str] = []
     blocks = path.read_text().split("\n\n")

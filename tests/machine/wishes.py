@@ -1,4 +1,4 @@
-"""A machine for tests: wishes in, outcomes and events out, without bytes in sight."""
+"""A test wrapper of the state machine that takes commands ("wishes") and hides their encoding."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Wishes:
         return self.apply(command).outcomes[0]
 
     def register(self, name: str, **fields: Any) -> int:
-        """Register a session and answer its lease token."""
+        """Register a session and return its lease token."""
         return self.ask(
             SessionRegister(session_id=f"id-{name}", session_name=name, **fields)
         ).value.lease_token

@@ -1,4 +1,4 @@
-"""A class with Alice and Bob as its teachers, and Charlie, who must see nothing of it."""
+"""Fixtures for the portal tests: a class taught by Alice and Bob, and Charlie, who has no access to it."""
 
 from __future__ import annotations
 

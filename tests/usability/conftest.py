@@ -1,4 +1,4 @@
-"""7B with Alice and Bob as its teachers, and Charlie, who teaches 8C and must see nothing of 7B."""
+"""Fixtures for the usability tests: Alice and Bob teach 7B; Charlie teaches 8C and has no access to 7B."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def days(db: None) -> None:
-    """The days that metrics need; they are there after the migration, and this makes them if a flush took them."""
+    """Ensure that the daily metric partitions exist. The migration creates them, but a flush may remove them."""
     from usability.partitions import ensure_partitions
 
     ensure_partitions(dt.datetime.now(tz=dt.UTC).date())
@@ -48,7 +48,7 @@ NAMES = ("Amara Obi", "Bartek Wolski", "Chiyo Sato", "Dario Rossi", "Emine Kaya"
 
 @pytest.fixture
 def room(alice: Any, bob: Any) -> Any:
-    """7B: six pupils p0 to p5 in seats A1 to C2, taught by Alice and Bob."""
+    """Create class 7B: six students p0 to p5 in seats A1 to C2, taught by Alice and Bob."""
     from usability.models import Classroom, ClassroomTeacher, Enrollment, School, Student
 
     school = School.objects.create(name="Oak Road School")
@@ -67,7 +67,7 @@ def room(alice: Any, bob: Any) -> Any:
 
 @pytest.fixture
 def other_room(charlie: Any, room: Any) -> Any:
-    """8C: one pupil q0, taught by Charlie."""
+    """Create class 8C: one student q0, taught by Charlie."""
     from usability.models import Classroom, ClassroomTeacher, Enrollment, Student
 
     classroom = Classroom.objects.create(school=room.school, name="8C Science")
@@ -84,7 +84,7 @@ def now(days: None) -> dt.datetime:
 
 @pytest.fixture
 def lesson(room: Any, now: dt.datetime) -> Any:
-    """One of 7B that began ten minutes ago."""
+    """Return a lesson of 7B that began ten minutes ago."""
     from usability_lessons import Lesson
 
     return Lesson(room, now - dt.timedelta(minutes=10))
@@ -92,7 +92,7 @@ def lesson(room: Any, now: dt.datetime) -> Any:
 
 @pytest.fixture
 def key_of(db: None) -> Callable[..., Any]:
-    """The principal of a fresh API key: `key_of(owner, "teacher", app_name="")`."""
+    """Return a function that issues an API key and returns its principal: `key_of(owner, "teacher")`."""
     from gaia_site.keys import issue_key, principal_of
 
     def make(owner: Any, *scopes: str, app_name: str = "") -> Any:
@@ -104,7 +104,7 @@ def key_of(db: None) -> Callable[..., Any]:
 
 @pytest.fixture
 def secret_of(db: None) -> Callable[..., str]:
-    """A fresh API key as its owner holds it."""
+    """Return a function that issues an API key and returns its secret."""
     from gaia_site.keys import issue_key
 
     return lambda owner, *scopes: issue_key(name="a key", owner=owner, scopes=scopes)[1]
@@ -112,7 +112,7 @@ def secret_of(db: None) -> Callable[..., str]:
 
 @pytest.fixture
 def raised(room: Any) -> Callable[..., Any]:
-    """An alert in 7B, about p1 unless somebody else is named."""
+    """Return a function that raises an alert in 7B, by default about p1."""
     from usability import services
 
     def make(student_id: str | None = "p1", **changed: Any) -> Any:
@@ -129,7 +129,7 @@ def raised(room: Any) -> Callable[..., Any]:
 
 @pytest.fixture
 def committed(transactional_db: None) -> Iterator[None]:
-    """A database whose rows other connections see, with the days that metrics need."""
+    """Provide a database that really commits, with the daily partitions for metrics."""
     from django.db import connections
 
     from usability.partitions import ensure_partitions

@@ -1,6 +1,6 @@
-"""What detection wrote about a stretch of time, and what an undisturbed fold of the same rows comes to.
+"""A script that prints the episodes that the workers stored next to those recomputed from the metrics.
 
-Run as a program of its own, in the environment of a running system: prints both as JSON.
+Run it in the environment of a running system. The output is JSON.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ import django
 
 
 def written(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> dict[str, list[object]]:
-    """Of each episode that began in the stretch: whose, what, when; how it ended, if before the stretch's end."""
+    """Return the student, type and onset of each stored episode that began between `since` and `until`.
+
+    An episode that ended before `until` also has its severity and end time.
+    """
     from usability.models import FrustrationEvent
 
     found = FrustrationEvent.objects.filter(
@@ -36,7 +39,7 @@ def written(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> 
 
 
 def judged(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> dict[str, list[object]]:
-    """The same from the stored rows alone, in one go."""
+    """Recompute the episodes from the stored metrics in one pass, in the format of `written`."""
     from usability.detection import classroom as room_fold
     from usability.ingest.rows import rows_of_class
     from usability.ingest.stream import observation_of
@@ -84,7 +87,7 @@ def judged(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> d
 
 
 def main(classroom: str, since: str, until: str) -> None:
-    """Both, for a class and a stretch of time (RFC 3339)."""
+    """Print both sets of episodes for a class and a time range given in RFC 3339."""
     django.setup()
     stretch = (uuid.UUID(classroom), dt.datetime.fromisoformat(since), dt.datetime.fromisoformat(until))
     sys.stdout.write(json.dumps({"written": written(*stretch), "judged": judged(*stretch)}))

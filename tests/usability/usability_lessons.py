@@ -1,4 +1,4 @@
-"""A class and what its pupils do, written into the database as ingest would have stored it."""
+"""Helpers that store a scripted lesson as ingest would, and step a detection worker on a fake clock."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ APP = "fractions-lab"
 
 @dataclass
 class Lesson:
-    """Collects what pupils do, in seconds from `begin`; `store` writes it."""
+    """A builder of students' metrics, timed in seconds from `begin`. `store` writes them to the database."""
 
     classroom: Any
     begin: dt.datetime
@@ -65,7 +65,7 @@ class Lesson:
     def answers(
         self, student_id: str, marks: str, *, begin_s: float = 5, every_s: float = 8, **metadata: Any
     ) -> Lesson:
-        """One answer a mark: "+" right, "-" wrong."""
+        """Add one answer per character of `marks`: "+" is right and "-" is wrong."""
         for number, mark in enumerate(marks):
             self.does(
                 begin_s + number * every_s, student_id, "answer", 1.0 if mark == "+" else 0.0, **metadata
@@ -78,7 +78,7 @@ class Lesson:
 
 
 class Clock:
-    """A clock that stands until it is moved."""
+    """A fake clock that moves only when the test sets `now`."""
 
     def __init__(self, now: dt.datetime) -> None:
         self.now = now
@@ -91,7 +91,7 @@ class Clock:
 
 
 def settle(classroom_id: Any, who: Any, **chosen: Any) -> None:
-    """Save the settings page as it opens for a new class, with these changes."""
+    """Save the class's settings with the defaults of a new class, overridden by `chosen`."""
     page = {"alerts": 1, "per_minutes": 10, "burst": 3, "preset": None, "off": frozenset(), "quiet_hours": ()}
     active = DetectorProfile.objects.filter(classroom=classroom_id, app_name="", state="active").first()
     services.save_settings(
@@ -104,12 +104,12 @@ def settle(classroom_id: Any, who: Any, **chosen: Any) -> None:
 
 
 def quiet(begin: str, end: str, *days: int) -> tuple[dict[str, Any]]:
-    """Quiet hours on these days, 1 is Monday; on every day where none is named."""
+    """Return quiet hours for `days` (1 is Monday), or for every day if none are given."""
     return ({"days": days or range(1, 8), "from": begin, "until": end},)
 
 
 def worker_at(clock: Clock, name: str = "w1", redis_url: str | None = None) -> Worker:
-    """One that keeps what it has in memory, however far the clock is moved between two steps."""
+    """Return a worker on `clock` that keeps its in-memory state however far the clock jumps between steps."""
     return Worker(
         name,
         redis_url=redis_url,
@@ -128,7 +128,7 @@ def run_until(
     step_s: float = 5.0,
     before_step: Callable[[dt.datetime], object] = lambda _now: None,
 ) -> None:
-    """Step the worker with the clock moving on. However long the steps, it decides the same."""
+    """Advance the clock to `end`, stepping the worker every `step_s`. The step size does not affect decisions."""
     while clock.now < end:
         clock.now += dt.timedelta(seconds=step_s)
         before_step(clock.now)
@@ -136,7 +136,7 @@ def run_until(
 
 
 def arriving(rows: Iterable[UsabilityMetric]) -> Callable[[dt.datetime], list[UsabilityMetric]]:
-    """Stores each row when the clock has reached its receipt, and tells which it has stored."""
+    """Return a callback that stores the rows received by the given time and returns the newly stored ones."""
     waiting = sorted(rows, key=lambda row: row.received_at)
 
     def store(now: dt.datetime) -> list[UsabilityMetric]:
@@ -157,7 +157,7 @@ def hand_over(
     *,
     origin: bytes = b"web",
 ) -> None:
-    """What a web process writes after its commit."""
+    """Publish `rows` to the Redis stream, as a web process does after its commit."""
     packed = [
         (
             row.id.bytes,

@@ -1,4 +1,7 @@
-"""`python -m tests.verify.bad MUTATION --folder F`: what `manage.py verify` says of a cluster of bad nodes."""
+"""A script that runs `manage.py verify`'s checks on a cluster of deliberately broken nodes.
+
+Usage: `python -m tests.verify.bad MUTATION --folder F`.
+"""
 
 import argparse
 import asyncio
@@ -15,9 +18,9 @@ FAULTS = {
     "forget_vote": ("partition", "kill-leader", "restart-all"),
     "read_without_asking": ("partition", "pause-leader", "kill-leader"),
 }
-"""What brings a defect to light, where traffic alone does not."""
+"""The faults to inject for mutations that traffic alone does not expose."""
 BAD_NODES = {"apply_twice": 1}
-"""0, all of them, where it is not said otherwise."""
+"""How many nodes get the mutation. The default, 0, means all of them."""
 
 
 def say(line: str) -> None:

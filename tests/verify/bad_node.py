@@ -1,6 +1,6 @@
-"""A node with one promise broken on purpose, so that it can be seen that `verify` notices. Only tests start it.
+"""A node with one deliberate bug, used to show that `verify` detects it. Only tests start it.
 
-`GAIA_BAD_BUILD` names the promise. Nothing of the system itself reads that variable.
+`GAIA_BAD_BUILD` names the mutation. No production code reads that variable.
 """
 
 import os
@@ -11,7 +11,7 @@ from django.core.management import execute_from_command_line
 
 
 def stale_token() -> None:
-    """Whoever has ever held a lock or a task may still change it."""
+    """Accept stale fencing tokens for locks and tasks."""
     from coordination.machine.rules import locks, tasks
 
     held = tasks._held
@@ -25,21 +25,21 @@ def stale_token() -> None:
 
 
 def two_holders() -> None:
-    """A lock that is held is granted once more."""
+    """Grant a lock that is already held."""
     from coordination.machine.rules import locks
 
     locks._is_left_over = lambda state, lock: True
 
 
 def short_leases() -> None:
-    """Everything ends in half of the time that was promised."""
+    """Make every deadline expire after half of the promised time."""
     from coordination.machine.state import State
 
     State.deadline_ms = lambda self, ttl_ms: self.clock_ms + ttl_ms // 2
 
 
 def same_lease() -> None:
-    """Whoever takes a session over is given the token of the one before."""
+    """Reuse the previous lease token when a session is taken over."""
     from msgspec.structs import replace
 
     from coordination.machine.rules import sessions
@@ -55,7 +55,7 @@ def same_lease() -> None:
 
 
 def hasty_retry() -> None:
-    """A task that is tried again does not wait for what it depends on."""
+    """Let a retried task run without waiting for its dependencies."""
     from coordination.machine.commands import TaskRetry
     from coordination.machine.rules import tasks
 
@@ -66,7 +66,7 @@ def hasty_retry() -> None:
 
 
 def apply_twice() -> None:
-    """This node applies some entries of the log twice: use it on one node alone."""
+    """Apply every twentieth log entry twice. Use this on one node only."""
     from coordination.node.replica import Replica
 
     apply, applied = Replica.apply, [0]
@@ -81,7 +81,7 @@ def apply_twice() -> None:
 
 
 def skip_sync() -> None:
-    """What was written stays in the process's memory, as without fsync it stays in the machine's: a kill loses it."""
+    """Buffer writes in process memory, so that a kill loses them as a power failure would without fsync."""
     from coordination.log.disk import OpenFile
 
     write, close = OpenFile.write, OpenFile.close
@@ -99,7 +99,7 @@ def skip_sync() -> None:
 
 
 def forget_vote() -> None:
-    """A node that starts again has forgotten its term and whom it voted for."""
+    """Forget the current term and vote on restart."""
     from coordination.log.journal import Journal
 
     recover = Journal._recover
@@ -112,7 +112,7 @@ def forget_vote() -> None:
 
 
 def read_without_asking() -> None:
-    """A linearizable read is answered from what this node happens to have."""
+    """Serve linearizable reads without confirming leadership with a majority."""
     from coordination.log import reads
 
     make = reads.Read

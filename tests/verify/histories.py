@@ -1,4 +1,4 @@
-"""Histories written by hand: a small language for operations, and a sequential model that makes good ones."""
+"""A builder of hand-written operation histories, and a generator of random linearizable ones."""
 
 import random
 from typing import Any
@@ -10,7 +10,7 @@ LEASE_S = 6.0
 
 
 class Script:
-    """Operations one by one; times in seconds. `unknown` in place of an output means nobody heard the answer."""
+    """A builder of a history, with times in seconds. An output of None means that the outcome is unknown."""
 
     def __init__(self) -> None:
         self.operations: list[Operation] = []
@@ -95,7 +95,7 @@ class Script:
         self.call((begin, end), "task.complete", task, {"claim_token": token}, _answer(status))
 
     def worker(self, lease: int = 1) -> None:
-        """A session that lives all along."""
+        """Add heartbeats that keep the session "w" alive for the whole history."""
         for second in range(0, 40, 2):
             op, body = ("session.heartbeat", {"lease_token": lease})
             self.call((second, second + 0.01), op, "w", body, _answer(200))
@@ -111,7 +111,7 @@ class Script:
         return {result.check: result for result in check(self.record(**more))}
 
     def broken(self, **more: Any) -> set[str]:
-        """The checks that did not hold."""
+        """Return the names of the checks that failed."""
         return {name for name, result in self.results(**more).items() if not result.held}
 
 
@@ -136,9 +136,10 @@ def seen(watcher: str, index: int, kind: str, subject: str, *, sequence: int = 0
 def overlapping(
     rng: random.Random, count: int, *, unknown: float = 0.1, spread_s: float = 3.0
 ) -> list[Operation]:
-    """A linearizable history: moments of effect in a sequence, each inside an interval that overlaps others.
+    """Return a random linearizable history of overlapping register operations.
 
-    Unknown writes happened or did not; what happened is in the model's order all the same.
+    The operations take effect in sequence, each at a point within its interval. A write with an unknown
+    outcome may or may not have taken effect; if it did, it has its place in that sequence.
     """
     script = Script()
     moment, value = 0.0, None
@@ -148,7 +149,7 @@ def overlapping(
         is_unknown = rng.random() < unknown
         if rng.random() < 0.5:
             if is_unknown and rng.random() < 0.5:
-                script.write(begin, end, number, status=None)  # never happened
+                script.write(begin, end, number, status=None)  # never took effect
                 continue
             value = number
             script.write(begin, end, number, status=None if is_unknown else 200)

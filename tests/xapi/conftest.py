@@ -1,4 +1,4 @@
-"""Callers of the record store and statements they send."""
+"""Fixtures for the xAPI tests: clients of the learning record store, and a statement builder."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ VERB = "http://adlnet.gov/expapi/verbs/"
 
 
 def statement(student: str = "ada", did: str = "answered", **fields: Any) -> dict[str, Any]:
-    """A statement that is fine, with some fields changed; a field set to None is left out."""
+    """Return a valid statement with `fields` overridden. A field set to None is left out."""
     whole = {
         "actor": {"account": {"homePage": "https://school.example", "name": student}},
         "verb": {"id": VERB + did},
@@ -27,7 +27,7 @@ def statement(student: str = "ada", did: str = "answered", **fields: Any) -> dic
 
 
 class Store:
-    """A client of /xapi/ with one key, by HTTP Basic."""
+    """A client of /xapi/ that sends one key by HTTP Basic authentication."""
 
     def __init__(self, secret: str, version: str = "1.0.3") -> None:
         self._secret = secret
@@ -66,13 +66,13 @@ class Store:
         )
 
     def put(self, body: dict[str, Any], **more: Any) -> str:
-        """Send statements; the ids. It must be accepted."""
+        """POST statements, assert that they are accepted and return their ids."""
         answer = self("POST", "statements", body, **more)
         assert answer.status_code == 200, answer.content
         return answer.json()
 
     def ids(self, **filters: Any) -> list[str]:
-        """The ids of a page of statements."""
+        """Return the ids of the first page of statements that match `filters`."""
         answer = self("GET", "statements", **filters)
         assert answer.status_code == 200, answer.content
         return [one["id"] for one in answer.json()["statements"]]
@@ -80,7 +80,7 @@ class Store:
 
 @pytest.fixture
 def key(db: None) -> Callable[..., str]:
-    """A new key of an app, by default one that writes and reads."""
+    """Return a function that issues an app's key, by default with write and read scopes."""
     from django.contrib.auth import get_user_model
 
     from gaia_site.keys import forget_keys, issue_key
@@ -100,11 +100,11 @@ def key(db: None) -> Callable[..., str]:
 
 @pytest.fixture
 def store(key: Callable[..., str]) -> Store:
-    """The store of the app maths."""
+    """Return a client for the app "maths"."""
     return Store(key())
 
 
 @pytest.fixture
 def other(key: Callable[..., str]) -> Store:
-    """The store of another app."""
+    """Return a client for a second app, "piano"."""
     return Store(key(app_name="piano"))
